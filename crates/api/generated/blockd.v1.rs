@@ -108,110 +108,35 @@ pub mod cluster_service_client {
             &mut self,
             request: impl tonic::IntoRequest<super::MetadRequest>,
         ) -> std::result::Result<tonic::Response<super::MetadInfo>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/Metad",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "Metad"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/Metad", request.into_request()).await
         }
         /// Creates a join token, which enrolls one daemon.
         pub async fn token(
             &mut self,
             request: impl tonic::IntoRequest<super::TokenRequest>,
         ) -> std::result::Result<tonic::Response<super::TokenResponse>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/Token",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "Token"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/Token", request.into_request()).await
         }
         /// Cancels all unused join tokens.
         pub async fn cancel_tokens(
             &mut self,
             request: impl tonic::IntoRequest<super::CancelTokensRequest>,
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/CancelTokens",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "CancelTokens"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/CancelTokens", request.into_request()).await
         }
         /// Lists the enrolled metads.
         pub async fn list_metads(
             &mut self,
             request: impl tonic::IntoRequest<super::ListMetadsRequest>,
         ) -> std::result::Result<tonic::Response<super::Metads>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/ListMetads",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "ListMetads"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListMetads", request.into_request()).await
         }
         /// Makes a standby a voter, or changes the address of a voter.
         pub async fn add_metad(
             &mut self,
             request: impl tonic::IntoRequest<super::AddMetadRequest>,
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/AddMetad",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "AddMetad"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/AddMetad", request.into_request()).await
         }
         /// Changes the addresses of members. It works without a leader: any metad passes the addresses on to the
         /// others, so that they can elect one, and then redirects the caller like any other call.
@@ -219,112 +144,35 @@ pub mod cluster_service_client {
             &mut self,
             request: impl tonic::IntoRequest<super::SetMetadAddressesRequest>,
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/SetMetadAddresses",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new("blockd.v1.ClusterService", "SetMetadAddresses"),
-                );
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/SetMetadAddresses", request.into_request()).await
         }
         /// Removes a metad from the Raft group and revokes its certificate.
         pub async fn remove_metad(
             &mut self,
             request: impl tonic::IntoRequest<super::RemoveMetadRequest>,
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/RemoveMetad",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "RemoveMetad"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/RemoveMetad", request.into_request()).await
         }
         /// Issues a client certificate.
         pub async fn create_user(
             &mut self,
             request: impl tonic::IntoRequest<super::CreateUserRequest>,
         ) -> std::result::Result<tonic::Response<super::Certificates>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/CreateUser",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "CreateUser"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/CreateUser", request.into_request()).await
         }
         /// Lists the users.
         pub async fn list_users(
             &mut self,
             request: impl tonic::IntoRequest<super::ListUsersRequest>,
         ) -> std::result::Result<tonic::Response<super::Users>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/ListUsers",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "ListUsers"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListUsers", request.into_request()).await
         }
         /// Deletes a user, which revokes the certificate.
         pub async fn delete_user(
             &mut self,
             request: impl tonic::IntoRequest<super::DeleteUserRequest>,
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/DeleteUser",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "DeleteUser"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/DeleteUser", request.into_request()).await
         }
         /// Takes one step of replacing the certificate authority. Repeat the call until no daemon is behind.
         pub async fn rotate_ca(
@@ -334,22 +182,7 @@ pub mod cluster_service_client {
             tonic::Response<super::RotateCaResponse>,
             tonic::Status,
         > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/RotateCa",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "RotateCa"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/RotateCa", request.into_request()).await
         }
         /// Streams a consistent copy of all metadata.
         pub async fn backup(
@@ -381,88 +214,28 @@ pub mod cluster_service_client {
             &mut self,
             request: impl tonic::IntoRequest<super::AdoptVolumeRequest>,
         ) -> std::result::Result<tonic::Response<super::VolumeCreated>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/AdoptVolume",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "AdoptVolume"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/AdoptVolume", request.into_request()).await
         }
         /// After a recovery, erases a volume that was found on the drives.
         pub async fn discard_found(
             &mut self,
             request: impl tonic::IntoRequest<super::DiscardFoundRequest>,
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/DiscardFound",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "DiscardFound"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/DiscardFound", request.into_request()).await
         }
         /// After a recovery, stops waiting for the inventory of a drive that is permanently lost.
         pub async fn lose_drive(
             &mut self,
             request: impl tonic::IntoRequest<super::LoseDriveRequest>,
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/LoseDrive",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "LoseDrive"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/LoseDrive", request.into_request()).await
         }
         /// Returns the health and capacity of the cluster.
         pub async fn status(
             &mut self,
             request: impl tonic::IntoRequest<super::StatusRequest>,
         ) -> std::result::Result<tonic::Response<super::ClusterStatus>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/Status",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "Status"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/Status", request.into_request()).await
         }
         /// Streams the health and capacity of the cluster.
         pub async fn watch_status(
@@ -494,66 +267,21 @@ pub mod cluster_service_client {
             &mut self,
             request: impl tonic::IntoRequest<super::GetConfigRequest>,
         ) -> std::result::Result<tonic::Response<super::Settings>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/GetConfig",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "GetConfig"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/GetConfig", request.into_request()).await
         }
         /// Changes one cluster setting and returns all settings.
         pub async fn set_config(
             &mut self,
             request: impl tonic::IntoRequest<super::SetConfigRequest>,
         ) -> std::result::Result<tonic::Response<super::Settings>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/SetConfig",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "SetConfig"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/SetConfig", request.into_request()).await
         }
         /// Returns entries of the cluster's event log.
         pub async fn list_events(
             &mut self,
             request: impl tonic::IntoRequest<super::ListEventsRequest>,
         ) -> std::result::Result<tonic::Response<super::Events>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/ListEvents",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "ListEvents"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListEvents", request.into_request()).await
         }
         /// Streams the response of `ListEvents`, and then all later events.
         pub async fn watch_events(
@@ -585,66 +313,21 @@ pub mod cluster_service_client {
             &mut self,
             request: impl tonic::IntoRequest<super::ListAuditRequest>,
         ) -> std::result::Result<tonic::Response<super::AuditLog>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/ListAudit",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "ListAudit"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListAudit", request.into_request()).await
         }
         /// Appends a record that belongs to no change, such as a denial. Only metads may call it.
         pub async fn record_audit(
             &mut self,
             request: impl tonic::IntoRequest<super::RecordAuditRequest>,
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/RecordAudit",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "RecordAudit"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/RecordAudit", request.into_request()).await
         }
         /// Returns the health, capacity and current I/O of the whole cluster. The result is at most two seconds old.
         pub async fn sample(
             &mut self,
             request: impl tonic::IntoRequest<super::SampleRequest>,
         ) -> std::result::Result<tonic::Response<super::ClusterSample>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/Sample",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "Sample"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/Sample", request.into_request()).await
         }
         /// Streams a sample every two seconds.
         pub async fn watch_samples(
@@ -676,22 +359,7 @@ pub mod cluster_service_client {
             &mut self,
             request: impl tonic::IntoRequest<super::ExamineRequest>,
         ) -> std::result::Result<tonic::Response<super::Examination>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/Examine",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "Examine"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/Examine", request.into_request()).await
         }
         /// Checks the cluster or one volume, and names the cause of any problem. It changes nothing, and takes up to half a
         /// minute. The checks that the caller's role does not allow are listed as not checked.
@@ -699,22 +367,7 @@ pub mod cluster_service_client {
             &mut self,
             request: impl tonic::IntoRequest<super::DiagnoseRequest>,
         ) -> std::result::Result<tonic::Response<super::Diagnosis>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/Diagnose",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "Diagnose"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/Diagnose", request.into_request()).await
         }
         /// Creates and changes objects as a configuration file describes them. Each change is a call of its own, which is
         /// authorized and audited for the caller. The leader applies one file at a time, and finishes it even if the client
@@ -723,110 +376,35 @@ pub mod cluster_service_client {
             &mut self,
             request: impl tonic::IntoRequest<super::ApplyConfigRequest>,
         ) -> std::result::Result<tonic::Response<super::ConfigChanges>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/ApplyConfig",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "ApplyConfig"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ApplyConfig", request.into_request()).await
         }
         /// Describes the objects that the caller may see as a configuration file.
         pub async fn export_config(
             &mut self,
             request: impl tonic::IntoRequest<super::ExportConfigRequest>,
         ) -> std::result::Result<tonic::Response<super::ExportedConfig>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/ExportConfig",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "ExportConfig"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ExportConfig", request.into_request()).await
         }
         /// Creates a token for the dashboard, the HTTP API and the metrics pages.
         pub async fn create_api_token(
             &mut self,
             request: impl tonic::IntoRequest<super::CreateApiTokenRequest>,
         ) -> std::result::Result<tonic::Response<super::ApiToken>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/CreateApiToken",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "CreateApiToken"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/CreateApiToken", request.into_request()).await
         }
         /// Lists the API tokens.
         pub async fn list_api_tokens(
             &mut self,
             request: impl tonic::IntoRequest<super::ListApiTokensRequest>,
         ) -> std::result::Result<tonic::Response<super::ApiTokens>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/ListApiTokens",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "ListApiTokens"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListApiTokens", request.into_request()).await
         }
         /// Revokes an API token, which also ends the dashboard sessions that were opened with it.
         pub async fn revoke_api_token(
             &mut self,
             request: impl tonic::IntoRequest<super::RevokeApiTokenRequest>,
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/RevokeApiToken",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "RevokeApiToken"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/RevokeApiToken", request.into_request()).await
         }
         /// Looks up an API token by the digest of its secret.
         pub async fn check_api_token(
@@ -836,550 +414,175 @@ pub mod cluster_service_client {
             tonic::Response<super::CheckApiTokenResponse>,
             tonic::Status,
         > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/CheckApiToken",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "CheckApiToken"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/CheckApiToken", request.into_request()).await
         }
         /// Sets or removes the URL to which changes of the cluster's health are posted.
         pub async fn set_webhook(
             &mut self,
             request: impl tonic::IntoRequest<super::SetWebhookRequest>,
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/SetWebhook",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "SetWebhook"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/SetWebhook", request.into_request()).await
         }
         /// Describes the webhook, and optionally posts a test message to it.
         pub async fn show_webhook(
             &mut self,
             request: impl tonic::IntoRequest<super::ShowWebhookRequest>,
         ) -> std::result::Result<tonic::Response<super::Webhook>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/ShowWebhook",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "ShowWebhook"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ShowWebhook", request.into_request()).await
         }
         /// Lists all nodes.
         pub async fn list_nodes(
             &mut self,
             request: impl tonic::IntoRequest<super::ListNodesRequest>,
         ) -> std::result::Result<tonic::Response<super::Nodes>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/ListNodes",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "ListNodes"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListNodes", request.into_request()).await
         }
         /// Returns one node.
         pub async fn show_node(
             &mut self,
             request: impl tonic::IntoRequest<super::ShowNodeRequest>,
         ) -> std::result::Result<tonic::Response<super::Node>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/ShowNode",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "ShowNode"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ShowNode", request.into_request()).await
         }
         /// Adds a node ahead of its first registration.
         pub async fn add_node(
             &mut self,
             request: impl tonic::IntoRequest<super::AddNodeRequest>,
         ) -> std::result::Result<tonic::Response<super::Node>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/AddNode",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "AddNode"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/AddNode", request.into_request()).await
         }
         /// Starts a job that moves all replicas off a node, or returns a drained node to service.
         pub async fn drain_node(
             &mut self,
             request: impl tonic::IntoRequest<super::DrainNodeRequest>,
         ) -> std::result::Result<tonic::Response<super::DrainResponse>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/DrainNode",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "DrainNode"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/DrainNode", request.into_request()).await
         }
         /// Removes a node from the cluster.
         pub async fn remove_node(
             &mut self,
             request: impl tonic::IntoRequest<super::RemoveNodeRequest>,
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/RemoveNode",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "RemoveNode"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/RemoveNode", request.into_request()).await
         }
         /// Lets a host with a new state directory register as a node that is down, and shuts out the old host.
         pub async fn readmit_node(
             &mut self,
             request: impl tonic::IntoRequest<super::ReadmitNodeRequest>,
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/ReadmitNode",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "ReadmitNode"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ReadmitNode", request.into_request()).await
         }
         /// Revokes the certificate of a node, even a running one, and cancels all unused join tokens.
         pub async fn revoke_node(
             &mut self,
             request: impl tonic::IntoRequest<super::RevokeNodeRequest>,
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/RevokeNode",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "RevokeNode"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/RevokeNode", request.into_request()).await
         }
         /// Returns the cluster's feature level and the release of every daemon.
         pub async fn list_versions(
             &mut self,
             request: impl tonic::IntoRequest<super::ListVersionsRequest>,
         ) -> std::result::Result<tonic::Response<super::Versions>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/ListVersions",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "ListVersions"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListVersions", request.into_request()).await
         }
         /// Starts or ends the maintenance of a node. Its replicas are not rebuilt meanwhile, however long it is down.
         pub async fn set_maintenance(
             &mut self,
             request: impl tonic::IntoRequest<super::SetMaintenanceRequest>,
         ) -> std::result::Result<tonic::Response<super::Node>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/SetMaintenance",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "SetMaintenance"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/SetMaintenance", request.into_request()).await
         }
         /// Reports what would become unavailable if a node were stopped. It changes nothing.
         pub async fn check_stop(
             &mut self,
             request: impl tonic::IntoRequest<super::CheckStopRequest>,
         ) -> std::result::Result<tonic::Response<super::StopCheck>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/CheckStop",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "CheckStop"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/CheckStop", request.into_request()).await
         }
         /// Records a formatted drive. blockd normally does this itself when it registers.
         pub async fn add_drive(
             &mut self,
             request: impl tonic::IntoRequest<super::AddDriveToNodeRequest>,
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/AddDrive",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "AddDrive"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/AddDrive", request.into_request()).await
         }
         /// Lists all drives.
         pub async fn list_drives(
             &mut self,
             request: impl tonic::IntoRequest<super::ListDrivesRequest>,
         ) -> std::result::Result<tonic::Response<super::Drives>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/ListDrives",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "ListDrives"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListDrives", request.into_request()).await
         }
         /// Returns one drive.
         pub async fn show_drive(
             &mut self,
             request: impl tonic::IntoRequest<super::ShowDriveRequest>,
         ) -> std::result::Result<tonic::Response<super::Drive>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/ShowDrive",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "ShowDrive"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ShowDrive", request.into_request()).await
         }
         /// Starts a job that moves all replicas off a drive, or returns a drained drive to service.
         pub async fn drain_drive(
             &mut self,
             request: impl tonic::IntoRequest<super::DrainDriveRequest>,
         ) -> std::result::Result<tonic::Response<super::DrainResponse>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/DrainDrive",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "DrainDrive"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/DrainDrive", request.into_request()).await
         }
         /// Starts a job that spreads replicas evenly over the drives. Adding a drive starts one automatically.
         pub async fn balance(
             &mut self,
             request: impl tonic::IntoRequest<super::BalanceRequest>,
         ) -> std::result::Result<tonic::Response<super::Job>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/Balance",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "Balance"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/Balance", request.into_request()).await
         }
         /// Lists the pools with their capacity.
         pub async fn list_pools(
             &mut self,
             request: impl tonic::IntoRequest<super::ListPoolsRequest>,
         ) -> std::result::Result<tonic::Response<super::Pools>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/ListPools",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "ListPools"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListPools", request.into_request()).await
         }
         /// Puts drives into a pool, which it can create. Returns a job if replicas have to move off the drives.
         pub async fn assign_drives(
             &mut self,
             request: impl tonic::IntoRequest<super::AssignDrivesRequest>,
         ) -> std::result::Result<tonic::Response<super::DrainResponse>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/AssignDrives",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "AssignDrives"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/AssignDrives", request.into_request()).await
         }
         /// Deletes a pool that has no drives and that nothing refers to.
         pub async fn delete_pool(
             &mut self,
             request: impl tonic::IntoRequest<super::DeletePoolRequest>,
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/DeletePool",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "DeletePool"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/DeletePool", request.into_request()).await
         }
         /// Overrides the detected media type of a drive.
         pub async fn set_drive_media(
             &mut self,
             request: impl tonic::IntoRequest<super::SetDriveMediaRequest>,
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/SetDriveMedia",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "SetDriveMedia"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/SetDriveMedia", request.into_request()).await
         }
         /// Changes the placement of a volume. Returns a job if replicas have to move.
         pub async fn move_volume(
             &mut self,
             request: impl tonic::IntoRequest<super::MoveVolumeRequest>,
         ) -> std::result::Result<tonic::Response<super::DrainResponse>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/MoveVolume",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "MoveVolume"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/MoveVolume", request.into_request()).await
         }
         /// Removes a drive from the cluster.
         pub async fn remove_drive(
             &mut self,
             request: impl tonic::IntoRequest<super::RemoveDriveRequest>,
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/RemoveDrive",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "RemoveDrive"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/RemoveDrive", request.into_request()).await
         }
         /// Returns records, optionally once they have changed.
         pub async fn list_records(
             &mut self,
             request: impl tonic::IntoRequest<super::ListRecordsRequest>,
         ) -> std::result::Result<tonic::Response<super::Records>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/ListRecords",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "ListRecords"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListRecords", request.into_request()).await
         }
         /// Writes and deletes records, and changes holds, atomically.
         pub async fn commit_records(
@@ -1389,44 +592,14 @@ pub mod cluster_service_client {
             tonic::Response<super::RecordsCommitted>,
             tonic::Status,
         > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/CommitRecords",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "CommitRecords"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/CommitRecords", request.into_request()).await
         }
         /// Lists the backup repositories.
         pub async fn list_repositories(
             &mut self,
             request: impl tonic::IntoRequest<super::ListRequest>,
         ) -> std::result::Result<tonic::Response<super::Repositories>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/ListRepositories",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "ListRepositories"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListRepositories", request.into_request()).await
         }
         /// Returns the key and the credentials of a repository, with which all its backups can be read.
         pub async fn show_repository_access(
@@ -1436,1094 +609,343 @@ pub mod cluster_service_client {
             tonic::Response<super::RepositoryAccess>,
             tonic::Status,
         > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/ShowRepositoryAccess",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new("blockd.v1.ClusterService", "ShowRepositoryAccess"),
-                );
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ShowRepositoryAccess", request.into_request()).await
         }
         /// Creates a repository, or adds one that exists. The cluster forgets it again if the job cannot open it.
         pub async fn add_repository(
             &mut self,
             request: impl tonic::IntoRequest<super::AddRepositoryRequest>,
         ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/AddRepository",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "AddRepository"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/AddRepository", request.into_request()).await
         }
         /// Changes the credentials or the bandwidth limit of a repository. Running jobs keep the old values.
         pub async fn set_repository(
             &mut self,
             request: impl tonic::IntoRequest<super::SetRepositoryRequest>,
         ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/SetRepository",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "SetRepository"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/SetRepository", request.into_request()).await
         }
         /// Makes the cluster forget a repository and its key. The backups are left as they are.
         pub async fn remove_repository(
             &mut self,
             request: impl tonic::IntoRequest<super::NameRequest>,
         ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/RemoveRepository",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "RemoveRepository"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/RemoveRepository", request.into_request()).await
         }
         /// Reads the list of a repository's backups again.
         pub async fn scan_repository(
             &mut self,
             request: impl tonic::IntoRequest<super::NameRequest>,
         ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/ScanRepository",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "ScanRepository"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ScanRepository", request.into_request()).await
         }
         /// Lists backups. A project's members see only those of the project's volumes, including the ones in the trash.
         pub async fn list_backups(
             &mut self,
             request: impl tonic::IntoRequest<super::ListBackupsRequest>,
         ) -> std::result::Result<tonic::Response<super::Backups>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/ListBackups",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "ListBackups"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListBackups", request.into_request()).await
         }
         /// Lists the latest backup of each volume that has one, or that a policy has selected.
         pub async fn list_latest_backups(
             &mut self,
             request: impl tonic::IntoRequest<super::ListByVolumeRequest>,
         ) -> std::result::Result<tonic::Response<super::LatestBackups>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/ListLatestBackups",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new("blockd.v1.ClusterService", "ListLatestBackups"),
-                );
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListLatestBackups", request.into_request()).await
         }
         /// Lists the latest restore drill of each volume.
         pub async fn list_drills(
             &mut self,
             request: impl tonic::IntoRequest<super::ListByVolumeRequest>,
         ) -> std::result::Result<tonic::Response<super::Drills>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/ListDrills",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "ListDrills"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListDrills", request.into_request()).await
         }
         /// Lists the backup daemons that have started and have not shut down.
         pub async fn list_backup_daemons(
             &mut self,
             request: impl tonic::IntoRequest<super::ListRequest>,
         ) -> std::result::Result<tonic::Response<super::BackupDaemons>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/ListBackupDaemons",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new("blockd.v1.ClusterService", "ListBackupDaemons"),
-                );
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListBackupDaemons", request.into_request()).await
         }
         /// Starts backups. They do not expire, and run no hooks.
         pub async fn start_backup(
             &mut self,
             request: impl tonic::IntoRequest<super::StartBackupRequest>,
         ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/StartBackup",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "StartBackup"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/StartBackup", request.into_request()).await
         }
         /// Starts to restore a backup into a new volume.
         pub async fn start_restore(
             &mut self,
             request: impl tonic::IntoRequest<super::StartRestoreRequest>,
         ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/StartRestore",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "StartRestore"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/StartRestore", request.into_request()).await
         }
         /// Starts to restore a backup into a scratch volume, and to check it.
         pub async fn start_drill(
             &mut self,
             request: impl tonic::IntoRequest<super::StartDrillRequest>,
         ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/StartDrill",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "StartDrill"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/StartDrill", request.into_request()).await
         }
         /// Starts to check backups. The job is done even if it finds damage, which its result lists.
         pub async fn verify_backups(
             &mut self,
             request: impl tonic::IntoRequest<super::VerifyBackupsRequest>,
         ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/VerifyBackups",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "VerifyBackups"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/VerifyBackups", request.into_request()).await
         }
         /// Starts to free the space that no backup uses, and optionally expires a volume's backups first.
         pub async fn prune_backups(
             &mut self,
             request: impl tonic::IntoRequest<super::PruneBackupsRequest>,
         ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/PruneBackups",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "PruneBackups"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/PruneBackups", request.into_request()).await
         }
         /// Starts to delete backups.
         pub async fn delete_backups(
             &mut self,
             request: impl tonic::IntoRequest<super::DeleteBackupsRequest>,
         ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/DeleteBackups",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "DeleteBackups"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/DeleteBackups", request.into_request()).await
         }
         /// Lists the backup policies.
         pub async fn list_backup_policies(
             &mut self,
             request: impl tonic::IntoRequest<super::ListRequest>,
         ) -> std::result::Result<tonic::Response<super::BackupPolicies>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/ListBackupPolicies",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new("blockd.v1.ClusterService", "ListBackupPolicies"),
-                );
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListBackupPolicies", request.into_request()).await
         }
         /// Creates or replaces a backup policy.
         pub async fn set_backup_policy(
             &mut self,
             request: impl tonic::IntoRequest<super::SetBackupPolicyRequest>,
         ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/SetBackupPolicy",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "SetBackupPolicy"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/SetBackupPolicy", request.into_request()).await
         }
         /// Deletes a backup policy. Its backups and snapshots are kept, and no longer expire.
         pub async fn delete_backup_policy(
             &mut self,
             request: impl tonic::IntoRequest<super::NameRequest>,
         ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/DeleteBackupPolicy",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new("blockd.v1.ClusterService", "DeleteBackupPolicy"),
-                );
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/DeleteBackupPolicy", request.into_request()).await
         }
         /// Runs a backup policy now, with its hooks and its retention.
         pub async fn run_backup_policy(
             &mut self,
             request: impl tonic::IntoRequest<super::NameRequest>,
         ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/RunBackupPolicy",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "RunBackupPolicy"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/RunBackupPolicy", request.into_request()).await
         }
         /// Lists the standbys with their lag.
         pub async fn list_standbys(
             &mut self,
             request: impl tonic::IntoRequest<super::ListRequest>,
         ) -> std::result::Result<tonic::Response<super::Standbys>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/ListStandbys",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "ListStandbys"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListStandbys", request.into_request()).await
         }
         /// Keeps volumes current from the backups that another cluster makes.
         pub async fn add_standbys(
             &mut self,
             request: impl tonic::IntoRequest<super::AddStandbysRequest>,
         ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/AddStandbys",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "AddStandbys"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/AddStandbys", request.into_request()).await
         }
         /// Updates standbys now, together with the other members of their groups.
         pub async fn sync_standbys(
             &mut self,
             request: impl tonic::IntoRequest<super::StandbysRequest>,
         ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/SyncStandbys",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "SyncStandbys"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/SyncStandbys", request.into_request()).await
         }
         /// Takes standbys over from the other cluster, and makes them writable.
         pub async fn promote_standbys(
             &mut self,
             request: impl tonic::IntoRequest<super::PromoteStandbysRequest>,
         ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/PromoteStandbys",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "PromoteStandbys"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/PromoteStandbys", request.into_request()).await
         }
         /// Stops updating standbys, and removes equal patterns. The volumes remain and become writable.
         pub async fn remove_standbys(
             &mut self,
             request: impl tonic::IntoRequest<super::StandbysRequest>,
         ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/RemoveStandbys",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "RemoveStandbys"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/RemoveStandbys", request.into_request()).await
         }
         /// Lists the tiers with their usage and cost.
         pub async fn list_tiers(
             &mut self,
             request: impl tonic::IntoRequest<super::ListRequest>,
         ) -> std::result::Result<tonic::Response<super::Tiers>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/ListTiers",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "ListTiers"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListTiers", request.into_request()).await
         }
         /// Lists the tier of each volume.
         pub async fn list_volume_tiers(
             &mut self,
             request: impl tonic::IntoRequest<super::ListByVolumeRequest>,
         ) -> std::result::Result<tonic::Response<super::VolumeTiers>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/ListVolumeTiers",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "ListVolumeTiers"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListVolumeTiers", request.into_request()).await
         }
         /// Sets up or changes a tier. No volume moves.
         pub async fn set_tier(
             &mut self,
             request: impl tonic::IntoRequest<super::SetTierRequest>,
         ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/SetTier",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "SetTier"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/SetTier", request.into_request()).await
         }
         /// Removes the settings of a tier. Its volumes stay where they are.
         pub async fn unset_tier(
             &mut self,
             request: impl tonic::IntoRequest<super::UnsetTierRequest>,
         ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/UnsetTier",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "UnsetTier"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/UnsetTier", request.into_request()).await
         }
         /// Moves a volume to another tier. A cold volume is recalled.
         pub async fn move_to_tier(
             &mut self,
             request: impl tonic::IntoRequest<super::MoveToTierRequest>,
         ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/MoveToTier",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "MoveToTier"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/MoveToTier", request.into_request()).await
         }
         /// Brings a cold volume back into the pool that it has left.
         pub async fn recall_volume(
             &mut self,
             request: impl tonic::IntoRequest<super::RecallVolumeRequest>,
         ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/RecallVolume",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "RecallVolume"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/RecallVolume", request.into_request()).await
         }
         /// Lists the lifecycle rules.
         pub async fn list_lifecycle_rules(
             &mut self,
             request: impl tonic::IntoRequest<super::ListRequest>,
         ) -> std::result::Result<tonic::Response<super::LifecycleRules>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/ListLifecycleRules",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new("blockd.v1.ClusterService", "ListLifecycleRules"),
-                );
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListLifecycleRules", request.into_request()).await
         }
         /// Creates or replaces a lifecycle rule. The rules are next applied an hour later.
         pub async fn set_lifecycle_rule(
             &mut self,
             request: impl tonic::IntoRequest<super::SetLifecycleRuleRequest>,
         ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/SetLifecycleRule",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "SetLifecycleRule"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/SetLifecycleRule", request.into_request()).await
         }
         /// Enables or disables a lifecycle rule.
         pub async fn enable_lifecycle_rule(
             &mut self,
             request: impl tonic::IntoRequest<super::EnableLifecycleRuleRequest>,
         ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/EnableLifecycleRule",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new("blockd.v1.ClusterService", "EnableLifecycleRule"),
-                );
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/EnableLifecycleRule", request.into_request()).await
         }
         /// Deletes a lifecycle rule. The volumes stay where they are.
         pub async fn delete_lifecycle_rule(
             &mut self,
             request: impl tonic::IntoRequest<super::NameRequest>,
         ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/DeleteLifecycleRule",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new("blockd.v1.ClusterService", "DeleteLifecycleRule"),
-                );
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/DeleteLifecycleRule", request.into_request()).await
         }
         /// Returns what the lifecycle rules ask for. Nothing is changed.
         pub async fn plan_lifecycle(
             &mut self,
             request: impl tonic::IntoRequest<super::PlanLifecycleRequest>,
         ) -> std::result::Result<tonic::Response<super::LifecyclePlan>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/PlanLifecycle",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "PlanLifecycle"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/PlanLifecycle", request.into_request()).await
         }
         /// Applies the lifecycle rules now.
         pub async fn run_lifecycle(
             &mut self,
             request: impl tonic::IntoRequest<super::ActionRequest>,
         ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/RunLifecycle",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "RunLifecycle"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/RunLifecycle", request.into_request()).await
         }
         /// Returns the settings of the read caches.
         pub async fn show_cache(
             &mut self,
             request: impl tonic::IntoRequest<super::ListRequest>,
         ) -> std::result::Result<tonic::Response<super::CacheConfig>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/ShowCache",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "ShowCache"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ShowCache", request.into_request()).await
         }
         /// Changes settings of the read caches.
         pub async fn set_cache(
             &mut self,
             request: impl tonic::IntoRequest<super::SetCacheRequest>,
         ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/SetCache",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "SetCache"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/SetCache", request.into_request()).await
         }
         /// Empties all read caches within a few seconds.
         pub async fn clear_cache(
             &mut self,
             request: impl tonic::IntoRequest<super::ActionRequest>,
         ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/ClearCache",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "ClearCache"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ClearCache", request.into_request()).await
         }
         /// Deletes a record that metad cannot read, by its key. Backups are paused while there is one.
         pub async fn discard_record(
             &mut self,
             request: impl tonic::IntoRequest<super::NameRequest>,
         ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/DiscardRecord",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "DiscardRecord"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/DiscardRecord", request.into_request()).await
         }
         /// Queues work that a backup daemon has found, together with changes of records.
         pub async fn submit_work(
             &mut self,
             request: impl tonic::IntoRequest<super::SubmitWorkRequest>,
         ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/SubmitWork",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "SubmitWork"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/SubmitWork", request.into_request()).await
         }
         /// Lists the data keys, and checks whether each metad can unwrap them.
         pub async fn list_keys(
             &mut self,
             request: impl tonic::IntoRequest<super::ListKeysRequest>,
         ) -> std::result::Result<tonic::Response<super::Keys>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/ListKeys",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "ListKeys"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListKeys", request.into_request()).await
         }
         /// Wraps all data keys with the newest wrapping key. No data is rewritten.
         pub async fn rotate_keys(
             &mut self,
             request: impl tonic::IntoRequest<super::RotateKeysRequest>,
         ) -> std::result::Result<tonic::Response<super::KeysRotated>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/RotateKeys",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "RotateKeys"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/RotateKeys", request.into_request()).await
         }
         /// Returns the wrapped data keys as a file.
         pub async fn export_keys(
             &mut self,
             request: impl tonic::IntoRequest<super::ExportKeysRequest>,
         ) -> std::result::Result<tonic::Response<super::KeyExport>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/ExportKeys",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "ExportKeys"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ExportKeys", request.into_request()).await
         }
         /// Adds the keys of an export, and wraps them with the newest wrapping key.
         pub async fn import_keys(
             &mut self,
             request: impl tonic::IntoRequest<super::KeyExport>,
         ) -> std::result::Result<tonic::Response<super::KeysImported>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/ImportKeys",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "ImportKeys"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ImportKeys", request.into_request()).await
         }
         /// Destroys a data key that no volume needs.
         pub async fn erase_key(
             &mut self,
             request: impl tonic::IntoRequest<super::EraseKeyRequest>,
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/EraseKey",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "EraseKey"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/EraseKey", request.into_request()).await
         }
         /// Creates a volume.
         pub async fn create_volume(
             &mut self,
             request: impl tonic::IntoRequest<super::CreateVolumeRequest>,
         ) -> std::result::Result<tonic::Response<super::VolumeCreated>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/CreateVolume",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "CreateVolume"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/CreateVolume", request.into_request()).await
         }
         /// Lists all volumes.
         pub async fn list_volumes(
             &mut self,
             request: impl tonic::IntoRequest<super::ListVolumesRequest>,
         ) -> std::result::Result<tonic::Response<super::Volumes>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/ListVolumes",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "ListVolumes"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListVolumes", request.into_request()).await
         }
         /// Returns one volume and a range of its chunks.
         pub async fn show_volume(
             &mut self,
             request: impl tonic::IntoRequest<super::ShowVolumeRequest>,
         ) -> std::result::Result<tonic::Response<super::VolumeDetail>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/ShowVolume",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "ShowVolume"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ShowVolume", request.into_request()).await
         }
         /// Waits up to one second for a volume to reach a state. To wait longer, call it repeatedly.
         pub async fn wait_volume(
@@ -2533,22 +955,7 @@ pub mod cluster_service_client {
             tonic::Response<super::ConditionResponse>,
             tonic::Status,
         > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/WaitVolume",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "WaitVolume"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/WaitVolume", request.into_request()).await
         }
         /// Changes the size of a volume. Growing returns at once, and the volume's session completes it. Shrinking
         /// starts a job, which ends when the size is set or when data is found beyond the new end.
@@ -2556,66 +963,21 @@ pub mod cluster_service_client {
             &mut self,
             request: impl tonic::IntoRequest<super::ResizeVolumeRequest>,
         ) -> std::result::Result<tonic::Response<super::VolumeResized>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/ResizeVolume",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "ResizeVolume"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ResizeVolume", request.into_request()).await
         }
         /// Renames a volume. Fails while a guest is attached.
         pub async fn rename_volume(
             &mut self,
             request: impl tonic::IntoRequest<super::RenameVolumeRequest>,
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/RenameVolume",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "RenameVolume"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/RenameVolume", request.into_request()).await
         }
         /// Changes settings of a volume, which may be attached. Replicas are added or removed in the background.
         pub async fn set_volume(
             &mut self,
             request: impl tonic::IntoRequest<super::SetVolumeRequest>,
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/SetVolume",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "SetVolume"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/SetVolume", request.into_request()).await
         }
         /// Disconnects the volume's NBD clients so that they reconnect and learn its new size. If `reached` is
         /// false, the session does not know the new size yet and the caller should retry.
@@ -2626,22 +988,7 @@ pub mod cluster_service_client {
             tonic::Response<super::ConditionResponse>,
             tonic::Status,
         > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/ReconnectVolume",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "ReconnectVolume"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ReconnectVolume", request.into_request()).await
         }
         /// Allows a node to open a volume that is attached elsewhere, for live migration. If `reached` is false, the
         /// volume is not attached elsewhere.
@@ -2652,198 +999,63 @@ pub mod cluster_service_client {
             tonic::Response<super::ConditionResponse>,
             tonic::Status,
         > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/MigrateVolume",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "MigrateVolume"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/MigrateVolume", request.into_request()).await
         }
         /// Moves a volume to the trash for the time given by the `trash` setting, or erases it immediately.
         pub async fn delete_volume(
             &mut self,
             request: impl tonic::IntoRequest<super::DeleteVolumeRequest>,
         ) -> std::result::Result<tonic::Response<super::VolumeDeleted>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/DeleteVolume",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "DeleteVolume"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/DeleteVolume", request.into_request()).await
         }
         /// Lists replicas that no volume needs, by drive, and the volumes that a recovery found.
         pub async fn list_orphans(
             &mut self,
             request: impl tonic::IntoRequest<super::ListOrphansRequest>,
         ) -> std::result::Result<tonic::Response<super::OrphanList>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/ListOrphans",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "ListOrphans"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListOrphans", request.into_request()).await
         }
         /// Lists the volumes in the trash.
         pub async fn list_trash(
             &mut self,
             request: impl tonic::IntoRequest<super::ListTrashRequest>,
         ) -> std::result::Result<tonic::Response<super::Trash>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/ListTrash",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "ListTrash"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListTrash", request.into_request()).await
         }
         /// Restores a volume from the trash.
         pub async fn restore_volume(
             &mut self,
             request: impl tonic::IntoRequest<super::RestoreVolumeRequest>,
         ) -> std::result::Result<tonic::Response<super::VolumeCreated>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/RestoreVolume",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "RestoreVolume"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/RestoreVolume", request.into_request()).await
         }
         /// Erases a volume in the trash before its retention ends.
         pub async fn purge_volume(
             &mut self,
             request: impl tonic::IntoRequest<super::PurgeVolumeRequest>,
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/PurgeVolume",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "PurgeVolume"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/PurgeVolume", request.into_request()).await
         }
         /// Lets a volume resume service although writes that were not flushed before a power failure may be lost.
         pub async fn accept_loss(
             &mut self,
             request: impl tonic::IntoRequest<super::AcceptLossRequest>,
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/AcceptLoss",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "AcceptLoss"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/AcceptLoss", request.into_request()).await
         }
         /// Describes what `AcceptStale` would give up. It fails for the same reasons, and changes nothing.
         pub async fn plan_accept_stale(
             &mut self,
             request: impl tonic::IntoRequest<super::PlanAcceptStaleRequest>,
         ) -> std::result::Result<tonic::Response<super::StalePlan>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/PlanAcceptStale",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "PlanAcceptStale"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/PlanAcceptStale", request.into_request()).await
         }
         /// Makes the most recent stale replica in-sync for each chunk whose in-sync replicas are all lost.
         pub async fn accept_stale(
             &mut self,
             request: impl tonic::IntoRequest<super::AcceptStaleRequest>,
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/AcceptStale",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "AcceptStale"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/AcceptStale", request.into_request()).await
         }
         /// Creates a copy-on-write clone of a snapshot. When the source is a volume, its current state is sealed
         /// first, which takes at most a few seconds.
@@ -2851,198 +1063,63 @@ pub mod cluster_service_client {
             &mut self,
             request: impl tonic::IntoRequest<super::CloneVolumeRequest>,
         ) -> std::result::Result<tonic::Response<super::VolumeCreated>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/CloneVolume",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "CloneVolume"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/CloneVolume", request.into_request()).await
         }
         /// Rolls a volume back to one of its snapshots. Fails while a guest is attached.
         pub async fn rollback_volume(
             &mut self,
             request: impl tonic::IntoRequest<super::RollbackVolumeRequest>,
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/RollbackVolume",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "RollbackVolume"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/RollbackVolume", request.into_request()).await
         }
         /// Creates a snapshot policy, which takes and expires snapshots on a schedule.
         pub async fn create_policy(
             &mut self,
             request: impl tonic::IntoRequest<super::CreatePolicyRequest>,
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/CreatePolicy",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "CreatePolicy"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/CreatePolicy", request.into_request()).await
         }
         /// Lists snapshot policies.
         pub async fn list_policies(
             &mut self,
             request: impl tonic::IntoRequest<super::ListPoliciesRequest>,
         ) -> std::result::Result<tonic::Response<super::Policies>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/ListPolicies",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "ListPolicies"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListPolicies", request.into_request()).await
         }
         /// Deletes a snapshot policy.
         pub async fn delete_policy(
             &mut self,
             request: impl tonic::IntoRequest<super::DeletePolicyRequest>,
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/DeletePolicy",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "DeletePolicy"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/DeletePolicy", request.into_request()).await
         }
         /// Attaches a snapshot policy to a volume, or detaches it.
         pub async fn attach_policy(
             &mut self,
             request: impl tonic::IntoRequest<super::AttachPolicyRequest>,
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/AttachPolicy",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "AttachPolicy"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/AttachPolicy", request.into_request()).await
         }
         /// Limits the number of snapshots of a volume.
         pub async fn set_quota(
             &mut self,
             request: impl tonic::IntoRequest<super::SetQuotaRequest>,
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/SetQuota",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "SetQuota"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/SetQuota", request.into_request()).await
         }
         /// Allows a user to open a volume and its snapshots with NBD over TCP. It replaces an earlier grant.
         pub async fn grant_volume(
             &mut self,
             request: impl tonic::IntoRequest<super::GrantVolumeRequest>,
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/GrantVolume",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "GrantVolume"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/GrantVolume", request.into_request()).await
         }
         /// Removes a user's grant for a volume, if there is one, which ends the user's connections to it.
         pub async fn revoke_volume(
             &mut self,
             request: impl tonic::IntoRequest<super::RevokeVolumeRequest>,
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/RevokeVolume",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "RevokeVolume"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/RevokeVolume", request.into_request()).await
         }
         /// Makes the volume's session read and compare all replicas, and opens a session if there is none. Repeat
         /// the call with the same request id until `finished` is true.
@@ -3050,22 +1127,7 @@ pub mod cluster_service_client {
             &mut self,
             request: impl tonic::IntoRequest<super::VerifyVolumeRequest>,
         ) -> std::result::Result<tonic::Response<super::Verification>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/VerifyVolume",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "VerifyVolume"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/VerifyVolume", request.into_request()).await
         }
         /// Measures the space that a volume and its snapshots occupy. The nodes count in the background, so repeat
         /// the call with the same request id until `finished` is true.
@@ -3073,22 +1135,7 @@ pub mod cluster_service_client {
             &mut self,
             request: impl tonic::IntoRequest<super::MeasureVolumeRequest>,
         ) -> std::result::Result<tonic::Response<super::VolumeSpace>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/MeasureVolume",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "MeasureVolume"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/MeasureVolume", request.into_request()).await
         }
         /// Returns the properties of a volume, each with the source of its value.
         pub async fn get_properties(
@@ -3098,154 +1145,49 @@ pub mod cluster_service_client {
             tonic::Response<super::VolumeProperties>,
             tonic::Status,
         > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/GetProperties",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "GetProperties"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/GetProperties", request.into_request()).await
         }
         /// Creates or changes a project.
         pub async fn set_project(
             &mut self,
             request: impl tonic::IntoRequest<super::SetDefinitionRequest>,
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/SetProject",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "SetProject"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/SetProject", request.into_request()).await
         }
         /// Deletes a project that has no volumes, not even in the trash.
         pub async fn delete_project(
             &mut self,
             request: impl tonic::IntoRequest<super::DeleteDefinitionRequest>,
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/DeleteProject",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "DeleteProject"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/DeleteProject", request.into_request()).await
         }
         /// Lists the projects.
         pub async fn list_projects(
             &mut self,
             request: impl tonic::IntoRequest<super::ListDefinitionsRequest>,
         ) -> std::result::Result<tonic::Response<super::Projects>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/ListProjects",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "ListProjects"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListProjects", request.into_request()).await
         }
         /// Creates or changes a class.
         pub async fn set_class(
             &mut self,
             request: impl tonic::IntoRequest<super::SetDefinitionRequest>,
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/SetClass",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "SetClass"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/SetClass", request.into_request()).await
         }
         /// Deletes a class that is not in use, or resets a preset.
         pub async fn delete_class(
             &mut self,
             request: impl tonic::IntoRequest<super::DeleteDefinitionRequest>,
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/DeleteClass",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "DeleteClass"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/DeleteClass", request.into_request()).await
         }
         /// Lists the classes, including the presets.
         pub async fn list_classes(
             &mut self,
             request: impl tonic::IntoRequest<super::ListDefinitionsRequest>,
         ) -> std::result::Result<tonic::Response<super::Classes>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/ListClasses",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "ListClasses"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListClasses", request.into_request()).await
         }
         /// Starts a job that copies a clone's inherited data until the clone no longer needs its parent. If such a
         /// job is already running, returns that job.
@@ -3253,44 +1195,14 @@ pub mod cluster_service_client {
             &mut self,
             request: impl tonic::IntoRequest<super::FlattenVolumeRequest>,
         ) -> std::result::Result<tonic::Response<super::Job>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/FlattenVolume",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "FlattenVolume"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/FlattenVolume", request.into_request()).await
         }
         /// Lists background jobs.
         pub async fn list_jobs(
             &mut self,
             request: impl tonic::IntoRequest<super::ListJobsRequest>,
         ) -> std::result::Result<tonic::Response<super::Jobs>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/ListJobs",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "ListJobs"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListJobs", request.into_request()).await
         }
         /// Streams the list of jobs.
         pub async fn watch_jobs(
@@ -3322,22 +1234,7 @@ pub mod cluster_service_client {
             &mut self,
             request: impl tonic::IntoRequest<super::ShowJobRequest>,
         ) -> std::result::Result<tonic::Response<super::Job>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/ShowJob",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "ShowJob"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ShowJob", request.into_request()).await
         }
         /// Streams the state of a job until the job has ended.
         pub async fn watch_job(
@@ -3369,22 +1266,7 @@ pub mod cluster_service_client {
             &mut self,
             request: impl tonic::IntoRequest<super::CancelJobRequest>,
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/CancelJob",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "CancelJob"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/CancelJob", request.into_request()).await
         }
         /// Creates snapshots and returns when all are sealed, which takes at most a few seconds. Several names form
         /// a group: either all are sealed at the same instant, or none is created.
@@ -3392,154 +1274,49 @@ pub mod cluster_service_client {
             &mut self,
             request: impl tonic::IntoRequest<super::CreateSnapshotsRequest>,
         ) -> std::result::Result<tonic::Response<super::Snapshots>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/CreateSnapshots",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "CreateSnapshots"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/CreateSnapshots", request.into_request()).await
         }
         /// Lists snapshots.
         pub async fn list_snapshots(
             &mut self,
             request: impl tonic::IntoRequest<super::ListSnapshotsRequest>,
         ) -> std::result::Result<tonic::Response<super::Snapshots>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/ListSnapshots",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "ListSnapshots"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListSnapshots", request.into_request()).await
         }
         /// Returns one snapshot.
         pub async fn show_snapshot(
             &mut self,
             request: impl tonic::IntoRequest<super::ShowSnapshotRequest>,
         ) -> std::result::Result<tonic::Response<super::Snapshot>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/ShowSnapshot",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "ShowSnapshot"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ShowSnapshot", request.into_request()).await
         }
         /// Renames a snapshot.
         pub async fn rename_snapshot(
             &mut self,
             request: impl tonic::IntoRequest<super::RenameSnapshotRequest>,
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/RenameSnapshot",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "RenameSnapshot"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/RenameSnapshot", request.into_request()).await
         }
         /// Deletes a snapshot.
         pub async fn delete_snapshot(
             &mut self,
             request: impl tonic::IntoRequest<super::DeleteSnapshotRequest>,
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/DeleteSnapshot",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "DeleteSnapshot"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/DeleteSnapshot", request.into_request()).await
         }
         /// Sets or clears the time until which a snapshot cannot be deleted.
         pub async fn protect_snapshot(
             &mut self,
             request: impl tonic::IntoRequest<super::ProtectSnapshotRequest>,
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/ProtectSnapshot",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "ProtectSnapshot"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ProtectSnapshot", request.into_request()).await
         }
         /// Sets and removes labels of a snapshot.
         pub async fn label_snapshot(
             &mut self,
             request: impl tonic::IntoRequest<super::LabelSnapshotRequest>,
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/LabelSnapshot",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "LabelSnapshot"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/LabelSnapshot", request.into_request()).await
         }
         /// Lets a host of a container orchestrator use a volume. While the volume is published for writing, only that
         /// host can attach it. The call fails if another guest has it attached.
@@ -3547,66 +1324,21 @@ pub mod cluster_service_client {
             &mut self,
             request: impl tonic::IntoRequest<super::PublishVolumeRequest>,
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/PublishVolume",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "PublishVolume"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/PublishVolume", request.into_request()).await
         }
         /// Takes a volume from a host, if it has it. A host that writes loses its session, and is fenced for good.
         pub async fn unpublish_volume(
             &mut self,
             request: impl tonic::IntoRequest<super::UnpublishVolumeRequest>,
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/UnpublishVolume",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "UnpublishVolume"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/UnpublishVolume", request.into_request()).await
         }
         /// Sets the ticket with which the host that writes opens a published volume.
         pub async fn claim_volume(
             &mut self,
             request: impl tonic::IntoRequest<super::ClaimVolumeRequest>,
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/ClaimVolume",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "ClaimVolume"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ClaimVolume", request.into_request()).await
         }
         /// Deletes a volume, and leaves its snapshots and clones usable. A volume with snapshots, other than those of
         /// policies, is renamed to `NAME.deleted-ID`. Once it has none, it goes to the trash, which keeps it for its clones.
@@ -3614,66 +1346,21 @@ pub mod cluster_service_client {
             &mut self,
             request: impl tonic::IntoRequest<super::RetireVolumeRequest>,
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/RetireVolume",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "RetireVolume"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/RetireVolume", request.into_request()).await
         }
         /// Deletes a snapshot even if it has clones. Its data is freed when the last of them is deleted or flattened.
         pub async fn release_snapshot(
             &mut self,
             request: impl tonic::IntoRequest<super::ReleaseSnapshotRequest>,
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/ReleaseSnapshot",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "ReleaseSnapshot"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ReleaseSnapshot", request.into_request()).await
         }
         /// Lists the nodes with their free capacity and their addresses for NBD.
         pub async fn describe_storage(
             &mut self,
             request: impl tonic::IntoRequest<super::DescribeStorageRequest>,
         ) -> std::result::Result<tonic::Response<super::Storage>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.ClusterService/DescribeStorage",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.ClusterService", "DescribeStorage"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/DescribeStorage", request.into_request()).await
         }
     }
 }
@@ -4645,7 +2332,7 @@ pub mod cluster_service_server {
     impl<T, B> tonic::codegen::Service<http::Request<B>> for ClusterServiceServer<T>
     where
         T: ClusterService,
-        B: Body + std::marker::Send + 'static,
+        B: Body<Data = Bytes> + std::marker::Send + 'static,
         B::Error: Into<StdError> + std::marker::Send + 'static,
     {
         type Response = http::Response<tonic::body::Body>;
@@ -4660,498 +2347,70 @@ pub mod cluster_service_server {
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
             match req.uri().path() {
                 "/blockd.v1.ClusterService/Metad" => {
-                    #[allow(non_camel_case_types)]
-                    struct MetadSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::MetadRequest> for MetadSvc<T> {
-                        type Response = super::MetadInfo;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::MetadRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::metad(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = MetadSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::metad(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/Token" => {
-                    #[allow(non_camel_case_types)]
-                    struct TokenSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::TokenRequest> for TokenSvc<T> {
-                        type Response = super::TokenResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::TokenRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::token(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = TokenSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::token(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/CancelTokens" => {
-                    #[allow(non_camel_case_types)]
-                    struct CancelTokensSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::CancelTokensRequest>
-                    for CancelTokensSvc<T> {
-                        type Response = super::Done;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::CancelTokensRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::cancel_tokens(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = CancelTokensSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::cancel_tokens(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/ListMetads" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListMetadsSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::ListMetadsRequest>
-                    for ListMetadsSvc<T> {
-                        type Response = super::Metads;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListMetadsRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::list_metads(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListMetadsSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::list_metads(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/AddMetad" => {
-                    #[allow(non_camel_case_types)]
-                    struct AddMetadSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::AddMetadRequest>
-                    for AddMetadSvc<T> {
-                        type Response = super::Done;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::AddMetadRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::add_metad(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = AddMetadSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::add_metad(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/SetMetadAddresses" => {
-                    #[allow(non_camel_case_types)]
-                    struct SetMetadAddressesSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::SetMetadAddressesRequest>
-                    for SetMetadAddressesSvc<T> {
-                        type Response = super::Done;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::SetMetadAddressesRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::set_metad_addresses(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = SetMetadAddressesSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::set_metad_addresses(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/RemoveMetad" => {
-                    #[allow(non_camel_case_types)]
-                    struct RemoveMetadSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::RemoveMetadRequest>
-                    for RemoveMetadSvc<T> {
-                        type Response = super::Done;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::RemoveMetadRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::remove_metad(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = RemoveMetadSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::remove_metad(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/CreateUser" => {
-                    #[allow(non_camel_case_types)]
-                    struct CreateUserSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::CreateUserRequest>
-                    for CreateUserSvc<T> {
-                        type Response = super::Certificates;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::CreateUserRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::create_user(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = CreateUserSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::create_user(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/ListUsers" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListUsersSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::ListUsersRequest>
-                    for ListUsersSvc<T> {
-                        type Response = super::Users;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListUsersRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::list_users(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListUsersSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::list_users(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/DeleteUser" => {
-                    #[allow(non_camel_case_types)]
-                    struct DeleteUserSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::DeleteUserRequest>
-                    for DeleteUserSvc<T> {
-                        type Response = super::Done;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::DeleteUserRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::delete_user(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = DeleteUserSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::delete_user(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/RotateCa" => {
-                    #[allow(non_camel_case_types)]
-                    struct RotateCaSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::RotateCaRequest>
-                    for RotateCaSvc<T> {
-                        type Response = super::RotateCaResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::RotateCaRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::rotate_ca(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = RotateCaSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::rotate_ca(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/Backup" => {
                     #[allow(non_camel_case_types)]
@@ -5200,184 +2459,28 @@ pub mod cluster_service_server {
                     Box::pin(fut)
                 }
                 "/blockd.v1.ClusterService/AdoptVolume" => {
-                    #[allow(non_camel_case_types)]
-                    struct AdoptVolumeSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::AdoptVolumeRequest>
-                    for AdoptVolumeSvc<T> {
-                        type Response = super::VolumeCreated;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::AdoptVolumeRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::adopt_volume(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = AdoptVolumeSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::adopt_volume(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/DiscardFound" => {
-                    #[allow(non_camel_case_types)]
-                    struct DiscardFoundSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::DiscardFoundRequest>
-                    for DiscardFoundSvc<T> {
-                        type Response = super::Done;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::DiscardFoundRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::discard_found(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = DiscardFoundSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::discard_found(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/LoseDrive" => {
-                    #[allow(non_camel_case_types)]
-                    struct LoseDriveSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::LoseDriveRequest>
-                    for LoseDriveSvc<T> {
-                        type Response = super::Done;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::LoseDriveRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::lose_drive(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = LoseDriveSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::lose_drive(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/Status" => {
-                    #[allow(non_camel_case_types)]
-                    struct StatusSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::StatusRequest>
-                    for StatusSvc<T> {
-                        type Response = super::ClusterStatus;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::StatusRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::status(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = StatusSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::status(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/WatchStatus" => {
                     #[allow(non_camel_case_types)]
@@ -5426,139 +2529,22 @@ pub mod cluster_service_server {
                     Box::pin(fut)
                 }
                 "/blockd.v1.ClusterService/GetConfig" => {
-                    #[allow(non_camel_case_types)]
-                    struct GetConfigSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::GetConfigRequest>
-                    for GetConfigSvc<T> {
-                        type Response = super::Settings;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::GetConfigRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::get_config(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = GetConfigSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::get_config(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/SetConfig" => {
-                    #[allow(non_camel_case_types)]
-                    struct SetConfigSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::SetConfigRequest>
-                    for SetConfigSvc<T> {
-                        type Response = super::Settings;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::SetConfigRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::set_config(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = SetConfigSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::set_config(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/ListEvents" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListEventsSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::ListEventsRequest>
-                    for ListEventsSvc<T> {
-                        type Response = super::Events;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListEventsRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::list_events(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListEventsSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::list_events(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/WatchEvents" => {
                     #[allow(non_camel_case_types)]
@@ -5607,139 +2593,22 @@ pub mod cluster_service_server {
                     Box::pin(fut)
                 }
                 "/blockd.v1.ClusterService/ListAudit" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListAuditSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::ListAuditRequest>
-                    for ListAuditSvc<T> {
-                        type Response = super::AuditLog;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListAuditRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::list_audit(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListAuditSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::list_audit(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/RecordAudit" => {
-                    #[allow(non_camel_case_types)]
-                    struct RecordAuditSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::RecordAuditRequest>
-                    for RecordAuditSvc<T> {
-                        type Response = super::Done;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::RecordAuditRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::record_audit(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = RecordAuditSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::record_audit(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/Sample" => {
-                    #[allow(non_camel_case_types)]
-                    struct SampleSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::SampleRequest>
-                    for SampleSvc<T> {
-                        type Response = super::ClusterSample;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::SampleRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::sample(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = SampleSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::sample(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/WatchSamples" => {
                     #[allow(non_camel_case_types)]
@@ -5788,5302 +2657,706 @@ pub mod cluster_service_server {
                     Box::pin(fut)
                 }
                 "/blockd.v1.ClusterService/Examine" => {
-                    #[allow(non_camel_case_types)]
-                    struct ExamineSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::ExamineRequest>
-                    for ExamineSvc<T> {
-                        type Response = super::Examination;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ExamineRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::examine(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ExamineSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::examine(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/Diagnose" => {
-                    #[allow(non_camel_case_types)]
-                    struct DiagnoseSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::DiagnoseRequest>
-                    for DiagnoseSvc<T> {
-                        type Response = super::Diagnosis;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::DiagnoseRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::diagnose(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = DiagnoseSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::diagnose(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/ApplyConfig" => {
-                    #[allow(non_camel_case_types)]
-                    struct ApplyConfigSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::ApplyConfigRequest>
-                    for ApplyConfigSvc<T> {
-                        type Response = super::ConfigChanges;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ApplyConfigRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::apply_config(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ApplyConfigSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::apply_config(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/ExportConfig" => {
-                    #[allow(non_camel_case_types)]
-                    struct ExportConfigSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::ExportConfigRequest>
-                    for ExportConfigSvc<T> {
-                        type Response = super::ExportedConfig;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ExportConfigRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::export_config(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ExportConfigSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::export_config(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/CreateApiToken" => {
-                    #[allow(non_camel_case_types)]
-                    struct CreateApiTokenSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::CreateApiTokenRequest>
-                    for CreateApiTokenSvc<T> {
-                        type Response = super::ApiToken;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::CreateApiTokenRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::create_api_token(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = CreateApiTokenSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::create_api_token(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/ListApiTokens" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListApiTokensSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::ListApiTokensRequest>
-                    for ListApiTokensSvc<T> {
-                        type Response = super::ApiTokens;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListApiTokensRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::list_api_tokens(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListApiTokensSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::list_api_tokens(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/RevokeApiToken" => {
-                    #[allow(non_camel_case_types)]
-                    struct RevokeApiTokenSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::RevokeApiTokenRequest>
-                    for RevokeApiTokenSvc<T> {
-                        type Response = super::Done;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::RevokeApiTokenRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::revoke_api_token(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = RevokeApiTokenSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::revoke_api_token(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/CheckApiToken" => {
-                    #[allow(non_camel_case_types)]
-                    struct CheckApiTokenSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::CheckApiTokenRequest>
-                    for CheckApiTokenSvc<T> {
-                        type Response = super::CheckApiTokenResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::CheckApiTokenRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::check_api_token(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = CheckApiTokenSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::check_api_token(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/SetWebhook" => {
-                    #[allow(non_camel_case_types)]
-                    struct SetWebhookSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::SetWebhookRequest>
-                    for SetWebhookSvc<T> {
-                        type Response = super::Done;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::SetWebhookRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::set_webhook(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = SetWebhookSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::set_webhook(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/ShowWebhook" => {
-                    #[allow(non_camel_case_types)]
-                    struct ShowWebhookSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::ShowWebhookRequest>
-                    for ShowWebhookSvc<T> {
-                        type Response = super::Webhook;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ShowWebhookRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::show_webhook(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ShowWebhookSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::show_webhook(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/ListNodes" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListNodesSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::ListNodesRequest>
-                    for ListNodesSvc<T> {
-                        type Response = super::Nodes;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListNodesRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::list_nodes(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListNodesSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::list_nodes(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/ShowNode" => {
-                    #[allow(non_camel_case_types)]
-                    struct ShowNodeSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::ShowNodeRequest>
-                    for ShowNodeSvc<T> {
-                        type Response = super::Node;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ShowNodeRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::show_node(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ShowNodeSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::show_node(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/AddNode" => {
-                    #[allow(non_camel_case_types)]
-                    struct AddNodeSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::AddNodeRequest>
-                    for AddNodeSvc<T> {
-                        type Response = super::Node;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::AddNodeRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::add_node(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = AddNodeSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::add_node(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/DrainNode" => {
-                    #[allow(non_camel_case_types)]
-                    struct DrainNodeSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::DrainNodeRequest>
-                    for DrainNodeSvc<T> {
-                        type Response = super::DrainResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::DrainNodeRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::drain_node(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = DrainNodeSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::drain_node(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/RemoveNode" => {
-                    #[allow(non_camel_case_types)]
-                    struct RemoveNodeSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::RemoveNodeRequest>
-                    for RemoveNodeSvc<T> {
-                        type Response = super::Done;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::RemoveNodeRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::remove_node(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = RemoveNodeSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::remove_node(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/ReadmitNode" => {
-                    #[allow(non_camel_case_types)]
-                    struct ReadmitNodeSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::ReadmitNodeRequest>
-                    for ReadmitNodeSvc<T> {
-                        type Response = super::Done;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ReadmitNodeRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::readmit_node(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ReadmitNodeSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::readmit_node(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/RevokeNode" => {
-                    #[allow(non_camel_case_types)]
-                    struct RevokeNodeSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::RevokeNodeRequest>
-                    for RevokeNodeSvc<T> {
-                        type Response = super::Done;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::RevokeNodeRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::revoke_node(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = RevokeNodeSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::revoke_node(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/ListVersions" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListVersionsSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::ListVersionsRequest>
-                    for ListVersionsSvc<T> {
-                        type Response = super::Versions;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListVersionsRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::list_versions(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListVersionsSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::list_versions(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/SetMaintenance" => {
-                    #[allow(non_camel_case_types)]
-                    struct SetMaintenanceSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::SetMaintenanceRequest>
-                    for SetMaintenanceSvc<T> {
-                        type Response = super::Node;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::SetMaintenanceRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::set_maintenance(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = SetMaintenanceSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::set_maintenance(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/CheckStop" => {
-                    #[allow(non_camel_case_types)]
-                    struct CheckStopSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::CheckStopRequest>
-                    for CheckStopSvc<T> {
-                        type Response = super::StopCheck;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::CheckStopRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::check_stop(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = CheckStopSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::check_stop(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/AddDrive" => {
-                    #[allow(non_camel_case_types)]
-                    struct AddDriveSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::AddDriveToNodeRequest>
-                    for AddDriveSvc<T> {
-                        type Response = super::Done;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::AddDriveToNodeRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::add_drive(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = AddDriveSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::add_drive(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/ListDrives" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListDrivesSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::ListDrivesRequest>
-                    for ListDrivesSvc<T> {
-                        type Response = super::Drives;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListDrivesRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::list_drives(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListDrivesSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::list_drives(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/ShowDrive" => {
-                    #[allow(non_camel_case_types)]
-                    struct ShowDriveSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::ShowDriveRequest>
-                    for ShowDriveSvc<T> {
-                        type Response = super::Drive;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ShowDriveRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::show_drive(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ShowDriveSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::show_drive(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/DrainDrive" => {
-                    #[allow(non_camel_case_types)]
-                    struct DrainDriveSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::DrainDriveRequest>
-                    for DrainDriveSvc<T> {
-                        type Response = super::DrainResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::DrainDriveRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::drain_drive(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = DrainDriveSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::drain_drive(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/Balance" => {
-                    #[allow(non_camel_case_types)]
-                    struct BalanceSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::BalanceRequest>
-                    for BalanceSvc<T> {
-                        type Response = super::Job;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::BalanceRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::balance(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = BalanceSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::balance(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/ListPools" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListPoolsSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::ListPoolsRequest>
-                    for ListPoolsSvc<T> {
-                        type Response = super::Pools;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListPoolsRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::list_pools(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListPoolsSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::list_pools(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/AssignDrives" => {
-                    #[allow(non_camel_case_types)]
-                    struct AssignDrivesSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::AssignDrivesRequest>
-                    for AssignDrivesSvc<T> {
-                        type Response = super::DrainResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::AssignDrivesRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::assign_drives(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = AssignDrivesSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::assign_drives(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/DeletePool" => {
-                    #[allow(non_camel_case_types)]
-                    struct DeletePoolSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::DeletePoolRequest>
-                    for DeletePoolSvc<T> {
-                        type Response = super::Done;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::DeletePoolRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::delete_pool(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = DeletePoolSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::delete_pool(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/SetDriveMedia" => {
-                    #[allow(non_camel_case_types)]
-                    struct SetDriveMediaSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::SetDriveMediaRequest>
-                    for SetDriveMediaSvc<T> {
-                        type Response = super::Done;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::SetDriveMediaRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::set_drive_media(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = SetDriveMediaSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::set_drive_media(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/MoveVolume" => {
-                    #[allow(non_camel_case_types)]
-                    struct MoveVolumeSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::MoveVolumeRequest>
-                    for MoveVolumeSvc<T> {
-                        type Response = super::DrainResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::MoveVolumeRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::move_volume(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = MoveVolumeSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::move_volume(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/RemoveDrive" => {
-                    #[allow(non_camel_case_types)]
-                    struct RemoveDriveSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::RemoveDriveRequest>
-                    for RemoveDriveSvc<T> {
-                        type Response = super::Done;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::RemoveDriveRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::remove_drive(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = RemoveDriveSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::remove_drive(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/ListRecords" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListRecordsSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::ListRecordsRequest>
-                    for ListRecordsSvc<T> {
-                        type Response = super::Records;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListRecordsRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::list_records(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListRecordsSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::list_records(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/CommitRecords" => {
-                    #[allow(non_camel_case_types)]
-                    struct CommitRecordsSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::CommitRecordsRequest>
-                    for CommitRecordsSvc<T> {
-                        type Response = super::RecordsCommitted;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::CommitRecordsRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::commit_records(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = CommitRecordsSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::commit_records(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/ListRepositories" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListRepositoriesSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::ListRequest>
-                    for ListRepositoriesSvc<T> {
-                        type Response = super::Repositories;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::list_repositories(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListRepositoriesSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::list_repositories(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/ShowRepositoryAccess" => {
-                    #[allow(non_camel_case_types)]
-                    struct ShowRepositoryAccessSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::ShowRepositoryAccessRequest>
-                    for ShowRepositoryAccessSvc<T> {
-                        type Response = super::RepositoryAccess;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ShowRepositoryAccessRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::show_repository_access(
-                                        &inner,
-                                        request,
-                                    )
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ShowRepositoryAccessSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::show_repository_access(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/AddRepository" => {
-                    #[allow(non_camel_case_types)]
-                    struct AddRepositorySvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::AddRepositoryRequest>
-                    for AddRepositorySvc<T> {
-                        type Response = super::Accepted;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::AddRepositoryRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::add_repository(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = AddRepositorySvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::add_repository(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/SetRepository" => {
-                    #[allow(non_camel_case_types)]
-                    struct SetRepositorySvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::SetRepositoryRequest>
-                    for SetRepositorySvc<T> {
-                        type Response = super::Accepted;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::SetRepositoryRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::set_repository(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = SetRepositorySvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::set_repository(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/RemoveRepository" => {
-                    #[allow(non_camel_case_types)]
-                    struct RemoveRepositorySvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::NameRequest>
-                    for RemoveRepositorySvc<T> {
-                        type Response = super::Accepted;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::NameRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::remove_repository(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = RemoveRepositorySvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::remove_repository(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/ScanRepository" => {
-                    #[allow(non_camel_case_types)]
-                    struct ScanRepositorySvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::NameRequest>
-                    for ScanRepositorySvc<T> {
-                        type Response = super::Accepted;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::NameRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::scan_repository(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ScanRepositorySvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::scan_repository(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/ListBackups" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListBackupsSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::ListBackupsRequest>
-                    for ListBackupsSvc<T> {
-                        type Response = super::Backups;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListBackupsRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::list_backups(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListBackupsSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::list_backups(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/ListLatestBackups" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListLatestBackupsSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::ListByVolumeRequest>
-                    for ListLatestBackupsSvc<T> {
-                        type Response = super::LatestBackups;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListByVolumeRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::list_latest_backups(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListLatestBackupsSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::list_latest_backups(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/ListDrills" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListDrillsSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::ListByVolumeRequest>
-                    for ListDrillsSvc<T> {
-                        type Response = super::Drills;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListByVolumeRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::list_drills(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListDrillsSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::list_drills(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/ListBackupDaemons" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListBackupDaemonsSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::ListRequest>
-                    for ListBackupDaemonsSvc<T> {
-                        type Response = super::BackupDaemons;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::list_backup_daemons(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListBackupDaemonsSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::list_backup_daemons(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/StartBackup" => {
-                    #[allow(non_camel_case_types)]
-                    struct StartBackupSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::StartBackupRequest>
-                    for StartBackupSvc<T> {
-                        type Response = super::Accepted;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::StartBackupRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::start_backup(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = StartBackupSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::start_backup(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/StartRestore" => {
-                    #[allow(non_camel_case_types)]
-                    struct StartRestoreSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::StartRestoreRequest>
-                    for StartRestoreSvc<T> {
-                        type Response = super::Accepted;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::StartRestoreRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::start_restore(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = StartRestoreSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::start_restore(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/StartDrill" => {
-                    #[allow(non_camel_case_types)]
-                    struct StartDrillSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::StartDrillRequest>
-                    for StartDrillSvc<T> {
-                        type Response = super::Accepted;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::StartDrillRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::start_drill(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = StartDrillSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::start_drill(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/VerifyBackups" => {
-                    #[allow(non_camel_case_types)]
-                    struct VerifyBackupsSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::VerifyBackupsRequest>
-                    for VerifyBackupsSvc<T> {
-                        type Response = super::Accepted;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::VerifyBackupsRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::verify_backups(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = VerifyBackupsSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::verify_backups(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/PruneBackups" => {
-                    #[allow(non_camel_case_types)]
-                    struct PruneBackupsSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::PruneBackupsRequest>
-                    for PruneBackupsSvc<T> {
-                        type Response = super::Accepted;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::PruneBackupsRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::prune_backups(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = PruneBackupsSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::prune_backups(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/DeleteBackups" => {
-                    #[allow(non_camel_case_types)]
-                    struct DeleteBackupsSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::DeleteBackupsRequest>
-                    for DeleteBackupsSvc<T> {
-                        type Response = super::Accepted;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::DeleteBackupsRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::delete_backups(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = DeleteBackupsSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::delete_backups(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/ListBackupPolicies" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListBackupPoliciesSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::ListRequest>
-                    for ListBackupPoliciesSvc<T> {
-                        type Response = super::BackupPolicies;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::list_backup_policies(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListBackupPoliciesSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::list_backup_policies(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/SetBackupPolicy" => {
-                    #[allow(non_camel_case_types)]
-                    struct SetBackupPolicySvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::SetBackupPolicyRequest>
-                    for SetBackupPolicySvc<T> {
-                        type Response = super::Accepted;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::SetBackupPolicyRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::set_backup_policy(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = SetBackupPolicySvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::set_backup_policy(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/DeleteBackupPolicy" => {
-                    #[allow(non_camel_case_types)]
-                    struct DeleteBackupPolicySvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::NameRequest>
-                    for DeleteBackupPolicySvc<T> {
-                        type Response = super::Accepted;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::NameRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::delete_backup_policy(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = DeleteBackupPolicySvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::delete_backup_policy(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/RunBackupPolicy" => {
-                    #[allow(non_camel_case_types)]
-                    struct RunBackupPolicySvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::NameRequest>
-                    for RunBackupPolicySvc<T> {
-                        type Response = super::Accepted;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::NameRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::run_backup_policy(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = RunBackupPolicySvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::run_backup_policy(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/ListStandbys" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListStandbysSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::ListRequest>
-                    for ListStandbysSvc<T> {
-                        type Response = super::Standbys;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::list_standbys(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListStandbysSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::list_standbys(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/AddStandbys" => {
-                    #[allow(non_camel_case_types)]
-                    struct AddStandbysSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::AddStandbysRequest>
-                    for AddStandbysSvc<T> {
-                        type Response = super::Accepted;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::AddStandbysRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::add_standbys(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = AddStandbysSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::add_standbys(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/SyncStandbys" => {
-                    #[allow(non_camel_case_types)]
-                    struct SyncStandbysSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::StandbysRequest>
-                    for SyncStandbysSvc<T> {
-                        type Response = super::Accepted;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::StandbysRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::sync_standbys(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = SyncStandbysSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::sync_standbys(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/PromoteStandbys" => {
-                    #[allow(non_camel_case_types)]
-                    struct PromoteStandbysSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::PromoteStandbysRequest>
-                    for PromoteStandbysSvc<T> {
-                        type Response = super::Accepted;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::PromoteStandbysRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::promote_standbys(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = PromoteStandbysSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::promote_standbys(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/RemoveStandbys" => {
-                    #[allow(non_camel_case_types)]
-                    struct RemoveStandbysSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::StandbysRequest>
-                    for RemoveStandbysSvc<T> {
-                        type Response = super::Accepted;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::StandbysRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::remove_standbys(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = RemoveStandbysSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::remove_standbys(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/ListTiers" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListTiersSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::ListRequest>
-                    for ListTiersSvc<T> {
-                        type Response = super::Tiers;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::list_tiers(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListTiersSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::list_tiers(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/ListVolumeTiers" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListVolumeTiersSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::ListByVolumeRequest>
-                    for ListVolumeTiersSvc<T> {
-                        type Response = super::VolumeTiers;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListByVolumeRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::list_volume_tiers(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListVolumeTiersSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::list_volume_tiers(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/SetTier" => {
-                    #[allow(non_camel_case_types)]
-                    struct SetTierSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::SetTierRequest>
-                    for SetTierSvc<T> {
-                        type Response = super::Accepted;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::SetTierRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::set_tier(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = SetTierSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::set_tier(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/UnsetTier" => {
-                    #[allow(non_camel_case_types)]
-                    struct UnsetTierSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::UnsetTierRequest>
-                    for UnsetTierSvc<T> {
-                        type Response = super::Accepted;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::UnsetTierRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::unset_tier(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = UnsetTierSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::unset_tier(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/MoveToTier" => {
-                    #[allow(non_camel_case_types)]
-                    struct MoveToTierSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::MoveToTierRequest>
-                    for MoveToTierSvc<T> {
-                        type Response = super::Accepted;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::MoveToTierRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::move_to_tier(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = MoveToTierSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::move_to_tier(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/RecallVolume" => {
-                    #[allow(non_camel_case_types)]
-                    struct RecallVolumeSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::RecallVolumeRequest>
-                    for RecallVolumeSvc<T> {
-                        type Response = super::Accepted;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::RecallVolumeRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::recall_volume(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = RecallVolumeSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::recall_volume(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/ListLifecycleRules" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListLifecycleRulesSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::ListRequest>
-                    for ListLifecycleRulesSvc<T> {
-                        type Response = super::LifecycleRules;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::list_lifecycle_rules(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListLifecycleRulesSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::list_lifecycle_rules(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/SetLifecycleRule" => {
-                    #[allow(non_camel_case_types)]
-                    struct SetLifecycleRuleSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::SetLifecycleRuleRequest>
-                    for SetLifecycleRuleSvc<T> {
-                        type Response = super::Accepted;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::SetLifecycleRuleRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::set_lifecycle_rule(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = SetLifecycleRuleSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::set_lifecycle_rule(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/EnableLifecycleRule" => {
-                    #[allow(non_camel_case_types)]
-                    struct EnableLifecycleRuleSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::EnableLifecycleRuleRequest>
-                    for EnableLifecycleRuleSvc<T> {
-                        type Response = super::Accepted;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::EnableLifecycleRuleRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::enable_lifecycle_rule(
-                                        &inner,
-                                        request,
-                                    )
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = EnableLifecycleRuleSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::enable_lifecycle_rule(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/DeleteLifecycleRule" => {
-                    #[allow(non_camel_case_types)]
-                    struct DeleteLifecycleRuleSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::NameRequest>
-                    for DeleteLifecycleRuleSvc<T> {
-                        type Response = super::Accepted;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::NameRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::delete_lifecycle_rule(
-                                        &inner,
-                                        request,
-                                    )
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = DeleteLifecycleRuleSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::delete_lifecycle_rule(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/PlanLifecycle" => {
-                    #[allow(non_camel_case_types)]
-                    struct PlanLifecycleSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::PlanLifecycleRequest>
-                    for PlanLifecycleSvc<T> {
-                        type Response = super::LifecyclePlan;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::PlanLifecycleRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::plan_lifecycle(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = PlanLifecycleSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::plan_lifecycle(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/RunLifecycle" => {
-                    #[allow(non_camel_case_types)]
-                    struct RunLifecycleSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::ActionRequest>
-                    for RunLifecycleSvc<T> {
-                        type Response = super::Accepted;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ActionRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::run_lifecycle(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = RunLifecycleSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::run_lifecycle(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/ShowCache" => {
-                    #[allow(non_camel_case_types)]
-                    struct ShowCacheSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::ListRequest>
-                    for ShowCacheSvc<T> {
-                        type Response = super::CacheConfig;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::show_cache(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ShowCacheSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::show_cache(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/SetCache" => {
-                    #[allow(non_camel_case_types)]
-                    struct SetCacheSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::SetCacheRequest>
-                    for SetCacheSvc<T> {
-                        type Response = super::Accepted;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::SetCacheRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::set_cache(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = SetCacheSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::set_cache(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/ClearCache" => {
-                    #[allow(non_camel_case_types)]
-                    struct ClearCacheSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::ActionRequest>
-                    for ClearCacheSvc<T> {
-                        type Response = super::Accepted;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ActionRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::clear_cache(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ClearCacheSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::clear_cache(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/DiscardRecord" => {
-                    #[allow(non_camel_case_types)]
-                    struct DiscardRecordSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::NameRequest>
-                    for DiscardRecordSvc<T> {
-                        type Response = super::Accepted;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::NameRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::discard_record(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = DiscardRecordSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::discard_record(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/SubmitWork" => {
-                    #[allow(non_camel_case_types)]
-                    struct SubmitWorkSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::SubmitWorkRequest>
-                    for SubmitWorkSvc<T> {
-                        type Response = super::Accepted;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::SubmitWorkRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::submit_work(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = SubmitWorkSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::submit_work(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/ListKeys" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListKeysSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::ListKeysRequest>
-                    for ListKeysSvc<T> {
-                        type Response = super::Keys;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListKeysRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::list_keys(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListKeysSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::list_keys(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/RotateKeys" => {
-                    #[allow(non_camel_case_types)]
-                    struct RotateKeysSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::RotateKeysRequest>
-                    for RotateKeysSvc<T> {
-                        type Response = super::KeysRotated;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::RotateKeysRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::rotate_keys(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = RotateKeysSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::rotate_keys(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/ExportKeys" => {
-                    #[allow(non_camel_case_types)]
-                    struct ExportKeysSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::ExportKeysRequest>
-                    for ExportKeysSvc<T> {
-                        type Response = super::KeyExport;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ExportKeysRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::export_keys(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ExportKeysSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::export_keys(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/ImportKeys" => {
-                    #[allow(non_camel_case_types)]
-                    struct ImportKeysSvc<T: ClusterService>(pub Arc<T>);
-                    impl<T: ClusterService> tonic::server::UnaryService<super::KeyExport>
-                    for ImportKeysSvc<T> {
-                        type Response = super::KeysImported;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::KeyExport>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::import_keys(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ImportKeysSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::import_keys(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/EraseKey" => {
-                    #[allow(non_camel_case_types)]
-                    struct EraseKeySvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::EraseKeyRequest>
-                    for EraseKeySvc<T> {
-                        type Response = super::Done;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::EraseKeyRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::erase_key(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = EraseKeySvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::erase_key(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/CreateVolume" => {
-                    #[allow(non_camel_case_types)]
-                    struct CreateVolumeSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::CreateVolumeRequest>
-                    for CreateVolumeSvc<T> {
-                        type Response = super::VolumeCreated;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::CreateVolumeRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::create_volume(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = CreateVolumeSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::create_volume(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/ListVolumes" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListVolumesSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::ListVolumesRequest>
-                    for ListVolumesSvc<T> {
-                        type Response = super::Volumes;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListVolumesRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::list_volumes(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListVolumesSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::list_volumes(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/ShowVolume" => {
-                    #[allow(non_camel_case_types)]
-                    struct ShowVolumeSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::ShowVolumeRequest>
-                    for ShowVolumeSvc<T> {
-                        type Response = super::VolumeDetail;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ShowVolumeRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::show_volume(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ShowVolumeSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::show_volume(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/WaitVolume" => {
-                    #[allow(non_camel_case_types)]
-                    struct WaitVolumeSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::WaitVolumeRequest>
-                    for WaitVolumeSvc<T> {
-                        type Response = super::ConditionResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::WaitVolumeRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::wait_volume(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = WaitVolumeSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::wait_volume(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/ResizeVolume" => {
-                    #[allow(non_camel_case_types)]
-                    struct ResizeVolumeSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::ResizeVolumeRequest>
-                    for ResizeVolumeSvc<T> {
-                        type Response = super::VolumeResized;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ResizeVolumeRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::resize_volume(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ResizeVolumeSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::resize_volume(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/RenameVolume" => {
-                    #[allow(non_camel_case_types)]
-                    struct RenameVolumeSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::RenameVolumeRequest>
-                    for RenameVolumeSvc<T> {
-                        type Response = super::Done;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::RenameVolumeRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::rename_volume(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = RenameVolumeSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::rename_volume(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/SetVolume" => {
-                    #[allow(non_camel_case_types)]
-                    struct SetVolumeSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::SetVolumeRequest>
-                    for SetVolumeSvc<T> {
-                        type Response = super::Done;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::SetVolumeRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::set_volume(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = SetVolumeSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::set_volume(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/ReconnectVolume" => {
-                    #[allow(non_camel_case_types)]
-                    struct ReconnectVolumeSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::ReconnectVolumeRequest>
-                    for ReconnectVolumeSvc<T> {
-                        type Response = super::ConditionResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ReconnectVolumeRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::reconnect_volume(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ReconnectVolumeSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::reconnect_volume(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/MigrateVolume" => {
-                    #[allow(non_camel_case_types)]
-                    struct MigrateVolumeSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::MigrateVolumeRequest>
-                    for MigrateVolumeSvc<T> {
-                        type Response = super::ConditionResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::MigrateVolumeRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::migrate_volume(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = MigrateVolumeSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::migrate_volume(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/DeleteVolume" => {
-                    #[allow(non_camel_case_types)]
-                    struct DeleteVolumeSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::DeleteVolumeRequest>
-                    for DeleteVolumeSvc<T> {
-                        type Response = super::VolumeDeleted;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::DeleteVolumeRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::delete_volume(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = DeleteVolumeSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::delete_volume(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/ListOrphans" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListOrphansSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::ListOrphansRequest>
-                    for ListOrphansSvc<T> {
-                        type Response = super::OrphanList;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListOrphansRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::list_orphans(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListOrphansSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::list_orphans(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/ListTrash" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListTrashSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::ListTrashRequest>
-                    for ListTrashSvc<T> {
-                        type Response = super::Trash;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListTrashRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::list_trash(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListTrashSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::list_trash(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/RestoreVolume" => {
-                    #[allow(non_camel_case_types)]
-                    struct RestoreVolumeSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::RestoreVolumeRequest>
-                    for RestoreVolumeSvc<T> {
-                        type Response = super::VolumeCreated;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::RestoreVolumeRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::restore_volume(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = RestoreVolumeSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::restore_volume(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/PurgeVolume" => {
-                    #[allow(non_camel_case_types)]
-                    struct PurgeVolumeSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::PurgeVolumeRequest>
-                    for PurgeVolumeSvc<T> {
-                        type Response = super::Done;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::PurgeVolumeRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::purge_volume(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = PurgeVolumeSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::purge_volume(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/AcceptLoss" => {
-                    #[allow(non_camel_case_types)]
-                    struct AcceptLossSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::AcceptLossRequest>
-                    for AcceptLossSvc<T> {
-                        type Response = super::Done;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::AcceptLossRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::accept_loss(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = AcceptLossSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::accept_loss(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/PlanAcceptStale" => {
-                    #[allow(non_camel_case_types)]
-                    struct PlanAcceptStaleSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::PlanAcceptStaleRequest>
-                    for PlanAcceptStaleSvc<T> {
-                        type Response = super::StalePlan;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::PlanAcceptStaleRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::plan_accept_stale(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = PlanAcceptStaleSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::plan_accept_stale(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/AcceptStale" => {
-                    #[allow(non_camel_case_types)]
-                    struct AcceptStaleSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::AcceptStaleRequest>
-                    for AcceptStaleSvc<T> {
-                        type Response = super::Done;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::AcceptStaleRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::accept_stale(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = AcceptStaleSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::accept_stale(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/CloneVolume" => {
-                    #[allow(non_camel_case_types)]
-                    struct CloneVolumeSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::CloneVolumeRequest>
-                    for CloneVolumeSvc<T> {
-                        type Response = super::VolumeCreated;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::CloneVolumeRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::clone_volume(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = CloneVolumeSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::clone_volume(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/RollbackVolume" => {
-                    #[allow(non_camel_case_types)]
-                    struct RollbackVolumeSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::RollbackVolumeRequest>
-                    for RollbackVolumeSvc<T> {
-                        type Response = super::Done;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::RollbackVolumeRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::rollback_volume(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = RollbackVolumeSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::rollback_volume(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/CreatePolicy" => {
-                    #[allow(non_camel_case_types)]
-                    struct CreatePolicySvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::CreatePolicyRequest>
-                    for CreatePolicySvc<T> {
-                        type Response = super::Done;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::CreatePolicyRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::create_policy(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = CreatePolicySvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::create_policy(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/ListPolicies" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListPoliciesSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::ListPoliciesRequest>
-                    for ListPoliciesSvc<T> {
-                        type Response = super::Policies;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListPoliciesRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::list_policies(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListPoliciesSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::list_policies(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/DeletePolicy" => {
-                    #[allow(non_camel_case_types)]
-                    struct DeletePolicySvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::DeletePolicyRequest>
-                    for DeletePolicySvc<T> {
-                        type Response = super::Done;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::DeletePolicyRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::delete_policy(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = DeletePolicySvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::delete_policy(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/AttachPolicy" => {
-                    #[allow(non_camel_case_types)]
-                    struct AttachPolicySvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::AttachPolicyRequest>
-                    for AttachPolicySvc<T> {
-                        type Response = super::Done;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::AttachPolicyRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::attach_policy(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = AttachPolicySvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::attach_policy(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/SetQuota" => {
-                    #[allow(non_camel_case_types)]
-                    struct SetQuotaSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::SetQuotaRequest>
-                    for SetQuotaSvc<T> {
-                        type Response = super::Done;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::SetQuotaRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::set_quota(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = SetQuotaSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::set_quota(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/GrantVolume" => {
-                    #[allow(non_camel_case_types)]
-                    struct GrantVolumeSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::GrantVolumeRequest>
-                    for GrantVolumeSvc<T> {
-                        type Response = super::Done;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::GrantVolumeRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::grant_volume(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = GrantVolumeSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::grant_volume(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/RevokeVolume" => {
-                    #[allow(non_camel_case_types)]
-                    struct RevokeVolumeSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::RevokeVolumeRequest>
-                    for RevokeVolumeSvc<T> {
-                        type Response = super::Done;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::RevokeVolumeRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::revoke_volume(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = RevokeVolumeSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::revoke_volume(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/VerifyVolume" => {
-                    #[allow(non_camel_case_types)]
-                    struct VerifyVolumeSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::VerifyVolumeRequest>
-                    for VerifyVolumeSvc<T> {
-                        type Response = super::Verification;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::VerifyVolumeRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::verify_volume(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = VerifyVolumeSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::verify_volume(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/MeasureVolume" => {
-                    #[allow(non_camel_case_types)]
-                    struct MeasureVolumeSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::MeasureVolumeRequest>
-                    for MeasureVolumeSvc<T> {
-                        type Response = super::VolumeSpace;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::MeasureVolumeRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::measure_volume(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = MeasureVolumeSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::measure_volume(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/GetProperties" => {
-                    #[allow(non_camel_case_types)]
-                    struct GetPropertiesSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::GetPropertiesRequest>
-                    for GetPropertiesSvc<T> {
-                        type Response = super::VolumeProperties;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::GetPropertiesRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::get_properties(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = GetPropertiesSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::get_properties(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/SetProject" => {
-                    #[allow(non_camel_case_types)]
-                    struct SetProjectSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::SetDefinitionRequest>
-                    for SetProjectSvc<T> {
-                        type Response = super::Done;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::SetDefinitionRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::set_project(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = SetProjectSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::set_project(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/DeleteProject" => {
-                    #[allow(non_camel_case_types)]
-                    struct DeleteProjectSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::DeleteDefinitionRequest>
-                    for DeleteProjectSvc<T> {
-                        type Response = super::Done;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::DeleteDefinitionRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::delete_project(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = DeleteProjectSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::delete_project(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/ListProjects" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListProjectsSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::ListDefinitionsRequest>
-                    for ListProjectsSvc<T> {
-                        type Response = super::Projects;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListDefinitionsRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::list_projects(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListProjectsSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::list_projects(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/SetClass" => {
-                    #[allow(non_camel_case_types)]
-                    struct SetClassSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::SetDefinitionRequest>
-                    for SetClassSvc<T> {
-                        type Response = super::Done;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::SetDefinitionRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::set_class(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = SetClassSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::set_class(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/DeleteClass" => {
-                    #[allow(non_camel_case_types)]
-                    struct DeleteClassSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::DeleteDefinitionRequest>
-                    for DeleteClassSvc<T> {
-                        type Response = super::Done;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::DeleteDefinitionRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::delete_class(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = DeleteClassSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::delete_class(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/ListClasses" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListClassesSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::ListDefinitionsRequest>
-                    for ListClassesSvc<T> {
-                        type Response = super::Classes;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListDefinitionsRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::list_classes(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListClassesSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::list_classes(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/FlattenVolume" => {
-                    #[allow(non_camel_case_types)]
-                    struct FlattenVolumeSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::FlattenVolumeRequest>
-                    for FlattenVolumeSvc<T> {
-                        type Response = super::Job;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::FlattenVolumeRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::flatten_volume(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = FlattenVolumeSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::flatten_volume(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/ListJobs" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListJobsSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::ListJobsRequest>
-                    for ListJobsSvc<T> {
-                        type Response = super::Jobs;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListJobsRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::list_jobs(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListJobsSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::list_jobs(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/WatchJobs" => {
                     #[allow(non_camel_case_types)]
@@ -11132,49 +3405,10 @@ pub mod cluster_service_server {
                     Box::pin(fut)
                 }
                 "/blockd.v1.ClusterService/ShowJob" => {
-                    #[allow(non_camel_case_types)]
-                    struct ShowJobSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::ShowJobRequest>
-                    for ShowJobSvc<T> {
-                        type Response = super::Job;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ShowJobRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::show_job(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ShowJobSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::show_job(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/WatchJob" => {
                     #[allow(non_camel_case_types)]
@@ -11223,641 +3457,88 @@ pub mod cluster_service_server {
                     Box::pin(fut)
                 }
                 "/blockd.v1.ClusterService/CancelJob" => {
-                    #[allow(non_camel_case_types)]
-                    struct CancelJobSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::CancelJobRequest>
-                    for CancelJobSvc<T> {
-                        type Response = super::Done;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::CancelJobRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::cancel_job(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = CancelJobSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::cancel_job(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/CreateSnapshots" => {
-                    #[allow(non_camel_case_types)]
-                    struct CreateSnapshotsSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::CreateSnapshotsRequest>
-                    for CreateSnapshotsSvc<T> {
-                        type Response = super::Snapshots;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::CreateSnapshotsRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::create_snapshots(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = CreateSnapshotsSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::create_snapshots(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/ListSnapshots" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListSnapshotsSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::ListSnapshotsRequest>
-                    for ListSnapshotsSvc<T> {
-                        type Response = super::Snapshots;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListSnapshotsRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::list_snapshots(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListSnapshotsSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::list_snapshots(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/ShowSnapshot" => {
-                    #[allow(non_camel_case_types)]
-                    struct ShowSnapshotSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::ShowSnapshotRequest>
-                    for ShowSnapshotSvc<T> {
-                        type Response = super::Snapshot;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ShowSnapshotRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::show_snapshot(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ShowSnapshotSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::show_snapshot(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/RenameSnapshot" => {
-                    #[allow(non_camel_case_types)]
-                    struct RenameSnapshotSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::RenameSnapshotRequest>
-                    for RenameSnapshotSvc<T> {
-                        type Response = super::Done;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::RenameSnapshotRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::rename_snapshot(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = RenameSnapshotSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::rename_snapshot(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/DeleteSnapshot" => {
-                    #[allow(non_camel_case_types)]
-                    struct DeleteSnapshotSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::DeleteSnapshotRequest>
-                    for DeleteSnapshotSvc<T> {
-                        type Response = super::Done;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::DeleteSnapshotRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::delete_snapshot(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = DeleteSnapshotSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::delete_snapshot(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/ProtectSnapshot" => {
-                    #[allow(non_camel_case_types)]
-                    struct ProtectSnapshotSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::ProtectSnapshotRequest>
-                    for ProtectSnapshotSvc<T> {
-                        type Response = super::Done;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ProtectSnapshotRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::protect_snapshot(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ProtectSnapshotSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::protect_snapshot(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/LabelSnapshot" => {
-                    #[allow(non_camel_case_types)]
-                    struct LabelSnapshotSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::LabelSnapshotRequest>
-                    for LabelSnapshotSvc<T> {
-                        type Response = super::Done;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::LabelSnapshotRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::label_snapshot(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = LabelSnapshotSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::label_snapshot(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/PublishVolume" => {
-                    #[allow(non_camel_case_types)]
-                    struct PublishVolumeSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::PublishVolumeRequest>
-                    for PublishVolumeSvc<T> {
-                        type Response = super::Done;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::PublishVolumeRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::publish_volume(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = PublishVolumeSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::publish_volume(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/UnpublishVolume" => {
-                    #[allow(non_camel_case_types)]
-                    struct UnpublishVolumeSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::UnpublishVolumeRequest>
-                    for UnpublishVolumeSvc<T> {
-                        type Response = super::Done;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::UnpublishVolumeRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::unpublish_volume(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = UnpublishVolumeSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::unpublish_volume(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/ClaimVolume" => {
-                    #[allow(non_camel_case_types)]
-                    struct ClaimVolumeSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::ClaimVolumeRequest>
-                    for ClaimVolumeSvc<T> {
-                        type Response = super::Done;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ClaimVolumeRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::claim_volume(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ClaimVolumeSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::claim_volume(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/RetireVolume" => {
-                    #[allow(non_camel_case_types)]
-                    struct RetireVolumeSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::RetireVolumeRequest>
-                    for RetireVolumeSvc<T> {
-                        type Response = super::Done;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::RetireVolumeRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::retire_volume(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = RetireVolumeSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::retire_volume(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/ReleaseSnapshot" => {
-                    #[allow(non_camel_case_types)]
-                    struct ReleaseSnapshotSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::ReleaseSnapshotRequest>
-                    for ReleaseSnapshotSvc<T> {
-                        type Response = super::Done;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ReleaseSnapshotRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::release_snapshot(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ReleaseSnapshotSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::release_snapshot(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/DescribeStorage" => {
-                    #[allow(non_camel_case_types)]
-                    struct DescribeStorageSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::DescribeStorageRequest>
-                    for DescribeStorageSvc<T> {
-                        type Response = super::Storage;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::DescribeStorageRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::describe_storage(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = DescribeStorageSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::describe_storage(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 _ => {
                     Box::pin(async move {
@@ -11996,44 +3677,14 @@ pub mod local_service_client {
             &mut self,
             request: impl tonic::IntoRequest<super::InitRequest>,
         ) -> std::result::Result<tonic::Response<super::InitResponse>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.LocalService/Init",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.LocalService", "Init"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.LocalService/Init", request.into_request()).await
         }
         /// Enrolls this metad as a standby. On an enrolled metad, it replaces a certificate that no longer works.
         pub async fn join(
             &mut self,
             request: impl tonic::IntoRequest<super::JoinRequest>,
         ) -> std::result::Result<tonic::Response<super::JoinResponse>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.LocalService/Join",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.LocalService", "Join"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.LocalService/Join", request.into_request()).await
         }
         /// Restores a backup on a metad that has no cluster. The metads of the original cluster must never run
         /// again.
@@ -12070,44 +3721,14 @@ pub mod local_service_client {
             tonic::Response<super::RestoreResponse>,
             tonic::Status,
         > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.LocalService/RecoverFromDrives",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.LocalService", "RecoverFromDrives"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.LocalService/RecoverFromDrives", request.into_request()).await
         }
         /// Like `ClusterService.Metad`, but also works before this metad has a cluster.
         pub async fn metad(
             &mut self,
             request: impl tonic::IntoRequest<super::MetadRequest>,
         ) -> std::result::Result<tonic::Response<super::MetadInfo>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::Codec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.LocalService/Metad",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.LocalService", "Metad"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.LocalService/Metad", request.into_request()).await
         }
     }
 }
@@ -12215,7 +3836,7 @@ pub mod local_service_server {
     impl<T, B> tonic::codegen::Service<http::Request<B>> for LocalServiceServer<T>
     where
         T: LocalService,
-        B: Body + std::marker::Send + 'static,
+        B: Body<Data = Bytes> + std::marker::Send + 'static,
         B::Error: Into<StdError> + std::marker::Send + 'static,
     {
         type Response = http::Response<tonic::body::Body>;
@@ -12230,90 +3851,16 @@ pub mod local_service_server {
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
             match req.uri().path() {
                 "/blockd.v1.LocalService/Init" => {
-                    #[allow(non_camel_case_types)]
-                    struct InitSvc<T: LocalService>(pub Arc<T>);
-                    impl<T: LocalService> tonic::server::UnaryService<super::InitRequest>
-                    for InitSvc<T> {
-                        type Response = super::InitResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::InitRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as LocalService>::init(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = InitSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as LocalService>::init(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.LocalService/Join" => {
-                    #[allow(non_camel_case_types)]
-                    struct JoinSvc<T: LocalService>(pub Arc<T>);
-                    impl<T: LocalService> tonic::server::UnaryService<super::JoinRequest>
-                    for JoinSvc<T> {
-                        type Response = super::JoinResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::JoinRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as LocalService>::join(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = JoinSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as LocalService>::join(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.LocalService/Restore" => {
                     #[allow(non_camel_case_types)]
@@ -12361,94 +3908,16 @@ pub mod local_service_server {
                     Box::pin(fut)
                 }
                 "/blockd.v1.LocalService/RecoverFromDrives" => {
-                    #[allow(non_camel_case_types)]
-                    struct RecoverFromDrivesSvc<T: LocalService>(pub Arc<T>);
-                    impl<
-                        T: LocalService,
-                    > tonic::server::UnaryService<super::RecoverRequest>
-                    for RecoverFromDrivesSvc<T> {
-                        type Response = super::RestoreResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::RecoverRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as LocalService>::recover_from_drives(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = RecoverFromDrivesSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as LocalService>::recover_from_drives(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.LocalService/Metad" => {
-                    #[allow(non_camel_case_types)]
-                    struct MetadSvc<T: LocalService>(pub Arc<T>);
-                    impl<
-                        T: LocalService,
-                    > tonic::server::UnaryService<super::MetadRequest> for MetadSvc<T> {
-                        type Response = super::MetadInfo;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::MetadRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as LocalService>::metad(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = MetadSvc(inner);
-                        let codec = crate::codec::Codec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as LocalService>::metad(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 _ => {
                     Box::pin(async move {
@@ -12717,7 +4186,7 @@ pub mod enrollment_service_server {
     impl<T, B> tonic::codegen::Service<http::Request<B>> for EnrollmentServiceServer<T>
     where
         T: EnrollmentService,
-        B: Body + std::marker::Send + 'static,
+        B: Body<Data = Bytes> + std::marker::Send + 'static,
         B::Error: Into<StdError> + std::marker::Send + 'static,
     {
         type Response = http::Response<tonic::body::Body>;
@@ -12957,22 +4426,7 @@ pub mod blockd_admin_client {
             &mut self,
             request: impl tonic::IntoRequest<super::BlockdStatusRequest>,
         ) -> std::result::Result<tonic::Response<super::BlockdStatus>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.BlockdAdmin/Status",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.BlockdAdmin", "Status"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.BlockdAdmin/Status", request.into_request()).await
         }
         /// Mounts a drive, optionally formatting it first. Returns when the drive is mounted or the mount has
         /// failed. Supports dry runs as `ClusterService` does.
@@ -12983,44 +4437,14 @@ pub mod blockd_admin_client {
             tonic::Response<super::AddDriveResponse>,
             tonic::Status,
         > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.BlockdAdmin/AddDrive",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.BlockdAdmin", "AddDrive"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.BlockdAdmin/AddDrive", request.into_request()).await
         }
         /// Lists the sessions that run in this process.
         pub async fn sessions(
             &mut self,
             request: impl tonic::IntoRequest<super::BlockdSessionsRequest>,
         ) -> std::result::Result<tonic::Response<super::BlockdSessions>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.BlockdAdmin/Sessions",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.BlockdAdmin", "Sessions"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.BlockdAdmin/Sessions", request.into_request()).await
         }
         /// Starts a clean shutdown, as SIGTERM does: the node stops accepting connections, drains and flushes its
         /// sessions, returns its leases, marks its drives clean and exits.
@@ -13031,22 +4455,7 @@ pub mod blockd_admin_client {
             tonic::Response<super::ShutdownResponse>,
             tonic::Status,
         > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.BlockdAdmin/Shutdown",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.BlockdAdmin", "Shutdown"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.BlockdAdmin/Shutdown", request.into_request()).await
         }
     }
 }
@@ -13155,7 +4564,7 @@ pub mod blockd_admin_server {
     impl<T, B> tonic::codegen::Service<http::Request<B>> for BlockdAdminServer<T>
     where
         T: BlockdAdmin,
-        B: Body + std::marker::Send + 'static,
+        B: Body<Data = Bytes> + std::marker::Send + 'static,
         B::Error: Into<StdError> + std::marker::Send + 'static,
     {
         type Response = http::Response<tonic::body::Body>;
@@ -13170,184 +4579,28 @@ pub mod blockd_admin_server {
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
             match req.uri().path() {
                 "/blockd.v1.BlockdAdmin/Status" => {
-                    #[allow(non_camel_case_types)]
-                    struct StatusSvc<T: BlockdAdmin>(pub Arc<T>);
-                    impl<
-                        T: BlockdAdmin,
-                    > tonic::server::UnaryService<super::BlockdStatusRequest>
-                    for StatusSvc<T> {
-                        type Response = super::BlockdStatus;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::BlockdStatusRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as BlockdAdmin>::status(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = StatusSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as BlockdAdmin>::status(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.BlockdAdmin/AddDrive" => {
-                    #[allow(non_camel_case_types)]
-                    struct AddDriveSvc<T: BlockdAdmin>(pub Arc<T>);
-                    impl<
-                        T: BlockdAdmin,
-                    > tonic::server::UnaryService<super::AddDriveRequest>
-                    for AddDriveSvc<T> {
-                        type Response = super::AddDriveResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::AddDriveRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as BlockdAdmin>::add_drive(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = AddDriveSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as BlockdAdmin>::add_drive(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.BlockdAdmin/Sessions" => {
-                    #[allow(non_camel_case_types)]
-                    struct SessionsSvc<T: BlockdAdmin>(pub Arc<T>);
-                    impl<
-                        T: BlockdAdmin,
-                    > tonic::server::UnaryService<super::BlockdSessionsRequest>
-                    for SessionsSvc<T> {
-                        type Response = super::BlockdSessions;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::BlockdSessionsRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as BlockdAdmin>::sessions(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = SessionsSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as BlockdAdmin>::sessions(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.BlockdAdmin/Shutdown" => {
-                    #[allow(non_camel_case_types)]
-                    struct ShutdownSvc<T: BlockdAdmin>(pub Arc<T>);
-                    impl<
-                        T: BlockdAdmin,
-                    > tonic::server::UnaryService<super::ShutdownRequest>
-                    for ShutdownSvc<T> {
-                        type Response = super::ShutdownResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ShutdownRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as BlockdAdmin>::shutdown(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ShutdownSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as BlockdAdmin>::shutdown(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 _ => {
                     Box::pin(async move {
@@ -13490,22 +4743,7 @@ pub mod blockd_devices_client {
             tonic::Response<super::VhostUserExport>,
             tonic::Status,
         > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.BlockdDevices/AttachVhostUser",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.BlockdDevices", "AttachVhostUser"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.BlockdDevices/AttachVhostUser", request.into_request()).await
         }
         /// Removes a vhost-user-blk socket.
         pub async fn detach_vhost_user(
@@ -13515,22 +4753,7 @@ pub mod blockd_devices_client {
             tonic::Response<super::DetachVhostUserResponse>,
             tonic::Status,
         > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.BlockdDevices/DetachVhostUser",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.BlockdDevices", "DetachVhostUser"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.BlockdDevices/DetachVhostUser", request.into_request()).await
         }
         /// Lists the vhost-user-blk sockets, sorted by volume.
         pub async fn list_vhost_user(
@@ -13540,22 +4763,7 @@ pub mod blockd_devices_client {
             tonic::Response<super::VhostUserExports>,
             tonic::Status,
         > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.BlockdDevices/ListVhostUser",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.BlockdDevices", "ListVhostUser"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.BlockdDevices/ListVhostUser", request.into_request()).await
         }
         /// Opens a volume for a kernel block device, unless it is open under this id already. The first message is sent
         /// when the volume is open, and another whenever the state changes. If the volume cannot be opened, the stream ends
@@ -13580,7 +4788,7 @@ pub mod blockd_devices_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::codec::Codec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/blockd.v1.BlockdDevices/OpenMapping",
             );
@@ -13601,22 +4809,7 @@ pub mod blockd_devices_client {
             tonic::Response<super::ServeUblkResponse>,
             tonic::Status,
         > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.BlockdDevices/ServeUblk",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.BlockdDevices", "ServeUblk"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.BlockdDevices/ServeUblk", request.into_request()).await
         }
         /// Closes the volume of a mapping and forgets its guest. The pending and all further requests of its ublk device
         /// fail at once. The call succeeds if the mapping is not open.
@@ -13627,22 +4820,7 @@ pub mod blockd_devices_client {
             tonic::Response<super::CloseMappingResponse>,
             tonic::Status,
         > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/blockd.v1.BlockdDevices/CloseMapping",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("blockd.v1.BlockdDevices", "CloseMapping"));
-            self.inner.unary(req, path, codec).await
+            crate::unary::call(&mut self.inner, "/blockd.v1.BlockdDevices/CloseMapping", request.into_request()).await
         }
     }
 }
@@ -13787,7 +4965,7 @@ pub mod blockd_devices_server {
     impl<T, B> tonic::codegen::Service<http::Request<B>> for BlockdDevicesServer<T>
     where
         T: BlockdDevices,
-        B: Body + std::marker::Send + 'static,
+        B: Body<Data = Bytes> + std::marker::Send + 'static,
         B::Error: Into<StdError> + std::marker::Send + 'static,
     {
         type Response = http::Response<tonic::body::Body>;
@@ -13802,141 +4980,22 @@ pub mod blockd_devices_server {
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
             match req.uri().path() {
                 "/blockd.v1.BlockdDevices/AttachVhostUser" => {
-                    #[allow(non_camel_case_types)]
-                    struct AttachVhostUserSvc<T: BlockdDevices>(pub Arc<T>);
-                    impl<
-                        T: BlockdDevices,
-                    > tonic::server::UnaryService<super::AttachVhostUserRequest>
-                    for AttachVhostUserSvc<T> {
-                        type Response = super::VhostUserExport;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::AttachVhostUserRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as BlockdDevices>::attach_vhost_user(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = AttachVhostUserSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as BlockdDevices>::attach_vhost_user(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.BlockdDevices/DetachVhostUser" => {
-                    #[allow(non_camel_case_types)]
-                    struct DetachVhostUserSvc<T: BlockdDevices>(pub Arc<T>);
-                    impl<
-                        T: BlockdDevices,
-                    > tonic::server::UnaryService<super::DetachVhostUserRequest>
-                    for DetachVhostUserSvc<T> {
-                        type Response = super::DetachVhostUserResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::DetachVhostUserRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as BlockdDevices>::detach_vhost_user(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = DetachVhostUserSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as BlockdDevices>::detach_vhost_user(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.BlockdDevices/ListVhostUser" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListVhostUserSvc<T: BlockdDevices>(pub Arc<T>);
-                    impl<
-                        T: BlockdDevices,
-                    > tonic::server::UnaryService<super::ListVhostUserRequest>
-                    for ListVhostUserSvc<T> {
-                        type Response = super::VhostUserExports;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListVhostUserRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as BlockdDevices>::list_vhost_user(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListVhostUserSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as BlockdDevices>::list_vhost_user(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.BlockdDevices/OpenMapping" => {
                     #[allow(non_camel_case_types)]
@@ -13969,7 +5028,7 @@ pub mod blockd_devices_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = OpenMappingSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
+                        let codec = crate::codec::Codec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
                                 accept_compression_encodings,
@@ -13985,94 +5044,16 @@ pub mod blockd_devices_server {
                     Box::pin(fut)
                 }
                 "/blockd.v1.BlockdDevices/ServeUblk" => {
-                    #[allow(non_camel_case_types)]
-                    struct ServeUblkSvc<T: BlockdDevices>(pub Arc<T>);
-                    impl<
-                        T: BlockdDevices,
-                    > tonic::server::UnaryService<super::ServeUblkRequest>
-                    for ServeUblkSvc<T> {
-                        type Response = super::ServeUblkResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ServeUblkRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as BlockdDevices>::serve_ublk(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ServeUblkSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as BlockdDevices>::serve_ublk(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.BlockdDevices/CloseMapping" => {
-                    #[allow(non_camel_case_types)]
-                    struct CloseMappingSvc<T: BlockdDevices>(pub Arc<T>);
-                    impl<
-                        T: BlockdDevices,
-                    > tonic::server::UnaryService<super::CloseMappingRequest>
-                    for CloseMappingSvc<T> {
-                        type Response = super::CloseMappingResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::CloseMappingRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as BlockdDevices>::close_mapping(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = CloseMappingSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as BlockdDevices>::close_mapping(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 _ => {
                     Box::pin(async move {
@@ -14571,7 +5552,7 @@ pub mod node_service_server {
     impl<T, B> tonic::codegen::Service<http::Request<B>> for NodeServiceServer<T>
     where
         T: NodeService,
-        B: Body + std::marker::Send + 'static,
+        B: Body<Data = Bytes> + std::marker::Send + 'static,
         B::Error: Into<StdError> + std::marker::Send + 'static,
     {
         type Response = http::Response<tonic::body::Body>;
@@ -15332,7 +6313,7 @@ pub mod raft_service_server {
     impl<T, B> tonic::codegen::Service<http::Request<B>> for RaftServiceServer<T>
     where
         T: RaftService,
-        B: Body + std::marker::Send + 'static,
+        B: Body<Data = Bytes> + std::marker::Send + 'static,
         B::Error: Into<StdError> + std::marker::Send + 'static,
     {
         type Response = http::Response<tonic::body::Body>;

@@ -55,7 +55,7 @@ impl<T: Message + Clone + 'static, U: Message + Clone + 'static> tonic::codec::C
 }
 
 /// gRPC specifies this code for a message that cannot be parsed.
-fn malformed(error: DecodeError) -> Status {
+pub(crate) fn malformed(error: DecodeError) -> Status {
     Status::internal(error.to_string())
 }
 

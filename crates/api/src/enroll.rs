@@ -1,10 +1,10 @@
 //! The daemon's side of `EnrollmentService`, which blockd and metad share.
 
+use crate::pki::{Certificate, Credential, Key, Token};
 use crate::tls::{Security, channel};
 use crate::v1::enrollment_service_client::EnrollmentServiceClient;
 use crate::v1::{Certificates, EnrollRequest, MetadMember};
 use crate::{dry_run, error};
-use pki::{Certificate, Credential, Key, Token};
 use proto::error::{ErrorCode, Failure};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -32,7 +32,7 @@ pub fn certificates_of(credential: &Credential) -> Certificates {
 ///
 /// # Errors
 /// Fails if a certificate is invalid or is for another key.
-pub fn credential(certificates: &Certificates, key: Key) -> Result<Credential, pki::Error> {
+pub fn credential(certificates: &Certificates, key: Key) -> Result<Credential, crate::pki::Error> {
     let authorities = certificates.authorities.iter().map(|der| Certificate::from_der(der));
     Credential::new(
         key,

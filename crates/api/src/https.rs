@@ -4,7 +4,7 @@
 //! called [`Client::trust`]. Even then its resources are bounded, because a token can be revoked.
 
 use crate::listener::{Connection, Listener};
-use pki::rustls::ServerConfig;
+use crate::pki::rustls::ServerConfig;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -50,7 +50,7 @@ pub async fn serve(
     config: impl Fn() -> Arc<ServerConfig> + Send + 'static,
     router: axum::Router,
 ) -> Result<(), tonic::transport::Error> {
-    let (sender, streams) = mpsc::channel::<io::Result<Stream>>(1);
+    let (sender, streams) = mpsc::channel::<io::Result<Stream<Buffered, Client>>>(1);
     let mut listener = listener.into();
     tokio::spawn(async move {
         while !sender.is_closed() {
@@ -59,9 +59,8 @@ pub async fn serve(
             tokio::spawn(async move {
                 let address = connection.tcp().peer_addr().ok().map(|address| address.ip().to_canonical());
                 if let Some(tls) = handshake(acceptor, connection).await {
-                    let _ = sender
-                        .send(Ok(Stream { tls, client: Client { address, ..Client::default() } }))
-                        .await;
+                    let client = Client { address, ..Client::default() };
+                    let _ = sender.send(Ok(Stream { tls, client, before_io: renew_lease })).await;
                 }
             });
         }
@@ -104,30 +103,39 @@ fn plaintext_response(request: &str) -> String {
 /// A connection whose first bytes can be examined before TLS consumes them.
 type Buffered = BufReader<Connection>;
 
-/// A connection whose handshake is complete.
-struct Stream {
-    tls: TlsStream<Buffered>,
-    client: Client,
+/// Renews the lease if a handler has called [`Client::trust`].
+fn renew_lease(connection: &mut Buffered, client: &Client) {
+    if client.needs_renewal.swap(false, Ordering::Relaxed) {
+        connection.get_mut().renew_lease();
+    }
 }
 
-impl Stream {
-    fn tls(&mut self) -> Pin<&mut TlsStream<Buffered>> {
-        if self.client.needs_renewal.swap(false, Ordering::Relaxed) {
-            self.tls.get_mut().0.get_mut().renew_lease();
-        }
+/// A connection whose handshake is complete.
+pub struct Stream<C, I> {
+    /// The TLS session.
+    pub tls: TlsStream<C>,
+    /// Describes the client. The server adds it to each request's extensions.
+    pub client: I,
+    /// Runs before each read or write.
+    pub before_io: fn(&mut C, &I),
+}
+
+impl<C: Unpin, I> Stream<C, I> {
+    fn tls(&mut self) -> Pin<&mut TlsStream<C>> {
+        (self.before_io)(self.tls.get_mut().0, &self.client);
         Pin::new(&mut self.tls)
     }
 }
 
-impl Connected for Stream {
-    type ConnectInfo = Client;
+impl<C, I: Clone + Send + Sync + 'static> Connected for Stream<C, I> {
+    type ConnectInfo = I;
 
-    fn connect_info(&self) -> Client {
+    fn connect_info(&self) -> I {
         self.client.clone()
     }
 }
 
-impl AsyncRead for Stream {
+impl<C: AsyncRead + AsyncWrite + Unpin, I: Unpin> AsyncRead for Stream<C, I> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -137,7 +145,7 @@ impl AsyncRead for Stream {
     }
 }
 
-impl AsyncWrite for Stream {
+impl<C: AsyncRead + AsyncWrite + Unpin, I: Unpin> AsyncWrite for Stream<C, I> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         self.tls().poll_write(cx, buf)
     }

@@ -12,8 +12,10 @@ pub mod error;
 pub mod https;
 pub mod listener;
 pub mod loopback;
+pub mod pki;
 pub mod tls;
 pub mod tokens;
+mod unary;
 
 pub use schema::{audit, telemetry};
 

@@ -19,6 +19,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::service::Routes;
 use tonic::transport::server::Connected;
 
 /// The lifetime of a connection on probation.
@@ -94,16 +95,16 @@ impl From<TcpListener> for Listener {
     }
 }
 
-/// Returns the connections of a server without authentication, for tonic's `serve_with_incoming`.
+/// Serves `routes` without TLS or authentication. All connections stay on probation.
 ///
-/// # Panics
-/// Panics outside a Tokio runtime.
-#[must_use]
-pub fn bounded(listener: impl Into<Listener>) -> ReceiverStream<io::Result<Connection>> {
-    let (sender, receiver) = mpsc::channel(1);
-    let mut listener = listener.into();
+/// # Errors
+/// Returns only if the server fails.
+pub async fn serve_pages(mut listener: Listener, routes: Routes) -> Result<(), tonic::transport::Error> {
+    let (sender, receiver) = mpsc::channel::<io::Result<Connection>>(1);
     tokio::spawn(async move { while sender.send(Ok(listener.accept().await)).await.is_ok() {} });
-    ReceiverStream::new(receiver)
+    // tonic's server can run any axum router, which saves linking a second HTTP server.
+    let mut server = tonic::transport::Server::builder().accept_http1(true).max_concurrent_streams(4);
+    server.add_routes(routes).serve_with_incoming(ReceiverStream::new(receiver)).await
 }
 
 struct Probation {

@@ -1,8 +1,8 @@
 //! Connections to metad over TLS.
 
+use crate::pki::rustls::ClientConfig;
+use crate::pki::{Fingerprint, Subject, Tls};
 use hyper_util::rt::TokioIo;
-use pki::rustls::ClientConfig;
-use pki::{Fingerprint, Subject, Tls};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,7 +31,7 @@ impl Security {
     fn config(&self) -> Arc<ClientConfig> {
         match self {
             Security::AnyMetad(tls) | Security::Metad(tls, _) => tls.client(),
-            Security::Joining(authority) => pki::pinned_client(*authority),
+            Security::Joining(authority) => crate::pki::pinned_client(*authority),
         }
     }
 
@@ -74,8 +74,9 @@ pub async fn connect(address: &str, security: &Security) -> io::Result<TlsStream
     let tcp = tcp.await.map_err(timed_out("the connection timed out"))??;
     tcp.set_nodelay(true)?;
     let handshake = async {
-        let mut stream = TlsConnector::from(security.config()).connect(pki::server_name(), tcp).await?;
-        let server = pki::peer(stream.get_ref().1).and_then(|c| Some(c.identity()?.subject.clone()));
+        let mut stream =
+            TlsConnector::from(security.config()).connect(crate::pki::server_name(), tcp).await?;
+        let server = crate::pki::peer(stream.get_ref().1).and_then(|c| Some(c.identity()?.subject.clone()));
         if !server.as_ref().is_some_and(|server| security.accepts(server)) {
             let server = server.map_or("unknown".into(), |server| server.to_string());
             return Err(io::Error::other(format!("the server is {server}, not the expected metad")));

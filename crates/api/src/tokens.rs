@@ -3,10 +3,10 @@
 //! Every request is checked with the metad leader, so a revocation takes effect at once. While there is no leader, the
 //! tokens that were in recent use still work, because monitoring matters most during an outage.
 
+use crate::pki::Fingerprint;
 use crate::v1::{ApiToken, CheckApiTokenResponse};
 use axum::http::HeaderMap;
 use axum::http::header::AUTHORIZATION;
-use pki::Fingerprint;
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
@@ -34,7 +34,7 @@ const INVALID_PAUSE: Duration = Duration::from_millis(10);
 #[must_use]
 pub fn bearer(headers: &HeaderMap) -> Option<Fingerprint> {
     let (scheme, token) = headers.get(AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
-    pki::api_token_hash(token).filter(|_| scheme.eq_ignore_ascii_case("bearer"))
+    crate::pki::api_token_hash(token).filter(|_| scheme.eq_ignore_ascii_case("bearer"))
 }
 
 /// The reason why a token was not accepted.

@@ -1,13 +1,8 @@
 //! `blockctl apply` and `blockctl config export`, on top of [`admin::apply`].
 
-use crate::context::Context;
-use crate::error::{Failure, Result};
-use crate::output::{Format, Output, count, text_if};
+use crate::prelude::*;
 use crate::runtime::block_on;
 use admin::apply::{self, Input, Plan};
-use api::v1;
-use schema::json;
-use std::path::PathBuf;
 
 /// Create and change pools, policies, classes, projects, volumes, tiers and rules as a YAML file describes them.
 ///
@@ -30,7 +25,6 @@ pub struct Apply {
 }
 
 #[derive(clap::Subcommand, Debug)]
-#[command(infer_subcommands = true)]
 pub enum ConfigCommand {
     /// Print the pools, policies, classes, projects and volumes as a file for `apply`.
     ///

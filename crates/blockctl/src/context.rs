@@ -88,6 +88,11 @@ impl Context {
         self.change(action)
     }
 
+    /// Like [`Context::destructive_change`] if the change `is_destructive`, and otherwise like [`Context::change`].
+    pub fn risky_change(&self, action: &str, name: &str, is_destructive: bool) -> Result<Change> {
+        if is_destructive { self.destructive_change(action, name) } else { self.change(action) }
+    }
+
     /// Guards a change that `blockctl` carries out itself, after the handler has checked what it can. With
     /// `--dry-run`, returns the output that the handler must return instead of acting.
     ///
@@ -104,9 +109,7 @@ impl Context {
         }
         if std::io::stdin().is_terminal() {
             eprint!("This will {action}.\nType \"{name}\" to confirm: ");
-            let mut typed = String::new();
-            std::io::stdin().read_line(&mut typed).map_err(|e| Failure::io("the terminal", &e))?;
-            if typed.trim() == name {
+            if read_line("the terminal")?.trim() == name {
                 return Ok(None);
             }
         }
@@ -114,4 +117,11 @@ impl Context {
             .cause("the action is destructive and was not confirmed")
             .fix("run the command again with --yes, or preview it with --dry-run"))
     }
+}
+
+/// Reads one line from standard input, which an error calls `name`.
+pub fn read_line(name: &str) -> Result<String> {
+    let mut line = String::new();
+    std::io::stdin().read_line(&mut line).map_err(|error| Failure::io(name, &error))?;
+    Ok(line)
 }

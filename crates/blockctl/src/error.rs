@@ -34,3 +34,11 @@ pub fn from_clap(error: &clap::Error) -> Failure {
     let problem = text.split("\n\n").next().unwrap_or_default().trim_start_matches("error: ");
     Failure::usage(problem.split_whitespace().collect::<Vec<_>>().join(" "), fix)
 }
+
+/// Returns an empty response if the caller's role does not allow the request.
+pub fn empty_if_denied<T: Default>(response: Result<T, client::control::ControlError>) -> Result<T> {
+    match response.map_err(Failure::from) {
+        Err(error) if error.exit == exit::PERMISSION => Ok(T::default()),
+        response => response,
+    }
+}

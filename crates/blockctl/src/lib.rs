@@ -13,6 +13,7 @@
 //! | `change` | requests that change the cluster, and their dry runs |
 //! | `output`, `progress`, `error` | formatting of results, progress and errors |
 //! | `watch` | `--watch`, which repeats a request and shows its results |
+//! | `prelude` | the imports that the commands share |
 //! | `values` | parsers for argument values |
 //! | `runtime` | the async runtime, and signals |
 //! | `local` | connections to a node's admin socket |
@@ -32,6 +33,16 @@ macro_rules! examples {
     ($($line:literal),+ $(,)?) => { concat!("Examples:", $("\n  blockctl ", $line),+) };
 }
 
+/// Formats a table with one row for each item. Each `"TITLE" => cell` is a column, whose cells implement `Display`.
+/// `"TITLE" if condition => cell` is an optional column.
+macro_rules! columns {
+    (for $item:ident in $items:expr => { $($title:literal $(if $shown:expr)? => $cell:expr,)+ }) => {{
+        let shown = [$(true $(&& $shown)?),+];
+        let rows = IntoIterator::into_iter($items).map(|$item| [$($cell.to_string()),+]);
+        crate::output::partial_table([$($title),+], shown, rows)
+    }};
+}
+
 mod apply;
 mod bench;
 mod change;
@@ -42,6 +53,7 @@ mod error;
 mod host;
 mod local;
 mod output;
+mod prelude;
 mod progress;
 #[cfg(test)]
 mod reference;

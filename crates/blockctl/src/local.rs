@@ -48,12 +48,18 @@ impl LocalNode {
     }
 }
 
-/// Connects to `node` (such as `n3`) of a development cluster. In any other case, connects to `socket`.
-pub async fn connect(context: &Context, node: Option<&str>, socket: &Path) -> Result<Channel> {
-    connect_socket(&socket_of(context, node, socket)?).await
+/// Marks a request to blockd as a dry run if the command is one.
+pub fn request<R>(context: &Context, message: R) -> tonic::Request<R> {
+    api::dry_run::request(message, context.dry_run.then_some(0))
 }
 
-fn socket_of(context: &Context, node: Option<&str>, socket: &Path) -> Result<PathBuf> {
+/// Returns the response to a [`request`], or `None` if it was a dry run that has passed.
+pub fn outcome<T>(response: client::control::RpcResult<T>) -> Result<Option<T>> {
+    Ok(api::dry_run::outcome(response).map_err(failure)?.into_inner())
+}
+
+/// Returns the socket of `node` (such as `n3`) of a development cluster. In any other case, returns `socket`.
+pub fn socket_of(context: &Context, node: Option<&str>, socket: &Path) -> Result<PathBuf> {
     Ok(match (context.dev_cluster()?, node) {
         (Some(cluster), Some(node)) => {
             let Some(daemon) = cluster.daemons()?.into_iter().find(|daemon| daemon.to_string() == node)

@@ -86,6 +86,17 @@ pub fn table<R: IntoIterator<Item = String>>(header: &[&str], rows: impl IntoIte
     align(table)
 }
 
+/// Like [`table`], with only the columns that are `shown`.
+pub fn partial_table<const N: usize>(
+    header: [&str; N],
+    shown: [bool; N],
+    rows: impl Iterator<Item = [String; N]>,
+) -> String {
+    let indexes = || (0..N).filter(|index| shown[*index]);
+    let rows = rows.map(|row| Vec::from_iter(indexes().map(|index| row[index].clone())));
+    table(&Vec::from_iter(indexes().map(|index| header[index])), rows)
+}
+
 /// Formats the properties of one object as aligned `Label:  value` lines. Empty values are omitted, and a
 /// value may span several lines.
 pub fn details(properties: &[(&str, String)]) -> String {
@@ -119,6 +130,11 @@ pub fn ago(unix_ms: u64) -> String {
 pub fn lasting(since_unix_ms: Option<u64>) -> String {
     let seconds = since_unix_ms.map(|since| now_ms().saturating_sub(since) / 1000);
     seconds.map(|seconds| format!(" (for {})", approximate_duration(seconds))).unwrap_or_default()
+}
+
+/// Formats labels as `KEY=VALUE` with commas between them.
+pub fn labels_text(labels: &std::collections::BTreeMap<String, String>) -> String {
+    list(&Vec::from_iter(labels.iter().map(|(key, value)| format!("{key}={value}"))))
 }
 
 #[cfg(test)]

@@ -1,19 +1,14 @@
 //! `snapshot diff`, `export` and `import`, and `volume export` and `import`. The crate `transfer` moves their data.
 
 use crate::commands::key::export_reminder;
-use crate::context::Context;
-use crate::error::{ErrorCode, Failure, Result, exit};
 use crate::local::LocalNode;
-use crate::output::{Output, exact_size, table};
+use crate::prelude::*;
 use crate::progress::Progress;
 use crate::runtime::{handle_interrupts, runtime};
-use api::v1::{self, SnapshotName};
+use api::v1::SnapshotName;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use dev_cluster::{DevCluster, Role};
-use proto::text::{format_size, parse_size};
-use serde_json::{Value, json};
 use std::os::unix::net::UnixStream;
-use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use transfer::stream::Begin;
 use transfer::{Cluster, Copied, Format, ImageExport, ImageImport, Observer, ValidatedStream};

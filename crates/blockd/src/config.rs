@@ -3,8 +3,8 @@
 //! The file holds only settings that are local to the node. Cluster-wide settings are stored in metad.
 //! Validation never touches a drive or a socket. `docs/reference/configuration.md` documents every key.
 
-use crate::shard::count::ShardCount;
-use hex::FromHex;
+use crate::shard_count::ShardCount;
+use crate::state_dir::parse_cluster;
 use platform::config::{self, ConfigError};
 use platform::{Address, OptionalPort};
 use proto::limits::NAME_MAX;
@@ -98,7 +98,7 @@ impl Default for Config {
             nbd_socket: "/run/blockd/nbd.sock".into(),
             nbd_tcp: None,
             nbd_clients: DEFAULT_NBD_CLIENTS,
-            nbd_tcp_clients: crate::export::nbd::DEFAULT_TCP_CONNECTIONS,
+            nbd_tcp_clients: shard::export::nbd::DEFAULT_TCP_CONNECTIONS,
             encrypt_replication: true,
             admin_socket: "/run/blockd/admin.sock".into(),
             admin_address: None,
@@ -198,25 +198,9 @@ impl Config {
     }
 }
 
-/// Parses a cluster id of 32 hexadecimal digits. Hyphens are ignored.
-///
-/// # Errors
-/// Fails for any other text.
-pub fn parse_cluster(text: &str) -> Result<ClusterId, &'static str> {
-    let bytes = FromHex::from_hex(text.replace('-', ""));
-    let bytes = bytes.map_err(|_| "a cluster id must be 32 hexadecimal digits")?;
-    Ok(ClusterId(u128::from_be_bytes(bytes)))
-}
-
 fn deserialize_cluster<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<ClusterId>, D::Error> {
     let cluster = parse_cluster(&String::deserialize(deserializer)?);
     cluster.map(Some).map_err(|error| serde::de::Error::custom(format!("cluster: {error}")))
-}
-
-/// Formats a cluster id as 32 hexadecimal digits.
-#[must_use]
-pub fn format_cluster(cluster: ClusterId) -> String {
-    format!("{:032x}", cluster.0)
 }
 
 fn is_name(name: &str) -> bool {
@@ -227,6 +211,7 @@ fn is_name(name: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::state_dir::format_cluster;
 
     fn parse(text: &str) -> Result<Config, String> {
         Config::parse(text, Path::new("/etc/blockd/blockd.toml")).map_err(|e| e.to_string())

@@ -4,10 +4,11 @@ mod commands;
 
 use anyhow::Context;
 use blockd::config::{Config, LogFormat};
-use blockd::shard::StopOutcome;
-use blockd::{startup, sys};
+use blockd::startup;
 use clap::Parser;
 use platform::logging;
+use shard::StopOutcome;
+use shard::sys;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -23,7 +24,7 @@ The configuration keys are described in docs/reference/configuration.md.";
 #[command(
     name = "blockd",
     version,
-    long_version = blockd::long_version(),
+    long_version = platform::long_version(),
     about = "Run a storage node: store replicas on local drives and serve volumes to guests",
     after_help = EXAMPLES,
     args_conflicts_with_subcommands = true

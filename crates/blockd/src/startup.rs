@@ -4,34 +4,36 @@
 //! remaining sockets, starts the search for drives and the control thread, and then runs the shards, the first of
 //! them on the calling thread.
 
-use crate::config::{Config, format_cluster};
+use crate::config::Config;
 use crate::control::admin::NodeInfo;
 use crate::control::enrollment::{self, Hosts};
 use crate::control::member::Member;
 use crate::control::metad_client::{CallError, MetadClient};
 use crate::control::search::Search;
 use crate::control::thread::{self, Setup};
-use crate::control::{ToControl, ToShard};
-use crate::export::NodeWide;
-use crate::export::nbd::Limits;
 use crate::monitoring::{self, METRICS_PORT};
-use crate::net::{Handshaker, listener};
-use crate::ring::Ring;
-use crate::shard::count::Policy;
-use crate::shard::group::Group;
-use crate::shard::machine::StateMachine;
-use crate::shard::mailbox::Mailbox;
-use crate::shard::{Shard, StopOutcome, Tag};
-use crate::state_dir::{Identity, StateDir, boot_id};
-use crate::sys;
+use crate::shard_count::Policy;
+use crate::state_dir::{Identity, StateDir, boot_id, format_cluster};
 use anyhow::{Context, bail};
+use api::pki::{Credential, Subject};
 use api::v1::RegisterRequest;
 use node::NodeParams;
-use pki::{Credential, Subject};
 use platform::logging::FilterHandle;
 use platform::{Address, OptionalPort};
 use proto::compat::FeatureLevel;
 use proto::{DriveId, ProcessNumber, ShardId};
+use shard::export::NodeWide;
+use shard::export::nbd::Limits;
+use shard::group::Group;
+use shard::machine::StateMachine;
+use shard::mailbox::Mailbox;
+use shard::net::{Handshaker, listener};
+use shard::ring::Ring;
+use shard::ring::tag::Tag;
+use shard::sys;
+use shard::to_control::ToControl;
+use shard::to_shard::ToShard;
+use shard::{Shard, StopOutcome};
 use std::net::TcpListener;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixListener;
@@ -45,13 +47,6 @@ const JOIN_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The stack of a shard's thread, in bytes. It equals the usual limit of the main thread, which runs shard 0.
 const SHARD_STACK_BYTES: usize = 8 << 20;
-
-/// The listener for other nodes. It is bound first because the registration includes its address.
-struct DataListener {
-    listener: TcpListener,
-    /// The address that the other nodes connect to. A host name stays a name.
-    address: Address,
-}
 
 /// The remaining listeners. They are bound only after the node has joined, so that an early client gets a
 /// connection error instead of hanging.
@@ -81,9 +76,11 @@ pub fn run<C: StateMachine>(
     let owns_nbd_socket = inherited_nbd.is_none();
     let ring = Ring::new().context("cannot set up io_uring")?;
     let mut state = StateDir::open(&config.state_dir).context("cannot open state_dir")?;
-    let data = bind_data(config, &state)?;
+    // The listener for other nodes is bound first, because the registration includes its address.
+    let (data_listener, data_address) =
+        bind_port(&state, "data.addr", &config.data_address).context("cannot listen on data_address")?;
     let runtime = thread::runtime().context("cannot start the control thread")?;
-    let request = registration(config, &data);
+    let request = registration(config, &data_address);
     let hosts = Hosts::new(config, &request);
     let (identity, request, metad) = identify(config, &mut state, &runtime, request, &hosts)?;
     let state = Arc::new(state);
@@ -91,25 +88,25 @@ pub fn run<C: StateMachine>(
     let shard_policy = Policy { setting: config.shards, configured_drives: config.drives.len() };
     let mailboxes = create_mailboxes(shard_policy, &state)?;
     let shards = Group::new(mailboxes.iter().map(|(mailbox, _)| mailbox.sender()).collect());
-    log_start(&identity, &state, &data.address, shards.count());
+    log_start(&identity, &state, &data_address, shards.count());
     let member = Arc::new(Member::new(metad, request, state.clone(), shards.clone()));
     runtime.spawn(enrollment::keep_renewed(member.clone(), hosts));
     let (to_control, from_shards) = mpsc::unbounded_channel();
-    let nbd_address = nbd_address(config, &listeners, &data.address)?;
-    let monitoring = prepare_monitoring(config, &state, &data)?;
+    let nbd_address = nbd_address(config, &listeners, &data_address)?;
+    let monitoring = monitoring::Setup {
+        metrics_port: bind_metrics(config, &state, &data_address)
+            .context("cannot listen on metrics_address")?,
+        data_address: data_listener.local_addr().context("cannot read the address of data_address")?,
+        drive_health_file: config.drive_health_file.clone(),
+    };
     let (tls, encrypt) = (member.metad.tls().clone(), config.encrypt_replication);
-    let handshaker = Handshaker::start(tls, encrypt, data.listener, listeners.nbd_port, shards.clone())
+    let handshaker = Handshaker::start(tls, encrypt, data_listener, listeners.nbd_port, shards.clone())
         .context("cannot start the handshake threads")?;
     let exports = NodeWide::new(state.clients()?);
     let launcher = Launcher { config, member: &member, handshaker, exports, to_control, new_machine };
     mount_drives(config, &state, &member)?;
-    let info = Arc::new(NodeInfo {
-        name: member.registration.name.clone(),
-        data_address: data.address.to_string(),
-        nbd_socket: config.nbd_socket.display().to_string(),
-        nbd_address,
-        started,
-    });
+    let info =
+        Arc::new(NodeInfo { nbd_socket: config.nbd_socket.display().to_string(), nbd_address, started });
     let control = runtime.handle().clone();
     let setup = Setup {
         member: member.clone(),
@@ -126,7 +123,11 @@ pub fn run<C: StateMachine>(
     start_control(runtime, setup, shards)?;
     platform::notify_ready();
     let outcome = launcher.run_all(ring, mailboxes, listeners.nbd);
-    remove_sockets(config, owns_nbd_socket);
+    // Remove the socket files that this process has created.
+    let _ = std::fs::remove_file(&config.admin_socket);
+    if owns_nbd_socket {
+        let _ = std::fs::remove_file(&config.nbd_socket);
+    }
     if outcome == StopOutcome::Clean {
         member.clone().report_stopped(&control);
     }
@@ -239,14 +240,6 @@ fn or_exit<T>(shard: u8, result: anyhow::Result<T>) -> T {
     })
 }
 
-/// Removes the socket files that this process has created.
-fn remove_sockets(config: &Config, owns_nbd_socket: bool) {
-    let _ = std::fs::remove_file(&config.admin_socket);
-    if owns_nbd_socket {
-        let _ = std::fs::remove_file(&config.nbd_socket);
-    }
-}
-
 fn start_control(runtime: tokio::runtime::Runtime, setup: Setup, shards: Group) -> anyhow::Result<()> {
     let run = move || {
         if let Err(error) = thread::run(&runtime, setup) {
@@ -262,18 +255,12 @@ fn start_control(runtime: tokio::runtime::Runtime, setup: Setup, shards: Group) 
 }
 
 /// Binds a TCP port and records the address in `file`. With port 0, the previously recorded port is
-/// preferred.
+/// preferred. In the returned address, a host name stays a name.
 fn bind_port(state: &StateDir, file: &str, address: &Address) -> anyhow::Result<(TcpListener, Address)> {
-    let previous = state.read(file)?.and_then(|t| t.trim().parse().ok());
+    let previous = state.dir.read(file)?.and_then(|t| t.trim().parse().ok());
     let (listener, actual) = listener::tcp(address.resolve()?, previous)?;
-    state.write(file, &format!("{actual}\n"))?;
+    state.dir.write(file, &format!("{actual}\n"))?;
     Ok((listener, address.with_port(actual.port())))
-}
-
-fn bind_data(config: &Config, state: &StateDir) -> anyhow::Result<DataListener> {
-    let (listener, address) =
-        bind_port(state, "data.addr", &config.data_address).context("cannot listen on data_address")?;
-    Ok(DataListener { listener, address })
 }
 
 fn bind_listeners(
@@ -281,30 +268,17 @@ fn bind_listeners(
     state: &StateDir,
     inherited_nbd: Option<UnixListener>,
 ) -> anyhow::Result<Listeners> {
-    let port =
-        |file: &str, address: Option<&Address>| address.map(|a| Ok(bind_port(state, file, a)?.0)).transpose();
+    let port = |file: &str, address: Option<&Address>| {
+        address.map(|a| anyhow::Ok(bind_port(state, file, a)?.0)).transpose()
+    };
     Ok(Listeners {
         nbd: inherited_nbd
             .map_or_else(|| listener::unix(&config.nbd_socket, 0o660), Ok)
             .context("cannot listen on nbd_socket")?,
-        nbd_port: port("nbd.addr", config.nbd_tcp.as_ref())
-            .map_err(|e: anyhow::Error| e.context("cannot listen on nbd_tcp"))?,
+        nbd_port: port("nbd.addr", config.nbd_tcp.as_ref()).context("cannot listen on nbd_tcp")?,
         admin: listener::unix(&config.admin_socket, 0o600).context("cannot listen on admin_socket")?,
         admin_port: port("admin.addr", config.admin_address.as_ref())
-            .map_err(|e: anyhow::Error| e.context("cannot listen on admin_address"))?,
-    })
-}
-
-fn prepare_monitoring(
-    config: &Config,
-    state: &StateDir,
-    data: &DataListener,
-) -> anyhow::Result<monitoring::Setup> {
-    Ok(monitoring::Setup {
-        metrics_port: bind_metrics(config, state, &data.address)
-            .context("cannot listen on metrics_address")?,
-        data_address: data.listener.local_addr().context("cannot read the address of data_address")?,
-        drive_health_file: config.drive_health_file.clone(),
+            .context("cannot listen on admin_address")?,
     })
 }
 
@@ -353,18 +327,15 @@ fn nbd_address(config: &Config, listeners: &Listeners, data_address: &Address) -
 }
 
 /// Builds the registration request, without node id, cluster id and process number.
-fn registration(config: &Config, data: &DataListener) -> RegisterRequest {
+fn registration(config: &Config, data_address: &Address) -> RegisterRequest {
     RegisterRequest {
-        node: 0,
-        cluster: Vec::new(),
         name: config.name.clone().or_else(platform::host_name).unwrap_or_default(),
         zone: config.zone.clone(),
-        data_address: data.address.to_string(),
-        process: 0,
-        drives: Vec::new(),
+        data_address: data_address.to_string(),
         version: crate::VERSION.into(),
         level_min: proto::compat::SUPPORTED.min.0.into(),
         level_max: proto::compat::SUPPORTED.max.0.into(),
+        ..RegisterRequest::default()
     }
 }
 
@@ -378,7 +349,7 @@ fn identify(
     hosts: &Hosts,
 ) -> anyhow::Result<(Identity, RegisterRequest, MetadClient)> {
     let known = state.identity(config.node_id, config.cluster)?;
-    let stored = Credential::load(&state.path().join(api::enroll::CREDENTIAL_FILE))?;
+    let stored = Credential::load(&state.dir.path().join(api::enroll::CREDENTIAL_FILE))?;
     let is_new = known.is_none() || stored.is_none();
     let credential = match stored {
         Some(credential) => credential,
@@ -390,7 +361,7 @@ fn identify(
         }
     };
     let identity = match *credential.identity() {
-        pki::Identity { cluster, subject: Subject::Node(node) }
+        api::pki::Identity { cluster, subject: Subject::Node(node) }
             if known.is_none_or(|k| k == Identity { cluster, node }) =>
         {
             Identity { cluster, node }
@@ -399,7 +370,8 @@ fn identify(
     };
     request.node = identity.node.0;
     request.cluster = identity.cluster.0.to_be_bytes().to_vec();
-    let metad = MetadClient::new(config.metad.clone(), config.metad_file.clone(), pki::Tls::new(credential)?);
+    let metad =
+        MetadClient::new(config.metad.clone(), config.metad_file.clone(), api::pki::Tls::new(credential)?);
     metad.set_members(state.metads()?);
     if is_new {
         let response = join(runtime, &metad, &request)?;

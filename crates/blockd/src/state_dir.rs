@@ -3,50 +3,23 @@
 //! The lock ensures that only one process acts as this node at a time. Every file is replaced atomically and
 //! durably: write a temporary file, fsync it, rename it, and fsync the directory.
 
-use crate::clients::{self, Clients};
-use crate::config::{format_cluster, parse_cluster};
-use crate::control::sockets;
-use crate::export::vhost_user;
 use hex::FromHex;
-use platform::files;
+use platform::locked;
+pub use platform::state_dir::StateError;
+use platform::state_dir::{LOCK_WAIT, LockedDir};
 use proto::compat::FeatureLevel;
-use proto::control::health::FileSystemSpace;
 use proto::{ClusterId, DriveId, NodeId, ProcessNumber};
 use serde::{Deserialize, Serialize};
+use shard::clients::{self, Clients};
+use shard::export::vhost_user;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{DirBuilder, File, OpenOptions};
 use std::io;
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 /// The file that lists the cluster's nodes, each with the id of its key.
 const MEMBERS: &str = "members";
-
-/// How long a new process waits for the previous one to release the directory.
-const LOCK_WAIT: Duration = Duration::from_secs(10);
-
-/// An error in the state directory.
-#[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the error messages explain the fields")]
-pub enum StateError {
-    /// A file could not be read or written.
-    #[error("{path}: {source}")]
-    Io { path: PathBuf, source: io::Error },
-    /// Another process holds the lock.
-    #[error("{0}: another blockd is using this directory. Stop it, or configure a different state_dir")]
-    InUse(PathBuf),
-    /// A file could not be parsed.
-    #[error("{path}: the file is corrupt: {detail}. Correct this text file, or restore it from a backup")]
-    Damaged { path: PathBuf, detail: String },
-    /// The configuration names a different node or cluster than the directory.
-    #[error(
-        "{path} records {stored}, but the configuration has {configured}. A state_dir cannot be reused for \
-         another node or cluster"
-    )]
-    Mismatch { path: PathBuf, stored: String, configured: String },
-}
 
 /// File that lists the node's drives. Each line has a drive's id, a space and its last path.
 pub(crate) const DRIVES: &str = "drives";
@@ -78,8 +51,8 @@ struct IdentityFile {
 
 /// An open state directory, which stays locked until this value is dropped.
 pub struct StateDir {
-    path: PathBuf,
-    _lock: File,
+    /// The directory itself, for the files that have no method here.
+    pub dir: LockedDir,
     /// Number of this process. It is greater than that of every earlier process in this directory.
     pub process: ProcessNumber,
     /// Serializes the read-modify-write updates of the list files.
@@ -89,18 +62,6 @@ pub struct StateDir {
 }
 
 impl StateDir {
-    /// Returns the path of the directory.
-    #[must_use]
-    pub fn path(&self) -> &Path {
-        &self.path
-    }
-
-    /// Returns the space of the directory's file system, if it reports any.
-    #[must_use]
-    pub fn space(&self) -> Option<FileSystemSpace> {
-        platform::files::space(&self.path).map(|(free, total)| FileSystemSpace { free, total })
-    }
-
     /// Creates the directory if necessary, locks it, and increments the process counter.
     ///
     /// # Errors
@@ -110,58 +71,15 @@ impl StateDir {
     }
 
     fn open_waiting(path: &Path, wait: Duration) -> Result<StateDir, StateError> {
-        let at = |path: &Path| {
-            let path = path.to_path_buf();
-            move |source| StateError::Io { path, source }
-        };
-        DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(at(path))?;
-        let lock = path.join("lock");
-        let file = OpenOptions::new()
-            .read(true)
-            .write(true)
-            .create(true)
-            .truncate(false)
-            .open(&lock)
-            .map_err(at(&lock))?;
-        if !files::lock(&file, wait).map_err(at(&lock))? {
-            return Err(StateError::InUse(path.into()));
-        }
-        let mut dir = StateDir {
-            path: path.into(),
-            _lock: file,
+        let mut state = StateDir {
+            dir: LockedDir::open(path, "blockd", wait)?,
             process: ProcessNumber(0),
             update_lock: Mutex::default(),
             failed: Mutex::default(),
         };
-        let counter = path.join("process");
-        let last = match dir.read("process")? {
-            None => 0,
-            Some(text) => text
-                .trim()
-                .parse::<u64>()
-                .map_err(|e| StateError::Damaged { path: counter.clone(), detail: e.to_string() })?,
-        };
-        dir.process = ProcessNumber(last + 1);
-        dir.write("process", &format!("{}\n", last + 1))?;
-        Ok(dir)
-    }
-
-    /// Reads a file, or returns `None` if it does not exist.
-    ///
-    /// # Errors
-    /// Fails on any other I/O error.
-    pub fn read(&self, name: &str) -> Result<Option<String>, StateError> {
-        let path = self.path.join(name);
-        files::read_optional(&path).map_err(|source| StateError::Io { path, source })
-    }
-
-    /// Atomically replaces a file. The new content is durable when this returns.
-    ///
-    /// # Errors
-    /// Fails on an I/O error.
-    pub fn write(&self, name: &str, text: &str) -> Result<(), StateError> {
-        files::replace(&self.path, name, text)
-            .map_err(|source| StateError::Io { path: self.path.join(name), source })
+        let last = state.number("process")?.unwrap_or(0);
+        state.continue_after(ProcessNumber(last))?;
+        Ok(state)
     }
 
     /// Raises the number of this process above `used`, the number of a process from another state directory.
@@ -170,7 +88,7 @@ impl StateDir {
     /// Fails on an I/O error.
     pub fn continue_after(&mut self, used: ProcessNumber) -> Result<(), StateError> {
         self.process = self.process.max(ProcessNumber(used.0.saturating_add(1)));
-        self.write("process", &format!("{}\n", self.process.0))
+        self.dir.write("process", &format!("{}\n", self.process.0))
     }
 
     /// Returns the stored identity. `None` means that the node has to join.
@@ -182,33 +100,18 @@ impl StateDir {
         node: Option<NodeId>,
         cluster: Option<ClusterId>,
     ) -> Result<Option<Identity>, StateError> {
-        let path = self.path.join("node.toml");
-        let Some(text) = self.read("node.toml")? else { return Ok(None) };
-        let damaged = |detail: String| StateError::Damaged { path: path.clone(), detail };
-        let file: IdentityFile = toml::from_str(&text).map_err(|e| damaged(e.to_string()))?;
-        let stored = Identity {
-            cluster: parse_cluster(&file.cluster).map_err(|e| damaged(e.to_string()))?,
-            node: NodeId(file.node),
+        let Some(text) = self.dir.read("node.toml")? else { return Ok(None) };
+        let file: IdentityFile = toml::from_str(&text).map_err(|e| self.damaged("node.toml", e))?;
+        let stored_cluster = parse_cluster(&file.cluster).map_err(|e| self.damaged("node.toml", e))?;
+        let (stored, configured) = if let Some(other) = node.filter(|node| node.0 != file.node) {
+            (format!("node {}", file.node), format!("node_id = {}", other.0))
+        } else if let Some(other) = cluster.filter(|cluster| *cluster != stored_cluster) {
+            let [stored, other] = [stored_cluster, other].map(format_cluster);
+            (format!("cluster {stored}"), format!("cluster = {other}"))
+        } else {
+            return Ok(Some(Identity { cluster: stored_cluster, node: NodeId(file.node) }));
         };
-        let mismatch = |stored: String, configured: String| StateError::Mismatch {
-            path: path.clone(),
-            stored,
-            configured,
-        };
-        if let Some(configured) = node
-            && configured != stored.node
-        {
-            return Err(mismatch(format!("node {}", stored.node.0), format!("node_id = {}", configured.0)));
-        }
-        if let Some(configured) = cluster
-            && configured != stored.cluster
-        {
-            return Err(mismatch(
-                format!("cluster {}", format_cluster(stored.cluster)),
-                format!("cluster = {}", format_cluster(configured)),
-            ));
-        }
-        Ok(Some(stored))
+        Err(StateError::Mismatch { path: self.dir.path().join("node.toml"), stored, configured })
     }
 
     /// Stores the node's identity.
@@ -217,7 +120,7 @@ impl StateDir {
     /// Fails on an I/O error.
     pub fn set_identity(&self, identity: &Identity) -> Result<(), StateError> {
         let file = IdentityFile { cluster: format_cluster(identity.cluster), node: identity.node.0 };
-        self.write("node.toml", &toml::to_string(&file).expect("the identity is representable in TOML"))
+        self.dir.write("node.toml", &toml::to_string(&file).expect("the identity is representable in TOML"))
     }
 
     /// Returns the last known feature level of the cluster, if one was recorded.
@@ -225,11 +128,7 @@ impl StateDir {
     /// # Errors
     /// Fails if the file is unreadable or corrupt.
     pub fn feature_level(&self) -> Result<Option<FeatureLevel>, StateError> {
-        let parsed = self.read(FEATURE_LEVEL)?.map(|text| text.trim().parse().map(FeatureLevel));
-        parsed.transpose().map_err(|error: std::num::ParseIntError| StateError::Damaged {
-            path: self.path.join(FEATURE_LEVEL),
-            detail: error.to_string(),
-        })
+        Ok(self.number(FEATURE_LEVEL)?.map(FeatureLevel))
     }
 
     /// Records the feature level of the cluster, unless it is recorded already.
@@ -240,7 +139,7 @@ impl StateDir {
         if self.feature_level().is_ok_and(|stored| stored == Some(level)) {
             return Ok(());
         }
-        self.write(FEATURE_LEVEL, &format!("{}\n", level.0))
+        self.dir.write(FEATURE_LEVEL, &format!("{}\n", level.0))
     }
 
     /// Returns the records of the clients that earlier processes have served.
@@ -248,9 +147,9 @@ impl StateDir {
     /// # Errors
     /// Fails if the records or the kernel's boot id cannot be read.
     pub fn clients(&self) -> Result<Clients, StateError> {
-        let path = self.path.join(clients::FILE);
+        let path = self.dir.path().join(clients::FILE);
         let boot = boot_id().map_err(|source| StateError::Io { path: path.clone(), source })?;
-        Clients::load(&self.read(clients::FILE)?.unwrap_or_default(), boot)
+        Clients::load(&self.dir.read(clients::FILE)?.unwrap_or_default(), boot)
             .map_err(|error| StateError::Damaged { path, detail: error.to_string() })
     }
 
@@ -259,12 +158,9 @@ impl StateDir {
     /// # Errors
     /// Fails if the file is unreadable or corrupt.
     pub fn vhost_user_sockets(&self) -> Result<Vec<vhost_user::Options>, StateError> {
-        let text = self.read(sockets::FILE)?.unwrap_or_default();
+        let text = self.dir.read(SOCKETS_FILE)?.unwrap_or_default();
         let parsed: Result<_, _> = text.lines().map(serde_json::from_str).collect();
-        parsed.map_err(|error| StateError::Damaged {
-            path: self.path.join(sockets::FILE),
-            detail: error.to_string(),
-        })
+        parsed.map_err(|error| self.damaged(SOCKETS_FILE, error))
     }
 
     /// Records that a drive has failed and may have lost unflushed writes. `drive` is its id.
@@ -272,13 +168,9 @@ impl StateDir {
     /// # Errors
     /// Fails on an I/O error.
     pub fn set_failed(&self, drive: &str) -> Result<(), StateError> {
-        let mut failed_again = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut failed_again = locked(&self.failed);
         if !failed_again.contains(drive) {
-            self.update_list(FAILED, |all| {
-                if !all.iter().any(|d| d == drive) {
-                    all.push(drive.into());
-                }
-            })?;
+            self.add_to_list(FAILED, drive.into())?;
             failed_again.insert(drive.into());
         }
         Ok(())
@@ -290,7 +182,7 @@ impl StateDir {
     /// # Errors
     /// Fails on an I/O error.
     pub fn has_failed(&self, drive: &str) -> Result<bool, StateError> {
-        self.failed.lock().unwrap_or_else(PoisonError::into_inner).remove(drive);
+        locked(&self.failed).remove(drive);
         Ok(self.list(FAILED)?.iter().any(|d| d == drive))
     }
 
@@ -301,7 +193,7 @@ impl StateDir {
     /// # Errors
     /// Fails on an I/O error.
     pub fn clear_failed(&self, drive: &str) -> Result<(), StateError> {
-        let failed_again = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
+        let failed_again = locked(&self.failed);
         match failed_again.contains(drive) {
             true => Ok(()),
             false => self.update_list(FAILED, |all| all.retain(|d| d != drive)),
@@ -313,10 +205,7 @@ impl StateDir {
     /// # Errors
     /// Fails on an I/O error, or if the list is corrupt.
     pub fn drives(&self) -> Result<BTreeMap<DriveId, PathBuf>, StateError> {
-        let damaged = |line: &str| StateError::Damaged {
-            path: self.path.join(DRIVES),
-            detail: format!("\"{line}\" is not a drive id and a path"),
-        };
+        let damaged = |line: &str| self.damaged(DRIVES, format!("\"{line}\" is not a drive id and a path"));
         self.list(DRIVES)?.iter().map(|line| parse_drive(line).ok_or_else(|| damaged(line))).collect()
     }
 
@@ -379,12 +268,7 @@ impl StateDir {
     /// # Errors
     /// Fails on an I/O error.
     pub fn add_resolved_path(&self, path: &Path) -> Result<(), StateError> {
-        let path = path.display().to_string();
-        self.update_list(RESOLVED_PATHS, |all| {
-            if !all.contains(&path) {
-                all.push(path);
-            }
-        })
+        self.add_to_list(RESOLVED_PATHS, path.display().to_string())
     }
 
     /// Returns the last known addresses of the metads.
@@ -425,20 +309,35 @@ impl StateDir {
         })
     }
 
+    fn damaged(&self, name: &str, detail: impl ToString) -> StateError {
+        StateError::Damaged { path: self.dir.path().join(name), detail: detail.to_string() }
+    }
+
+    fn number<T: std::str::FromStr<Err: ToString>>(&self, name: &str) -> Result<Option<T>, StateError> {
+        self.dir
+            .read(name)?
+            .map(|text| text.trim().parse::<T>().map_err(|e| self.damaged(name, e)))
+            .transpose()
+    }
+
+    fn add_to_list(&self, name: &str, line: String) -> Result<(), StateError> {
+        self.update_list(name, |all| all.extend((!all.contains(&line)).then_some(line)))
+    }
+
     fn list(&self, name: &str) -> Result<Vec<String>, StateError> {
-        Ok(self.read(name)?.unwrap_or_default().lines().map(str::to_owned).collect())
+        Ok(self.dir.read(name)?.unwrap_or_default().lines().map(str::to_owned).collect())
     }
 
     /// Applies `change` to a list file, and rewrites the file only if the list changed.
     fn update_list(&self, name: &str, change: impl FnOnce(&mut Vec<String>)) -> Result<(), StateError> {
-        let _guard = self.update_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = locked(&self.update_lock);
         let mut list = self.list(name)?;
         let before = list.clone();
         change(&mut list);
         if list == before {
             return Ok(());
         }
-        self.write(name, &list.iter().map(|d| format!("{d}\n")).collect::<String>())
+        self.dir.write(name, &list.iter().map(|d| format!("{d}\n")).collect::<String>())
     }
 }
 
@@ -466,6 +365,25 @@ pub fn boot_id() -> io::Result<[u8; 16]> {
     FromHex::from_hex(digits).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
 
+/// Parses a cluster id of 32 hexadecimal digits. Hyphens are ignored.
+///
+/// # Errors
+/// Fails for any other text.
+pub fn parse_cluster(text: &str) -> Result<ClusterId, &'static str> {
+    let bytes = FromHex::from_hex(text.replace('-', ""));
+    let bytes = bytes.map_err(|_| "a cluster id must be 32 hexadecimal digits")?;
+    Ok(ClusterId(u128::from_be_bytes(bytes)))
+}
+
+/// Formats a cluster id as 32 hexadecimal digits.
+#[must_use]
+pub fn format_cluster(cluster: ClusterId) -> String {
+    format!("{:032x}", cluster.0)
+}
+
+/// The file in the state directory that holds the [`Options`] of each socket, as one line of JSON each.
+pub const SOCKETS_FILE: &str = "vhost-user";
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -477,7 +395,7 @@ mod tests {
         let first = StateDir::open(&path).unwrap();
         assert_eq!(first.process, ProcessNumber(1));
         let second = StateDir::open_waiting(&path, Duration::from_millis(30));
-        assert!(matches!(second, Err(StateError::InUse(_))));
+        assert!(matches!(second, Err(StateError::InUse(..))));
         drop(first);
         assert_eq!(StateDir::open(&path).unwrap().process, ProcessNumber(2));
         std::fs::write(path.join("process"), "many\n").unwrap();

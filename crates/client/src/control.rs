@@ -14,11 +14,11 @@
 use crate::survey::Survey;
 use api::dry_run;
 use api::error::root_cause;
+use api::pki::Tls;
 use api::tls::Security;
 use api::v1::ErrorDetail;
 use api::v1::cluster_service_client::ClusterServiceClient;
 use api::v1::local_service_client::LocalServiceClient;
-use pki::Tls;
 use proto::ErrorCode;
 use schema::calls::Call;
 use schema::reflect::DynamicMessage;
@@ -102,6 +102,14 @@ pub enum ControlError {
         /// The problem.
         cause: String,
     },
+}
+
+impl ControlError {
+    /// Returns whether metad has refused the request with this code.
+    #[must_use]
+    pub fn is(&self, code: ErrorCode) -> bool {
+        matches!(self, ControlError::Refused(detail) if detail.error_code() == code)
+    }
 }
 
 /// The generated gRPC client for the calls that give a metad its cluster. Pass its methods to [`call_local`].
@@ -542,12 +550,12 @@ mod tests {
     use super::*;
 
     fn tls() -> Tls {
-        let (cluster, key) = (proto::ClusterId(1), pki::Key::generate().unwrap());
-        let authority = pki::Authority::create(cluster).unwrap();
-        let identity = pki::Identity { cluster, subject: pki::Subject::User("ann".into()) };
+        let (cluster, key) = (proto::ClusterId(1), api::pki::Key::generate().unwrap());
+        let authority = api::pki::Authority::create(cluster).unwrap();
+        let identity = api::pki::Identity { cluster, subject: api::pki::Subject::User("ann".into()) };
         let certificate =
             authority.issue(&identity, &key.public_key(), &[], std::time::SystemTime::now()).unwrap();
-        Tls::new(pki::Credential::new(key, certificate, vec![authority.certificate]).unwrap()).unwrap()
+        Tls::new(api::pki::Credential::new(key, certificate, vec![authority.certificate]).unwrap()).unwrap()
     }
 
     #[tokio::test]

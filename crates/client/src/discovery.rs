@@ -4,7 +4,7 @@
 //! the files that `blockctl user create` writes.
 
 use crate::control::{Control, ControlError, is_socket};
-use pki::{Credential, Tls};
+use api::pki::{Credential, Tls};
 use std::io::ErrorKind;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};

@@ -47,11 +47,7 @@ impl<T> Follower<T> {
             tokio::time::sleep(POLL_INTERVAL).await;
         } else {
             match control.call(request.clone(), watch).await {
-                Err(ControlError::Refused(detail))
-                    if detail.error_code() == ErrorCode::UNSUPPORTED_REQUEST =>
-                {
-                    self.polls = true
-                }
+                Err(error) if error.is(ErrorCode::UNSUPPORTED_REQUEST) => self.polls = true,
                 stream => self.stream = Some(stream?),
             }
         }

@@ -362,11 +362,8 @@ impl Client {
     /// Fails if the connection is lost or the server violates the protocol. A failed request is not an error
     /// here: its [`Completion`] holds the error number.
     pub fn next_completion(&mut self, deadline: Instant) -> Result<Option<Completion>, Error> {
-        if let Some(first) = self.buffered.pop_first() {
-            return Ok(Some(first));
-        }
         loop {
-            if let Some(completion) = self.poll_protocol()? {
+            if let Some(completion) = self.poll_completion()? {
                 return Ok(Some(completion));
             }
             if !self.receive(deadline)? {

@@ -3,15 +3,13 @@
 //! rustls's own stream type finishes writing before it reads. That would deadlock with a server that waits for its
 //! replies to be read, so here the two directions are independent, and either may time out and be repeated.
 
-use pki::rustls::ClientConnection;
-use pki::{Credential, Subject, Tls};
+use crate::discovery::CREDENTIAL_FILES;
+use api::pki::rustls::ClientConnection;
+use api::pki::{Credential, Subject, Tls};
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
 use std::path::Path;
 use std::time::Duration;
-
-/// The files of a certificate directory, under the names that QEMU and libnbd use.
-const FILES: [&str; 3] = ["client-key.pem", "client-cert.pem", "ca-cert.pem"];
 
 /// A TLS connection without its socket.
 pub(crate) struct Session(ClientConnection);
@@ -24,15 +22,16 @@ impl Session {
             std::fs::read_to_string(&path)
                 .map_err(|e| io::Error::new(e.kind(), format!("{}: {e}", path.display())))
         };
-        let pem = FILES.into_iter().map(read).collect::<io::Result<Vec<_>>>()?.join("\n");
+        let pem = CREDENTIAL_FILES.into_iter().map(read).collect::<io::Result<Vec<_>>>()?.join("\n");
         let tls = Credential::from_pem(&pem).and_then(Tls::new).map_err(io::Error::other)?;
         let mut connection =
-            ClientConnection::new(tls.client(), pki::server_name()).map_err(io::Error::other)?;
+            ClientConnection::new(tls.client(), api::pki::server_name()).map_err(io::Error::other)?;
         socket.set_read_timeout(Some(timeout))?;
         while connection.is_handshaking() {
             connection.complete_io(socket)?;
         }
-        match pki::peer(&connection).and_then(|peer| peer.identity().map(|identity| identity.subject.clone()))
+        match api::pki::peer(&connection)
+            .and_then(|peer| peer.identity().map(|identity| identity.subject.clone()))
         {
             Some(Subject::Node(_)) => Ok(Session(connection)),
             _ => Err(io::Error::other("the server's certificate is not that of a storage node")),

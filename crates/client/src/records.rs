@@ -16,7 +16,7 @@ type Result<T> = std::result::Result<T, ControlError>;
 /// Returns whether a commit was refused because a record did not have the expected version.
 #[must_use]
 pub fn is_conflict(error: &ControlError) -> bool {
-    matches!(error, ControlError::Refused(detail) if detail.error_code() == ErrorCode::RECORD_CHANGED)
+    error.is(ErrorCode::RECORD_CHANGED)
 }
 
 /// Returns the records whose keys start with `prefix`.
@@ -132,9 +132,19 @@ impl Commit {
         self
     }
 
+    /// Writes a record, which must have this version.
+    pub fn replace<T: Record>(self, name: &str, version: u64, value: &T) -> Commit {
+        self.expect::<T>(name, version).put(name, value)
+    }
+
+    /// Deletes a record, which must be unchanged since it was read.
+    pub fn remove<T: Record>(self, old: &Stored<T>) -> Commit {
+        self.expect::<T>(&old.name, old.version).delete::<T>(&old.name)
+    }
+
     /// Places or replaces the hold of the volume with this ID. `kind` is one word, and `reason` completes the
     /// sentence "Volume NAME is ...".
-    pub fn hold(mut self, volume: u64, kind: &str, reason: &str, ticket: u64) -> Commit {
+    pub fn hold(mut self, volume: u64, kind: v1::HoldKind, reason: &str, ticket: u64) -> Commit {
         self.0.holds.push(v1::HoldChange { volume, reason: one_line(reason), ticket, kind: kind.into() });
         self
     }
@@ -146,19 +156,14 @@ impl Commit {
     }
 
     /// Adds an entry to the event log. A commit has at most one.
-    pub fn event(mut self, kind: &str, text: &str) -> Commit {
+    pub fn event(mut self, kind: v1::EventKind, text: &str) -> Commit {
         (self.0.event_kind, self.0.event, self.0.event_is_warning) = (kind.into(), one_line(text), false);
         self
     }
 
     /// Like [`Commit::event`], for an event that needs attention.
-    pub fn warning(self, kind: &str, text: &str) -> Commit {
+    pub fn warning(self, kind: v1::EventKind, text: &str) -> Commit {
         Commit(v1::CommitRecordsRequest { event_is_warning: true, ..self.event(kind, text).0 })
-    }
-
-    /// Returns the request, with a new request ID.
-    fn request(&self) -> v1::CommitRecordsRequest {
-        v1::CommitRecordsRequest { request_id: request_id(), ..self.0.clone() }
     }
 
     /// Sends the commit, and returns the version of the records that it wrote.
@@ -167,7 +172,8 @@ impl Commit {
     ///
     /// Fails like [`Control::call`]. [`is_conflict`] tells whether a record has changed.
     pub async fn send(&self, control: &Control) -> Result<u64> {
-        Ok(control.call(self.request(), Rpc::commit_records).await?.version)
+        let request = v1::CommitRecordsRequest { request_id: request_id(), ..self.0.clone() };
+        Ok(control.call(request, Rpc::commit_records).await?.version)
     }
 
     /// Queues a task, together with the records that this commit expects and writes. Returns the IDs of the jobs.

@@ -2,8 +2,8 @@
 
 use crate::control::{ControlError, connect};
 use api::error::root_cause;
+use api::pki::Tls;
 use api::v1::{MetadInfo, MetadMember, MetadRequest};
-use pki::Tls;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::task::JoinSet;

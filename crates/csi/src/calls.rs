@@ -119,6 +119,27 @@ fn log(method: &str, object: Option<&str>, duration: Duration, error: Option<&St
     }
 }
 
+/// Implements a gRPC service. Each row of `calls` has a method with its messages, the handler that the server's `run`
+/// gets, and a function from the request to its [`Lock`]. The remaining methods follow the table.
+macro_rules! service {
+    (
+        impl $module:ident::$service:ident for $server:ident;
+        calls { $($method:ident($request:ident) -> $response:ident: $handler:expr, $lock:expr;)+ }
+        $($remaining:tt)*
+    ) => {
+        #[tonic::async_trait]
+        impl v1::$module::$service for $server {
+            $(async fn $method(&self, request: Request<v1::$request>) -> Result<Response<v1::$response>> {
+                let lock_of: fn(&v1::$request) -> Lock = $lock;
+                let lock = lock_of(request.get_ref());
+                self.run(stringify!($request).trim_end_matches("Request"), lock, request, $handler).await
+            })+
+            $($remaining)*
+        }
+    };
+}
+pub(crate) use service;
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -39,9 +39,7 @@ const VERBATIM_MAX: usize = 63;
 
 /// Returns whether this is a valid name without a project.
 pub fn is_valid(name: &str) -> bool {
-    (1..=proto::limits::NAME_MAX).contains(&name.len())
-        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.'))
-        && !name.starts_with(['-', '.'])
+    proto::names::check(name).is_ok()
 }
 
 /// Returns whether a volume can have this name, which is `VOLUME` or `PROJECT/VOLUME`.

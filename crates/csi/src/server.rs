@@ -11,9 +11,7 @@ use crate::v1::node_server::NodeServer;
 use anyhow::{Context, Result};
 use axum::http::StatusCode;
 use axum::routing::get;
-use std::fs::Permissions;
 use std::net::SocketAddr;
-use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -133,12 +131,9 @@ async fn serve(command: Command) -> Result<()> {
 
 fn listen(path: &Path) -> std::io::Result<UnixListenerStream> {
     // The socket's directory outlives the container.
-    if path.symlink_metadata().is_ok_and(|file| file.file_type().is_socket()) {
-        std::fs::remove_file(path)?;
-    }
-    let listener = UnixListener::bind(path)?;
-    std::fs::set_permissions(path, Permissions::from_mode(0o660))?;
-    Ok(UnixListenerStream::new(listener))
+    let listener = platform::files::listen(path, 0o660)?;
+    listener.set_nonblocking(true)?;
+    UnixListener::from_std(listener).map(UnixListenerStream::new)
 }
 
 async fn serve_pages(address: SocketAddr, calls: Arc<Calls>, role: Role) -> Result<()> {

@@ -9,7 +9,7 @@
 
 use crate::access::gate;
 use crate::access::roster::Roster;
-use crate::audit::Recorder;
+use crate::audit::recorder::Recorder;
 use crate::raft::network::ClusterCell;
 use crate::raft::state_machine::{Committed, MachineCall, to_index};
 use crate::raft::types::{EncodedCommand, Raft, Reply};
@@ -22,6 +22,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
+use tonic::Status;
 
 /// Maximum number of queued updates per node. If a node falls further behind, its stream is closed and it has
 /// to open a new one.
@@ -29,51 +30,19 @@ const WATCH_QUEUE: usize = 1024;
 
 /// The result of an admin request, or `None` if this metad is not the leader.
 pub type AdminResult = Option<Result<AdminResponse, AdminRefusal>>;
-type Read = Box<dyn FnOnce(&MetaState, u64) + Send>;
 
-/// A message to the driver task. Most variants correspond to a method of [`Driver`].
-pub enum DriverCall {
-    Node {
-        /// Set if the request belongs into the audit log.
-        caller: Option<leader::Caller>,
-        from: NodeId,
-        request: MetaRequest,
-        done: oneshot::Sender<MetaResponse>,
-    },
-    Admin {
-        caller: Option<leader::Caller>,
-        dry_run: Option<RequestId>,
-        id: Option<RequestId>,
-        request: AdminRequest,
-        done: oneshot::Sender<AdminResult>,
-    },
-    Watch {
-        node: NodeId,
-        process: ProcessNumber,
-        updates: mpsc::Sender<WatchUpdate>,
-    },
-    /// The reader of the watch stream with this number has disconnected or fallen too far behind.
-    WatchClosed {
-        node: NodeId,
-        number: u64,
-    },
-    Read(Read),
-    /// Raft has finished with a proposal. `result` is `None` if it was rejected or its outcome is unknown.
-    Proposed {
-        proposal: Proposal,
-        result: Option<(LogIndex, Response)>,
-    },
-    SetLeader(bool),
-    Clock {
-        node: NodeId,
-        wall_ms: u64,
-    },
+/// Work for the driver task, which executes it in the order of arrival.
+type Call = Box<dyn FnOnce(&mut Task) + Send>;
+
+fn send(calls: &mpsc::UnboundedSender<Call>, call: impl FnOnce(&mut Task) + Send + 'static) {
+    // If the task has ended, the caller notices through its closed response channel.
+    let _ = calls.send(Box::new(call));
 }
 
 /// A cloneable handle to the driver task.
 #[derive(Clone)]
 pub struct Driver {
-    calls: mpsc::UnboundedSender<DriverCall>,
+    calls: mpsc::UnboundedSender<Call>,
     roster: watch::Receiver<Arc<Roster>>,
     record_changes: watch::Receiver<()>,
     /// Takes the audit entries that belong to no command.
@@ -124,11 +93,6 @@ impl Driver {
         self.record_changes.clone()
     }
 
-    fn send(&self, call: DriverCall) {
-        // If the task has ended, the caller notices through its closed response channel.
-        let _ = self.calls.send(call);
-    }
-
     /// Handles a request from a storage node.
     pub async fn handle_node_request(
         &self,
@@ -136,16 +100,27 @@ impl Driver {
         request: MetaRequest,
     ) -> Result<MetaResponse, ShuttingDown> {
         let (done, wait) = oneshot::channel();
+        // Only this request belongs into the audit log.
         let caller = matches!(request, MetaRequest::Attach { kind: SessionKind::Guest, .. })
             .then(gate::caller)
             .flatten();
-        self.send(DriverCall::Node { caller, from, request, done });
+        send(&self.calls, move |task| {
+            let token = task.token();
+            if let (Some(mut caller), MetaRequest::Attach { volume, force, .. }) = (caller, &request) {
+                caller.entry.action = "AttachVolume".into();
+                caller.entry.object = task.state.name_of(volume).unwrap_or_default();
+                caller.entry.detail = if *force { "force".into() } else { String::new() };
+                task.service.set_caller(token, caller);
+            }
+            task.nodes.insert(token, done);
+            task.event(ServiceEvent::Node { from, token, request });
+        });
         wait.await.map_err(|_| ShuttingDown)
     }
 
     /// Reports the wall-clock time that a node sent with its heartbeat.
     pub fn report_clock(&self, node: NodeId, wall_ms: u64) {
-        self.send(DriverCall::Clock { node, wall_ms });
+        send(&self.calls, move |task| task.event(ServiceEvent::Clock { node, wall_ms }));
     }
 
     /// Handles an admin request, as part of `dry_run` if that is set. `id` deduplicates retries.
@@ -156,7 +131,18 @@ impl Driver {
         request: AdminRequest,
     ) -> Result<AdminResult, ShuttingDown> {
         let (done, wait) = oneshot::channel();
-        self.send(DriverCall::Admin { caller: gate::caller_of(&request), dry_run, id, request, done });
+        let caller = gate::caller_of(&request);
+        send(&self.calls, move |task| {
+            let token = task.token();
+            if let Some(caller) = caller {
+                task.service.set_caller(token, caller);
+            }
+            task.admins.insert(token, done);
+            task.event(match dry_run {
+                Some(run) => ServiceEvent::DryRun { token, run, id, request },
+                None => ServiceEvent::Admin { token, id, request },
+            });
+        });
         wait.await.map_err(|_| ShuttingDown)
     }
 
@@ -174,20 +160,30 @@ impl Driver {
         read: impl FnOnce(&MetaState, u64) -> T + Send + 'static,
     ) -> Result<T, ShuttingDown> {
         let (done, wait) = oneshot::channel();
-        self.send(DriverCall::Read(Box::new(move |state, now_ms| drop(done.send(read(state, now_ms))))));
+        send(&self.calls, move |task| {
+            let _ = done.send(read(&task.state, task.service.cluster_time(platform::wall_ms())));
+        });
         wait.await.map_err(|_| ShuttingDown)
     }
 
     /// Opens the update stream for one process of a node. The stream ends when this metad loses leadership.
     pub fn watch(&self, node: NodeId, process: ProcessNumber) -> mpsc::Receiver<WatchUpdate> {
         let (updates, stream) = mpsc::channel(WATCH_QUEUE);
-        self.send(DriverCall::Watch { node, process, updates });
+        send(&self.calls, move |task| task.open_watch(node, process, updates));
         stream
     }
 
     /// Reports that this metad has gained or lost leadership.
     pub fn set_leader(&self, is_leader: bool) {
-        self.send(DriverCall::SetLeader(is_leader));
+        send(&self.calls, move |task| {
+            if is_leader {
+                return task.event(ServiceEvent::BecameLeader);
+            }
+            task.event(ServiceEvent::LostLeader);
+            for node in std::mem::take(&mut task.watches).into_keys() {
+                task.event(ServiceEvent::WatchClosed { node });
+            }
+        });
     }
 }
 
@@ -213,7 +209,7 @@ struct Task {
     raft: Arc<OnceLock<Raft>>,
     cluster: ClusterCell,
     started: Instant,
-    calls: mpsc::UnboundedSender<DriverCall>,
+    calls: mpsc::UnboundedSender<Call>,
     /// The last number assigned to a request or a stream.
     next: u64,
     /// Response channels of the node requests in flight.
@@ -227,7 +223,7 @@ impl Task {
     async fn run(
         mut self,
         mut machine: mpsc::Receiver<MachineCall>,
-        mut calls: mpsc::UnboundedReceiver<DriverCall>,
+        mut calls: mpsc::UnboundedReceiver<Call>,
     ) {
         self.publish_cluster_id();
         loop {
@@ -239,7 +235,7 @@ impl Task {
                     Some(call) => self.machine(call),
                     None => return,
                 },
-                Some(call) = calls.recv() => self.call(call),
+                Some(call) = calls.recv() => call(&mut self),
                 () = tokio::time::sleep_until(self.instant(wake)), if wake != Time::NEVER => {
                     self.event(ServiceEvent::Wake);
                 }
@@ -301,10 +297,10 @@ impl Task {
     /// Publishes who has access, and ends the watch streams of nodes that have lost it.
     fn publish_roster(&mut self) {
         let old = self.roster.send_replace(Arc::new(Roster::of(&self.state)));
-        for (&node, watch) in &self.watches {
+        for (&node, &WatchStream { number, .. }) in &self.watches {
             let key = self.state.nodes().get(&node).map(|row| row.identity);
             if old.nodes.get(&node).is_some_and(|(_, before)| key != Some(*before)) {
-                let _ = self.calls.send(DriverCall::WatchClosed { node, number: watch.number });
+                send(&self.calls, move |task| task.close_watch(node, number));
             }
         }
     }
@@ -327,50 +323,11 @@ impl Task {
         Token(self.next)
     }
 
-    fn call(&mut self, call: DriverCall) {
-        match call {
-            DriverCall::Node { caller, from, request, done } => {
-                let token = self.token();
-                if let (Some(mut caller), MetaRequest::Attach { volume, force, .. }) = (caller, &request) {
-                    caller.entry.action = "AttachVolume".into();
-                    caller.entry.object = self.state.name_of(volume).unwrap_or_default();
-                    caller.entry.detail = if *force { "force".into() } else { String::new() };
-                    self.service.set_caller(token, caller);
-                }
-                self.nodes.insert(token, done);
-                self.event(ServiceEvent::Node { from, token, request });
-            }
-            DriverCall::Admin { caller, dry_run, id, request, done } => {
-                let token = self.token();
-                if let Some(caller) = caller {
-                    self.service.set_caller(token, caller);
-                }
-                self.admins.insert(token, done);
-                self.event(match dry_run {
-                    Some(run) => ServiceEvent::DryRun { token, run, id, request },
-                    None => ServiceEvent::Admin { token, id, request },
-                });
-            }
-            DriverCall::Watch { node, process, updates } => self.open_watch(node, process, updates),
-            DriverCall::WatchClosed { node, number } => {
-                if self.watches.get(&node).is_some_and(|w| w.number == number) {
-                    self.watches.remove(&node);
-                    self.event(ServiceEvent::WatchClosed { node });
-                }
-            }
-            DriverCall::Read(read) => read(&self.state, self.service.cluster_time(platform::wall_ms())),
-            DriverCall::Proposed { proposal, result } => self.event(match result {
-                Some((index, response)) => ServiceEvent::Applied { proposal, index, response },
-                None => ServiceEvent::ProposalFailed { proposal },
-            }),
-            DriverCall::Clock { node, wall_ms } => self.event(ServiceEvent::Clock { node, wall_ms }),
-            DriverCall::SetLeader(true) => self.event(ServiceEvent::BecameLeader),
-            DriverCall::SetLeader(false) => {
-                self.event(ServiceEvent::LostLeader);
-                for node in std::mem::take(&mut self.watches).into_keys() {
-                    self.event(ServiceEvent::WatchClosed { node });
-                }
-            }
+    /// Ends the watch stream with this number, whose reader has disconnected, fallen too far behind or lost access.
+    fn close_watch(&mut self, node: NodeId, number: u64) {
+        if self.watches.get(&node).is_some_and(|w| w.number == number) {
+            self.watches.remove(&node);
+            self.event(ServiceEvent::WatchClosed { node });
         }
     }
 
@@ -385,7 +342,7 @@ impl Task {
         let (calls, sender) = (self.calls.clone(), updates.clone());
         let close_watcher = tokio::spawn(async move {
             sender.closed().await;
-            let _ = calls.send(DriverCall::WatchClosed { node, number });
+            send(&calls, move |task| task.close_watch(node, number));
         })
         .abort_handle();
         self.watches.insert(node, WatchStream { number, updates, close_watcher });
@@ -417,7 +374,7 @@ impl Task {
             let name = self.state.node_name(node);
             tracing::warn!(node = name, "closing the watch stream of a node that is not reading it");
             let number = watch.number;
-            let _ = self.calls.send(DriverCall::WatchClosed { node, number });
+            send(&self.calls, move |task| task.close_watch(node, number));
         }
     }
 
@@ -429,7 +386,11 @@ impl Task {
                 Some(raft) => propose(&raft, command).await,
                 None => None,
             };
-            let _ = calls.send(DriverCall::Proposed { proposal, result });
+            let event = match result {
+                Some((index, response)) => ServiceEvent::Applied { proposal, index, response },
+                None => ServiceEvent::ProposalFailed { proposal },
+            };
+            send(&calls, move |task| task.event(event));
         });
     }
 }
@@ -446,6 +407,16 @@ async fn propose(raft: &Raft, command: EncodedCommand) -> Option<(LogIndex, Resp
             tracing::info!(error = %e, "Raft did not accept a command");
             None
         }
+    }
+}
+
+pub fn shutting_down(_: ShuttingDown) -> Status {
+    Status::unavailable("metad is shutting down")
+}
+
+impl From<ShuttingDown> for Status {
+    fn from(error: ShuttingDown) -> Status {
+        shutting_down(error)
     }
 }
 

@@ -3,7 +3,7 @@
 //! A metad needs a credential before it has a Raft id or can speak TLS. [`Host`] serves the local socket from
 //! the start, and runs the `Metad` as soon as there is a credential.
 
-use crate::access::gate::{self, METAD_PATH, TOKEN_PREFIX};
+use crate::access::gate::{METAD_PATH, TOKEN_PREFIX, admission};
 use crate::access::upstream::{Advertised, redirect_in};
 use crate::config::{Config, WEB_PORT};
 use crate::metrics;
@@ -12,16 +12,16 @@ use crate::raft::types::{Metrics, Raft};
 use crate::rpc::dry_run::WithDryRuns;
 use crate::rpc::local::LocalRpc;
 use crate::server::{DATABASE_FILE, Metad};
-use crate::state_dir::StateDir;
 use anyhow::{Context, bail};
 use api::enroll::CREDENTIAL_FILE;
 use api::listener::ACCEPT_BACKOFF;
+use api::pki::Credential;
 use api::v1::local_service_server::LocalServiceServer;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::Uri;
 use axum::response::Response;
-use pki::Credential;
+use platform::state_dir::{LOCK_WAIT, LockedDir};
 use platform::{Address, OptionalPort};
 use std::fs::Permissions;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
@@ -53,7 +53,7 @@ pub struct Host {
     metrics: Option<TcpListener>,
     site: Option<Site>,
     // Declared last so that the directory's lock is released after everything else is dropped.
-    _state_dir: StateDir,
+    _state_dir: LockedDir,
 }
 
 impl Host {
@@ -64,12 +64,12 @@ impl Host {
     /// Fails if the directory is in use or belongs to another metad, if an address cannot be bound, or if the
     /// credential or the database is unreadable.
     pub async fn open(config: &Config) -> anyhow::Result<Host> {
-        let dir = StateDir::open(&config.state_dir)?;
-        let listener = bind(&dir, "metad.addr", &config.address).await?;
+        let dir = LockedDir::open(&config.state_dir, "metad", LOCK_WAIT)?;
+        let listener = bind(&dir, "metad.addr", &config.address, BIND_WAIT).await?;
         let bound = config.address.with_port(listener.local_addr()?.port());
         let address = config.advertise.clone().unwrap_or_else(|| bound.to_string());
         let metrics = match &config.metrics_address {
-            Some(a) => Some(bind(&dir, "metrics.addr", a).await?),
+            Some(a) => Some(bind(&dir, "metrics.addr", a, BIND_WAIT).await?),
             None => None,
         };
         let site = open_site(&dir, config).await?;
@@ -121,7 +121,7 @@ impl Host {
             tokio::select! {
                 biased;
                 Some(metad) = self.started.recv() => {
-                    let web = Web::start(self.local.config(), metad.running().members, self.site)?;
+                    let web = Web::start(self.local.config(), metad.running.members.clone(), self.site)?;
                     let result = metad.serve(self.listener, stop).await;
                     web.stop().await;
                     break result;
@@ -143,12 +143,11 @@ impl Host {
 
 /// Binds the dashboard's port. If that was not configured and is taken, metad runs without a dashboard, because an
 /// upgrade must not keep it from starting.
-async fn open_site(dir: &StateDir, config: &Config) -> anyhow::Result<Option<Site>> {
+async fn open_site(dir: &LockedDir, config: &Config) -> anyhow::Result<Option<Site>> {
     let Some(address) = config.web_address.address(&config.address, WEB_PORT) else { return Ok(None) };
     let certificate = OwnCertificate::load(config)?;
     let is_automatic = config.web_address == OptionalPort::Auto;
-    match bind_within(dir, "web.addr", &address, if is_automatic { Duration::ZERO } else { BIND_WAIT }).await
-    {
+    match bind(dir, "web.addr", &address, if is_automatic { Duration::ZERO } else { BIND_WAIT }).await {
         Ok(listener) => Ok(Some(Site { listener: listener.into_std()?, certificate })),
         Err(error) if is_automatic => {
             tracing::warn!(
@@ -204,7 +203,7 @@ async fn route(local: &LocalRpc, own: &axum::Router, mut request: Request) -> Re
         *request.uri_mut() = Uri::from_static("/blockd.v1.LocalService/Metad");
     }
     if request.uri().path().starts_with("/blockd.v1.LocalService/") {
-        return Ok(gate::serve_local((&account, &host), local.running(), own, request).await);
+        return Ok(admission::serve_local((&account, &host), local.running(), own, request).await);
     }
     let running = local.running().ok_or_else(|| api::error::not_leader(None))?;
     let (head, body) = request.into_parts();
@@ -212,7 +211,8 @@ async fn route(local: &LocalRpc, own: &axum::Router, mut request: Request) -> Re
     // Only the leader can tell whether a token is valid.
     if token.is_none() || running.members.leadership.check().is_ok() {
         let request = Request::from_parts(head.clone(), Body::from(body.clone()));
-        let response = gate::serve_local((&account, &host), Some(running), &running.admin, request).await;
+        let response =
+            admission::serve_local((&account, &host), Some(running), &running.admin, request).await;
         if redirect_in(&response).is_none() {
             return Ok(response);
         }
@@ -233,13 +233,9 @@ fn bind_socket(path: &Path) -> std::io::Result<UnixListener> {
 }
 
 /// Binds `configured` and records the address in `file`. With port 0, the previously recorded port is reused.
-async fn bind(dir: &StateDir, file: &str, configured: &Address) -> anyhow::Result<TcpListener> {
-    bind_within(dir, file, configured, BIND_WAIT).await
-}
-
-/// Like [`bind`], but waits only for `wait` if the address is in use.
-async fn bind_within(
-    dir: &StateDir,
+/// Waits for up to `wait` if the address is in use.
+async fn bind(
+    dir: &LockedDir,
     file: &str,
     configured: &Address,
     wait: Duration,

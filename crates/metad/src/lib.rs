@@ -35,17 +35,9 @@ mod monitoring;
 pub mod raft;
 mod rpc;
 mod server;
-mod state_dir;
 mod versions;
 mod voters;
 mod watchdog;
 
 /// Version of this build.
 pub const VERSION: &str = proto::compat::VERSION;
-
-/// Returns the text of `--version`: the build version and the supported feature levels.
-#[must_use]
-pub fn long_version() -> &'static str {
-    static TEXT: std::sync::OnceLock<String> = std::sync::OnceLock::new();
-    TEXT.get_or_init(|| format!("{VERSION}\nfeature levels: {}", proto::compat::SUPPORTED))
-}

@@ -20,7 +20,7 @@ The configuration keys are described in docs/reference/configuration.md.";
 #[command(
     name = "metad",
     version,
-    long_version = metad::long_version(),
+    long_version = platform::long_version(),
     about = "Run a metadata server: one member of the Raft group that manages a blockd cluster",
     after_help = EXAMPLES
 )]

@@ -6,7 +6,6 @@ use axum::routing::get;
 use platform::metrics::{CONTENT_TYPE, Page, Value};
 use std::time::Duration;
 use tokio::net::TcpListener;
-use tonic::transport::Server;
 
 /// Serves both pages until the process exits. `source` returns the current metrics.
 pub async fn serve(listener: TcpListener, source: impl Fn() -> Metrics + Clone + Send + Sync + 'static) {
@@ -14,9 +13,7 @@ pub async fn serve(listener: TcpListener, source: impl Fn() -> Metrics + Clone +
     let router = axum::Router::new()
         .route("/metrics", get(move || async move { (CONTENT_TYPE, render(&source())) }))
         .route("/healthz", get(move || async move { health(&for_health()) }));
-    // tonic's server can run any axum router, which saves linking a second HTTP server.
-    let server = Server::builder().accept_http1(true).max_concurrent_streams(4).add_routes(router.into());
-    if let Err(error) = server.serve_with_incoming(api::listener::bounded(listener)).await {
+    if let Err(error) = api::listener::serve_pages(listener.into(), router.into()).await {
         tracing::error!(%error, "the metrics server failed");
     }
 }

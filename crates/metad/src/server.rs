@@ -1,6 +1,6 @@
 //! Assembles a metad from its parts, serves its gRPC services and shuts it down.
 
-use crate::access::gate::Gate;
+use crate::access::gate::admission::Gate;
 use crate::access::issuer::Issuer;
 use crate::access::port;
 use crate::access::upstream::{Advertised, Upstream};
@@ -16,20 +16,20 @@ use crate::raft::state_machine::StateMachine;
 use crate::raft::types::{MetadId, Raft};
 use crate::raft::{LogStore, settings};
 use crate::rpc::backup::Backups;
-use crate::rpc::cluster::ClusterRpc;
 use crate::rpc::dry_run::WithDryRuns;
+use crate::rpc::execute::ClusterRpc;
 use crate::rpc::leadership::Leadership;
 use crate::rpc::members::Members;
 use crate::rpc::node::NodeRpc;
 use crate::rpc::provisioning::NbdAddresses;
 use crate::rpc::raft::RaftRpc;
 use anyhow::{Context, anyhow};
+use api::pki::Tls;
 use api::v1::cluster_service_server::ClusterServiceServer;
 use api::v1::enrollment_service_server::EnrollmentServiceServer;
 use api::v1::node_service_server::NodeServiceServer;
 use api::v1::raft_service_server::RaftServiceServer;
 use meta::MetaState;
-use pki::Tls;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
@@ -48,7 +48,7 @@ const ENROLLMENT_MESSAGE_MAX: usize = 16 << 10;
 /// An enrolled metad whose Raft instance is running. Call [`Metad::serve`] to accept requests.
 pub struct Metad {
     raft: Raft,
-    running: Running,
+    pub running: Running,
     node: NodeRpc,
     peers: RaftRpc,
     elections: Elections,
@@ -77,7 +77,7 @@ impl Metad {
     /// # Errors
     /// Fails if the database is unreadable.
     pub async fn start(config: &Config, id: MetadId, own: Advertised, tls: Tls) -> anyhow::Result<Metad> {
-        let (dir, address) = (&config.state_dir, own.address.clone());
+        let dir = &config.state_dir;
         let snapshots = Snapshots::open(&dir.join("snapshots"))?;
         let path = dir.join(DATABASE_FILE);
         let (db, state) = tokio::task::spawn_blocking(move || {
@@ -115,26 +115,27 @@ impl Metad {
             issuer: Issuer::new(driver.clone(), leadership.clone(), lifetime),
             upstream,
             id,
-            address: address.clone(),
+            address: own.address,
             dashboard: own.dashboard,
             observer: observer.clone(),
-            keys: Arc::new(crate::keys::KeyFile::new(config.key_file.clone())),
+            keys: Arc::new(crate::keys::file::KeyFile::new(config.key_file.clone())),
             raft: raft.clone(),
             leadership: leadership.clone(),
             transport: transport.clone(),
             peer_timeout: timeout,
             changing: Arc::default(),
         };
-        let backups = Backups {
-            id,
-            address: address.clone(),
-            raft: raft.clone(),
-            leadership: leadership.clone(),
-            db,
-            snapshots: snapshots.clone(),
-        };
+        let backups = Backups { members: members.clone(), db, snapshots: snapshots.clone() };
         let nbd_addresses = NbdAddresses::default();
-        let admin = Metad::routes(&driver, &members, &backups, nbd_addresses.clone());
+        let cluster = ClusterRpc {
+            backup_changes: Arc::default(),
+            driver: driver.clone(),
+            leadership: leadership.clone(),
+            members: members.clone(),
+            backups: backups.clone(),
+            nbd_addresses: nbd_addresses.clone(),
+        };
+        let admin = admin_routes(cluster);
         Ok(Metad {
             audit: tokio::spawn(crate::audit::run(members.clone(), config.clone())).abort_handle(),
             running: Running { driver: driver.clone(), members: members.clone(), backups, admin },
@@ -145,32 +146,6 @@ impl Metad {
             renewal,
             raft,
         })
-    }
-
-    /// Returns the services for administrators, which both the local socket and the TCP port offer.
-    fn routes(
-        driver: &Driver,
-        members: &Members,
-        backups: &Backups,
-        nbd_addresses: NbdAddresses,
-    ) -> axum::Router {
-        let (driver, members, backups) = (driver.clone(), members.clone(), backups.clone());
-        let cluster = ClusterRpc {
-            backup_changes: Arc::default(),
-            driver,
-            leadership: members.leadership.clone(),
-            members,
-            backups,
-            nbd_addresses,
-        };
-        let cluster = ClusterServiceServer::new(cluster)
-            .max_decoding_message_size(api::MESSAGE_MAX)
-            .max_encoding_message_size(api::MESSAGE_MAX);
-        Routes::new(WithDryRuns(cluster)).into_axum_router()
-    }
-
-    pub fn running(&self) -> Running {
-        self.running.clone()
     }
 
     /// Serves requests until `stop` completes, and then hands over leadership and shuts Raft down.
@@ -218,6 +193,14 @@ impl Metad {
         self.raft.shutdown().await.context("cannot shut down Raft")?;
         ended
     }
+}
+
+/// Returns the services for administrators, which both the local socket and the TCP port offer.
+fn admin_routes(cluster: ClusterRpc) -> axum::Router {
+    let cluster = ClusterServiceServer::new(cluster)
+        .max_decoding_message_size(api::MESSAGE_MAX)
+        .max_encoding_message_size(api::MESSAGE_MAX);
+    Routes::new(WithDryRuns(cluster)).into_axum_router()
 }
 
 /// Serves all services over TLS until `stop` completes.

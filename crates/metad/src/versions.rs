@@ -1,9 +1,8 @@
 //! Finds out which releases the metads run, so that the leader can raise the feature level.
 
-use crate::rpc::members::Members;
-use api::v1;
+use crate::rpc::members::{Members, build_of};
 use leader::AdminRequest;
-use proto::compat::{Build, SUPPORTED};
+use proto::compat::SUPPORTED;
 use std::time::{Duration, Instant};
 
 /// The interval between surveys while the level could rise.
@@ -13,11 +12,6 @@ const IDLE_INTERVALS: u32 = 60;
 /// A new cluster has no level until the first survey, and refuses newer features meanwhile. For its first second, a
 /// metad therefore checks this often whether it has become the leader.
 const STARTUP_INTERVAL: Duration = Duration::from_millis(20);
-
-/// Returns the program that a metad has reported.
-pub fn build_of(info: &v1::MetadInfo) -> Build {
-    Build::reported(&info.version, info.level_min, info.level_max)
-}
 
 /// Contacts all metads, and returns the request that reports their programs to the leader's service.
 pub async fn survey(members: &Members) -> AdminRequest {

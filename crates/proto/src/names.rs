@@ -17,12 +17,6 @@ pub fn to_file_name(name: &str) -> String {
     name.replace('/', "+")
 }
 
-/// Reverses [`to_file_name`].
-#[must_use]
-pub fn from_file_name(file_name: &str) -> String {
-    file_name.replace('+', "/")
-}
-
 /// The reason why a name is invalid.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, serde::Serialize, serde::Deserialize, thiserror::Error)]
 pub enum NameError {

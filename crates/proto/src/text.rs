@@ -39,9 +39,13 @@ pub enum ParseError {
 ///
 /// # Errors
 ///
-/// Returns [`ParseError::Duration`] if the text is malformed or the value overflows.
+/// Returns [`ParseError::Duration`] if the text is malformed or has a number of more than 11 digits.
 pub fn parse_duration(text: &str) -> Result<Duration, ParseError> {
-    humantime::parse_duration(text.trim()).map_err(|_| ParseError::Duration(text.to_owned()))
+    // humantime panics if the sum reaches exactly 2^64 seconds. Five numbers of 11 digits, in years, stay below that.
+    let digits = |number: &str| number.bytes().filter(u8::is_ascii_digit).count();
+    let is_short = text.len() <= 64 && text.split(char::is_alphabetic).all(|number| digits(number) <= 11);
+    let duration = is_short.then(|| humantime::parse_duration(text.trim()).ok()).flatten();
+    duration.ok_or_else(|| ParseError::Duration(text.to_owned()))
 }
 
 /// Formats a duration exactly, in a form that [`parse_duration`] accepts.
@@ -157,6 +161,22 @@ pub fn count(number: impl ToString, noun: &str) -> String {
     format!("{number} {noun}{}", if number == "1" { "" } else { "s" })
 }
 
+/// Joins the first few names, and counts the rest.
+pub fn abbreviate(names: &[String]) -> String {
+    const NAMES_SHOWN_MAX: usize = 10;
+    let more = if names.len() > NAMES_SHOWN_MAX {
+        format!(" and {} more", names.len() - NAMES_SHOWN_MAX)
+    } else {
+        String::new()
+    };
+    format!("{}{more}", names[..names.len().min(NAMES_SHOWN_MAX)].join(", "))
+}
+
+/// Formats a duration given in milliseconds.
+pub fn format_ms(ms: u64) -> String {
+    format_duration(Duration::from_millis(ms))
+}
+
 /// Formats the size of a volume without rounding: `528 KiB`, `1.5 GiB` or `1000000512 bytes`.
 pub fn exact_size(bytes: u64) -> String {
     // `format_size` prints one decimal place, which is exact for half units.
@@ -205,7 +225,9 @@ mod tests {
             assert_eq!(parse_duration(text), Ok(duration), "{text}");
             assert_eq!(parse_duration(&format_duration(duration)), Ok(duration), "{text}");
         }
-        for text in ["", "10", "s", "-1s", "10 parsecs", "99999999999999999999d"] {
+        for text in
+            ["", "10", "s", "-1s", "10 parsecs", "99999999999999999999d", "18446744073709551615s 1000ms"]
+        {
             assert_eq!(parse_duration(text), Err(ParseError::Duration(text.into())));
         }
     }

@@ -229,6 +229,906 @@ impl ::prost::Name for RecordAuditRequest {
         "/blockd.v1.RecordAuditRequest".into()
     }
 }
+/// The notes that the backup daemons keep with a snapshot or a volume. Only an administrator of the cluster may change
+/// them.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Marks {
+    /// Set if a daemon has created the snapshot, and deletes it once nothing needs it. It names the backup policy that
+    /// retains the snapshot, or is empty.
+    #[prost(string, optional, tag = "1")]
+    pub policy: ::core::option::Option<::prost::alloc::string::String>,
+    /// The repository for which a daemon has created the snapshot.
+    #[prost(string, optional, tag = "2")]
+    pub repository: ::core::option::Option<::prost::alloc::string::String>,
+    /// A snapshot of a held volume must have a purpose.
+    #[prost(enumeration = "Purpose", tag = "3")]
+    pub purpose: i32,
+    /// A recall has restored the snapshot, so its contents are older than its creation time.
+    #[prost(bool, tag = "4")]
+    pub recalled: bool,
+    /// For each repository, the ID of a backup with the same contents. The snapshot is a base for incremental backups
+    /// and restores there.
+    #[prost(btree_map = "string, string", tag = "5")]
+    pub backups: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    /// Identifies the job that has created the volume, while that job does not hold it.
+    #[prost(string, optional, tag = "6")]
+    pub job: ::core::option::Option<::prost::alloc::string::String>,
+}
+impl ::prost::Name for Marks {
+    const NAME: &'static str = "Marks";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Marks".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Marks".into()
+    }
+}
+/// The kind of device behind a drive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum Media {
+    /// Not known.
+    Unspecified = 0,
+    /// Flash that is attached through NVMe.
+    Nvme = 1,
+    /// Any other device that does not rotate.
+    Ssd = 2,
+    /// A hard disk.
+    Hdd = 3,
+}
+impl Media {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "MEDIA_UNSPECIFIED",
+            Self::Nvme => "MEDIA_NVME",
+            Self::Ssd => "MEDIA_SSD",
+            Self::Hdd => "MEDIA_HDD",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "MEDIA_UNSPECIFIED" => Some(Self::Unspecified),
+            "MEDIA_NVME" => Some(Self::Nvme),
+            "MEDIA_SSD" => Some(Self::Ssd),
+            "MEDIA_HDD" => Some(Self::Hdd),
+            _ => None,
+        }
+    }
+}
+/// How strictly the copies of a chunk are kept apart.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum FailureDomain {
+    /// Not given.
+    Unspecified = 0,
+    /// They are on different nodes, and in different zones if there are enough.
+    Node = 1,
+    /// They are in different zones.
+    Zone = 2,
+}
+impl FailureDomain {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "FAILURE_DOMAIN_UNSPECIFIED",
+            Self::Node => "FAILURE_DOMAIN_NODE",
+            Self::Zone => "FAILURE_DOMAIN_ZONE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "FAILURE_DOMAIN_UNSPECIFIED" => Some(Self::Unspecified),
+            "FAILURE_DOMAIN_NODE" => Some(Self::Node),
+            "FAILURE_DOMAIN_ZONE" => Some(Self::Zone),
+            _ => None,
+        }
+    }
+}
+/// How much of their speed guests give up for resyncs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum RebuildPace {
+    /// Not known.
+    Unspecified = 0,
+    /// Guests keep about 90 % of their speed.
+    Gentle = 1,
+    /// Guests keep about 70 %.
+    Balanced = 2,
+    /// Guests keep about 40 %.
+    Urgent = 3,
+}
+impl RebuildPace {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "REBUILD_PACE_UNSPECIFIED",
+            Self::Gentle => "REBUILD_PACE_GENTLE",
+            Self::Balanced => "REBUILD_PACE_BALANCED",
+            Self::Urgent => "REBUILD_PACE_URGENT",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "REBUILD_PACE_UNSPECIFIED" => Some(Self::Unspecified),
+            "REBUILD_PACE_GENTLE" => Some(Self::Gentle),
+            "REBUILD_PACE_BALANCED" => Some(Self::Balanced),
+            "REBUILD_PACE_URGENT" => Some(Self::Urgent),
+            _ => None,
+        }
+    }
+}
+/// The reason why a backup daemon keeps guests away from a volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum HoldKind {
+    /// Not known.
+    Unspecified = 0,
+    /// The volume follows the backups of another cluster.
+    Standby = 1,
+    /// Its contents are in a repository, or on their way.
+    Cold = 2,
+    /// A backup is being written to it.
+    Restoring = 3,
+    /// It is the scratch volume of a restore drill.
+    Drill = 4,
+}
+impl HoldKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "HOLD_KIND_UNSPECIFIED",
+            Self::Standby => "HOLD_KIND_STANDBY",
+            Self::Cold => "HOLD_KIND_COLD",
+            Self::Restoring => "HOLD_KIND_RESTORING",
+            Self::Drill => "HOLD_KIND_DRILL",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "HOLD_KIND_UNSPECIFIED" => Some(Self::Unspecified),
+            "HOLD_KIND_STANDBY" => Some(Self::Standby),
+            "HOLD_KIND_COLD" => Some(Self::Cold),
+            "HOLD_KIND_RESTORING" => Some(Self::Restoring),
+            "HOLD_KIND_DRILL" => Some(Self::Drill),
+            _ => None,
+        }
+    }
+}
+/// The state of a drive on its node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum MountState {
+    /// Not known.
+    Unspecified = 0,
+    /// The drive is being mounted.
+    Opening = 1,
+    /// It waits for metad to confirm the mount.
+    Confirming = 2,
+    /// It is in use.
+    Serving = 3,
+    /// It was restored from an image or copied.
+    RolledBack = 4,
+    /// It has failed, or was not found.
+    Failed = 5,
+    /// It was closed.
+    Closed = 6,
+}
+impl MountState {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "MOUNT_STATE_UNSPECIFIED",
+            Self::Opening => "MOUNT_STATE_OPENING",
+            Self::Confirming => "MOUNT_STATE_CONFIRMING",
+            Self::Serving => "MOUNT_STATE_SERVING",
+            Self::RolledBack => "MOUNT_STATE_ROLLED_BACK",
+            Self::Failed => "MOUNT_STATE_FAILED",
+            Self::Closed => "MOUNT_STATE_CLOSED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "MOUNT_STATE_UNSPECIFIED" => Some(Self::Unspecified),
+            "MOUNT_STATE_OPENING" => Some(Self::Opening),
+            "MOUNT_STATE_CONFIRMING" => Some(Self::Confirming),
+            "MOUNT_STATE_SERVING" => Some(Self::Serving),
+            "MOUNT_STATE_ROLLED_BACK" => Some(Self::RolledBack),
+            "MOUNT_STATE_FAILED" => Some(Self::Failed),
+            "MOUNT_STATE_CLOSED" => Some(Self::Closed),
+            _ => None,
+        }
+    }
+}
+/// The state of a vhost-user-blk socket.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum SocketState {
+    /// Not known.
+    Unspecified = 0,
+    /// No hypervisor is connected.
+    Listening = 1,
+    /// The volume is being opened.
+    Opening = 2,
+    /// A guest uses the volume.
+    Connected = 3,
+    /// The volume has changed behind the guest.
+    Fenced = 4,
+    /// The socket or the device has failed.
+    Failed = 5,
+}
+impl SocketState {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "SOCKET_STATE_UNSPECIFIED",
+            Self::Listening => "SOCKET_STATE_LISTENING",
+            Self::Opening => "SOCKET_STATE_OPENING",
+            Self::Connected => "SOCKET_STATE_CONNECTED",
+            Self::Fenced => "SOCKET_STATE_FENCED",
+            Self::Failed => "SOCKET_STATE_FAILED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "SOCKET_STATE_UNSPECIFIED" => Some(Self::Unspecified),
+            "SOCKET_STATE_LISTENING" => Some(Self::Listening),
+            "SOCKET_STATE_OPENING" => Some(Self::Opening),
+            "SOCKET_STATE_CONNECTED" => Some(Self::Connected),
+            "SOCKET_STATE_FENCED" => Some(Self::Fenced),
+            "SOCKET_STATE_FAILED" => Some(Self::Failed),
+            _ => None,
+        }
+    }
+}
+/// The reason why a backup daemon has taken a snapshot of a volume that it holds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum Purpose {
+    /// The volume was not on hold.
+    Unspecified = 0,
+    /// An update of a standby is complete.
+    Standby = 1,
+    /// The contents are being archived.
+    Cold = 2,
+    /// The contents were about to be overwritten.
+    Safety = 3,
+    /// A snapshot of a cold volume is being restored.
+    Recall = 4,
+}
+impl Purpose {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "PURPOSE_UNSPECIFIED",
+            Self::Standby => "PURPOSE_STANDBY",
+            Self::Cold => "PURPOSE_COLD",
+            Self::Safety => "PURPOSE_SAFETY",
+            Self::Recall => "PURPOSE_RECALL",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "PURPOSE_UNSPECIFIED" => Some(Self::Unspecified),
+            "PURPOSE_STANDBY" => Some(Self::Standby),
+            "PURPOSE_COLD" => Some(Self::Cold),
+            "PURPOSE_SAFETY" => Some(Self::Safety),
+            "PURPOSE_RECALL" => Some(Self::Recall),
+            _ => None,
+        }
+    }
+}
+/// The kind of an event. In JSON, it is a word such as `NodeDown`. A quoted text shows the form of the message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum EventKind {
+    /// Not known.
+    Unspecified = 0,
+    /// "Created cluster NAME".
+    ClusterCreated = 1,
+    /// "Set KEY to VALUE".
+    SettingChanged = 2,
+    /// "The clock jumped from ... to ...; policies delete no snapshots for ...".
+    ClockJumped = 3,
+    /// "Raised the feature level from FROM to TO".
+    LevelRaised = 4,
+    /// "Added node NAME".
+    NodeAdded = 5,
+    /// "Removed node NAME".
+    NodeRemoved = 6,
+    /// "Node NAME may rejoin with a new state directory".
+    NodeReadmitted = 7,
+    /// A node has failed or was stopped.
+    NodeDown = 8,
+    /// "Node NAME is up after ...".
+    NodeUp = 9,
+    /// "Draining node NAME".
+    NodeDrain = 10,
+    /// "Node NAME is in maintenance".
+    NodeMaintenance = 11,
+    /// "Added drive DRIVE on node NODE".
+    DriveAdded = 12,
+    /// "Drive DRIVE on node NODE has failed".
+    DriveDown = 13,
+    /// "Drive DRIVE on node NODE is up after ...".
+    DriveUp = 14,
+    /// "Drive DRIVE on node NODE was restored from an image or copied: ... marked stale, ... without another in-sync
+    /// replica".
+    DriveRolledBack = 15,
+    /// "Draining drive DRIVE".
+    DriveRetired = 16,
+    /// "Removed drive DRIVE".
+    DriveRemoved = 17,
+    /// "Creating volume NAME (...)".
+    VolumeCreated = 18,
+    /// "Volume NAME is ready".
+    VolumeReady = 19,
+    /// "Deleted volume NAME".
+    VolumeDeleted = 20,
+    /// "Renamed volume FROM to TO".
+    VolumeRenamed = 21,
+    /// A volume has grown or shrunk.
+    VolumeResized = 22,
+    /// "Set volume NAME to copies=COPIES min-in-sync=MIN_IN_SYNC".
+    VolumeClassChanged = 23,
+    /// A session of a volume has started.
+    Attached = 24,
+    /// "Volume NAME was detached HOW (epoch ...)".
+    Detached = 25,
+    /// "Volume NAME: released the session of epoch ...".
+    Released = 26,
+    /// "Volume NAME: ... on drive DRIVE became stale: ...".
+    Stale = 27,
+    /// "Volume NAME: ... on drive DRIVE became in-sync".
+    InSync = 28,
+    /// "Volume NAME: relocated ... to avoid ...".
+    PlacementRetried = 29,
+    /// "Volume NAME: placed new replicas for ...".
+    Replacing = 30,
+    /// Snapshots were created.
+    SnapshotSealed = 31,
+    /// "Aborted ...: writes were not flushed in time".
+    SealAborted = 32,
+    /// "Deleted snapshot NAME".
+    SnapshotDeleted = 33,
+    /// "Renamed snapshot FROM to TO".
+    SnapshotRenamed = 34,
+    /// The protection of a snapshot has changed.
+    SnapshotProtected = 35,
+    /// "Created volume NAME as a clone of FROM".
+    VolumeCloned = 36,
+    /// "Rolled back volume NAME to TO".
+    RolledBack = 37,
+    /// "Flattened volume NAME".
+    Flattened = 38,
+    /// "Consolidated volume NAME".
+    Consolidated = 39,
+    /// "Moved volume NAME to the trash until ...".
+    VolumeTrashed = 40,
+    /// "Restored volume NAME from the trash".
+    VolumeRestored = 41,
+    /// "Created policy NAME".
+    PolicyCreated = 42,
+    /// "Deleted policy NAME".
+    PolicyDeleted = 43,
+    /// "Attached policy POLICY to volume NAME".
+    PolicyAttached = 44,
+    /// "Detached policy POLICY from volume NAME".
+    PolicyDetached = 45,
+    /// "Deleted ...: expired by policy".
+    PolicyPruned = 46,
+    /// "Set the snapshot quota of volume NAME to MAX".
+    QuotaSet = 47,
+    /// "Shrinking volume NAME from FROM to TO bytesCONDITION".
+    Shrinking = 48,
+    /// The usage of a drive has crossed a threshold.
+    DriveUsage = 49,
+    /// "Finished draining OF".
+    Drained = 50,
+    /// "Finished balancing replicas across drives".
+    Balanced = 51,
+    /// "Volume NAME: ... found on drive DRIVE, REPAIRED repaired from other replicas".
+    BadBlocks = 52,
+    /// "Volume NAME: no replica has an intact copy of ..., starting at byte FIRST; reads there fail until the data is
+    /// overwritten".
+    BlocksLost = 53,
+    /// "Volume NAME: verification found that the replica on drive DRIVE differs".
+    ReplicaDiffers = 54,
+    /// "Restored metadata (lineage LINEAGE); volumes are frozen until their drives report".
+    MetadataRestored = 55,
+    /// "Volume NAME is unfrozen: its drives have reported".
+    Unfrozen = 56,
+    /// "A recovered volume NAME is now named INSTEAD, because another volume had that name later".
+    NameSuperseded = 57,
+    /// "Adopted volume NAME (BRANCH)".
+    Adopted = 58,
+    /// "Discarded the found replicas of volume NAME (BRANCH)".
+    Discarded = 59,
+    /// "Marked drive DRIVE as permanently lost".
+    DriveLost = 60,
+    /// "Accepted the possible loss of unflushed writes on volume NAME: REASON".
+    LossAccepted = 61,
+    /// "Accepted stale replicas for ... of volume NAME, giving up writes since ... and parts of ...: REASON".
+    StaleAccepted = 62,
+    /// "Allowed migration of volume NAME from node FROM to node TO".
+    MigrationAllowed = 63,
+    /// "Handed over volume NAME from node FROM to node TO".
+    HandedOver = 64,
+    /// The data keys were wrapped with another key.
+    KeysRewrapped = 65,
+    /// Data keys were imported.
+    KeysImported = 66,
+    /// "Destroyed key KEY of volume NAME".
+    KeyDestroyed = 67,
+    /// "Created pool POOL".
+    PoolCreated = 68,
+    /// "Deleted pool POOL".
+    PoolDeleted = 69,
+    /// "Assigned ... to pool POOL: ...".
+    DrivesAssigned = 70,
+    /// "Set the media type of drive DRIVE to MEDIA".
+    DriveMediaSet = 71,
+    /// "Volume NAME now belongs to TO".
+    VolumePlaced = 72,
+    /// "Moving volume NAME to TO".
+    VolumeMoving = 73,
+    /// "Moved volume NAME to TO".
+    VolumeMoved = 74,
+    /// "Moved all replicas off the drives that changed pools".
+    DrivesCleared = 75,
+    /// "Published volume NAME to host HOST".
+    VolumePublished = 76,
+    /// "Unpublished volume NAME from host HOST".
+    VolumeUnpublished = 77,
+    /// "Deleted volume NAME, which remains as TO until its last snapshot is deleted".
+    VolumeRetired = 78,
+    /// A join token was created.
+    TokenCreated = 79,
+    /// "Enrolled node NAME with a join token".
+    NodeEnrolled = 80,
+    /// "Enrolled metad ID on NAME with a join token".
+    MetadEnrolled = 81,
+    /// "Metad ID is now a voter".
+    MetadPromoted = 82,
+    /// "Metad ID is no longer a voter".
+    MetadDemoted = 83,
+    /// "Metad ID has moved to ADDRESS".
+    MetadMoved = 84,
+    /// "Removed metad ID on NAME".
+    MetadRemoved = 85,
+    /// "Created user NAME with role ...".
+    UserCreated = 86,
+    /// "Deleted user NAME".
+    UserDeleted = 87,
+    /// "Created a new certificate authority".
+    AuthorityAdded = 88,
+    /// "Switched to the new certificate authority".
+    AuthoritySwitched = 89,
+    /// "Retired the old certificate authority".
+    AuthorityRetired = 90,
+    /// "Requested ACTION".
+    Requested = 91,
+    /// "Granted volume VOLUME to user USER".
+    VolumeGranted = 92,
+    /// "Revoked volume VOLUME from user USER".
+    VolumeRevoked = 93,
+    /// "Revoked the certificate of node NAME".
+    NodeRevoked = 94,
+    /// "Cancelled all unused join tokens".
+    TokensCancelled = 95,
+    /// "Created token NAME with role ...".
+    ApiTokenCreated = 96,
+    /// "Revoked token NAME".
+    ApiTokenRevoked = 97,
+    /// "Set the webhook".
+    WebhookSet = 98,
+    /// "Removed the webhook".
+    WebhookRemoved = 99,
+    /// A project was created or changed.
+    ProjectSet = 100,
+    /// A class was created or changed.
+    ClassSet = 101,
+    /// A project was deleted.
+    ProjectDeleted = 102,
+    /// A class was deleted, or reset to its preset.
+    ClassDeleted = 103,
+    /// "Changed volume NAME: ...".
+    VolumeConfigured = 104,
+    /// "Volume NAME has expired".
+    VolumeExpired = 105,
+    /// A manual backup is complete.
+    BackupCreated = 106,
+    /// A verification has found damaged backups.
+    BackupDamaged = 107,
+    /// Backups were deleted.
+    BackupDeleted = 108,
+    /// A backup has failed.
+    BackupFailed = 109,
+    /// A backup policy was created or replaced.
+    BackupPolicyCreated = 110,
+    /// A backup policy was deleted.
+    BackupPolicyDeleted = 111,
+    /// A restore is complete.
+    BackupRestored = 112,
+    /// The read caches were emptied.
+    CacheCleared = 113,
+    /// The settings of the read caches have changed.
+    CacheConfigured = 114,
+    /// A restore drill has failed.
+    DrillFailed = 115,
+    /// A restore drill has passed.
+    DrillPassed = 116,
+    /// The cold copy of a volume was given up.
+    LifecycleAbandoned = 117,
+    /// A volume or a snapshot was moved to the cold tier.
+    LifecycleArchived = 118,
+    /// A volume has both local contents and a cold copy.
+    LifecycleConflict = 119,
+    /// A rule has deleted a volume or a snapshot.
+    LifecycleDeleted = 120,
+    /// A change of tier has failed.
+    LifecycleFailed = 121,
+    /// A cold volume was put on hold again.
+    LifecycleHeld = 122,
+    /// A volume moves to the pool of another tier.
+    LifecycleMoved = 123,
+    /// A cold volume was recalled.
+    LifecycleRecalled = 124,
+    /// A cold copy is no longer pinned.
+    LifecycleReleased = 125,
+    /// A lifecycle rule was deleted.
+    LifecycleRuleDeleted = 126,
+    /// A lifecycle rule was created or changed.
+    LifecycleRuleSet = 127,
+    /// The settings of a tier have changed.
+    LifecycleTierSet = 128,
+    /// An unreadable record was deleted.
+    RecordDiscarded = 129,
+    /// A repository was added.
+    RepositoryAdded = 130,
+    /// The settings of a repository have changed.
+    RepositoryChanged = 131,
+    /// A repository was removed.
+    RepositoryRemoved = 132,
+    /// A restore has failed.
+    RestoreFailed = 133,
+    /// Standbys were added.
+    StandbyAdded = 134,
+    /// The update or the promotion of a standby has failed.
+    StandbyFailed = 135,
+    /// Standbys were promoted.
+    StandbyPromoted = 136,
+    /// A standby was removed.
+    StandbyRemoved = 137,
+    /// Any other job of a backup daemon has failed.
+    TaskFailed = 138,
+}
+impl EventKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "EVENT_KIND_UNSPECIFIED",
+            Self::ClusterCreated => "EVENT_KIND_CLUSTER_CREATED",
+            Self::SettingChanged => "EVENT_KIND_SETTING_CHANGED",
+            Self::ClockJumped => "EVENT_KIND_CLOCK_JUMPED",
+            Self::LevelRaised => "EVENT_KIND_LEVEL_RAISED",
+            Self::NodeAdded => "EVENT_KIND_NODE_ADDED",
+            Self::NodeRemoved => "EVENT_KIND_NODE_REMOVED",
+            Self::NodeReadmitted => "EVENT_KIND_NODE_READMITTED",
+            Self::NodeDown => "EVENT_KIND_NODE_DOWN",
+            Self::NodeUp => "EVENT_KIND_NODE_UP",
+            Self::NodeDrain => "EVENT_KIND_NODE_DRAIN",
+            Self::NodeMaintenance => "EVENT_KIND_NODE_MAINTENANCE",
+            Self::DriveAdded => "EVENT_KIND_DRIVE_ADDED",
+            Self::DriveDown => "EVENT_KIND_DRIVE_DOWN",
+            Self::DriveUp => "EVENT_KIND_DRIVE_UP",
+            Self::DriveRolledBack => "EVENT_KIND_DRIVE_ROLLED_BACK",
+            Self::DriveRetired => "EVENT_KIND_DRIVE_RETIRED",
+            Self::DriveRemoved => "EVENT_KIND_DRIVE_REMOVED",
+            Self::VolumeCreated => "EVENT_KIND_VOLUME_CREATED",
+            Self::VolumeReady => "EVENT_KIND_VOLUME_READY",
+            Self::VolumeDeleted => "EVENT_KIND_VOLUME_DELETED",
+            Self::VolumeRenamed => "EVENT_KIND_VOLUME_RENAMED",
+            Self::VolumeResized => "EVENT_KIND_VOLUME_RESIZED",
+            Self::VolumeClassChanged => "EVENT_KIND_VOLUME_CLASS_CHANGED",
+            Self::Attached => "EVENT_KIND_ATTACHED",
+            Self::Detached => "EVENT_KIND_DETACHED",
+            Self::Released => "EVENT_KIND_RELEASED",
+            Self::Stale => "EVENT_KIND_STALE",
+            Self::InSync => "EVENT_KIND_IN_SYNC",
+            Self::PlacementRetried => "EVENT_KIND_PLACEMENT_RETRIED",
+            Self::Replacing => "EVENT_KIND_REPLACING",
+            Self::SnapshotSealed => "EVENT_KIND_SNAPSHOT_SEALED",
+            Self::SealAborted => "EVENT_KIND_SEAL_ABORTED",
+            Self::SnapshotDeleted => "EVENT_KIND_SNAPSHOT_DELETED",
+            Self::SnapshotRenamed => "EVENT_KIND_SNAPSHOT_RENAMED",
+            Self::SnapshotProtected => "EVENT_KIND_SNAPSHOT_PROTECTED",
+            Self::VolumeCloned => "EVENT_KIND_VOLUME_CLONED",
+            Self::RolledBack => "EVENT_KIND_ROLLED_BACK",
+            Self::Flattened => "EVENT_KIND_FLATTENED",
+            Self::Consolidated => "EVENT_KIND_CONSOLIDATED",
+            Self::VolumeTrashed => "EVENT_KIND_VOLUME_TRASHED",
+            Self::VolumeRestored => "EVENT_KIND_VOLUME_RESTORED",
+            Self::PolicyCreated => "EVENT_KIND_POLICY_CREATED",
+            Self::PolicyDeleted => "EVENT_KIND_POLICY_DELETED",
+            Self::PolicyAttached => "EVENT_KIND_POLICY_ATTACHED",
+            Self::PolicyDetached => "EVENT_KIND_POLICY_DETACHED",
+            Self::PolicyPruned => "EVENT_KIND_POLICY_PRUNED",
+            Self::QuotaSet => "EVENT_KIND_QUOTA_SET",
+            Self::Shrinking => "EVENT_KIND_SHRINKING",
+            Self::DriveUsage => "EVENT_KIND_DRIVE_USAGE",
+            Self::Drained => "EVENT_KIND_DRAINED",
+            Self::Balanced => "EVENT_KIND_BALANCED",
+            Self::BadBlocks => "EVENT_KIND_BAD_BLOCKS",
+            Self::BlocksLost => "EVENT_KIND_BLOCKS_LOST",
+            Self::ReplicaDiffers => "EVENT_KIND_REPLICA_DIFFERS",
+            Self::MetadataRestored => "EVENT_KIND_METADATA_RESTORED",
+            Self::Unfrozen => "EVENT_KIND_UNFROZEN",
+            Self::NameSuperseded => "EVENT_KIND_NAME_SUPERSEDED",
+            Self::Adopted => "EVENT_KIND_ADOPTED",
+            Self::Discarded => "EVENT_KIND_DISCARDED",
+            Self::DriveLost => "EVENT_KIND_DRIVE_LOST",
+            Self::LossAccepted => "EVENT_KIND_LOSS_ACCEPTED",
+            Self::StaleAccepted => "EVENT_KIND_STALE_ACCEPTED",
+            Self::MigrationAllowed => "EVENT_KIND_MIGRATION_ALLOWED",
+            Self::HandedOver => "EVENT_KIND_HANDED_OVER",
+            Self::KeysRewrapped => "EVENT_KIND_KEYS_REWRAPPED",
+            Self::KeysImported => "EVENT_KIND_KEYS_IMPORTED",
+            Self::KeyDestroyed => "EVENT_KIND_KEY_DESTROYED",
+            Self::PoolCreated => "EVENT_KIND_POOL_CREATED",
+            Self::PoolDeleted => "EVENT_KIND_POOL_DELETED",
+            Self::DrivesAssigned => "EVENT_KIND_DRIVES_ASSIGNED",
+            Self::DriveMediaSet => "EVENT_KIND_DRIVE_MEDIA_SET",
+            Self::VolumePlaced => "EVENT_KIND_VOLUME_PLACED",
+            Self::VolumeMoving => "EVENT_KIND_VOLUME_MOVING",
+            Self::VolumeMoved => "EVENT_KIND_VOLUME_MOVED",
+            Self::DrivesCleared => "EVENT_KIND_DRIVES_CLEARED",
+            Self::VolumePublished => "EVENT_KIND_VOLUME_PUBLISHED",
+            Self::VolumeUnpublished => "EVENT_KIND_VOLUME_UNPUBLISHED",
+            Self::VolumeRetired => "EVENT_KIND_VOLUME_RETIRED",
+            Self::TokenCreated => "EVENT_KIND_TOKEN_CREATED",
+            Self::NodeEnrolled => "EVENT_KIND_NODE_ENROLLED",
+            Self::MetadEnrolled => "EVENT_KIND_METAD_ENROLLED",
+            Self::MetadPromoted => "EVENT_KIND_METAD_PROMOTED",
+            Self::MetadDemoted => "EVENT_KIND_METAD_DEMOTED",
+            Self::MetadMoved => "EVENT_KIND_METAD_MOVED",
+            Self::MetadRemoved => "EVENT_KIND_METAD_REMOVED",
+            Self::UserCreated => "EVENT_KIND_USER_CREATED",
+            Self::UserDeleted => "EVENT_KIND_USER_DELETED",
+            Self::AuthorityAdded => "EVENT_KIND_AUTHORITY_ADDED",
+            Self::AuthoritySwitched => "EVENT_KIND_AUTHORITY_SWITCHED",
+            Self::AuthorityRetired => "EVENT_KIND_AUTHORITY_RETIRED",
+            Self::Requested => "EVENT_KIND_REQUESTED",
+            Self::VolumeGranted => "EVENT_KIND_VOLUME_GRANTED",
+            Self::VolumeRevoked => "EVENT_KIND_VOLUME_REVOKED",
+            Self::NodeRevoked => "EVENT_KIND_NODE_REVOKED",
+            Self::TokensCancelled => "EVENT_KIND_TOKENS_CANCELLED",
+            Self::ApiTokenCreated => "EVENT_KIND_API_TOKEN_CREATED",
+            Self::ApiTokenRevoked => "EVENT_KIND_API_TOKEN_REVOKED",
+            Self::WebhookSet => "EVENT_KIND_WEBHOOK_SET",
+            Self::WebhookRemoved => "EVENT_KIND_WEBHOOK_REMOVED",
+            Self::ProjectSet => "EVENT_KIND_PROJECT_SET",
+            Self::ClassSet => "EVENT_KIND_CLASS_SET",
+            Self::ProjectDeleted => "EVENT_KIND_PROJECT_DELETED",
+            Self::ClassDeleted => "EVENT_KIND_CLASS_DELETED",
+            Self::VolumeConfigured => "EVENT_KIND_VOLUME_CONFIGURED",
+            Self::VolumeExpired => "EVENT_KIND_VOLUME_EXPIRED",
+            Self::BackupCreated => "EVENT_KIND_BACKUP_CREATED",
+            Self::BackupDamaged => "EVENT_KIND_BACKUP_DAMAGED",
+            Self::BackupDeleted => "EVENT_KIND_BACKUP_DELETED",
+            Self::BackupFailed => "EVENT_KIND_BACKUP_FAILED",
+            Self::BackupPolicyCreated => "EVENT_KIND_BACKUP_POLICY_CREATED",
+            Self::BackupPolicyDeleted => "EVENT_KIND_BACKUP_POLICY_DELETED",
+            Self::BackupRestored => "EVENT_KIND_BACKUP_RESTORED",
+            Self::CacheCleared => "EVENT_KIND_CACHE_CLEARED",
+            Self::CacheConfigured => "EVENT_KIND_CACHE_CONFIGURED",
+            Self::DrillFailed => "EVENT_KIND_DRILL_FAILED",
+            Self::DrillPassed => "EVENT_KIND_DRILL_PASSED",
+            Self::LifecycleAbandoned => "EVENT_KIND_LIFECYCLE_ABANDONED",
+            Self::LifecycleArchived => "EVENT_KIND_LIFECYCLE_ARCHIVED",
+            Self::LifecycleConflict => "EVENT_KIND_LIFECYCLE_CONFLICT",
+            Self::LifecycleDeleted => "EVENT_KIND_LIFECYCLE_DELETED",
+            Self::LifecycleFailed => "EVENT_KIND_LIFECYCLE_FAILED",
+            Self::LifecycleHeld => "EVENT_KIND_LIFECYCLE_HELD",
+            Self::LifecycleMoved => "EVENT_KIND_LIFECYCLE_MOVED",
+            Self::LifecycleRecalled => "EVENT_KIND_LIFECYCLE_RECALLED",
+            Self::LifecycleReleased => "EVENT_KIND_LIFECYCLE_RELEASED",
+            Self::LifecycleRuleDeleted => "EVENT_KIND_LIFECYCLE_RULE_DELETED",
+            Self::LifecycleRuleSet => "EVENT_KIND_LIFECYCLE_RULE_SET",
+            Self::LifecycleTierSet => "EVENT_KIND_LIFECYCLE_TIER_SET",
+            Self::RecordDiscarded => "EVENT_KIND_RECORD_DISCARDED",
+            Self::RepositoryAdded => "EVENT_KIND_REPOSITORY_ADDED",
+            Self::RepositoryChanged => "EVENT_KIND_REPOSITORY_CHANGED",
+            Self::RepositoryRemoved => "EVENT_KIND_REPOSITORY_REMOVED",
+            Self::RestoreFailed => "EVENT_KIND_RESTORE_FAILED",
+            Self::StandbyAdded => "EVENT_KIND_STANDBY_ADDED",
+            Self::StandbyFailed => "EVENT_KIND_STANDBY_FAILED",
+            Self::StandbyPromoted => "EVENT_KIND_STANDBY_PROMOTED",
+            Self::StandbyRemoved => "EVENT_KIND_STANDBY_REMOVED",
+            Self::TaskFailed => "EVENT_KIND_TASK_FAILED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "EVENT_KIND_UNSPECIFIED" => Some(Self::Unspecified),
+            "EVENT_KIND_CLUSTER_CREATED" => Some(Self::ClusterCreated),
+            "EVENT_KIND_SETTING_CHANGED" => Some(Self::SettingChanged),
+            "EVENT_KIND_CLOCK_JUMPED" => Some(Self::ClockJumped),
+            "EVENT_KIND_LEVEL_RAISED" => Some(Self::LevelRaised),
+            "EVENT_KIND_NODE_ADDED" => Some(Self::NodeAdded),
+            "EVENT_KIND_NODE_REMOVED" => Some(Self::NodeRemoved),
+            "EVENT_KIND_NODE_READMITTED" => Some(Self::NodeReadmitted),
+            "EVENT_KIND_NODE_DOWN" => Some(Self::NodeDown),
+            "EVENT_KIND_NODE_UP" => Some(Self::NodeUp),
+            "EVENT_KIND_NODE_DRAIN" => Some(Self::NodeDrain),
+            "EVENT_KIND_NODE_MAINTENANCE" => Some(Self::NodeMaintenance),
+            "EVENT_KIND_DRIVE_ADDED" => Some(Self::DriveAdded),
+            "EVENT_KIND_DRIVE_DOWN" => Some(Self::DriveDown),
+            "EVENT_KIND_DRIVE_UP" => Some(Self::DriveUp),
+            "EVENT_KIND_DRIVE_ROLLED_BACK" => Some(Self::DriveRolledBack),
+            "EVENT_KIND_DRIVE_RETIRED" => Some(Self::DriveRetired),
+            "EVENT_KIND_DRIVE_REMOVED" => Some(Self::DriveRemoved),
+            "EVENT_KIND_VOLUME_CREATED" => Some(Self::VolumeCreated),
+            "EVENT_KIND_VOLUME_READY" => Some(Self::VolumeReady),
+            "EVENT_KIND_VOLUME_DELETED" => Some(Self::VolumeDeleted),
+            "EVENT_KIND_VOLUME_RENAMED" => Some(Self::VolumeRenamed),
+            "EVENT_KIND_VOLUME_RESIZED" => Some(Self::VolumeResized),
+            "EVENT_KIND_VOLUME_CLASS_CHANGED" => Some(Self::VolumeClassChanged),
+            "EVENT_KIND_ATTACHED" => Some(Self::Attached),
+            "EVENT_KIND_DETACHED" => Some(Self::Detached),
+            "EVENT_KIND_RELEASED" => Some(Self::Released),
+            "EVENT_KIND_STALE" => Some(Self::Stale),
+            "EVENT_KIND_IN_SYNC" => Some(Self::InSync),
+            "EVENT_KIND_PLACEMENT_RETRIED" => Some(Self::PlacementRetried),
+            "EVENT_KIND_REPLACING" => Some(Self::Replacing),
+            "EVENT_KIND_SNAPSHOT_SEALED" => Some(Self::SnapshotSealed),
+            "EVENT_KIND_SEAL_ABORTED" => Some(Self::SealAborted),
+            "EVENT_KIND_SNAPSHOT_DELETED" => Some(Self::SnapshotDeleted),
+            "EVENT_KIND_SNAPSHOT_RENAMED" => Some(Self::SnapshotRenamed),
+            "EVENT_KIND_SNAPSHOT_PROTECTED" => Some(Self::SnapshotProtected),
+            "EVENT_KIND_VOLUME_CLONED" => Some(Self::VolumeCloned),
+            "EVENT_KIND_ROLLED_BACK" => Some(Self::RolledBack),
+            "EVENT_KIND_FLATTENED" => Some(Self::Flattened),
+            "EVENT_KIND_CONSOLIDATED" => Some(Self::Consolidated),
+            "EVENT_KIND_VOLUME_TRASHED" => Some(Self::VolumeTrashed),
+            "EVENT_KIND_VOLUME_RESTORED" => Some(Self::VolumeRestored),
+            "EVENT_KIND_POLICY_CREATED" => Some(Self::PolicyCreated),
+            "EVENT_KIND_POLICY_DELETED" => Some(Self::PolicyDeleted),
+            "EVENT_KIND_POLICY_ATTACHED" => Some(Self::PolicyAttached),
+            "EVENT_KIND_POLICY_DETACHED" => Some(Self::PolicyDetached),
+            "EVENT_KIND_POLICY_PRUNED" => Some(Self::PolicyPruned),
+            "EVENT_KIND_QUOTA_SET" => Some(Self::QuotaSet),
+            "EVENT_KIND_SHRINKING" => Some(Self::Shrinking),
+            "EVENT_KIND_DRIVE_USAGE" => Some(Self::DriveUsage),
+            "EVENT_KIND_DRAINED" => Some(Self::Drained),
+            "EVENT_KIND_BALANCED" => Some(Self::Balanced),
+            "EVENT_KIND_BAD_BLOCKS" => Some(Self::BadBlocks),
+            "EVENT_KIND_BLOCKS_LOST" => Some(Self::BlocksLost),
+            "EVENT_KIND_REPLICA_DIFFERS" => Some(Self::ReplicaDiffers),
+            "EVENT_KIND_METADATA_RESTORED" => Some(Self::MetadataRestored),
+            "EVENT_KIND_UNFROZEN" => Some(Self::Unfrozen),
+            "EVENT_KIND_NAME_SUPERSEDED" => Some(Self::NameSuperseded),
+            "EVENT_KIND_ADOPTED" => Some(Self::Adopted),
+            "EVENT_KIND_DISCARDED" => Some(Self::Discarded),
+            "EVENT_KIND_DRIVE_LOST" => Some(Self::DriveLost),
+            "EVENT_KIND_LOSS_ACCEPTED" => Some(Self::LossAccepted),
+            "EVENT_KIND_STALE_ACCEPTED" => Some(Self::StaleAccepted),
+            "EVENT_KIND_MIGRATION_ALLOWED" => Some(Self::MigrationAllowed),
+            "EVENT_KIND_HANDED_OVER" => Some(Self::HandedOver),
+            "EVENT_KIND_KEYS_REWRAPPED" => Some(Self::KeysRewrapped),
+            "EVENT_KIND_KEYS_IMPORTED" => Some(Self::KeysImported),
+            "EVENT_KIND_KEY_DESTROYED" => Some(Self::KeyDestroyed),
+            "EVENT_KIND_POOL_CREATED" => Some(Self::PoolCreated),
+            "EVENT_KIND_POOL_DELETED" => Some(Self::PoolDeleted),
+            "EVENT_KIND_DRIVES_ASSIGNED" => Some(Self::DrivesAssigned),
+            "EVENT_KIND_DRIVE_MEDIA_SET" => Some(Self::DriveMediaSet),
+            "EVENT_KIND_VOLUME_PLACED" => Some(Self::VolumePlaced),
+            "EVENT_KIND_VOLUME_MOVING" => Some(Self::VolumeMoving),
+            "EVENT_KIND_VOLUME_MOVED" => Some(Self::VolumeMoved),
+            "EVENT_KIND_DRIVES_CLEARED" => Some(Self::DrivesCleared),
+            "EVENT_KIND_VOLUME_PUBLISHED" => Some(Self::VolumePublished),
+            "EVENT_KIND_VOLUME_UNPUBLISHED" => Some(Self::VolumeUnpublished),
+            "EVENT_KIND_VOLUME_RETIRED" => Some(Self::VolumeRetired),
+            "EVENT_KIND_TOKEN_CREATED" => Some(Self::TokenCreated),
+            "EVENT_KIND_NODE_ENROLLED" => Some(Self::NodeEnrolled),
+            "EVENT_KIND_METAD_ENROLLED" => Some(Self::MetadEnrolled),
+            "EVENT_KIND_METAD_PROMOTED" => Some(Self::MetadPromoted),
+            "EVENT_KIND_METAD_DEMOTED" => Some(Self::MetadDemoted),
+            "EVENT_KIND_METAD_MOVED" => Some(Self::MetadMoved),
+            "EVENT_KIND_METAD_REMOVED" => Some(Self::MetadRemoved),
+            "EVENT_KIND_USER_CREATED" => Some(Self::UserCreated),
+            "EVENT_KIND_USER_DELETED" => Some(Self::UserDeleted),
+            "EVENT_KIND_AUTHORITY_ADDED" => Some(Self::AuthorityAdded),
+            "EVENT_KIND_AUTHORITY_SWITCHED" => Some(Self::AuthoritySwitched),
+            "EVENT_KIND_AUTHORITY_RETIRED" => Some(Self::AuthorityRetired),
+            "EVENT_KIND_REQUESTED" => Some(Self::Requested),
+            "EVENT_KIND_VOLUME_GRANTED" => Some(Self::VolumeGranted),
+            "EVENT_KIND_VOLUME_REVOKED" => Some(Self::VolumeRevoked),
+            "EVENT_KIND_NODE_REVOKED" => Some(Self::NodeRevoked),
+            "EVENT_KIND_TOKENS_CANCELLED" => Some(Self::TokensCancelled),
+            "EVENT_KIND_API_TOKEN_CREATED" => Some(Self::ApiTokenCreated),
+            "EVENT_KIND_API_TOKEN_REVOKED" => Some(Self::ApiTokenRevoked),
+            "EVENT_KIND_WEBHOOK_SET" => Some(Self::WebhookSet),
+            "EVENT_KIND_WEBHOOK_REMOVED" => Some(Self::WebhookRemoved),
+            "EVENT_KIND_PROJECT_SET" => Some(Self::ProjectSet),
+            "EVENT_KIND_CLASS_SET" => Some(Self::ClassSet),
+            "EVENT_KIND_PROJECT_DELETED" => Some(Self::ProjectDeleted),
+            "EVENT_KIND_CLASS_DELETED" => Some(Self::ClassDeleted),
+            "EVENT_KIND_VOLUME_CONFIGURED" => Some(Self::VolumeConfigured),
+            "EVENT_KIND_VOLUME_EXPIRED" => Some(Self::VolumeExpired),
+            "EVENT_KIND_BACKUP_CREATED" => Some(Self::BackupCreated),
+            "EVENT_KIND_BACKUP_DAMAGED" => Some(Self::BackupDamaged),
+            "EVENT_KIND_BACKUP_DELETED" => Some(Self::BackupDeleted),
+            "EVENT_KIND_BACKUP_FAILED" => Some(Self::BackupFailed),
+            "EVENT_KIND_BACKUP_POLICY_CREATED" => Some(Self::BackupPolicyCreated),
+            "EVENT_KIND_BACKUP_POLICY_DELETED" => Some(Self::BackupPolicyDeleted),
+            "EVENT_KIND_BACKUP_RESTORED" => Some(Self::BackupRestored),
+            "EVENT_KIND_CACHE_CLEARED" => Some(Self::CacheCleared),
+            "EVENT_KIND_CACHE_CONFIGURED" => Some(Self::CacheConfigured),
+            "EVENT_KIND_DRILL_FAILED" => Some(Self::DrillFailed),
+            "EVENT_KIND_DRILL_PASSED" => Some(Self::DrillPassed),
+            "EVENT_KIND_LIFECYCLE_ABANDONED" => Some(Self::LifecycleAbandoned),
+            "EVENT_KIND_LIFECYCLE_ARCHIVED" => Some(Self::LifecycleArchived),
+            "EVENT_KIND_LIFECYCLE_CONFLICT" => Some(Self::LifecycleConflict),
+            "EVENT_KIND_LIFECYCLE_DELETED" => Some(Self::LifecycleDeleted),
+            "EVENT_KIND_LIFECYCLE_FAILED" => Some(Self::LifecycleFailed),
+            "EVENT_KIND_LIFECYCLE_HELD" => Some(Self::LifecycleHeld),
+            "EVENT_KIND_LIFECYCLE_MOVED" => Some(Self::LifecycleMoved),
+            "EVENT_KIND_LIFECYCLE_RECALLED" => Some(Self::LifecycleRecalled),
+            "EVENT_KIND_LIFECYCLE_RELEASED" => Some(Self::LifecycleReleased),
+            "EVENT_KIND_LIFECYCLE_RULE_DELETED" => Some(Self::LifecycleRuleDeleted),
+            "EVENT_KIND_LIFECYCLE_RULE_SET" => Some(Self::LifecycleRuleSet),
+            "EVENT_KIND_LIFECYCLE_TIER_SET" => Some(Self::LifecycleTierSet),
+            "EVENT_KIND_RECORD_DISCARDED" => Some(Self::RecordDiscarded),
+            "EVENT_KIND_REPOSITORY_ADDED" => Some(Self::RepositoryAdded),
+            "EVENT_KIND_REPOSITORY_CHANGED" => Some(Self::RepositoryChanged),
+            "EVENT_KIND_REPOSITORY_REMOVED" => Some(Self::RepositoryRemoved),
+            "EVENT_KIND_RESTORE_FAILED" => Some(Self::RestoreFailed),
+            "EVENT_KIND_STANDBY_ADDED" => Some(Self::StandbyAdded),
+            "EVENT_KIND_STANDBY_FAILED" => Some(Self::StandbyFailed),
+            "EVENT_KIND_STANDBY_PROMOTED" => Some(Self::StandbyPromoted),
+            "EVENT_KIND_STANDBY_REMOVED" => Some(Self::StandbyRemoved),
+            "EVENT_KIND_TASK_FAILED" => Some(Self::TaskFailed),
+            _ => None,
+        }
+    }
+}
 /// A record.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Record {
@@ -318,9 +1218,9 @@ pub struct CommitRecordsRequest {
     /// comes from a user or a token.
     #[prost(string, tag = "5")]
     pub event: ::prost::alloc::string::String,
-    /// The kind of that event, such as `BackupFailed`.
-    #[prost(string, tag = "6")]
-    pub event_kind: ::prost::alloc::string::String,
+    /// The kind of that event.
+    #[prost(enumeration = "EventKind", tag = "306")]
+    pub event_kind: i32,
     /// Whether that event is a warning.
     #[prost(bool, tag = "7")]
     pub event_is_warning: bool,
@@ -359,7 +1259,7 @@ impl ::prost::Name for RecordsCommitted {
 ///
 /// A hold reserves a volume whose contents are absent or belong to a daemon, such as a standby. The volume can then be
 /// opened only as `NAME:TICKET`, with the ticket in hexadecimal. It cannot be renamed or published, its current contents
-/// cannot be cloned, and a snapshot of it must have the label `blockd.held`. The hold also lasts through the trash.
+/// cannot be cloned, and a snapshot of it must have a purpose among its marks. The hold also lasts through the trash.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HoldChange {
     /// The volume's id. A new hold is refused while the volume is attached or published.
@@ -371,9 +1271,9 @@ pub struct HoldChange {
     /// The secret with which the holder opens the volume. Replacing or releasing it disconnects the previous holder.
     #[prost(uint64, tag = "3")]
     pub ticket: u64,
-    /// One word for listings, such as `standby`, `cold` or `restoring`.
-    #[prost(string, tag = "4")]
-    pub kind: ::prost::alloc::string::String,
+    /// The kind of the hold.
+    #[prost(enumeration = "HoldKind", tag = "304")]
+    pub kind: i32,
 }
 impl ::prost::Name for HoldChange {
     const NAME: &'static str = "HoldChange";
@@ -388,9 +1288,9 @@ impl ::prost::Name for HoldChange {
 /// A volume's hold, without its ticket.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Hold {
-    /// See `HoldChange`.
-    #[prost(string, tag = "1")]
-    pub kind: ::prost::alloc::string::String,
+    /// The kind of the hold.
+    #[prost(enumeration = "HoldKind", tag = "301")]
+    pub kind: i32,
     /// See `HoldChange`.
     #[prost(string, tag = "2")]
     pub reason: ::prost::alloc::string::String,
@@ -1676,6 +2576,12 @@ pub struct VolumeConfig {
     /// The keys of the labels to remove.
     #[prost(string, repeated, tag = "3")]
     pub remove_labels: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// For the backup daemons: the marks to set.
+    #[prost(message, optional, tag = "4")]
+    pub marks: ::core::option::Option<Marks>,
+    /// For the backup daemons: the marks to remove. Their values do not matter.
+    #[prost(message, optional, tag = "5")]
+    pub unmark: ::core::option::Option<Marks>,
 }
 impl ::prost::Name for VolumeConfig {
     const NAME: &'static str = "VolumeConfig";
@@ -2779,9 +3685,9 @@ pub struct SetDriveMediaRequest {
     /// Drive id.
     #[prost(uint64, tag = "1")]
     pub drive: u64,
-    /// `nvme`, `ssd` or `hdd`. If empty, the detected type applies again.
-    #[prost(string, tag = "2")]
-    pub media: ::prost::alloc::string::String,
+    /// The media type. Without it, the detected type applies again.
+    #[prost(enumeration = "Media", tag = "302")]
+    pub media: i32,
     /// Request id.
     #[prost(bytes = "vec", tag = "3")]
     pub request_id: ::prost::alloc::vec::Vec<u8>,
@@ -2805,9 +3711,9 @@ pub struct MoveVolumeRequest {
     /// The new pool.
     #[prost(string, tag = "2")]
     pub pool: ::prost::alloc::string::String,
-    /// `node` or `zone`.
-    #[prost(string, tag = "3")]
-    pub failure_domain: ::prost::alloc::string::String,
+    /// The new failure domain.
+    #[prost(enumeration = "FailureDomain", tag = "303")]
+    pub failure_domain: i32,
     /// The zones that may hold replicas.
     #[prost(string, repeated, tag = "4")]
     pub zones: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
@@ -2834,9 +3740,9 @@ pub struct Placement {
     /// Name of the pool. During a move, this and the next two fields describe the destination.
     #[prost(string, tag = "1")]
     pub pool: ::prost::alloc::string::String,
-    /// `node` or `zone`.
-    #[prost(string, tag = "2")]
-    pub failure_domain: ::prost::alloc::string::String,
+    /// The unit of which each holds only one copy of a chunk.
+    #[prost(enumeration = "FailureDomain", tag = "302")]
+    pub failure_domain: i32,
     /// The zones that may hold replicas. If empty, all may.
     #[prost(string, repeated, tag = "3")]
     pub zones: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
@@ -4780,8 +5686,8 @@ pub struct ClusterStatus {
     #[prost(uint64, tag = "17")]
     pub resync_rate: u64,
     /// The setting `rebuild_pace`.
-    #[prost(string, tag = "30")]
-    pub rebuild_pace: ::prost::alloc::string::String,
+    #[prost(enumeration = "RebuildPace", tag = "330")]
+    pub rebuild_pace: i32,
     /// The share of the time in which resyncs copy, in percent. 0 if the feature level is too low for pacing.
     #[prost(uint32, tag = "31")]
     pub rebuild_share_percent: u32,
@@ -4899,8 +5805,8 @@ pub struct Event {
     #[prost(enumeration = "Severity", tag = "303")]
     pub severity: i32,
     /// Type of the event.
-    #[prost(string, tag = "4")]
-    pub kind: ::prost::alloc::string::String,
+    #[prost(enumeration = "EventKind", tag = "304")]
+    pub kind: i32,
     /// Human-readable description.
     #[prost(string, tag = "5")]
     pub text: ::prost::alloc::string::String,
@@ -5386,8 +6292,8 @@ pub struct Pool {
     #[prost(uint64, repeated, packed = "false", tag = "2")]
     pub drives: ::prost::alloc::vec::Vec<u64>,
     /// The known media types of those drives.
-    #[prost(string, repeated, tag = "3")]
-    pub media: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(enumeration = "Media", repeated, tag = "303")]
+    pub media: ::prost::alloc::vec::Vec<i32>,
     /// Number of its volumes, excluding the trash.
     #[prost(uint32, tag = "4")]
     pub volumes: u32,
@@ -5514,9 +6420,9 @@ pub struct Drive {
     /// Name of the drive's pool.
     #[prost(string, tag = "185")]
     pub pool: ::prost::alloc::string::String,
-    /// `nvme`, `ssd` or `hdd`. Empty if unknown.
-    #[prost(string, tag = "186")]
-    pub media: ::prost::alloc::string::String,
+    /// The media type, if it is known.
+    #[prost(enumeration = "Media", tag = "486")]
+    pub media: i32,
     /// The slices, if the drive has several. The other fields describe them together.
     #[prost(message, repeated, tag = "230")]
     pub slices: ::prost::alloc::vec::Vec<DriveSlice>,
@@ -5828,6 +6734,9 @@ pub struct Volume {
     /// Whether it is encrypted.
     #[prost(bool, tag = "300")]
     pub encrypted: bool,
+    /// The notes of the backup daemons, if there are any.
+    #[prost(message, optional, tag = "201")]
+    pub marks: ::core::option::Option<Marks>,
 }
 impl ::prost::Name for Volume {
     const NAME: &'static str = "Volume";
@@ -5951,6 +6860,9 @@ pub struct VolumeSummary {
     /// Name of the node on which a guest is attached. Empty if there is none.
     #[prost(string, tag = "300")]
     pub attached: ::prost::alloc::string::String,
+    /// The notes of the backup daemons, if there are any.
+    #[prost(message, optional, tag = "203")]
+    pub marks: ::core::option::Option<Marks>,
 }
 impl ::prost::Name for VolumeSummary {
     const NAME: &'static str = "VolumeSummary";
@@ -6074,11 +6986,11 @@ pub struct CreateVolumeRequest {
     #[prost(uint32, tag = "5")]
     pub min_in_sync: u32,
     /// Whether every write is flushed before it is acknowledged.
-    #[prost(bool, tag = "6")]
-    pub write_through: bool,
+    #[prost(bool, optional, tag = "6")]
+    pub write_through: ::core::option::Option<bool>,
     /// If true, writes fail instead of blocking while fewer than `min_in_sync` replicas are in-sync.
-    #[prost(bool, tag = "7")]
-    pub fail_when_degraded: bool,
+    #[prost(bool, optional, tag = "7")]
+    pub fail_when_degraded: ::core::option::Option<bool>,
     /// Id of the preferred node for the first replica, or 0 for no preference.
     #[prost(uint32, tag = "8")]
     pub near: u32,
@@ -6139,11 +7051,11 @@ pub struct CloneVolumeRequest {
     #[prost(uint32, tag = "6")]
     pub min_in_sync: u32,
     /// As in `CreateVolumeRequest`.
-    #[prost(bool, tag = "7")]
-    pub write_through: bool,
+    #[prost(bool, optional, tag = "7")]
+    pub write_through: ::core::option::Option<bool>,
     /// As in `CreateVolumeRequest`.
-    #[prost(bool, tag = "8")]
-    pub fail_when_degraded: bool,
+    #[prost(bool, optional, tag = "8")]
+    pub fail_when_degraded: ::core::option::Option<bool>,
     /// As in `CreateVolumeRequest`.
     #[prost(uint32, tag = "9")]
     pub near: u32,
@@ -6445,8 +7357,8 @@ pub struct CreatePolicyRequest {
     /// Policy name.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// Schedules in UTC. Each is a five-field cron expression, or `hourly`, `daily`, `weekly`, `monthly` or
-    /// `yearly`.
+    /// The schedules. Each is a five-field cron expression, or `hourly`, `daily`, `weekly`, `monthly` or `yearly`. A
+    /// time zone may follow, as in `daily Europe/Berlin`. The default is UTC.
     #[prost(string, repeated, tag = "2")]
     pub schedules: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Runs are spread over this many milliseconds after their scheduled time.
@@ -7562,6 +8474,9 @@ pub struct Snapshot {
     /// `VOLUME@SNAPSHOT`, which is also the name of its NBD export.
     #[prost(string, tag = "300")]
     pub full_name: ::prost::alloc::string::String,
+    /// The notes of the backup daemons, if there are any.
+    #[prost(message, optional, tag = "41")]
+    pub marks: ::core::option::Option<Marks>,
 }
 impl ::prost::Name for Snapshot {
     const NAME: &'static str = "Snapshot";
@@ -7611,6 +8526,9 @@ pub struct CreateSnapshotsRequest {
     /// One 16-byte id per name, so that imported snapshots keep their ids. If empty, new ids are generated.
     #[prost(bytes = "vec", repeated, tag = "5")]
     pub ids: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+    /// For the backup daemons: the marks of the new snapshots.
+    #[prost(message, optional, tag = "6")]
+    pub marks: ::core::option::Option<Marks>,
 }
 impl ::prost::Name for CreateSnapshotsRequest {
     const NAME: &'static str = "CreateSnapshotsRequest";
@@ -7743,6 +8661,12 @@ pub struct LabelSnapshotRequest {
     /// Request id, 16 random bytes. A retry with the same id returns the original response.
     #[prost(bytes = "vec", tag = "4")]
     pub request_id: ::prost::alloc::vec::Vec<u8>,
+    /// For the backup daemons: the marks to set.
+    #[prost(message, optional, tag = "5")]
+    pub marks: ::core::option::Option<Marks>,
+    /// For the backup daemons: the marks to remove. Their values do not matter.
+    #[prost(message, optional, tag = "6")]
+    pub unmark: ::core::option::Option<Marks>,
 }
 impl ::prost::Name for LabelSnapshotRequest {
     const NAME: &'static str = "LabelSnapshotRequest";
@@ -9389,9 +10313,9 @@ pub struct BlockdDrive {
     /// Allocated space in bytes.
     #[prost(uint64, tag = "4")]
     pub used: u64,
-    /// One of `opening`, `confirming`, `serving`, `rolled-back`, `failed` or `closed`.
-    #[prost(string, tag = "5")]
-    pub state: ::prost::alloc::string::String,
+    /// The state of the drive.
+    #[prost(enumeration = "MountState", tag = "305")]
+    pub state: i32,
     /// Why the drive is not serving, and what to do about it. Empty while it is serving.
     #[prost(string, tag = "6")]
     pub reason: ::prost::alloc::string::String,
@@ -9660,9 +10584,9 @@ pub struct VhostUserExport {
     /// Whether the guest can only read.
     #[prost(bool, tag = "4")]
     pub read_only: bool,
-    /// One of `listening`, `opening`, `connected`, `fenced` or `failed`.
-    #[prost(string, tag = "5")]
-    pub state: ::prost::alloc::string::String,
+    /// The state of the socket.
+    #[prost(enumeration = "SocketState", tag = "305")]
+    pub state: i32,
     /// Why the socket is not listening, or why the latest connection was refused or closed. May be empty.
     #[prost(string, tag = "6")]
     pub last_error: ::prost::alloc::string::String,
@@ -10603,6 +11527,14 @@ impl ::prost::Name for SnapshotPart {
     }
 }
 words!(Callers);
+words!(Media);
+words!(FailureDomain);
+words!(RebuildPace);
+words!(HoldKind);
+words!(MountState);
+words!(SocketState);
+words!(Purpose);
+words!(EventKind);
 words!(StandbyState);
 words!(WriteMode);
 words!(Area);

@@ -4,10 +4,11 @@
 //! passes every encoded message through this module, so no other code needs to know the release of its peer.
 
 use crate::reflect::{Field, fields, parse_word, word_of};
-use crate::v1;
+use crate::{marks, v1};
 use prost::encoding::{self, DecodeContext, WireType};
 use prost::{DecodeError, Message};
 use prost_reflect::{Kind, MessageDescriptor};
+use std::collections::BTreeMap;
 
 type Encoded = Result<Vec<u8>, DecodeError>;
 
@@ -17,7 +18,7 @@ type Encoded = Result<Vec<u8>, DecodeError>;
 ///
 /// Fails if the encoding is malformed.
 pub fn to_send(message: &MessageDescriptor, encoded: &[u8]) -> Encoded {
-    rewrite(message, encoded, to_send)
+    rewrite(message, &convert_marks(message, encoded, add_labels)?, to_send)
 }
 
 /// Adds to an encoded message the fields that release 0.1.0 does not send.
@@ -26,10 +27,7 @@ pub fn to_send(message: &MessageDescriptor, encoded: &[u8]) -> Encoded {
 ///
 /// Fails if the encoding is malformed.
 pub fn received(message: &MessageDescriptor, encoded: &[u8]) -> Encoded {
-    fn complete<M: Message + Default>(encoded: &[u8], complete: fn(M) -> M) -> Encoded {
-        Ok(complete(M::decode(encoded)?).encode_to_vec())
-    }
-    let encoded = rewrite(message, encoded, received)?;
+    let encoded = convert_marks(message, &rewrite(message, encoded, received)?, remove_labels)?;
     match message.name() {
         "Node" => complete(&encoded, v1::Node::with_state),
         "Snapshot" => complete(&encoded, v1::Snapshot::with_full_name),
@@ -37,6 +35,53 @@ pub fn received(message: &MessageDescriptor, encoded: &[u8]) -> Encoded {
         "Volume" => complete(&encoded, volume),
         "VolumeSummary" => complete(&encoded, summary),
         _ => Ok(encoded),
+    }
+}
+
+fn complete<M: Message + Default>(encoded: &[u8], complete: impl Fn(M) -> M) -> Encoded {
+    Ok(complete(M::decode(encoded)?).encode_to_vec())
+}
+
+type Labels = BTreeMap<String, String>;
+
+/// Repeats the marks as labels. Even empty marks are sent, which shows that no other label is meant as a mark.
+fn add_labels(labels: &mut Labels, typed: &mut Option<v1::Marks>) {
+    labels.extend(marks::encode(Labels::new(), Some(typed.get_or_insert_default())));
+}
+
+fn remove_labels(labels: &mut Labels, typed: &mut Option<v1::Marks>) {
+    *typed = typed.take().or_else(|| marks::decode(labels)).filter(|marks| *marks != v1::Marks::default());
+    let repeated = marks::encode(Labels::new(), typed.as_ref());
+    labels.retain(|key, _| !repeated.contains_key(key));
+}
+
+/// Applies `convert` to the labels and the marks of a message that has both.
+fn convert_marks(
+    message: &MessageDescriptor,
+    encoded: &[u8],
+    convert: fn(&mut Labels, &mut Option<v1::Marks>),
+) -> Encoded {
+    macro_rules! convert {
+        ($type:ident, $labels:ident $(, $removed:ident)?) => {
+            complete(encoded, |mut message: v1::$type| {
+                convert(&mut message.$labels, &mut message.marks);
+                $(
+                    let mut removed = message.$removed.drain(..).map(|key| (key, String::new())).collect();
+                    convert(&mut removed, &mut message.unmark);
+                    message.$removed.extend(removed.into_keys());
+                )?
+                message
+            })
+        };
+    }
+    match message.name() {
+        "Snapshot" => convert!(Snapshot, labels),
+        "Volume" => convert!(Volume, labels),
+        "VolumeSummary" => convert!(VolumeSummary, labels),
+        "CreateSnapshotsRequest" => convert!(CreateSnapshotsRequest, labels),
+        "LabelSnapshotRequest" => convert!(LabelSnapshotRequest, set, remove),
+        "VolumeConfig" => convert!(VolumeConfig, labels, remove_labels),
+        _ => Ok(encoded.into()),
     }
 }
 
@@ -75,7 +120,9 @@ fn rewrite(
                     );
                 }
                 (Kind::Enum(all), WireType::LengthDelimited, Some(_)) => {
-                    let value = parse_word(&all, &String::from_utf8_lossy(value)).unwrap_or(0);
+                    // A misspelled word becomes an invalid number, so that it does not count as unspecified.
+                    let unknown = if value.is_empty() { 0 } else { -1 };
+                    let value = parse_word(&all, &String::from_utf8_lossy(value)).unwrap_or(unknown);
                     encoding::int32::encode(field.descriptor.number(), &value, &mut output);
                 }
                 _ => {}

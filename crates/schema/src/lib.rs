@@ -19,9 +19,13 @@
 pub mod audit;
 pub mod calls;
 pub mod compat;
+pub mod event;
 pub mod json;
+pub mod marks;
 mod methods;
+pub mod placement;
 pub mod reflect;
+pub mod refusal;
 pub mod selector;
 pub mod telemetry;
 

@@ -111,7 +111,11 @@ impl v1::Placement {
     /// Returns the placement of a volume that has not chosen one.
     #[must_use]
     pub fn unrestricted() -> v1::Placement {
-        v1::Placement { pool: "default".into(), failure_domain: "node".into(), ..Default::default() }
+        v1::Placement {
+            pool: "default".into(),
+            failure_domain: v1::FailureDomain::Node.into(),
+            ..Default::default()
+        }
     }
 }
 

@@ -95,7 +95,12 @@ pub fn word(enumeration: &str, value: &str) -> Option<String> {
         return Some(value.into());
     }
     let prefix_words = enumeration.matches(char::is_uppercase).count();
-    Some(Vec::from_iter(value.split('_').skip(prefix_words)).join("-").to_lowercase())
+    let parts = value.split('_').skip(prefix_words);
+    // The event log stores some kinds in this form, as in `BackupFailed`.
+    if enumeration == "EventKind" {
+        return Some(parts.map(|part| part[..1].to_owned() + &part[1..].to_lowercase()).collect());
+    }
+    Some(Vec::from_iter(parts).join("-").to_lowercase())
 }
 
 /// Returns the numbers and the words of an enum's values.

@@ -2,6 +2,7 @@
 
 use crate::input::split_prefix;
 use bench::{Bench, SIZE, medium, params};
+use medium::Medium;
 use proto::limits::BLOCK;
 use proto::message::{BlockState, Reply, Request, View};
 use proto::record::{Checksum, RECORD_BYTES};
@@ -12,7 +13,6 @@ use store::event::Event;
 use store::format::entry;
 use store::format::header::Header;
 use store::format::superblock::Superblock;
-use store::medium::Medium;
 use store::view::{BlockView, BytesAt};
 
 #[allow(dead_code, reason = "the store's tests use the rest of this shared module")]

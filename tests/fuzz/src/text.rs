@@ -7,7 +7,7 @@ use meta::Setting;
 pub fn parsers(data: &[u8]) {
     let ([which], data) = crate::input::split_prefix(data);
     let Ok(text) = std::str::from_utf8(data) else { return };
-    match which % 5 {
+    match which % 6 {
         0 => {
             if let Ok(uri) = text.parse::<Uri>() {
                 assert_eq!(uri.to_string().parse(), Ok(uri), "the URI must round-trip");
@@ -22,6 +22,9 @@ pub fn parsers(data: &[u8]) {
         3 => {
             let (key, value) = text.split_once('=').unwrap_or((text, ""));
             let _ = Setting::parse(key, value);
+        }
+        5 => {
+            let _ = admin::apply::is_well_formed(text);
         }
         _ => {
             if let Ok(schedule) = schedule::Schedule::parse(text) {

@@ -2,8 +2,8 @@
 
 use crate::input::split_prefix;
 use proto::limits::{BLOCK, SECTOR};
-use virtio::driver::Driver;
-use virtio::{Disk, Memory, Next, Queue, Request};
+use shard::virtio::driver::Driver;
+use shard::virtio::{Disk, Memory, Next, Queue, Request};
 use volume::{GuestError, GuestOp, GuestReply, ReadPiece};
 
 const MEMORY: u16 = 0x8000;

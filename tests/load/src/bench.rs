@@ -29,15 +29,6 @@ pub enum Pattern {
     Commit,
 }
 
-impl Pattern {
-    fn is_read(self) -> bool {
-        matches!(self, Pattern::RandRead | Pattern::Read)
-    }
-    fn is_random(self) -> bool {
-        matches!(self, Pattern::RandRead | Pattern::RandWrite | Pattern::Commit)
-    }
-}
-
 impl std::str::FromStr for Pattern {
     type Err = String;
     fn from_str(s: &str) -> Result<Pattern, String> {
@@ -146,9 +137,12 @@ pub fn run_cancellable(
     loop {
         let now = Instant::now();
         while now < end && sent.len() < job.depth.max(1) && !is_cancelled() {
-            index = if job.pattern.is_random() { rng.random_range(0..count) } else { (index + 1) % count };
+            index = match job.pattern {
+                Pattern::Read | Pattern::Write => (index + 1) % count,
+                Pattern::RandRead | Pattern::RandWrite | Pattern::Commit => rng.random_range(0..count),
+            };
             let offset = index * u64::from(job.block);
-            let command = if job.pattern.is_read() {
+            let command = if matches!(job.pattern, Pattern::RandRead | Pattern::Read) {
                 Command::Read { offset, len: job.block, dont_fragment: false }
             } else {
                 Command::Write { offset, data: &data, fua: false }

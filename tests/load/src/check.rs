@@ -114,20 +114,10 @@ impl std::fmt::Display for CheckReport {
         let required = if self.flushed_only { "flushed" } else { "acknowledged" };
         let verdict = if self.ok() { "OK: no" } else { "FAILED: some" };
         writeln!(f, "{verdict} {required} data is missing or torn")?;
-        write!(
-            f,
-            "{} writes in {} runs ({} acknowledged, {} unknown), {} flushes; {} blocks read back: \
-             {} missing, {} torn, {} unreadable",
-            self.writes,
-            self.runs,
-            self.acknowledged,
-            self.unknown,
-            self.flushes,
-            self.blocks,
-            self.missing,
-            self.torn,
-            self.unreadable
-        )?;
+        let CheckReport { writes, runs, acknowledged, unknown, flushes, .. } = self;
+        write!(f, "{writes} writes in {runs} runs ({acknowledged} acknowledged, {unknown} unknown), ")?;
+        write!(f, "{flushes} flushes; {} blocks read back: ", self.blocks)?;
+        write!(f, "{} missing, {} torn, {} unreadable", self.missing, self.torn, self.unreadable)?;
         for e in &self.findings {
             write!(f, "\n  At byte {}: found {}: {}", e.offset, e.found, e.reason)?;
         }
@@ -149,10 +139,7 @@ struct Candidate {
 /// A write that has been sent and not acknowledged.
 struct PendingWrite {
     value: u64,
-    sent_at: u64,
-    offset: u64,
-    len: u64,
-    fua: bool,
+    blocks: std::ops::Range<u64>,
 }
 
 /// The history of all blocks, built from the log.
@@ -185,11 +172,12 @@ impl History {
             Line::Sent { sequence, offset, len, fua } => {
                 let value = ((self.runs.len() as u64) << SEQUENCE_BITS) | sequence;
                 self.report.writes += 1;
-                for block in blocks(offset, len) {
+                let blocks = offset / BLOCK as u64..(offset + len) / BLOCK as u64;
+                for block in blocks.clone() {
                     let candidate = Candidate { value, sent_at: at, acknowledged_at: NEVER, fua };
                     self.blocks.entry(block).or_default().push(candidate);
                 }
-                self.sent.insert(sequence, PendingWrite { value, sent_at: at, offset, len, fua });
+                self.sent.insert(sequence, PendingWrite { value, blocks });
             }
             Line::Acknowledged { sequence } => {
                 if let Some(sent) = self.sent.remove(&sequence) {
@@ -219,26 +207,21 @@ impl History {
     }
 
     fn acknowledged(&mut self, sent: &PendingWrite, at: u64) {
-        for block in blocks(sent.offset, sent.len) {
+        for block in sent.blocks.clone() {
             let list = self.blocks.get_mut(&block).expect("the block was recorded when the write was sent");
             if let Some(candidate) = list.iter_mut().find(|candidate| candidate.value == sent.value) {
+                debug_assert!(candidate.sent_at <= at);
                 candidate.acknowledged_at = at;
-                candidate.fua = sent.fua;
             }
-            debug_assert!(sent.sent_at <= at);
             // Find the most recently sent write that must survive. It supersedes every write that was
             // acknowledged before it was sent.
             let (flushed_only, flushed) = (self.flushed_only, self.flushed);
-            let must_survive = |candidate: &Candidate| {
+            let must_survive = |candidate: &&Candidate| {
                 candidate.acknowledged_at != NEVER
                     && (!flushed_only || candidate.acknowledged_at < flushed || candidate.fua)
             };
-            let newest = list
-                .iter()
-                .filter(|candidate| must_survive(candidate))
-                .map(|candidate| candidate.sent_at)
-                .max()
-                .unwrap_or(0);
+            let newest =
+                list.iter().filter(must_survive).map(|candidate| candidate.sent_at).max().unwrap_or(0);
             list.retain(|candidate| candidate.acknowledged_at >= newest);
         }
     }
@@ -306,17 +289,13 @@ impl History {
             .iter()
             .filter(|candidate| candidate.acknowledged_at != NEVER)
             .max_by_key(|candidate| candidate.sent_at);
-        match newest {
-            Some(candidate) => {
-                let (run, sequence) =
-                    (candidate.value >> SEQUENCE_BITS, candidate.value & ((1 << SEQUENCE_BITS) - 1));
-                format!(
-                    "{reason}; newest acknowledged write: {sequence} of run {run} (lines {}, {})",
-                    candidate.sent_at, candidate.acknowledged_at
-                )
-            }
-            None => reason.to_owned(),
-        }
+        let Some(&Candidate { value, sent_at, acknowledged_at, .. }) = newest else {
+            return reason.to_owned();
+        };
+        let (run, sequence) = (value >> SEQUENCE_BITS, value & ((1 << SEQUENCE_BITS) - 1));
+        format!(
+            "{reason}; newest acknowledged write: {sequence} of run {run} (lines {sent_at}, {acknowledged_at})"
+        )
     }
 
     fn add_finding(&mut self, offset: u64, found: String, reason: String) {
@@ -331,10 +310,6 @@ impl History {
         let reason = "the read failed".to_owned();
         self.add_finding(first * BLOCK as u64, errno.to_string(), reason);
     }
-}
-
-fn blocks(offset: u64, len: u64) -> std::ops::Range<u64> {
-    offset / BLOCK as u64..(offset + len) / BLOCK as u64
 }
 
 /// Verifies a volume against a log. Nothing may write to the volume meanwhile.

@@ -16,7 +16,7 @@ use proto::limits::BLOCK;
 use rand::{Rng, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 use serde::Serialize;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -150,7 +150,7 @@ struct Runner<'a> {
     /// The requests in flight, by NBD cookie.
     in_flight: BTreeMap<u64, Request>,
     /// The first and last block of each write in flight.
-    locked_ranges: BTreeSet<(u64, u64)>,
+    locked_ranges: BTreeMap<u64, u64>,
     buffer: Vec<u8>,
     start: Instant,
     last_completion: Instant,
@@ -184,7 +184,7 @@ pub fn run(options: &Options) -> Result<Report, LoadError> {
         rng: Xoshiro256PlusPlus::seed_from_u64(options.seed.unwrap_or(run)),
         sequence: 0,
         in_flight: BTreeMap::new(),
-        locked_ranges: BTreeSet::new(),
+        locked_ranges: BTreeMap::new(),
         buffer: vec![0; BLOCK * usize::try_from(WRITE_BLOCKS_MAX).expect("a small constant")],
         start: now,
         last_completion: now,
@@ -225,9 +225,7 @@ impl Runner<'_> {
                 break;
             }
             self.log.sync()?;
-            if let Err(e) = self.poll() {
-                self.reconnect(&e)?;
-            }
+            self.poll().or_else(|error| self.reconnect(&error))?;
         }
         // A run that ends normally finishes with a flush, so that all of its acknowledged writes are durable.
         if self.report.connection_error.is_none() && self.in_flight.is_empty() {
@@ -237,9 +235,7 @@ impl Runner<'_> {
                 && self.report.connection_error.is_none()
                 && Instant::now() < end + DRAIN_TIMEOUT
             {
-                if let Err(e) = self.poll() {
-                    self.reconnect(&e)?;
-                }
+                self.poll().or_else(|error| self.reconnect(&error))?;
             }
         }
         Ok(())
@@ -278,8 +274,8 @@ impl Runner<'_> {
         let count = if self.rng.random() { 1 } else { self.rng.random_range(1..=max_blocks) };
         let first = self.rng.random_range(0..=self.blocks - count);
         let last = first + count - 1;
-        let before = self.locked_ranges.range(..=(last, u64::MAX)).next_back();
-        if before.is_some_and(|&(_, locked_end)| locked_end >= first) {
+        let before = self.locked_ranges.range(..=last).next_back();
+        if before.is_some_and(|(_, &locked_end)| locked_end >= first) {
             return;
         }
         let Some(client) = &mut self.client else { return };
@@ -293,7 +289,7 @@ impl Runner<'_> {
         let fua = sequence.is_multiple_of(FUA_EVERY);
         self.log.append(Line::Sent { sequence, offset, len, fua });
         let cookie = client.submit(Command::Write { offset, data, fua });
-        self.locked_ranges.insert((first, last));
+        self.locked_ranges.insert(first, last);
         self.in_flight.insert(cookie, Request::Write { sequence, offset, len, sent: Instant::now() });
     }
 
@@ -315,14 +311,14 @@ impl Runner<'_> {
         match (self.in_flight.remove(&cookie), &error) {
             (Some(Request::Write { sequence, offset, len, sent }), None) => {
                 self.log.append(Line::Acknowledged { sequence });
-                self.unlock(offset, len);
+                self.locked_ranges.remove(&(offset / BLOCK as u64));
                 self.latency.add(now - sent);
                 self.report.longest_us = self.report.longest_us.max(micros(now - sent));
                 self.report.bytes += len;
             }
-            (Some(Request::Write { sequence, offset, len, .. }), Some((errno, _))) => {
+            (Some(Request::Write { sequence, offset, .. }), Some((errno, _))) => {
                 self.log.append(Line::Failed { sequence, errno: *errno });
-                self.unlock(offset, len);
+                self.locked_ranges.remove(&(offset / BLOCK as u64));
                 self.report.unknown += 1;
             }
             (Some(Request::Flush { number, sent }), None) => {
@@ -343,11 +339,6 @@ impl Runner<'_> {
         }
     }
 
-    fn unlock(&mut self, offset: u64, len: u64) {
-        let first = offset / BLOCK as u64;
-        self.locked_ranges.remove(&(first, first + len / BLOCK as u64 - 1));
-    }
-
     fn record_gap(&mut self, now: Instant) {
         let gap = micros(now - self.last_completion);
         if gap > self.report.longest_gap_us {
@@ -362,8 +353,7 @@ impl Runner<'_> {
         self.client = None;
         self.log.append(Line::Disconnected);
         self.log.sync()?;
-        let writes = self.in_flight.values().filter(|f| matches!(f, Request::Write { .. })).count();
-        self.report.unknown += writes as u64;
+        self.report.unknown += self.locked_ranges.len() as u64;
         self.in_flight.clear();
         self.locked_ranges.clear();
         self.flushing = false;
@@ -390,8 +380,7 @@ impl Runner<'_> {
         if self.report.connection_error.is_some() || !self.in_flight.is_empty() {
             self.record_gap(now); // A stall at the end of the run counts as a gap too.
         }
-        let unacknowledged = self.in_flight.values().filter(|f| matches!(f, Request::Write { .. })).count();
-        self.report.unknown += unacknowledged as u64;
+        self.report.unknown += self.locked_ranges.len() as u64;
         if !self.in_flight.is_empty() {
             self.report.errors += 1;
             let message = format!("{} requests got no reply within {DRAIN_TIMEOUT:?}", self.in_flight.len());

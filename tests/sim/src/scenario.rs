@@ -6,7 +6,6 @@
 
 use crate::counts::Fault;
 use crate::rng::Rng;
-use crate::workload::guest::RequestMix;
 use crate::workload::layout::{CHUNK_BLOCKS, Layout};
 use proto::Span;
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT};
@@ -351,7 +350,7 @@ impl Scenario {
     fn add_cache(&mut self) {
         let mut rng = Rng::new(self.seed ^ 0xcac4e);
         self.cache = rng.permille(600).then(|| node::CacheSettings {
-            limits: cache::Limits {
+            limits: node::cache::Limits {
                 max_bytes: rng.pick(&[256 << 10, 4 << 20, 128 << 20]),
                 max_entries: rng.pick(&[5, 1_000_000, 1_000_000]),
                 ttl: Span::secs(rng.pick(&[2, 3600, 3600])),
@@ -569,4 +568,30 @@ fn common_fault_weights(rng: &mut Rng) -> Vec<(Fault, u64)> {
         }
     }
     if weights.len() < 3 { common_fault_weights(rng) } else { weights }
+}
+
+/// The request mix of one guest. Fields named after a request type are relative weights.
+#[derive(Clone, Debug)]
+pub struct RequestMix {
+    pub read: u64,
+    pub write: u64,
+    pub discard: u64,
+    pub zeroes: u64,
+    /// The share of zeroing requests, per mille, that keep their space allocated.
+    pub no_hole: u64,
+    pub flush: u64,
+    /// The weight of block status and changed-blocks queries.
+    pub map: u64,
+    /// The share of modifying requests, per mille, that set FUA.
+    pub fua: u64,
+    /// The share of requests, per mille, that address sectors instead of whole blocks.
+    pub sub_block: u64,
+    /// The maximum number of requests in flight.
+    pub depth: usize,
+    /// The maximum number of modifying requests in flight. Reads continue while these are blocked.
+    pub writers: usize,
+    /// The maximum request length, in blocks.
+    pub longest: u64,
+    /// The share of requests, per mille, that cover whole aligned extents.
+    pub extents: u64,
 }

@@ -7,10 +7,10 @@ use crate::Daemon;
 use backup::ChunkCacheStats;
 use backup::cache::{Secret, Settings};
 use bytes::Bytes;
-use cache::redis::Redis;
-use cache::{Limits, Lru, ReadAhead, Window};
 use client::control::Control;
 use client::records;
+use node::cache::{Limits, Lru, ReadAhead, Window};
+use platform::redis::Redis;
 use proto::{Span, Time};
 use repository::{BoxFuture, Repository};
 use std::cell::Cell;
@@ -73,7 +73,7 @@ impl State {
             self.clear();
         }
         let meminfo = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
-        let max_bytes = settings.max_bytes.min(cache::host_limit(&meminfo).unwrap_or(u64::MAX));
+        let max_bytes = settings.max_bytes.min(node::cache::host_limit(&meminfo).unwrap_or(u64::MAX));
         let ttl = Span(settings.ttl_ms.saturating_mul(Span::millis(1).0));
         self.chunks.set_limits(Limits {
             max_bytes,
@@ -119,7 +119,7 @@ fn start_redis(settings: &Settings, secret: &Secret) -> Option<Redis> {
     if settings.max_bytes == 0 || settings.redis_hosts.is_empty() {
         return None;
     }
-    let started = Redis::start(&cache::redis::Settings {
+    let started = Redis::start(&platform::redis::Settings {
         hosts: settings.redis_hosts.clone(),
         password: secret.redis_password.clone(),
         key: secret.redis_key,
@@ -210,7 +210,7 @@ pub(crate) async fn run(daemon: &Daemon) {
 /// One reader's access to the cache.
 struct Handle {
     cache: Arc<Cache>,
-    reader: cache::Reader,
+    reader: node::cache::Reader,
 }
 
 impl Handle {
@@ -218,7 +218,7 @@ impl Handle {
         let mut state = locked(&cache.state);
         state.open_readers += 1;
         state.last_reader += 1;
-        let reader = cache::Reader(state.last_reader);
+        let reader = node::cache::Reader(state.last_reader);
         drop(state);
         cache.opened.notify_one();
         Handle { cache, reader }

@@ -19,10 +19,8 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 enum Request {
-    Read { offset: u64, len: u32 },
+    Plain(Command<'static>),
     Write { offset: u64, data: Bytes },
-    Zero { offset: u64, len: u64 },
-    Flush,
     Status(Range<u64>),
 }
 
@@ -74,7 +72,7 @@ impl Connection {
 
     pub async fn read(&self, offset: u64, len: usize) -> io::Result<Bytes> {
         let len = u32::try_from(len).map_err(io::Error::other)?;
-        match self.call(Request::Read { offset, len }).await? {
+        match self.call(Request::Plain(Command::Read { offset, len, dont_fragment: false })).await? {
             Outcome::Read(data) => Ok(data.into()),
             _ => Err(io::Error::other("blockd returned no data")),
         }
@@ -85,11 +83,12 @@ impl Connection {
     }
 
     pub async fn zero(&self, offset: u64, len: u64) -> io::Result<()> {
-        self.call(Request::Zero { offset, len }).await.map(drop)
+        let command = Command::WriteZeroes { offset, len, fua: false, no_hole: false, fast: false };
+        self.call(Request::Plain(command)).await.map(drop)
     }
 
     pub async fn flush(&self) -> io::Result<()> {
-        self.call(Request::Flush).await.map(drop)
+        self.call(Request::Plain(Command::Flush)).await.map(drop)
     }
 
     /// Returns the parts of `range` whose block status `is_wanted`.
@@ -137,12 +136,8 @@ fn exchange(
         }
         if let Some((request, reply)) = next {
             let command = match &request {
-                &Request::Read { offset, len } => Command::Read { offset, len, dont_fragment: false },
+                Request::Plain(command) => *command,
                 Request::Write { offset, data } => Command::Write { offset: *offset, data, fua: false },
-                &Request::Zero { offset, len } => {
-                    Command::WriteZeroes { offset, len, fua: false, no_hole: false, fast: false }
-                }
-                Request::Flush => Command::Flush,
                 Request::Status(range) => {
                     let extents = client.block_status(range.start, range.end - range.start)?;
                     let _ = reply.send(Ok(Outcome::Status(extents)));

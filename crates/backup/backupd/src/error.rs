@@ -9,7 +9,7 @@ use std::fmt;
 pub type Result<T> = std::result::Result<T, Error>;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Kind {
+pub(crate) enum Kind {
     Permanent,
     Temporary,
     /// A record did not have the expected version. This is temporary too.
@@ -21,7 +21,8 @@ enum Kind {
 }
 
 /// A failure. Unless it is [temporary](Error::temporary), it ends the task.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{}", failure.summary())]
 pub struct Error {
     failure: Box<Failure>,
     kind: Kind,
@@ -65,6 +66,12 @@ impl Error {
         Error { kind: Kind::Temporary, ..self }
     }
 
+    /// Makes the error temporary if its failure `is_passing`.
+    #[must_use]
+    pub fn temporary_if(self, is_passing: impl FnOnce(&Failure) -> bool) -> Error {
+        if is_passing(self.failure()) { self.temporary() } else { self }
+    }
+
     /// Returns the code and the texts.
     #[must_use]
     pub fn failure(&self) -> &Failure {
@@ -99,36 +106,16 @@ impl Error {
         self.kind == Kind::Stopping
     }
 
-    pub(crate) fn lost() -> Error {
-        Error {
-            kind: Kind::Lost,
-            ..Error::new(ErrorCode::TASK_INTERRUPTED, "another daemon has taken the task over")
-        }
-    }
-
-    pub(crate) fn stopping() -> Error {
-        Error {
-            kind: Kind::Stopping,
-            ..Error::new(ErrorCode::TASK_INTERRUPTED, "the daemon is shutting down")
-        }
+    pub(crate) fn interrupted(kind: Kind, message: &str) -> Error {
+        Error { kind, ..Error::new(ErrorCode::TASK_INTERRUPTED, message) }
     }
 
     pub(crate) fn abandoned(attempts: u32) -> Error {
-        Error::new(
-            ErrorCode::TASK_INTERRUPTED,
-            format!("the task was given up after {attempts} interrupted attempts"),
-        )
-        .fix("check `journalctl -u blockd-backup` on the nodes for crashes")
+        let message = format!("the task was given up after {attempts} interrupted attempts");
+        Error::interrupted(Kind::Permanent, &message)
+            .fix("check `journalctl -u blockd-backup` on the nodes for crashes")
     }
 }
-
-impl fmt::Display for Error {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.failure.summary())
-    }
-}
-
-impl std::error::Error for Error {}
 
 impl From<Failure> for Error {
     fn from(failure: Failure) -> Error {
@@ -140,8 +127,7 @@ impl From<repository::Error> for Error {
     fn from(error: repository::Error) -> Error {
         // The directory may be mounted on the other nodes.
         let is_temporary = error.is_transient() || matches!(error, repository::Error::NoRepository { .. });
-        let converted = Error::from(Failure::from(error));
-        if is_temporary { converted.temporary() } else { converted }
+        Error::from(Failure::from(error)).temporary_if(|_| is_temporary)
     }
 }
 

@@ -12,9 +12,9 @@ use proto::limits::BLOCK;
 use proto::message::{BlockState, Run};
 use proto::{ErrorCode, Generation, Payload, Version};
 use repository::{Extent, Kind};
-use std::fs::{DirBuilder, Permissions};
+use std::fs::DirBuilder;
 use std::io::{self, Read, Write};
-use std::os::unix::fs::{DirBuilderExt, FileTypeExt, PermissionsExt};
+use std::os::unix::fs::DirBuilderExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::sync::Arc;
@@ -26,11 +26,7 @@ const RECEIVE_BUFFER: usize = 64 << 10;
 /// Creates the socket, in place of one that an earlier process has left.
 pub fn listen(socket: &Path) -> io::Result<UnixListener> {
     socket.parent().map_or(Ok(()), |dir| DirBuilder::new().recursive(true).mode(0o700).create(dir))?;
-    if socket.symlink_metadata().is_ok_and(|metadata| metadata.file_type().is_socket()) {
-        std::fs::remove_file(socket)?;
-    }
-    let listener = UnixListener::bind(socket)?;
-    std::fs::set_permissions(socket, Permissions::from_mode(0o600))?;
+    let listener = platform::files::listen(socket, 0o600)?;
     // Anyone who has connected before the mode was set is turned away.
     listener.set_nonblocking(true)?;
     while listener.accept().is_ok() {}

@@ -1,5 +1,6 @@
 //! A task that this daemon has claimed.
 
+use crate::error::Kind;
 use crate::{Daemon, Error, Result};
 use backup::{Task, TaskState};
 use client::records::{self, Commit};
@@ -29,6 +30,12 @@ impl Outcome {
     #[must_use]
     pub fn with(self, commit: Commit) -> Outcome {
         Outcome { commit, ..self }
+    }
+
+    /// Also writes the message to the event log. Call this after [`Outcome::with`].
+    #[must_use]
+    pub fn logged(self, kind: api::v1::EventKind) -> Outcome {
+        Outcome { commit: self.commit.event(kind, &self.message), ..self }
     }
 }
 
@@ -120,19 +127,19 @@ impl Job {
         loop {
             let mut task = self.task().clone();
             change(&mut task);
-            let conflict =
-                match commit.clone().expect::<Task>(&name, *version).put(&name, &task).send(control).await {
-                    Ok(written) => {
-                        *version = written;
-                        return Ok(());
-                    }
-                    Err(error) if records::is_conflict(&error) => error,
-                    Err(error) => return Err(error.into()),
-                };
+            let conflict = match commit.clone().replace(&name, *version, &task).send(control).await {
+                Ok(written) => {
+                    *version = written;
+                    return Ok(());
+                }
+                Err(error) if records::is_conflict(&error) => error,
+                Err(error) => return Err(error.into()),
+            };
             // The task may have been cancelled or taken over, or an earlier write may have arrived after all.
             let stored = records::get::<Task>(control, &name).await?;
             let is_ours = |stored: &Task| stored.claims == task.claims && stored.state == TaskState::Running;
-            let stored = stored.filter(|stored| is_ours(&stored.value)).ok_or_else(Error::lost)?;
+            let lost = || Error::interrupted(Kind::Lost, "another daemon has taken the task over");
+            let stored = stored.filter(|stored| is_ours(&stored.value)).ok_or_else(lost)?;
             if stored.version == *version {
                 return Err(conflict.into());
             }

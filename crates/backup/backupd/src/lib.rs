@@ -31,6 +31,7 @@ mod hooks;
 pub mod job;
 pub mod repositories;
 mod runner;
+mod startup;
 
 pub mod service;
 mod tasks;
@@ -38,6 +39,7 @@ pub mod tiers;
 pub mod transfer;
 pub mod volumes;
 
+pub use crate::startup::run;
 pub use error::{Error, Result};
 pub use job::{Job, Outcome};
-pub use service::{Daemon, Options, run};
+pub use service::{Daemon, Options};

@@ -86,15 +86,13 @@ impl Repo {
             let catalog = Catalog { repository: self.name.clone(), volume, backups, omitted: omitted as u64 };
             if stored.value::<Catalog>(&name).as_ref() != Some(&catalog) {
                 let version = stored.version::<Catalog>(&name);
-                commits.push(Commit::new().expect::<Catalog>(&name, version).put(&name, &catalog));
+                commits.push(Commit::new().replace(&name, version, &catalog));
             }
         }
         for old in stored.all::<Catalog>() {
             let was_listed = volume.is_none_or(|volume| volume == old.value.volume);
             if was_listed && entries.iter().all(|entry| entry.volume != old.value.volume) {
-                commits.push(
-                    Commit::new().expect::<Catalog>(&old.name, old.version).delete::<Catalog>(&old.name),
-                );
+                commits.push(Commit::new().remove(&old));
             }
         }
         for commit in commits {

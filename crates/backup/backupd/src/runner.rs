@@ -3,8 +3,9 @@
 //! All waits are measured on this host's monotonic clock, from when it first saw a version of a task's record. The
 //! clocks of the nodes therefore need not agree.
 
+use crate::error::Kind;
 use crate::{Daemon, Error, Job, Outcome, Result, tasks, volumes};
-use api::v1;
+use api::v1::{self, EventKind};
 use backup::{DaemonStatus, Records, Stored, Task, TaskId, TaskState, Work};
 use client::control::Rpc;
 use client::records::Commit;
@@ -99,7 +100,7 @@ impl Runner {
     }
 
     pub async fn run(&mut self) {
-        let mut changes = self.daemon.record_changes();
+        let mut changes = self.daemon.records.subscribe();
         loop {
             let records = changes.borrow_and_update().clone();
             if let Err(error) = self.claim_tasks(&records).await {
@@ -194,7 +195,7 @@ impl Runner {
         if task.started_ms == 0 {
             task.started_ms = self.daemon.now_ms();
         }
-        let commit = Commit::new().expect::<Task>(&name, version).put(&name, &task);
+        let commit = Commit::new().replace(&name, version, &task);
         let Some(version) = commit.try_send(&self.daemon.control).await? else { return Ok(()) };
         let (id, is_short, is_background) = (task.id, is_short(&task), is_background(&task.work));
         tracing::info!(task = %self.daemon.records().job_id(id), kind = %task.work.kind(), target = task.work.target(), attempt = task.claims, "task started");
@@ -234,7 +235,7 @@ async fn attempt(job: &Job) -> Result<()> {
     let result = tokio::select! {
         biased;
         cancelled = renew(job, true) => cancelled.map(|()| None),
-        () = job.daemon.stopping() => Err(Error::stopping()),
+        () = job.daemon.stopping() => Err(Error::interrupted(Kind::Stopping, "the daemon is shutting down")),
         outcome = tasks::run(job, &work) => outcome.map(Some),
     };
     let error = match result {
@@ -310,7 +311,8 @@ async fn give_up(job: &Job, work: &Work, error: Option<Error>) -> Result<()> {
         Err(error) => {
             let failure = failure.get_or_insert_with(|| error.failure().clone());
             failure.cause = format!("{}; the cleanup failed too: {}", failure.cause, error.failure().message);
-            Commit::new().warning("TaskFailed", &format!("Job {} could not clean up: {error}", job.id()))
+            Commit::new()
+                .warning(EventKind::TaskFailed, &format!("Job {} could not clean up: {error}", job.id()))
         }
     };
     let state = if failure.is_some() { TaskState::Failed } else { TaskState::Cancelled };

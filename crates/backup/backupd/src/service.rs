@@ -1,24 +1,17 @@
 //! The daemon's flags, its shared state, and its life from start to shutdown.
 
-use crate::{Result, cache, export, hooks, runner};
-use anyhow::Context;
-use api::v1;
-use api::v1::blockd_admin_client::BlockdAdminClient;
+use crate::{Result, cache};
+use backon::{ExponentialBuilder, Retryable};
 use backup::{DaemonStatus, Records};
-use client::control::{Control, DEFAULT_TIMEOUT};
+use client::control::Control;
 use client::records::{self, Watch};
-use std::fs::{DirBuilder, File};
-use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
-const RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// How long the daemon waits for its tasks to be handed back, and then for its last record to be written.
-const STOP_TIMEOUT: Duration = Duration::from_secs(4);
+pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The daemon's flags.
 #[derive(clap::Args, Clone, Debug)]
@@ -54,10 +47,10 @@ pub struct Daemon {
     /// The NBD socket of this node's blockd.
     pub nbd_socket: PathBuf,
     pub(crate) cache: Arc<cache::Cache>,
-    records: watch::Sender<Arc<Records>>,
-    stopping: watch::Sender<bool>,
+    pub(crate) records: watch::Sender<Arc<Records>>,
+    pub(crate) stopping: watch::Sender<bool>,
     /// The cluster's clock, and when metad reported it.
-    clock: watch::Sender<Option<(u64, Instant)>>,
+    pub(crate) clock: watch::Sender<Option<(u64, Instant)>>,
 }
 
 impl Daemon {
@@ -74,12 +67,6 @@ impl Daemon {
         self.records.borrow().clone()
     }
 
-    /// Returns a receiver that is notified when [`Daemon::records`] changes.
-    #[must_use]
-    pub fn record_changes(&self) -> watch::Receiver<Arc<Records>> {
-        self.records.subscribe()
-    }
-
     /// Completes once the daemon has begun to shut down.
     pub(crate) async fn stopping(&self) {
         let _ = self.stopping.subscribe().wait_for(|stopping| *stopping).await;
@@ -94,7 +81,7 @@ impl Daemon {
         Ok(records::update(&self.control, &self.node, change).await.map(drop)?)
     }
 
-    async fn follow_records(&self) {
+    pub(crate) async fn follow_records(&self) {
         let (mut watch, mut is_failing) = (Watch::new(backup::WATCHED), false);
         loop {
             let result = watch.next(&self.control).await;
@@ -120,19 +107,20 @@ impl Daemon {
     }
 
     /// Retries until the announcement is written, which needs a metad leader and the cluster's feature level.
-    async fn announce_start(&self) {
+    pub(crate) async fn announce_start(&self) {
         let status = DaemonStatus {
             version: env!("CARGO_PKG_VERSION").into(),
             started_ms: platform::wall_ms(),
             socket: self.options.socket.display().to_string(),
             ..DaemonStatus::default()
         };
-        let mut pause = RETRY_INTERVAL;
-        while let Err(error) = self.announce(|old| old.clone_from(&status)).await {
-            tracing::warn!(%error, "cannot announce this daemon; retrying");
-            sleep(pause).await;
-            pause = (pause * 2).min(Duration::from_secs(30));
-        }
+        let backoff =
+            ExponentialBuilder::new().with_min_delay(RETRY_INTERVAL).with_max_delay(Duration::from_secs(30));
+        (|| self.announce(|old| old.clone_from(&status)))
+            .retry(backoff.without_max_times())
+            .notify(|error, _| tracing::warn!(%error, "cannot announce this daemon; retrying"))
+            .await
+            .expect("the attempts are not limited");
         tracing::info!(node = self.node, "blockd-backup is ready");
     }
 }
@@ -141,90 +129,4 @@ impl Daemon {
 #[must_use]
 pub fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
-}
-
-/// Waits until the local blockd responds, and returns its status.
-async fn wait_for_blockd(options: &Options) -> v1::BlockdStatus {
-    let uri = format!("unix://{}", options.blockd_socket.display());
-    let mut is_first = true;
-    loop {
-        if let Ok(mut blockd) = BlockdAdminClient::connect(uri.clone()).await
-            && let Ok(status) = blockd.status(v1::BlockdStatusRequest {}).await
-            && !status.get_ref().name.is_empty()
-        {
-            return status.into_inner();
-        }
-        if std::mem::take(&mut is_first) {
-            tracing::info!(socket = %options.blockd_socket.display(), "waiting for blockd");
-        }
-        sleep(RETRY_INTERVAL).await;
-    }
-}
-
-/// Creates the state directory, and locks it so that no second daemon uses it.
-fn lock_state_dir(options: &Options) -> anyhow::Result<File> {
-    let dir = &options.state_dir;
-    let lock = DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(dir)
-        .and_then(|()| File::create(dir.join("lock")));
-    let lock = lock.with_context(|| format!("cannot use the state directory {}", dir.display()))?;
-    let is_locked = platform::files::lock(&lock, Duration::from_secs(2))?;
-    anyhow::ensure!(is_locked, "another blockd-backup is using {}", dir.display());
-    Ok(lock)
-}
-
-/// Runs the daemon until SIGTERM or SIGINT arrives.
-///
-/// # Errors
-///
-/// Fails if the state directory or the socket cannot be used.
-pub async fn run(mut options: Options) -> anyhow::Result<()> {
-    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
-    let mut stop =
-        std::pin::pin!(futures_util::future::select(Box::pin(terminate.recv()), Box::pin(interrupt.recv())));
-    let _lock = lock_state_dir(&options)?;
-    options.socket = std::path::absolute(&options.socket)?;
-    let listener = export::listen(&options.socket)
-        .with_context(|| format!("cannot listen on {}", options.socket.display()))?;
-    platform::notify_ready();
-    // An application may still be frozen, so this does not wait for the cluster.
-    hooks::thaw_leftovers(&options).await;
-    let blockd = tokio::select! {
-        status = wait_for_blockd(&options) => status,
-        _ = &mut stop => return Ok(()),
-    };
-    let daemon = Arc::new(Daemon {
-        control: Control::new(options.metad_socket.clone(), DEFAULT_TIMEOUT)?,
-        node: blockd.name,
-        nbd_socket: options.blockd_socket.with_file_name("").join(blockd.nbd_socket),
-        options,
-        cache: Arc::default(),
-        clock: watch::Sender::default(),
-        records: watch::Sender::default(),
-        stopping: watch::Sender::new(false),
-    });
-    export::serve(daemon.clone(), listener)?;
-    let mut runner = runner::Runner::new(daemon.clone());
-    let work = async {
-        daemon.announce_start().await;
-        tokio::join!(
-            daemon.follow_records(),
-            cache::run(&daemon),
-            runner.run(),
-            crate::tiers::schedule(&daemon)
-        );
-    };
-    tokio::select! {
-        () = work => {}
-        _ = &mut stop => {}
-    }
-    platform::notify_stopping();
-    daemon.stopping.send_replace(true);
-    let _ = timeout(STOP_TIMEOUT, runner.wait_until_idle()).await;
-    let _ = timeout(STOP_TIMEOUT, daemon.announce(|status| status.stopped = true)).await;
-    let _ = std::fs::remove_file(&daemon.options.socket);
-    tracing::info!("blockd-backup stopped");
-    Ok(())
 }

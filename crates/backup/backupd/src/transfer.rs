@@ -2,32 +2,28 @@
 
 use crate::connection::Connection;
 use crate::repositories::Repo;
-use crate::volumes::{self, HeldVolume, VolumeSpec};
+use crate::volumes::{self, HeldVolume, VolumeSpec, wait_until_detached};
 use crate::{Daemon, Error, Job, Result};
-use api::v1;
-use backup::labels;
+use api::v1::{self, Purpose};
+use backup::tiers::Start;
 use bytes::Bytes;
-use client::control::Rpc;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use nbd::wire::{allocation, changed};
-use proto::ErrorCode;
 use proto::checksum::xxh3;
-use proto::exit;
-use repository::cluster::VOLUME_ID;
-use repository::cluster::{CLUSTER_NAME, ENCRYPTED, VOLUME_SPEC};
+use proto::{ErrorCode, exit};
+use repository::cluster::{CLUSTER_NAME, ENCRYPTED, VOLUME_ID, VOLUME_SPEC};
 use repository::{BackupRequest, BoxFuture, Control, Manifest, RestoreOptions, Sink, Source};
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// The key in [`Manifest::properties`] of the volumes that were backed up as a group, with commas between them.
 pub const GROUP_MEMBERS: &str = "group_members";
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 /// How often a restore flushes the volume and notes how far it has come.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(5);
-const DETACH_TIMEOUT: Duration = Duration::from_secs(10);
 /// The checkpoint of [`apply`]: what is being restored where, and the offset below which that is durable.
 const RESTORED: &str = "restored";
 
@@ -65,14 +61,10 @@ pub struct BackupOptions {
 ///
 /// Fails if the repository cannot be reached.
 pub async fn backup_of(repo: &Repo, snapshot: &v1::Snapshot) -> Result<Option<Manifest>> {
-    let Some(id) = volumes::label(snapshot, &labels::equals_backup(&repo.name)) else { return Ok(None) };
-    match repo.manifest(id).await {
-        // A project's operators can set labels, and must not get at another volume's data in this way.
-        Ok(manifest) => Ok((manifest.volume == volumes::names(snapshot).0 && manifest.size == snapshot.size)
-            .then_some(manifest)),
-        Err(repository::Error::NoSuchBackup { .. } | repository::Error::DamagedBackup { .. }) => Ok(None),
-        Err(error) => Err(error.into()),
-    }
+    let Some(id) = snapshot.marks().backups.remove(&repo.name) else { return Ok(None) };
+    let manifest = repo.usable_manifest(&id).await?;
+    // The volume may have been renamed, and its backups remain under the old name.
+    Ok(manifest.filter(|found| found.volume == volumes::names(snapshot).0 && found.size == snapshot.size))
 }
 
 /// Returns the newest earlier snapshot that can be compared with `snapshot` and that has a backup, and that backup.
@@ -103,8 +95,7 @@ async fn is_unchanged(daemon: &Daemon, snapshot: &v1::Snapshot) -> Result<bool> 
 
 /// Returns whether an existing snapshot must not become the volume's newest backup, which standbys and restores use.
 async fn is_outdated(repo: &Repo, snapshot: &v1::Snapshot, time: u64) -> Result<bool> {
-    let is_older_than_it_seems = volumes::label(snapshot, labels::RECALLED).is_some()
-        || volumes::label(snapshot, labels::HELD) == Some(labels::SAFETY);
+    let is_older_than_it_seems = snapshot.marks().recalled || snapshot.marks().purpose() == Purpose::Safety;
     Ok(is_older_than_it_seems
         || repo.latest(volumes::names(snapshot).0).await?.is_some_and(|newest| newest.time > time))
 }
@@ -158,10 +149,10 @@ pub async fn back_up(
     let control = repo.control(options.bwlimit);
     let manifest = with_progress(job, &control, repo.backup(&request, &source, &control)).await?;
     drop(source);
-    let key = labels::equals_backup(&repo.name);
-    match volumes::label_snapshot(daemon, snapshot, &[(&key, &manifest.id)], &[]).await {
+
+    match volumes::set_backup_of(daemon, snapshot, &repo.name, Some(&manifest.id)).await {
         Ok(()) if !is_unchanged(daemon, snapshot).await? => {
-            let _ = volumes::label_snapshot(daemon, snapshot, &[], &[&key]).await;
+            let _ = volumes::set_backup_of(daemon, snapshot, &repo.name, None).await;
         }
         Err(error) if !error.is_temporary() => tracing::warn!(%error, "the snapshot cannot serve as a base"),
         result => result?,
@@ -229,17 +220,6 @@ impl Source for SnapshotSource {
     }
 }
 
-/// The contents of a volume before [`apply`] first writes to it.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Contents<'a> {
-    /// Only zeroes, like a new volume.
-    Zeroes,
-    /// Exactly the backup with this ID, followed by zeroes. Only the difference is written.
-    Backup(&'a str),
-    /// Anything. Every byte is written or zeroed.
-    Unknown,
-}
-
 /// What [`apply`] has done in this attempt.
 #[derive(Clone, Copy, Debug)]
 pub struct Applied {
@@ -272,10 +252,10 @@ impl Sink for VolumeSink {
 }
 
 /// Makes the start of a held volume equal to a backup, flushes it, and disconnects. The volume must be at least as
-/// large as the backup.
+/// large as the backup. Only the difference from its previous `contents` is written.
 ///
 /// A later attempt of the same task continues where this one stopped, if it passes the same arguments and the volume
-/// was not rolled back. After any other interruption, the volume's contents are [`Contents::Unknown`].
+/// was not rolled back. After any other interruption, the volume's contents are [`Start::Unknown`].
 ///
 /// # Errors
 ///
@@ -286,15 +266,12 @@ pub async fn apply(
     repo: &Repo,
     manifest: &Manifest,
     volume: &HeldVolume,
-    contents: Contents<'_>,
+    contents: &Start,
     bwlimit: Option<u64>,
 ) -> Result<Applied> {
     let daemon = &*job.daemon;
-    let what = format!(
-        "{} over {contents:?} on branch {}",
-        manifest.id,
-        volumes::show(daemon, &volume.name).await?.branch
-    );
+    let branch = volumes::show(daemon, &volume.name).await?.branch;
+    let what = format!("{} over {contents:?} on branch {branch}", manifest.id);
     let start = job
         .recall::<(String, u64)>(RESTORED)
         .filter(|(noted, _)| *noted == what)
@@ -307,8 +284,8 @@ pub async fn apply(
         return Err(Error::new(ErrorCode::UNUSABLE_RESTORE_TARGET, message).temporary());
     }
     let sink = VolumeSink { connection, checksum: AtomicU64::new(0) };
-    let base = if let Contents::Backup(id) = contents { Some(id.to_owned()) } else { None };
-    let options = RestoreOptions { base, overwrite: contents == Contents::Unknown, start };
+    let base = if let Start::Backup(id) = contents { Some(id.to_owned()) } else { None };
+    let options = RestoreOptions { base, overwrite: *contents == Start::Unknown, start };
     let control = repo.control(bwlimit);
     let checkpoints = async {
         loop {
@@ -334,17 +311,6 @@ pub async fn apply(
     drop(sink);
     wait_until_detached(daemon, &volume.name).await?;
     Ok(Applied { written_bytes: progress.processed, downloaded_bytes: progress.transferred, checksum })
-}
-
-/// Gives the session time to close cleanly. If it does not, the next change of the hold ends it.
-pub(crate) async fn wait_until_detached(daemon: &Daemon, volume: &str) -> Result<()> {
-    let request =
-        v1::WaitVolumeRequest { name: volume.into(), state: v1::WaitFor::Detached.into(), timeout_ms: 1000 };
-    let start = Instant::now();
-    while !daemon.control.call(request.clone(), Rpc::wait_volume).await?.reached
-        && start.elapsed() < DETACH_TIMEOUT
-    {}
-    Ok(())
 }
 
 /// Reads back what one uninterrupted [`apply`] has written to a new volume, and compares the checksums.

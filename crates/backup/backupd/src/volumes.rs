@@ -1,18 +1,19 @@
 //! The requests about volumes and snapshots that tasks share.
 
 use crate::{Daemon, Error, Job, Result};
-use api::{dry_run, v1};
-use backup::labels;
+use api::dry_run;
+use api::v1::{self, Marks};
 use client::control::{ControlError, Rpc, request_id};
 use client::records::Commit;
-use proto::ErrorCode;
-use proto::exit;
+use proto::error::Failure;
+use proto::{ErrorCode, exit};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 /// The timeout of requests that wait for a seal or for a new volume's replicas.
 const SLOW_TIMEOUT: Duration = Duration::from_secs(60);
+const DETACH_TIMEOUT: Duration = Duration::from_secs(10);
 /// The checkpoint with the ID of the volume that a task has created.
 const CREATED: &str = "created_volume";
 
@@ -51,60 +52,65 @@ pub async fn snapshot(daemon: &Daemon, volume: &str, name: &str) -> Result<v1::S
     Ok(daemon.control.call(v1::ShowSnapshotRequest { name }, Rpc::show_snapshot).await?)
 }
 
+/// Like [`snapshot`], but fails temporarily while the snapshot is not sealed.
+pub async fn sealed_snapshot(daemon: &Daemon, volume: &str, name: &str) -> Result<v1::Snapshot> {
+    let found = snapshot(daemon, volume, name).await?;
+    let error =
+        Error::new(ErrorCode::TRANSFER_FAILED, format!("snapshot {volume}@{name} is still being created"));
+    if found.sealed { Ok(found) } else { Err(error.with_exit(exit::STATE).temporary()) }
+}
+
 /// Returns the name of a snapshot's volume, and its own.
 #[must_use]
 pub fn names(snapshot: &v1::Snapshot) -> (&str, &str) {
     snapshot.name.as_ref().map_or(("", ""), |name| (&name.volume, &name.snapshot))
 }
 
-/// Returns the value of a snapshot's label.
-#[must_use]
-pub fn label<'a>(snapshot: &'a v1::Snapshot, key: &str) -> Option<&'a str> {
-    snapshot.labels.get(key).map(String::as_str)
-}
-
-fn to_labels(labels: &[(&str, &str)]) -> BTreeMap<String, String> {
-    labels.iter().map(|(key, value)| ((*key).into(), (*value).into())).collect()
-}
-
-/// Snapshots `volumes` at the same instant. A held volume needs the label [`labels::HELD`].
+/// Snapshots `volumes` at the same instant. For a held volume, the marks must have a purpose.
 pub async fn create_snapshots(
     daemon: &Daemon,
     volumes: &[String],
     name: &str,
-    labels: &[(&str, &str)],
+    marks: Marks,
 ) -> Result<Vec<v1::Snapshot>> {
     let names =
         volumes.iter().map(|volume| v1::SnapshotName { volume: volume.clone(), snapshot: name.into() });
     let request = v1::CreateSnapshotsRequest {
         names: names.collect(),
-        labels: to_labels(labels),
+        marks: Some(marks),
         request_id: request_id(),
         ..Default::default()
     };
     let created = daemon.control.with_timeout(SLOW_TIMEOUT).call(request, Rpc::create_snapshots).await;
     // A volume that is busy or degraded now may accept a snapshot soon.
-    let is_transient = |error: &Error| {
-        [exit::FAILURE, exit::STATE].contains(&error.failure().exit)
-            && error.failure().code != ErrorCode::VOLUME_HELD
+    let is_passing = |failure: &Failure| {
+        [exit::FAILURE, exit::STATE].contains(&failure.exit) && failure.code != ErrorCode::VOLUME_HELD
     };
-    let classify = |error: Error| if is_transient(&error) { error.temporary() } else { error };
-    Ok(created.map_err(|error| classify(error.into()))?.snapshots)
+    Ok(created.map_err(|error| Error::from(error).temporary_if(is_passing))?.snapshots)
 }
 
-/// Sets and removes labels of a snapshot.
-pub async fn label_snapshot(
+/// Records that a snapshot has the contents of a backup in `repository`, or with `None` of no backup there.
+pub async fn set_backup_of(
     daemon: &Daemon,
     snapshot: &v1::Snapshot,
-    set: &[(&str, &str)],
-    remove: &[&str],
+    repository: &str,
+    backup: Option<&str>,
 ) -> Result<()> {
-    let request = v1::LabelSnapshotRequest {
-        name: snapshot.name.clone(),
-        set: to_labels(set),
-        remove: remove.iter().map(ToString::to_string).collect(),
-        request_id: request_id(),
-    };
+    let mark = Some(Marks::equal_to(repository, backup.unwrap_or_default()));
+    let (marks, unmark) = if backup.is_some() { (mark, None) } else { (None, mark) };
+    change_marks(daemon, snapshot, marks, unmark).await
+}
+
+/// Sets and removes marks of a snapshot.
+pub async fn change_marks(
+    daemon: &Daemon,
+    snapshot: &v1::Snapshot,
+    marks: Option<Marks>,
+    unmark: Option<Marks>,
+) -> Result<()> {
+    let name = snapshot.name.clone();
+    let request =
+        v1::LabelSnapshotRequest { name, marks, unmark, request_id: request_id(), ..Default::default() };
     Ok(daemon.control.call(request, Rpc::label_snapshot).await.map(drop)?)
 }
 
@@ -145,6 +151,8 @@ pub async fn describe(daemon: &Daemon, name: &str) -> Result<VolumeSpec> {
     // A restored volume does not expire.
     properties.retain(|property| match property.key.as_str() {
         "expires" => false,
+        // A field that is false would leave the choice to the class or the project.
+        "write_through" | "fail_when_degraded" if property.value == "off" => property.source == "local",
         // These have fields of their own, which release 0.1.0 can also restore.
         "encryption" | "min_in_sync" | "write_through" | "fail_when_degraded" | "chunk_size" => false,
         "class" => property.value != "none",
@@ -186,7 +194,7 @@ pub async fn hold(
     job: &Job,
     commit: Commit,
     (id, name): (u64, &str),
-    kind: &str,
+    kind: v1::HoldKind,
     reason: &str,
 ) -> Result<HeldVolume> {
     let ticket = platform::random_u64().map_err(|error| Error::io("the random source", &error))?;
@@ -205,7 +213,7 @@ pub struct NewVolume<'a> {
     /// Properties that replace those of `spec`, and that are never left out.
     pub overrides: &'a BTreeMap<String, String>,
     /// The kind of its hold.
-    pub kind: &'a str,
+    pub kind: v1::HoldKind,
     /// The reason of its hold.
     pub reason: &'a str,
 }
@@ -214,40 +222,42 @@ pub struct NewVolume<'a> {
 /// the same volume, with whatever was written to it. [`omitted_properties`] tells which properties it lacks.
 pub async fn create_held(job: &Job, new: &NewVolume<'_>) -> Result<HeldVolume> {
     let (daemon, name) = (&*job.daemon, new.name);
+    let conflict =
+        |message: String| Error::new(ErrorCode::UNUSABLE_RESTORE_TARGET, message).with_exit(exit::CONFLICT);
     let id = match (created_volume(job, name).await?, job.recall::<u64>(CREATED)) {
         (Some(volume), _) => volume.id,
         (None, None) => create(job, new).await?,
         (None, Some(_)) => {
             let message = format!("volume {name} was deleted while it was being written");
-            return Err(Error::new(ErrorCode::UNUSABLE_RESTORE_TARGET, message)
-                .with_exit(exit::CONFLICT)
-                .fix("run the command again"));
+            return Err(conflict(message).fix("run the command again"));
         }
     };
     job.note(CREATED, id);
     let held = hold(job, Commit::new(), (id, name), new.kind, new.reason).await?;
     if find(daemon, name).await?.is_some_and(|volume| was_used(&volume)) {
         job.commit(Commit::new().release(id)).await?;
-        return Err(Error::new(
-            ErrorCode::UNUSABLE_RESTORE_TARGET,
-            format!("a guest has attached the new volume {name}"),
-        )
-        .with_exit(exit::CONFLICT)
-        .cause("it did so before the volume was put on hold, so the volume was left as it is")
-        .fix("stop that guest, and delete the volume or choose another name"));
+        return Err(conflict(format!("a guest has attached the new volume {name}"))
+            .cause("it did so before the volume was put on hold, so the volume was left as it is")
+            .fix("stop that guest, and delete the volume or choose another name"));
     }
-    let labels = new.spec.labels.clone().into_iter().filter(|(key, _)| key != labels::CREATED_BY).collect();
-    let config =
-        v1::VolumeConfig { labels, remove_labels: vec![labels::CREATED_BY.into()], ..Default::default() };
-    let request = v1::SetVolumeRequest {
-        name: name.into(),
-        request_id: request_id(),
-        config: Some(config),
-        ..Default::default()
-    };
-    daemon.control.call(request, Rpc::set_volume).await?;
+    let labels = schema::marks::labels(&new.spec.labels);
+    configure(daemon, name, v1::VolumeConfig { labels, unmark: created_by(job), ..Default::default() })
+        .await?;
     wait_until_ready(daemon, name).await?;
     Ok(held)
+}
+
+/// Returns the mark of a volume that belongs to the job.
+pub fn created_by(job: &Job) -> Option<Marks> {
+    Some(Marks { job: Some(job.tag()), ..Marks::default() })
+}
+
+/// Changes the labels or the marks of a volume.
+pub async fn configure(daemon: &Daemon, name: &str, config: v1::VolumeConfig) -> Result<()> {
+    let config = Some(config);
+    let request =
+        v1::SetVolumeRequest { name: name.into(), request_id: request_id(), config, ..Default::default() };
+    Ok(daemon.control.call(request, Rpc::set_volume).await.map(drop)?)
 }
 
 /// Lets a task that creates several volumes call [`create_held`] for `name`, once it is done with the previous one.
@@ -267,17 +277,39 @@ pub fn omitted_properties(job: &Job) -> Vec<String> {
 
 /// Waits until all replicas of a volume exist, and a change of its size is complete.
 pub async fn wait_until_ready(daemon: &Daemon, name: &str) -> Result<()> {
-    let request =
-        v1::WaitVolumeRequest { name: name.into(), state: v1::WaitFor::Ready.into(), timeout_ms: 1000 };
+    if wait_for(daemon, name, v1::WaitFor::Ready, SLOW_TIMEOUT).await? {
+        return Ok(());
+    }
+    let error = Error::new(ErrorCode::UNUSABLE_RESTORE_TARGET, format!("volume {name} did not become ready"));
+    Err(error.fix("blockctl cluster status").temporary())
+}
+
+/// Gives the session time to close cleanly. If it does not, the next change of the hold ends it.
+pub async fn wait_until_detached(daemon: &Daemon, name: &str) -> Result<()> {
+    wait_for(daemon, name, v1::WaitFor::Detached, DETACH_TIMEOUT).await.map(drop)
+}
+
+async fn wait_for(daemon: &Daemon, name: &str, state: v1::WaitFor, timeout: Duration) -> Result<bool> {
+    let request = v1::WaitVolumeRequest { name: name.into(), state: state.into(), timeout_ms: 1000 };
     let start = Instant::now();
     while !daemon.control.call(request.clone(), Rpc::wait_volume).await?.reached {
-        if start.elapsed() > SLOW_TIMEOUT {
-            let error =
-                Error::new(ErrorCode::UNUSABLE_RESTORE_TARGET, format!("volume {name} did not become ready"));
-            return Err(error.fix("blockctl cluster status").temporary());
+        if start.elapsed() > timeout {
+            return Ok(false);
         }
     }
-    Ok(())
+    Ok(true)
+}
+
+/// Returns the request that moves a volume and its snapshots to the trash.
+pub fn deletion(name: &str) -> v1::DeleteVolumeRequest {
+    let name = name.into();
+    v1::DeleteVolumeRequest { name, with_snapshots: true, request_id: request_id(), ..Default::default() }
+}
+
+/// Starts to move a volume to `pool`.
+pub async fn start_move(daemon: &Daemon, name: String, pool: String) -> Result<Option<v1::Job>> {
+    let request = v1::MoveVolumeRequest { name, pool, request_id: request_id(), ..Default::default() };
+    Ok(daemon.control.call(request, Rpc::move_volume).await?.job)
 }
 
 /// Erases the volume that [`create_held`] has created for this task, and returns whether there was one. A volume
@@ -287,14 +319,11 @@ pub async fn erase_created(job: &Job, name: &str) -> Result<bool> {
         return Ok(false);
     };
     let request = v1::DeleteVolumeRequest {
-        name: name.into(),
         // Only the task's own connection can be attached to a held volume.
         force: volume.hold.map(|_| format!("job {} has ended", job.id())).unwrap_or_default(),
-        request_id: request_id(),
-        with_snapshots: true,
         // A later attempt may follow a restore of the metadata, which has forgotten the volume's guests.
         now: job.task().claims == 1,
-        despite_clones: false,
+        ..deletion(name)
     };
     Ok(job.daemon.control.call(request, Rpc::delete_volume).await.map(|_| true)?)
 }
@@ -311,7 +340,7 @@ fn was_used(volume: &v1::VolumeSummary) -> bool {
 /// Returns the volume `name` if this task has created it.
 pub async fn created_volume(job: &Job, name: &str) -> Result<Option<v1::VolumeSummary>> {
     let is_ours = |volume: &v1::VolumeSummary| {
-        volume.labels.get(labels::CREATED_BY) == Some(&job.tag())
+        volume.creator() == Some(&job.tag())
             || (volume.hold.is_some() && job.recall(CREATED) == Some(volume.id))
     };
     Ok(find(&job.daemon, name).await?.filter(is_ours))
@@ -324,15 +353,15 @@ async fn create(job: &Job, new: &NewVolume<'_>) -> Result<u64> {
         let encryption = spec.encrypted.then(|| ("encryption".to_owned(), "on".to_owned()));
         let properties: BTreeMap<_, _> =
             properties.clone().into_iter().chain(encryption).chain(overrides.clone()).collect();
-        let labels = [(labels::CREATED_BY.to_owned(), job.tag())].into();
+
         v1::CreateVolumeRequest {
             name: new.name.into(),
             size: new.size,
             chunk_bytes: spec.chunk_bytes,
             min_in_sync: if has_own_copies { spec.min_in_sync } else { 0 },
-            write_through: spec.write_through,
-            fail_when_degraded: spec.fail_when_degraded,
-            config: Some(v1::VolumeConfig { properties, labels, ..Default::default() }),
+            write_through: spec.write_through.then_some(true),
+            fail_when_degraded: spec.fail_when_degraded.then_some(true),
+            config: Some(v1::VolumeConfig { properties, marks: created_by(job), ..Default::default() }),
             request_id: request_id(),
             ..Default::default()
         }

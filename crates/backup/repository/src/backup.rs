@@ -191,10 +191,7 @@ impl<'a> Upload<'a> {
 
     async fn load_base(&self) -> Result<Option<Base>> {
         let Some(id) = &self.request.base else { return Ok(None) };
-        let manifest = match self.repository.manifest(id).await {
-            Err(Error::NoSuchBackup { .. } | Error::DamagedBackup { .. }) => return Ok(None),
-            result => result?,
-        };
+        let Some(manifest) = self.repository.usable_manifest(id).await? else { return Ok(None) };
         let root = split_damage(self.repository.load_root(&manifest, &Control::default()).await)?;
         if root.is_err() {
             lock(&self.damaged).insert(manifest.root_ref()?);

@@ -63,7 +63,9 @@ impl Repository {
                     listing.backups.push(manifest);
                 }
                 Ok(_) => {}
-                Err(damage) => listing.unreadable.push(DamagedBackup::without_manifest(backup, damage)),
+                Err(damage) => {
+                    listing.unreadable.push(DamagedBackup { backup, volume: None, damage: vec![damage] })
+                }
             }
         }
         listing.backups.sort_by(|a, b| (&a.volume, a.order()).cmp(&(&b.volume, b.order())));
@@ -86,12 +88,18 @@ impl Repository {
     ///
     /// [`Error::NoSuchBackup`] and [`Error::DamagedBackup`], among others.
     pub async fn manifest(&self, id: &str) -> Result<Manifest> {
-        if !self.is_committed(id).await? {
-            return Err(no_such_backup(id));
-        }
+        self.check_committed(id).await?;
         split_damage(self.load_manifest(id).await)?
             .map_err(|damage| Error::DamagedBackup { backup: id.to_owned(), damage })?
             .ok_or_else(|| no_such_backup(id))
+    }
+
+    /// Like [`Repository::manifest`], but returns `None` if the backup is gone or its manifest is damaged.
+    pub async fn usable_manifest(&self, id: &str) -> Result<Option<Manifest>> {
+        match self.manifest(id).await {
+            Err(Error::NoSuchBackup { .. } | Error::DamagedBackup { .. }) => Ok(None),
+            result => result.map(Some),
+        }
     }
 
     /// Adds up the stored data. It lists every object, which takes one request per 1,000 chunks.
@@ -111,9 +119,7 @@ impl Repository {
     ///
     /// [`Error::NoSuchBackup`] and [`Error::Pinned`], among others.
     pub async fn delete(&self, id: &str) -> Result<()> {
-        if !self.is_committed(id).await? {
-            return Err(no_such_backup(id));
-        }
+        self.check_committed(id).await?;
         self.erase(id).await
     }
 
@@ -190,6 +196,10 @@ impl Repository {
         Ok(is_id(id) && self.storage.exists(&path(COMMITS, id)).await?)
     }
 
+    async fn check_committed(&self, id: &str) -> Result<()> {
+        if self.is_committed(id).await? { Ok(()) } else { Err(no_such_backup(id)) }
+    }
+
     pub(crate) async fn delete_each(&self, folder: &str, names: Vec<String>) -> Result<()> {
         for name in names {
             self.storage.delete(&path(folder, &name)).await?;
@@ -244,9 +254,7 @@ impl Repository {
             Ok(value) => return Ok(value),
             Err(damage) => damage,
         };
-        if !self.is_committed(id).await? {
-            return Err(no_such_backup(id));
-        }
+        self.check_committed(id).await?;
         self.record_damage(&damage).await;
         Err(Error::DamagedBackup { backup: id.to_owned(), damage })
     }

@@ -103,7 +103,8 @@ impl Error {
 }
 
 /// An object that cannot be used.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, thiserror::Error)]
+#[error("object {object} is {problem}")]
 pub struct Damage {
     /// The object's name, relative to the repository.
     pub object: String,
@@ -112,22 +113,15 @@ pub struct Damage {
 }
 
 /// A defect of an object.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
 pub enum Problem {
     /// The object does not exist.
+    #[error("missing")]
     Missing,
     /// The object fails authentication or cannot be decoded.
+    #[error("corrupt")]
     Corrupt,
-}
-
-impl std::fmt::Display for Damage {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self.problem {
-            Problem::Missing => write!(f, "object {} is missing", self.object),
-            Problem::Corrupt => write!(f, "object {} is corrupt", self.object),
-        }
-    }
 }
 
 /// Separates damage, which some callers work around, from all other errors.

@@ -66,15 +66,8 @@ impl Repository {
         let (manifest, control) = (self.manifest(id).await?, Control::default());
         let root = self.attribute(id, self.load_root(&manifest, &control).await).await?;
         let fetching = (0..=u8::MAX).map(|_| tokio::sync::Mutex::new(())).collect();
-        Ok(Reader {
-            repository: self.clone(),
-            manifest,
-            root,
-            cache,
-            control,
-            pages: Mutex::default(),
-            fetching,
-        })
+        let repository = self.clone();
+        Ok(Reader { repository, manifest, root, cache, control, pages: Mutex::default(), fetching })
     }
 }
 

@@ -121,10 +121,9 @@ impl Repository {
         match &options.base {
             _ if options.overwrite => Ok(None),
             None => Ok(Some(Vec::new())),
-            Some(id) => match self.manifest(id).await {
-                Ok(base) => Ok(split_damage(self.load_root(&base, control).await)?.ok()),
-                Err(Error::NoSuchBackup { .. } | Error::DamagedBackup { .. }) => Ok(None),
-                Err(error) => Err(error),
+            Some(id) => match self.usable_manifest(id).await? {
+                Some(base) => Ok(split_damage(self.load_root(&base, control).await)?.ok()),
+                None => Ok(None),
             },
         }
     }

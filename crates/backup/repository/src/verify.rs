@@ -33,12 +33,6 @@ pub struct DamagedBackup {
     pub damage: Vec<Damage>,
 }
 
-impl DamagedBackup {
-    pub(crate) fn without_manifest(backup: String, damage: Damage) -> Self {
-        Self { backup, volume: None, damage: vec![damage] }
-    }
-}
-
 /// The result of a verification.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VerifyReport {

@@ -7,23 +7,16 @@
 mod report;
 
 use crate::commands::volume;
-use crate::context::Context;
-use crate::error::{ErrorCode, Failure, Result};
 use crate::local::LocalNode;
-use crate::output::{Output, exact_size};
+use crate::prelude::*;
 use crate::progress::Progress;
 use crate::runtime::{handle_interrupts, runtime};
-use crate::values;
-use api::v1;
-use client::control::{Control, Rpc, request_id};
 use client::uri::Uri;
 use load::bench::Measurement;
 use load::suite::{FILL_BYTES, Step, TESTS, fill_and_test};
-use proto::text::{format_size, parse_size};
 use report::{Floor, Promise, Report};
 use std::collections::HashMap;
 use std::sync::mpsc::channel;
-use std::time::Duration;
 use tokio::runtime::Runtime;
 use transfer::interrupt::{self, receive};
 

@@ -1,11 +1,9 @@
 //! The promises that the results of `blockctl bench` must keep, and its output.
 
-use crate::output::{Output, count, drive_id, exact_size, table, text_if};
-use api::v1;
+use crate::prelude::*;
 use clap::ValueEnum;
 use load::bench::{Measurement, Pattern};
 use load::suite::{TESTS, Test, Worst};
-use serde_json::{Value, json};
 use std::collections::HashMap;
 
 /// A rate counts as reached at this share of its target. A class whose limit equals its promise would otherwise

@@ -1,25 +1,16 @@
 //! `blockctl audit`: lists, exports and verifies the audit log.
 
-use crate::context::Context;
-use crate::error::{ErrorCode, Failure, Result};
-use crate::output::{Format, Output, count, now_ms, table, text_if};
-use crate::values;
+use crate::prelude::*;
 use crate::watch::{self, Stream};
 use api::v1::ListAuditRequest;
-use client::control::{Control, Rpc};
-use proto::text::format_date;
-use serde_json::{Value, json};
 use std::fs::{File, OpenOptions};
 use std::io::{BufRead, BufReader, BufWriter, Write};
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::{Path, PathBuf};
-use std::time::Duration;
 use tenancy::audit::{Defect, Head, Record, Verifier};
 
 const COLUMNS: [&str; 8] = ["NUMBER", "TIME", "CALLER", "ADDRESS", "ACTION", "OBJECT", "RESULT", "DETAIL"];
 
 #[derive(clap::Subcommand, Debug)]
-#[command(infer_subcommands = true)]
 pub enum Command {
     #[command(visible_alias = "ls")]
     List(List),

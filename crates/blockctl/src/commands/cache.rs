@@ -1,20 +1,9 @@
 //! `blockctl cache`: the read caches of the nodes and of the backup daemons. See `docs/guides/cache.md`.
 
-use crate::change::Change;
-use crate::commands::job::{self};
-use crate::context::Context;
-use crate::error::{Failure, Result};
-use crate::output::{Output, details, list, table};
-use crate::values;
-use api::v1;
-use client::control::{Control, Rpc, request_id};
-use proto::text::{format_duration, format_size, parse_size};
-use serde_json::{Value, json};
-use std::path::{Path, PathBuf};
-use std::time::Duration;
+use crate::commands::job;
+use crate::prelude::*;
 
 #[derive(clap::Subcommand, Debug)]
-#[command(infer_subcommands = true)]
 pub enum Command {
     /// Show the settings, and the size and the counters of each cache.
     ///
@@ -75,15 +64,14 @@ impl Command {
     pub async fn run(self, context: &Context) -> Result<Output> {
         match self {
             Command::Stats => stats(&context.control()?).await,
-            Command::Clear => clear(&context.change("clear the read caches")?).await,
+            Command::Clear => {
+                let change = context.change("clear the read caches")?;
+                let request = v1::ActionRequest { request_id: request_id() };
+                job::run(&change, "cache.clear/1", request, Rpc::clear_cache).await
+            }
             Command::Set(set) => set.run(&context.change("change the settings of the read caches")?).await,
         }
     }
-}
-
-async fn clear(change: &Change) -> Result<Output> {
-    let request = v1::ActionRequest { request_id: request_id() };
-    job::run(change, "cache.clear/1", request, Rpc::clear_cache).await
 }
 
 impl Set {
@@ -102,15 +90,13 @@ impl Set {
         let Some(accepted) = change.send(request, Rpc::set_cache).await? else { return Ok(change.preview()) };
         let settings = change.control().call(v1::ListRequest {}, Rpc::show_cache).await?;
         let text = format!("{}\n{}", accepted.message, settings_text(&settings));
-        Ok(Output::new("cache.set/2", schema::json::of(&settings), text))
+        Ok(Output::new("cache.set/2", json::of(&settings), text))
     }
 }
 
 fn read_password(file: &Path) -> Result<String> {
     let text = if file == Path::new("-") {
-        let mut line = String::new();
-        std::io::stdin().read_line(&mut line).map_err(|error| Failure::io("standard input", &error))?;
-        line
+        read_line("standard input")?
     } else {
         std::fs::read_to_string(file).map_err(|error| Failure::io(file.display(), &error))?
     };
@@ -150,19 +136,8 @@ impl Cache {
     }
 
     fn to_json(&self) -> Value {
-        json!({"node": self.node, "kind": self.kind, "stats": self.stats.as_ref().map(schema::json::of)})
+        json!({"node": self.node, "kind": self.kind, "stats": self.stats.as_ref().map(json::of)})
     }
-}
-
-/// Returns the caches of the backup daemons that are running and have used theirs.
-async fn daemon_caches(control: &Control) -> Result<Vec<Cache>> {
-    let daemons = control
-        .call(v1::ListRequest {}, Rpc::list_backup_daemons)
-        .await?
-        .daemons
-        .into_iter()
-        .filter(|daemon| daemon.cache.is_some());
-    Ok(daemons.map(|daemon| Cache { node: daemon.node, kind: "backups", stats: daemon.cache }).collect())
 }
 
 async fn stats(control: &Control) -> Result<Output> {
@@ -171,10 +146,16 @@ async fn stats(control: &Control) -> Result<Output> {
     let of_node = |sample: v1::NodeSample| {
         Some(Cache { node: sample.node?.name, kind: "snapshots", stats: sample.cache })
     };
-    let caches = Vec::from_iter(nodes.filter_map(of_node).chain(daemon_caches(control).await?));
+    let mut caches = Vec::from_iter(nodes.filter_map(of_node));
+    // A backup daemon has a cache only once it has used it.
+    for daemon in control.call(v1::ListRequest {}, Rpc::list_backup_daemons).await?.daemons {
+        if daemon.cache.is_some() {
+            caches.push(Cache { node: daemon.node, kind: "backups", stats: daemon.cache });
+        }
+    }
     let header =
         ["NODE", "CACHE", "USED", "ENTRIES", "HITS", "FETCHED", "EVICTIONS", "FROM REDIS", "REDIS ERRORS"];
     let text = format!("{}\n\n{}", settings_text(&settings), table(&header, caches.iter().map(Cache::row)));
-    let json = json!({"settings": schema::json::of(&settings), "caches": Value::from_iter(caches.iter().map(Cache::to_json))});
+    let json = json!({"settings": json::of(&settings), "caches": Value::from_iter(caches.iter().map(Cache::to_json))});
     Ok(Output::new("cache.stats/2", json, text))
 }

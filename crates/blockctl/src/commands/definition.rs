@@ -1,17 +1,9 @@
 //! `blockctl project` and `blockctl class`. Both manage named sets of properties, so they share their handlers.
 
-use crate::context::Context;
-use crate::error::{ErrorCode, Failure, Result};
-use crate::output::{Output, count, details, table, text_if};
-use crate::values;
-use api::v1::{self, WriteMode};
-use client::control::{Rpc, request_id};
-use proto::text::format_size;
-use schema::json;
-use serde_json::{Value, json};
+use crate::prelude::*;
+use api::v1::WriteMode;
 
 #[derive(clap::Subcommand, Debug)]
-#[command(infer_subcommands = true)]
 pub enum ProjectCommand {
     /// Create a project, which owns the volumes named `PROJECT/VOLUME`.
     ///
@@ -44,7 +36,6 @@ pub enum ProjectCommand {
 }
 
 #[derive(clap::Subcommand, Debug)]
-#[command(infer_subcommands = true)]
 pub enum ClassCommand {
     /// Create a class, which is a named set of properties for volumes.
     ///

@@ -1,16 +1,10 @@
 //! `blockctl dev`: the command line of the development cluster in [`dev_cluster`].
 
-use crate::context::Context;
-use crate::error::{Failure, Result};
-use crate::output::{Output, count, list, table};
-use crate::values;
+use crate::prelude::*;
 use dev_cluster::{DEFAULT_NODES, Daemon, Dashboard, DevCluster, Options, ProcessState, Role, Signal};
 use proto::limits::SHARDS_MAX;
-use proto::text::{format_size, parse_size};
-use serde_json::json;
 
 #[derive(clap::Subcommand, Debug)]
-#[command(infer_subcommands = true)]
 pub enum Command {
     /// Create a development cluster, or restart the one in the directory.
     ///

@@ -2,21 +2,12 @@
 
 use super::job::DrainOptions;
 use super::pool;
-use crate::context::Context;
-use crate::error::{ErrorCode, Failure, Result};
 use crate::local;
-use crate::output::{Output, count, details, drive_id, lasting, table, text_if};
-use api::v1;
+use crate::prelude::*;
 use api::v1::blockd_admin_client::BlockdAdminClient;
-use client::control::{Rpc, request_id};
 use proto::limits::SLICES_MAX;
-use proto::text::format_size;
-use schema::json;
-use serde_json::{Value, json};
-use std::path::PathBuf;
 
 #[derive(clap::Subcommand, Debug)]
-#[command(infer_subcommands = true)]
 pub enum Command {
     /// List the drives of all nodes, or the devices of this host that could become drives.
     #[command(visible_alias = "ls", after_help = examples!("drive list", "drive list --available"))]
@@ -152,16 +143,13 @@ impl Add {
             false => context.confirm(&format!("format {path} and add it as a drive"), &path)?,
         };
 
-        let mut blockd =
-            BlockdAdminClient::new(local::connect(context, self.node.as_deref(), &self.socket).await?);
+        let socket = local::socket_of(context, self.node.as_deref(), &self.socket)?;
+        let mut blockd = BlockdAdminClient::new(local::connect_socket(&socket).await?);
         let (force, pool) = (self.force.unwrap_or_default(), self.pool.clone().unwrap_or_default());
         let slices = self.slices.map_or(0, u32::from);
         let request =
             v1::AddDriveRequest { path: path.clone(), format: !self.no_format, force, slices, pool };
-        let request = api::dry_run::request(request, preview.as_ref().map(|_| 0));
-        let Some(added) =
-            api::dry_run::outcome(blockd.add_drive(request).await).map_err(local::failure)?.into_inner()
-        else {
+        let Some(added) = local::outcome(blockd.add_drive(local::request(context, request)).await)? else {
             return Ok(preview.unwrap_or_default());
         };
         let id = drive_id(added.drive);
@@ -197,16 +185,13 @@ fn list_available() -> Result<Output> {
             "reason": device.reason,
         })
     }));
-    let rows = devices.into_iter().map(|device| {
-        [
-            device.path.display().to_string(),
-            device.model.unwrap_or_default(),
-            device.serial.unwrap_or_default(),
-            format_size(device.size),
-            device.reason.map_or("yes".into(), |reason| format!("no: {reason}")),
-        ]
+    let text = columns!(for device in devices => {
+        "PATH" => device.path.display(),
+        "MODEL" => device.model.unwrap_or_default(),
+        "SERIAL" => device.serial.unwrap_or_default(),
+        "SIZE" => format_size(device.size),
+        "AVAILABLE" => device.reason.map_or("yes".into(), |reason| format!("no: {reason}")),
     });
-    let text = table(&["PATH", "MODEL", "SERIAL", "SIZE", "AVAILABLE"], rows);
     Ok(Output::new("drive.available/1", json!({"devices": json}), text))
 }
 
@@ -231,25 +216,19 @@ pub(super) async fn find(context: &Context, query: &str) -> Result<v1::Drive> {
 
 fn format_list(drives: &[v1::Drive]) -> Output {
     let has_pools = drives.iter().any(|drive| drive.pool != pool::DEFAULT_POOL);
-    let rows = drives.iter().map(|drive| {
-        let pool = [drive.pool.clone(), drive.media.clone()].into_iter().filter(|_| has_pools);
-        [
-            drive_id(drive.id),
-            drive.node_name.clone(),
-            drive.path.clone(),
-            drive.state().to_string(),
-            drive.replicas.to_string(),
-            drive.volumes.to_string(),
-            format_size(drive.used),
-            format_size(drive.capacity)
-                + &text_if(drive.grown_by > 0, format!(" (+{} unused)", format_size(drive.grown_by))),
-        ]
-        .into_iter()
-        .chain(pool)
+    let unused = |bytes: u64| text_if(bytes > 0, format!(" (+{} unused)", format_size(bytes)));
+    let text = columns!(for drive in drives => {
+        "ID" => drive_id(drive.id),
+        "NODE" => drive.node_name,
+        "PATH" => drive.path,
+        "STATE" => drive.state(),
+        "REPLICAS" => drive.replicas,
+        "VOLUMES" => drive.volumes,
+        "USED" => format_size(drive.used),
+        "CAPACITY" => format_size(drive.capacity) + &unused(drive.grown_by),
+        "POOL" if has_pools => drive.pool,
+        "MEDIA" if has_pools => text_if(drive.media != 0, drive.media().to_string()),
     });
-    let mut header = vec!["ID", "NODE", "PATH", "STATE", "REPLICAS", "VOLUMES", "USED", "CAPACITY"];
-    header.extend(["POOL", "MEDIA"].into_iter().filter(|_| has_pools));
-    let text = table(&header, rows);
     Output::new("drive.list/1", json::of(&v1::Drives { drives: drives.to_vec() }), text)
 }
 
@@ -259,7 +238,7 @@ fn format_drive(drive: &v1::Drive) -> Output {
         ("Node", drive.node_name.clone()),
         ("Path", drive.path.clone()),
         ("Pool", drive.pool.clone()),
-        ("Media", drive.media.clone()),
+        ("Media", text_if(drive.media != 0, drive.media().to_string())),
         ("State", format!("{}{}", drive.state(), lasting(drive.down_since_ms))),
         ("Usage", format!("{} of {}", format_size(drive.used), format_size(drive.capacity))),
         (

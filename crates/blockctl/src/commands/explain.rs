@@ -1,10 +1,8 @@
 //! `blockctl explain`: prints the explanation of an error code or a health code.
 
-use crate::error::{Failure, Result};
-use crate::output::Output;
+use crate::prelude::*;
 use proto::error::Explanation;
 use proto::{ErrorCode, health_codes};
-use serde_json::json;
 
 /// Runs `blockctl explain`. The code is case-insensitive, and the `E` of an error code is optional.
 pub fn explain(input: &str) -> Result<Output> {

@@ -2,22 +2,13 @@
 //!
 //! Jobs run in the cluster. Interrupting `blockctl`, or letting it time out, does not stop them.
 
-use crate::change::Change;
-use crate::context::Context;
-use crate::error::{ErrorCode, Failure, Result};
-use crate::output::{Output, ago, approximate_duration, table, text_if};
+use crate::prelude::*;
 use crate::progress::Progress;
-use crate::{values, watch};
-use api::v1;
-use client::control::{Control, Rpc, RpcResult, request_id};
+use crate::watch;
+use client::control::RpcResult;
 use client::follow::Follower;
-use proto::text::{format_duration, format_size};
-use schema::json;
-use serde_json::Value;
-use std::time::{Duration, Instant};
 
 #[derive(clap::Subcommand, Debug)]
-#[command(infer_subcommands = true)]
 pub enum Command {
     /// List running and recently finished jobs.
     #[command(visible_alias = "ls", after_help = examples!("job list", "job list --watch"))]
@@ -140,10 +131,7 @@ impl Waiting {
         method: impl AsyncFn(&mut Rpc, tonic::Request<R>) -> RpcResult<v1::Accepted>,
     ) -> Result<Output> {
         let Some(accepted) = change.send(request, method).await? else { return Ok(change.preview()) };
-        self.finish(change, schema, accepted).await
-    }
 
-    async fn finish(self, change: &Change, schema: &str, accepted: v1::Accepted) -> Result<Output> {
         let names = Vec::from_iter(accepted.jobs.iter().map(|id| format!("j{id}")));
         let started = |text: String| Ok(Output::new("job.started/1", json::of(&accepted), text));
         match &names[..] {
@@ -285,18 +273,14 @@ fn summary(job: &v1::Job) -> String {
 
 async fn list(_: &Control, jobs: v1::Jobs) -> Result<Output> {
     let json = json::of(&jobs);
-    let rows = jobs.jobs.into_iter().map(|job| {
-        let progress = progress_text(&job);
-        [
-            format!("j{}", job.id),
-            job.kind().to_string(),
-            job.target.clone(),
-            job.state().to_string(),
-            progress,
-            ago(job.started_ms),
-            job.problem,
-        ]
+    let text = columns!(for job in jobs.jobs => {
+        "JOB" => format!("j{}", job.id),
+        "KIND" => job.kind(),
+        "TARGET" => job.target,
+        "STATE" => job.state(),
+        "PROGRESS" => progress_text(&job),
+        "STARTED" => ago(job.started_ms),
+        "REASON" => job.problem,
     });
-    let text = table(&["JOB", "KIND", "TARGET", "STATE", "PROGRESS", "STARTED", "REASON"], rows);
     Ok(Output::new("job.list/2", json, text))
 }

@@ -1,20 +1,11 @@
 //! `blockctl key`: manages the keys of encrypted volumes. Only `generate` handles a secret, and it needs no cluster.
 
-use crate::change::Change;
-use crate::context::Context;
-use crate::error::{ErrorCode, Failure, Result};
-use crate::output::{Output, count, details, list, table, text_if};
-use api::v1;
-use client::control::{Control, Rpc, request_id};
+use crate::prelude::*;
 use keys::WrappingKeys;
 use proto::keys::DataKeyId;
-use schema::json;
-use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Write;
-use std::path::{Path, PathBuf};
-use std::time::Duration;
 use tempfile::NamedTempFile;
 use transfer::check_creatable;
 
@@ -22,7 +13,6 @@ use transfer::check_creatable;
 const REWRAP_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(clap::Subcommand, Debug)]
-#[command(infer_subcommands = true)]
 pub enum Command {
     /// Add a random wrapping key to the key file on this host, and create the file if necessary.
     ///
@@ -219,8 +209,7 @@ async fn rotate(context: &Context, rewrap_only: bool) -> Result<Output> {
         let hint = text_if(wrapping_key.starts_with("file:"), hint);
         format!("No data key had another wrapping key than {wrapping_key}{hint}")
     };
-    let json = json::of(&rotated);
-    Ok(Output::new("key.rotate/1", json, text))
+    Ok(Output::new("key.rotate/1", json::of(&rotated), text))
 }
 
 async fn export(context: &Context, path: &Path) -> Result<Output> {

@@ -1,16 +1,10 @@
 //! `blockctl load`: the command line of the load generator in [`load`].
 
-use crate::context::Context;
-use crate::error::{ErrorCode, Failure, Result};
-use crate::output::{Output, details};
-use crate::values;
+use crate::prelude::*;
 use client::nbd_client::{Client, Settings};
 use client::uri::Uri;
 use load::{CheckOptions, Options, Report};
-use proto::text::{format_duration, format_size, parse_size};
 use std::fmt::Display;
-use std::path::PathBuf;
-use std::time::Duration;
 use transfer::check_creatable;
 
 /// Write random data to a volume and log every acknowledgement, to test for lost writes.

@@ -29,12 +29,9 @@ pub mod tiers;
 mod user;
 pub mod volume;
 
-use crate::context::Context;
-use crate::error::{ErrorCode, Result};
-use crate::output::Output;
+use crate::prelude::*;
 use crate::runtime::block_on;
 use clap::{CommandFactory, Parser, Subcommand};
-use serde_json::json;
 
 /// Administer a blockd cluster.
 ///

@@ -1,19 +1,10 @@
 //! `blockctl node`.
 
 use super::job::DrainOptions;
-use crate::change::Change;
-use crate::context::Context;
-use crate::error::Result;
 use crate::local;
-use crate::output::{Output, approximate_duration, count, details, drive_id, lasting, list, table};
-use api::v1;
-use client::control::{ControlError, Rpc, request_id};
-use proto::text::format_size;
-use schema::json;
-use serde_json::json;
+use crate::prelude::*;
 
 #[derive(clap::Subcommand, Debug)]
-#[command(infer_subcommands = true)]
 pub enum Command {
     /// List the nodes.
     #[command(visible_alias = "ls", after_help = examples!("node list"))]
@@ -134,31 +125,20 @@ impl Command {
 
 /// Returns the state for people, which also mentions maintenance.
 fn state_text(node: &v1::Node, since: &str) -> String {
-    format!(
-        "{}{since}{}",
-        node.state(),
-        if node.maintenance_since_ms.is_some() { ", maintenance" } else { "" }
-    )
-}
-
-fn drive_ids(node: &v1::Node) -> Vec<String> {
-    node.drives.iter().copied().map(drive_id).collect()
+    format!("{}{since}{}", node.state(), text_if(node.maintenance_since_ms.is_some(), ", maintenance"))
 }
 
 async fn list_nodes(context: &Context) -> Result<Output> {
     let nodes = context.control()?.call(v1::ListNodesRequest {}, Rpc::list_nodes).await?.nodes;
-    let rows = nodes.iter().map(|node| {
-        [
-            node.name.clone(),
-            state_text(node, ""),
-            node.drives.len().to_string(),
-            node.replicas.to_string(),
-            node.sessions.to_string(),
-            format_size(node.used),
-            format_size(node.capacity),
-        ]
+    let text = columns!(for node in nodes.iter() => {
+        "NAME" => node.name,
+        "STATE" => state_text(node, ""),
+        "DRIVES" => node.drives.len(),
+        "REPLICAS" => node.replicas,
+        "SESSIONS" => node.sessions,
+        "USED" => format_size(node.used),
+        "CAPACITY" => format_size(node.capacity),
     });
-    let text = table(&["NAME", "STATE", "DRIVES", "REPLICAS", "SESSIONS", "USED", "CAPACITY"], rows);
     Ok(Output::new("node.list/1", json::of(&v1::Nodes { nodes }), text))
 }
 
@@ -185,7 +165,7 @@ async fn show(context: &Context, node: String) -> Result<Output> {
         ("Usage", format!("{} of {}", format_size(node.used), format_size(node.capacity))),
         ("Replicas", node.replicas.to_string()),
         ("Sessions", node.sessions.to_string()),
-        ("Drives", drive_ids(&node).join("\n")),
+        ("Drives", Vec::from_iter(node.drives.iter().copied().map(drive_id)).join("\n")),
         ("Shards", shard_count(&sample)),
     ]);
     let mut json = json::of(&node);
@@ -207,14 +187,13 @@ fn shard_count(sample: &v1::NodeSample) -> String {
 
 fn shard_table(shards: &[v1::ShardActivity]) -> String {
     let row = |(index, shard): (usize, &v1::ShardActivity)| {
-        let lines = |lines: Vec<String>| if lines.is_empty() { "-".into() } else { lines.join("\n") };
         let omitted = (shard.volume_count as usize).saturating_sub(shard.volumes.len());
         let more = (omitted > 0).then(|| format!("and {omitted} more"));
         [
             index.to_string(),
             format!("{:.0}%", shard.cpu_cores * 100.0),
-            lines(shard.drives.iter().copied().map(drive_id).collect()),
-            lines(shard.volumes.iter().cloned().chain(more).collect()),
+            Vec::from_iter(shard.drives.iter().copied().map(drive_id)).join("\n"),
+            Vec::from_iter(shard.volumes.iter().cloned().chain(more)).join("\n"),
         ]
     };
     table(&["SHARD", "CPU", "DRIVES", "OPEN VOLUMES"], shards.iter().enumerate().map(row))
@@ -234,8 +213,7 @@ async fn status(context: &Context, local: &local::LocalNode) -> Result<Output> {
         ("Open volumes", lines_or_none(&Vec::from_iter(status.exports.iter().map(open)))),
         ("Problems", lines_or_none(&status.problems)),
     ]);
-    let json = json::of(&status);
-    Ok(Output::new("node.status/1", json, text))
+    Ok(Output::new("node.status/1", json::of(&status), text))
 }
 
 async fn ok_to_stop(context: &Context, node: Option<String>) -> Result<Output> {
@@ -260,8 +238,7 @@ async fn ok_to_stop(context: &Context, node: Option<String>) -> Result<Output> {
     if !check.guests.is_empty() {
         lines.push(format!("I/O pauses for the volumes attached on this node: {}", list(&check.guests)));
     }
-    let json = json::of(&check);
-    Ok(Output::new("node.ok-to-stop/1", json, lines.join("\n")).fail_unless(check.ok))
+    Ok(Output::new("node.ok-to-stop/1", json::of(&check), lines.join("\n")).fail_unless(check.ok))
 }
 
 /// Returns `node`, or else asks the local blockd for the name of its node.

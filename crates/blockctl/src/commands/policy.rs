@@ -1,19 +1,10 @@
 //! `blockctl policy`: scheduled snapshots and their retention.
 
 use super::retention::{Keep, describe_retention};
-use crate::context::Context;
-use crate::error::Result;
-use crate::output::{Output, ago, count, details, list, table, text_if};
-use crate::values;
+use crate::prelude::*;
 use admin::values::parse_jitter;
-use api::v1;
-use client::control::{Rpc, request_id};
-use proto::text::{format_date, format_duration};
-use schema::json;
-use std::time::Duration;
 
 #[derive(clap::Subcommand, Debug)]
-#[command(infer_subcommands = true)]
 pub enum Command {
     Create(Create),
     /// List the policies.
@@ -77,7 +68,8 @@ impl Command {
 pub struct Create {
     /// Name of the new policy. It is also the prefix of its snapshots' names.
     name: String,
-    /// When to take snapshots, in UTC: hourly, daily, weekly, monthly, yearly, or five cron fields. Repeat to
+    /// When to take snapshots: hourly, daily, weekly, monthly, yearly, or five cron fields. The times are UTC
+    /// unless a time zone follows, as in "daily Europe/Berlin". Repeat to
     /// combine several schedules.
     #[arg(long, required = true)]
     schedule: Vec<String>,
@@ -138,15 +130,12 @@ async fn fetch(context: &Context, name: String) -> Result<Vec<v1::Policy>> {
 }
 
 fn format_list(policies: &[v1::Policy]) -> Output {
-    let rows = policies.iter().map(|policy| {
-        [
-            policy.name.clone(),
-            policy.schedules.join("; "),
-            describe_retention(policy.retention),
-            policy.volumes.len().to_string(),
-        ]
+    let text = columns!(for policy in policies.iter() => {
+        "POLICY" => policy.name,
+        "SCHEDULE" => policy.schedules.join("; "),
+        "RETENTION" => describe_retention(policy.retention),
+        "VOLUMES" => policy.volumes.len(),
     });
-    let text = table(&["POLICY", "SCHEDULE", "RETENTION", "VOLUMES"], rows);
     Output::new("policy.list/1", json::of(&v1::Policies { policies: policies.to_vec() }), text)
 }
 
@@ -154,7 +143,7 @@ fn format_policy(policy: &v1::Policy) -> Output {
     let jitter = format_duration(Duration::from_millis(policy.jitter_ms));
     let mut text = details(&[
         ("Policy", policy.name.clone()),
-        ("Schedule", format!("{} (UTC)", policy.schedules.join("; "))),
+        ("Schedule", Vec::from_iter(policy.schedules.iter().map(|text| with_zone(text))).join("; ")),
         ("Jitter", text_if(policy.jitter_ms > 0, format!("up to {jitter}, fixed for each volume"))),
         (
             "Retention",
@@ -166,20 +155,21 @@ fn format_policy(policy: &v1::Policy) -> Output {
         ),
     ]);
     if !policy.volumes.is_empty() {
-        let rows = policy.volumes.iter().map(|volume| {
-            let next_run = format_date(volume.next_run_ms) + if volume.late { " (overdue)" } else { "" };
-            [
-                volume.name.clone(),
-                volume.last_run_ms.map_or_else(|| "never".into(), ago),
-                next_run,
-                volume.late_reason.clone(),
-            ]
+        let volumes = columns!(for volume in &policy.volumes => {
+            "VOLUME" => volume.name,
+            "LAST RUN" => volume.last_run_ms.map_or_else(|| "never".into(), ago),
+            "NEXT RUN" => format_date(volume.next_run_ms) + &text_if(volume.late, " (overdue)"),
+            "BLOCKED BY" => volume.late_reason,
         });
-        text += &format!("\n\n{}", table(&["VOLUME", "LAST RUN", "NEXT RUN", "BLOCKED BY"], rows));
+        text += &format!("\n\n{volumes}");
     }
     Output::new("policy.show/1", json::of(policy), text)
 }
 
+fn with_zone(schedule: &str) -> String {
+    let has_zone = backup::Schedule::parse(schedule).is_ok_and(|schedule| schedule.has_zone());
+    if has_zone { schedule.into() } else { format!("{schedule} (UTC)") }
+}
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -204,7 +194,7 @@ mod tests {
         };
         let text = format_policy(&policy).text;
         for line in [
-            "Schedule:   daily; 0 12 * * mon-fri (UTC)\n",
+            "Schedule:   daily (UTC); 0 12 * * mon-fri (UTC)\n",
             "Jitter:     up to 10m",
             "Retention:  last 2, daily 7 (up to 8 snapshots per volume)\n",
             "v       never     2026-11-22T03:04:05Z (overdue)  a drive is full",

@@ -1,20 +1,11 @@
 //! `blockctl pool`, and the commands of `drive` and `volume` that concern pools.
 
 use super::{drive, job};
-use crate::context::Context;
-use crate::error::{ErrorCode, Failure, Result};
-use crate::output::{Output, count, details, drive_id, table, text_if};
-use crate::values;
-use api::v1;
-use client::control::{Control, Rpc, request_id};
-use proto::text::format_size;
-use schema::json;
-use std::time::Duration;
+use crate::prelude::*;
 
 pub const DEFAULT_POOL: &str = "default";
 
 #[derive(clap::Subcommand, Debug)]
-#[command(infer_subcommands = true)]
 pub enum Command {
     /// Create a pool, optionally with drives.
     #[command(after_help = examples!("pool create fast", "pool create bulk 3fa8 77c1 b204"))]
@@ -185,7 +176,10 @@ fn format_list(pools: &[v1::Pool]) -> Output {
         let counts = [pool.drives.len().to_string(), pool.volumes.to_string()];
         let sizes =
             [capacity.raw, capacity.stored, capacity.usable_free, capacity.provisioned].map(format_size);
-        [pool.name.clone(), pool.media.join(",")].into_iter().chain(counts).chain(sizes)
+        [pool.name.clone(), Vec::from_iter(pool.media().map(|media| media.to_string())).join(",")]
+            .into_iter()
+            .chain(counts)
+            .chain(sizes)
     });
     let text = table(&["NAME", "MEDIA", "DRIVES", "VOLUMES", "RAW", "STORED", "FREE", "PROVISIONED"], rows);
     Output::new("pool.list/1", json::of(&v1::Pools { pools: pools.to_vec() }), text)
@@ -207,7 +201,7 @@ async fn show(context: &Context, name: &str) -> Result<Output> {
     );
     let text = details(&[
         ("Pool", pool.name.clone()),
-        ("Media", pool.media.join(", ")),
+        ("Media", Vec::from_iter(pool.media().map(|media| media.to_string())).join(", ")),
         ("Volumes", format!("{} ({} provisioned)", pool.volumes, format_size(capacity.provisioned))),
         ("Stored", format_size(capacity.stored)),
         ("Free", text_if(!drives.is_empty(), free)),
@@ -235,7 +229,7 @@ impl SetMedia {
         let drive = drive::find(context, &self.drive).await?.id;
         let object = format!("the media type of drive {} to {}", drive_id(drive), self.media);
         let change = context.change(&format!("set {object}"))?;
-        let media = text_if(self.media != "auto", self.media.clone());
+        let media = self.media.parse::<v1::Media>().unwrap_or_default().into();
         change
             .send(v1::SetDriveMediaRequest { drive, media, request_id: request_id() }, Rpc::set_drive_media)
             .await?;
@@ -278,7 +272,11 @@ impl Move {
         let request = v1::MoveVolumeRequest {
             name: name.clone(),
             pool: self.pool.unwrap_or_default(),
-            failure_domain: self.failure_domain.unwrap_or_default(),
+            failure_domain: self
+                .failure_domain
+                .and_then(|word| word.parse::<v1::FailureDomain>().ok())
+                .unwrap_or_default()
+                .into(),
             zones: self.zones,
             all_zones: self.all_zones,
             request_id: request_id(),
@@ -304,7 +302,7 @@ impl Move {
 
 /// Formats a placement like `fast, one copy per zone, only in zones a, b, c`.
 fn target_text(placement: &v1::Placement) -> String {
-    let domain = text_if(placement.failure_domain == "zone", ", one copy per zone");
+    let domain = text_if(placement.failure_domain() == v1::FailureDomain::Zone, ", one copy per zone");
     let zones =
         text_if(!placement.zones.is_empty(), format!(", only in zones {}", placement.zones.join(", ")));
     format!("{}{domain}{zones}", placement.pool)

@@ -2,26 +2,16 @@
 
 use super::volume::select::Selection;
 use super::volume::space::{self, SnapshotUsage};
-use crate::context::Context;
-use crate::error::{Failure, Result};
-use crate::output::{Output, ago, count, details, list, now_ms, table, text_if, time_of_day};
+use crate::prelude::*;
 use crate::runtime::block_on;
 use crate::transfer;
 use crate::values::{self, SnapshotName};
-use api::v1;
-use client::control::{Control, Rpc, request_id};
-use proto::text::{format_date, format_size};
-use schema::json;
-use serde_json::{Value, json};
-use std::path::PathBuf;
-use std::time::{Duration, Instant};
 
 /// The timeout of a request that seals a generation. Such a request may have to wait for an earlier seal, for
 /// a session to open, and for a leader election.
 pub const SEAL_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(clap::Subcommand, Debug)]
-#[command(infer_subcommands = true)]
 pub enum Command {
     Create(Create),
     /// List snapshots, oldest first.
@@ -196,7 +186,7 @@ impl Create {
             labels: self.label.iter().cloned().collect(),
             protect_until_ms: self.protect_until,
             request_id: request_id(),
-            ids: Vec::new(),
+            ..Default::default()
         }
     }
 
@@ -355,7 +345,7 @@ async fn list_snapshots(context: &Context, volume: Option<String>, options: &Spa
             row.extend(usage.get(snapshot).map(space::snapshot_cells).unwrap_or_default());
         }
         row.push(if snapshot.sealed { ago(snapshot.created_ms) } else { "in progress".into() });
-        row.extend([group_text(snapshot), protection_text(snapshot), labels_text(snapshot)]);
+        row.extend([group_text(snapshot), protection_text(snapshot), labels_text(&snapshot.labels)]);
         row
     });
     let json = Value::from_iter(snapshots.iter().map(|snapshot| to_json(snapshot, usage.get(snapshot))));
@@ -382,10 +372,6 @@ fn protection_text(snapshot: &v1::Snapshot) -> String {
     text_if(snapshot.protect_until_ms != 0, format_date(snapshot.protect_until_ms))
 }
 
-fn labels_text(snapshot: &v1::Snapshot) -> String {
-    list(&snapshot.labels.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>())
-}
-
 fn to_json(snapshot: &v1::Snapshot, usage: Option<&v1::SnapshotSpace>) -> Value {
     let mut json = json::of(snapshot);
     if let Some(usage) = usage {
@@ -407,7 +393,7 @@ fn format_snapshot(snapshot: &v1::Snapshot, usage: Option<&v1::SnapshotSpace>) -
         ("Deleting frees", usage.map(|usage| format_size(usage.freed_by_delete)).unwrap_or_default()),
         ("Required by", usage.map(space::required_by).unwrap_or_default()),
         ("Protected until", protection_text(snapshot)),
-        ("Labels", labels_text(snapshot)),
+        ("Labels", labels_text(&snapshot.labels)),
         ("Group", group_text(snapshot)),
         ("Clones", list(&snapshot.clones)),
         ("Policy", snapshot.policy.clone()),
@@ -467,8 +453,13 @@ async fn label(context: &Context, name: &SnapshotName, labels: &[String]) -> Res
         }
     }
     let change = context.change(&format!("update the labels of snapshot {name}: {}", list(labels)))?;
-    let request =
-        v1::LabelSnapshotRequest { name: Some(name.clone()), set, remove, request_id: request_id() };
+    let request = v1::LabelSnapshotRequest {
+        name: Some(name.clone()),
+        set,
+        remove,
+        request_id: request_id(),
+        ..Default::default()
+    };
     change.send(request, Rpc::label_snapshot).await?;
     Ok(change.done("snapshot.label/1", format!("Updated the labels of snapshot {name}")))
 }

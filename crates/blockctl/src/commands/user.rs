@@ -1,23 +1,12 @@
 //! `blockctl user`: client certificates for people and programs.
 
-use crate::context::Context;
-use crate::error::{ErrorCode, Failure, Result};
-use crate::output::{Output, table};
-use crate::values;
-use api::v1;
-use client::control::{Rpc, request_id};
+use crate::prelude::*;
 use client::discovery::{CONFIG_FILE, CREDENTIAL_FILES, Config};
-use proto::text::format_date;
-use schema::json;
-use serde_json::json;
 use std::io::Write;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
-use std::path::{Path, PathBuf};
-use std::time::Duration;
 use tenancy::roles::{Rights, Role};
 
 #[derive(clap::Subcommand, Debug)]
-#[command(infer_subcommands = true)]
 pub enum Command {
     Create(Create),
     /// List the users.
@@ -115,7 +104,7 @@ impl Create {
             tempfile::tempfile_in(&output).map_err(io_error)?;
         }
         let invalid = |error| io_error(std::io::Error::other(error));
-        let key = pki::Key::generate().map_err(invalid)?;
+        let key = api::pki::Key::generate().map_err(invalid)?;
         let (public_key, ttl_ms, request_id) = (key.public_key(), values::millis(ttl), request_id());
         let request = v1::CreateUserRequest {
             name: name.clone(),
@@ -130,7 +119,7 @@ impl Create {
         };
         let credential = api::enroll::credential(&certificates, key).map_err(invalid)?;
 
-        let authorities = credential.authorities().iter().map(pki::Certificate::pem).collect();
+        let authorities = credential.authorities().iter().map(api::pki::Certificate::pem).collect();
         let mut texts = vec![credential.key().pem(), credential.certificate().pem(), authorities];
         let mut text =
             format!("Created user {name} with role {} in {}", describe_role(&role), output.display());

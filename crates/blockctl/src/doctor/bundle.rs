@@ -4,9 +4,8 @@
 
 use super::admin_sockets;
 use crate::commands::Cli;
-use crate::context::Context;
-use crate::error::{ErrorCode, Failure, Result, from_clap};
-use crate::output::{Format, Output};
+use crate::error::from_clap;
+use crate::prelude::*;
 use admin::doctor::{Evidence, redact};
 use clap::Parser;
 use dev_cluster::DevCluster;
@@ -16,9 +15,7 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::net::UnixStream;
-use std::path::Path;
 use std::process::{Command, Stdio};
-use std::time::Duration;
 
 /// The directory that the archive unpacks to.
 const ROOT: &str = "blockd-bundle";
@@ -50,10 +47,6 @@ fn not_created(path: &Path, error: &io::Error) -> Failure {
     Failure::new(ErrorCode::BUNDLE_EXISTS, format!("{} already exists", path.display()))
         .cause("a support bundle never replaces a file")
         .fix("choose another name, or delete the file")
-}
-
-fn directory_of(path: &Path) -> &Path {
-    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
 /// Fails if the bundle cannot be created at `path`, so that the user need not wait for the examination to learn it.
@@ -190,7 +183,7 @@ impl Bundle {
 
     /// Writes the archive under a temporary name with mode 0600, and then gives it a name that must not exist.
     fn save(&self, path: &Path, mtime_secs: u64) -> io::Result<()> {
-        let file = tempfile::NamedTempFile::new_in(directory_of(path))?;
+        let file = tempfile::NamedTempFile::new_in(transfer::directory_of(path))?;
         let mut archive = tar::Builder::new(GzEncoder::new(file, Compression::default()));
         for (name, text) in &self.files {
             let (text, mut header) = (redact(text), tar::Header::new_gnu());
@@ -243,7 +236,7 @@ mod tests {
     fn the_archive_is_private_and_redacted_and_replaces_no_file() {
         let dir = tempfile::tempdir().unwrap();
         let (path, mut bundle) = (dir.path().join("b.tar.gz"), Bundle::default());
-        bundle.add("nodes/n1.log", format!("token {}", pki::generate_api_token()));
+        bundle.add("nodes/n1.log", format!("token {}", api::pki::generate_api_token()));
         bundle.save(&path, 0).unwrap();
         assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
         assert_eq!(Bundle::default().save(&path, 0).unwrap_err().kind(), ErrorKind::AlreadyExists);

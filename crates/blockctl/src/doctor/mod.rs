@@ -3,15 +3,11 @@
 mod bundle;
 mod render;
 
-use crate::context::Context;
-use crate::error::{Result, exit};
 use crate::local;
-use crate::output::Output;
+use crate::prelude::*;
 use crate::runtime::block_on;
 use admin::doctor::{DAEMON_TIMEOUT, Evidence, Survey, diagnose};
-use api::v1;
 use dev_cluster::Role;
-use std::path::PathBuf;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 

@@ -1,17 +1,15 @@
 //! Formats a report as text and as JSON.
 
-use crate::output::{Output, count, drive_id, table, text_if};
+use crate::prelude::*;
 use admin::doctor::milliseconds;
 use api::v1::{AreaCheck, Diagnosis, Finding, PathLatency, VolumePath, VolumeState};
-use serde_json::json;
 use std::collections::BTreeMap;
-use std::path::Path;
 
 /// The text shows this many findings with the same code. One failure can stall hundreds of volumes.
 const SHOWN_PER_CODE: usize = 4;
 
 pub fn output(report: &Diagnosis) -> Output {
-    Output::new("doctor/2", schema::json::of(report), to_text(report)).fail_unless(report.ok)
+    Output::new("doctor/2", json::of(report), to_text(report)).fail_unless(report.ok)
 }
 
 /// Adds the outcome of `--bundle`. In the text it comes first, so that the verdict stays at the end.

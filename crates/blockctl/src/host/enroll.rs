@@ -3,18 +3,13 @@
 use super::installation::{Daemon, Installation};
 use super::network::{check_local, route_to};
 use super::{DATA_PORT, METAD_PORT};
-use crate::context::Context;
-use crate::error::{ErrorCode, Failure, Result, exit};
 use crate::local;
-use crate::output::{Output, details};
-use api::v1;
-use client::control::{Control, DEFAULT_TIMEOUT, LocalRpc, Rpc, call_local};
-use pki::{Credential, Token};
+use crate::prelude::*;
+use api::pki::{Credential, Token};
+use client::control::{DEFAULT_TIMEOUT, LocalRpc, call_local};
 use platform::Address;
 use proto::limits::NAME_MAX;
-use serde_json::{Value, json};
 use std::net::{IpAddr, SocketAddr};
-use std::time::{Duration, Instant};
 
 /// How long a daemon may take to start, and the node to come up.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -236,13 +231,9 @@ impl Join {
 }
 
 fn read_token(argument: &str) -> Result<Token> {
-    let mut text = argument.to_owned();
-    if argument == "-" {
-        text.clear();
-        std::io::stdin().read_line(&mut text).map_err(|error| Failure::io("standard input", &error))?;
-    }
+    let text = if argument == "-" { read_line("standard input")? } else { argument.to_owned() };
     let fix = "copy the whole output of blockctl cluster token from a host of the cluster";
-    text.parse().map_err(|error: pki::Error| {
+    text.parse().map_err(|error: api::pki::Error| {
         Failure::new(ErrorCode::INVALID_JOIN_TOKEN, error.to_string()).with_exit(exit::USAGE).fix(fix)
     })
 }
@@ -360,10 +351,9 @@ impl Host {
         let was_member = self.metad_credential.is_some() || self.blockd_credential.is_some();
         let address = address.or_else(|| self.metad.setting("address").filter(|_| was_member)?.parse().ok());
         let address = address.unwrap_or_else(|| SocketAddr::new(route, METAD_PORT).into());
-        let checked = if token.node_only { address.with_port(DATA_PORT) } else { address.clone() };
         let local = match token.node_only {
-            true => check_local("--address", &checked, true)?,
-            false => self.check_address(&checked)?,
+            true => check_local("--address", &address.with_port(DATA_PORT), true)?,
+            false => self.check_address(&address)?,
         };
         if local.is_loopback() && !route.is_loopback() {
             return Err(Failure::new(

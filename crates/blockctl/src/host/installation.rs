@@ -1,13 +1,11 @@
 //! The configuration file, state directory and systemd service of each daemon on this host.
 
-use crate::error::{ErrorCode, Failure, Result, exit};
-use pki::Credential;
+use crate::prelude::*;
+use api::pki::Credential;
 use platform::files;
-use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
-use std::path::{Path, PathBuf};
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
 
 /// How long systemctl may take to start or stop a service.
 const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -135,19 +133,20 @@ impl Daemon {
     }
 
     pub fn write_token(&self, token: &str) -> Result<()> {
-        let (path, temporary) = (self.token_file(), self.token_file().with_extension("new"));
-        let write = || {
-            std::fs::DirBuilder::new().recursive(true).mode(0o700).create(self.state_dir())?;
-            let mut file = std::fs::File::options()
-                .write(true)
-                .create(true)
-                .truncate(true)
-                .mode(0o600)
-                .open(&temporary)?;
-            writeln!(file, "{token}")?;
-            std::fs::rename(&temporary, &path)
-        };
-        write().map_err(|error| Failure::io(path.display(), &error))
+        let path = self.token_file();
+        std::fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(self.state_dir())
+            .and_then(|()| {
+                files::replace_with_mode(
+                    &self.state_dir(),
+                    "join-token",
+                    format!("{token}\n").as_bytes(),
+                    0o600,
+                )
+            })
+            .map_err(|error| Failure::io(path.display(), &error))
     }
 
     /// Returns whether a process holds the lock on the state directory.

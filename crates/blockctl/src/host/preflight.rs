@@ -1,18 +1,10 @@
 //! `blockctl node preflight`.
 
 use super::{DATA_PORT, path};
-use crate::context::Context;
-use crate::error::{Failure, Result};
-use crate::output::{Output, count, list, table};
-use api::v1;
-use client::control::Rpc;
+use crate::prelude::*;
 use platform::Address;
 use platform::devices::inventory::{self, Cache, Device};
 use platform::devices::measure::{self, Speed};
-use proto::text::format_size;
-use serde_json::{Value, json};
-use std::path::PathBuf;
-use std::time::Duration;
 
 /// The recommended minimums of a drive. Sizes are decimal, as on a data sheet.
 const SIZE_MIN: u64 = 100 * 1000 * MB;

@@ -1,16 +1,11 @@
 //! `blockctl node reset`.
 
 use super::installation::{Daemon, Installation};
-use crate::context::Context;
-use crate::error::{ErrorCode, Failure, Result};
-use crate::output::{Output, list, text_if};
-use api::v1;
-use client::control::{Control, ControlError, DEFAULT_TIMEOUT, Rpc};
-use pki::Subject;
+use crate::prelude::*;
+use api::pki::Subject;
+use client::control::DEFAULT_TIMEOUT;
 use proto::limits::DRIVE_MIN;
-use serde_json::json;
 use std::io;
-use std::path::{Path, PathBuf};
 
 /// Make this host forget its cluster, so that it can join one again.
 ///
@@ -80,7 +75,7 @@ async fn check_removed(metad: &Daemon, blockd: &Daemon) -> Result<()> {
     }
     let control = Control::new(vec![metad.admin_socket().display().to_string()], DEFAULT_TIMEOUT)?;
     match control.call(v1::ListMetadsRequest {}, Rpc::list_metads).await {
-        Err(ControlError::Refused(detail)) if detail.error_code() == ErrorCode::CERTIFICATE_REVOKED => Ok(()),
+        Err(error) if error.is(ErrorCode::CERTIFICATE_REVOKED) => Ok(()),
         Ok(_) => refuse("this host is still a member of its cluster", remove),
         Err(error) => refuse("cannot verify that this host was removed", "start metad, or add --force")
             .map_err(|refusal| refusal.cause(error.to_string())),
@@ -99,7 +94,7 @@ async fn leave(metad: &Daemon) -> Result<()> {
     }
     match control.call(v1::RemoveMetadRequest { id, demote: false }, Rpc::remove_metad).await {
         // A leader that removes itself repeats the request with its revoked certificate.
-        Err(ControlError::Refused(detail)) if detail.error_code() == ErrorCode::CERTIFICATE_REVOKED => Ok(()),
+        Err(error) if error.is(ErrorCode::CERTIFICATE_REVOKED) => Ok(()),
         result => Ok(result.map(drop)?),
     }
 }

@@ -1,7 +1,7 @@
 //! `blockd format`: formats a drive for one node of a cluster and prints the result as JSON.
 
 use anyhow::Context;
-use blockd::config::parse_cluster;
+use blockd::state_dir::parse_cluster;
 use blockd::tools::format::{FormatOptions, Tool, format};
 use proto::limits::SLICES_MAX;
 use proto::text::parse_size;

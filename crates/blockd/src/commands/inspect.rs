@@ -1,8 +1,8 @@
 //! `blockd inspect`: prints the on-disk metadata of a drive as JSON. It never writes to the drive.
 
 use anyhow::Context;
-use blockd::device::{Access, READ_ONLY_LOCK_WAIT, open};
 use blockd::tools::inspect::inspect;
+use shard::device::{Access, READ_ONLY_LOCK_WAIT, open};
 use std::io::Write as _;
 use std::path::PathBuf;
 use std::process::ExitCode;

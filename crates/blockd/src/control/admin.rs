@@ -3,11 +3,10 @@
 //! The handlers hold no state. They combine a status snapshot from the shard with the cluster information
 //! that [`Member`] has cached.
 
-use super::health::SHARD_UNRESPONSIVE;
+use super::health::{self, SHARD_UNRESPONSIVE};
 use super::member::Member;
 use super::mount::{self, MountError};
 use super::refusal::refusal;
-use super::{Status, ToShard, health};
 use crate::monitoring::metrics;
 use crate::tools::format;
 use api::v1::blockd_admin_server::{BlockdAdmin, BlockdAdminServer};
@@ -17,6 +16,8 @@ use api::v1::{
     SessionState, ShutdownRequest, ShutdownResponse,
 };
 use axum::http::StatusCode;
+use shard::status::Status;
+use shard::to_shard::ToShard;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
@@ -25,10 +26,6 @@ use tonic::{Request, Response, Status as RpcStatus};
 
 /// Properties of the node that are constant for the life of the process.
 pub struct NodeInfo {
-    /// Node name.
-    pub name: String,
-    /// The bound address for connections from other nodes.
-    pub data_address: String,
     /// Path of the NBD socket.
     pub nbd_socket: String,
     /// The address at which remote NBD clients reach the node. Empty if its port is closed.
@@ -58,11 +55,11 @@ pub fn routes(member: &Arc<Member>, info: &Arc<NodeInfo>) -> Routes {
     pages(member).add_service(BlockdAdminServer::new(admin))
 }
 
-type Page = (StatusCode, String);
+type RpcResult<T> = Result<Response<T>, RpcStatus>;
 
 /// Responds with 200 if the shard is responsive and there are no problems, and otherwise with 503 and one
 /// line per problem.
-async fn health_page(member: &Member) -> Page {
+async fn health_page(member: &Member) -> (StatusCode, String) {
     let problems = match member.shard_status().await {
         Some(status) => health::problems(member, &status),
         None => vec![SHARD_UNRESPONSIVE.into()],
@@ -90,10 +87,18 @@ impl Admin {
     async fn choose_slices(&self, path: &std::path::Path, requested: u32) -> Result<u8, RpcStatus> {
         let requested = u8::try_from(requested).ok().filter(|count| *count <= proto::limits::SLICES_MAX);
         let requested = requested.ok_or_else(|| RpcStatus::invalid_argument("too many slices"))?;
-        let (member, path) = (self.member.clone(), path.to_owned());
-        let choose = move || mount::choose_slices(&member, &path, (requested > 0).then_some(requested));
-        let chosen = tokio::task::spawn_blocking(choose).await;
-        chosen.map_err(|e| RpcStatus::internal(e.to_string()))?.map_err(|e| refusal(&e))
+        let (path, requested) = (path.to_owned(), (requested > 0).then_some(requested));
+        self.blocking(move |member| mount::choose_slices(member, &path, requested)).await
+    }
+
+    /// Runs a step of a mount on a thread that may block.
+    async fn blocking<T: Send + 'static>(
+        &self,
+        step: impl FnOnce(&Member) -> Result<T, MountError> + Send + 'static,
+    ) -> Result<T, RpcStatus> {
+        let member = self.member.clone();
+        let result = tokio::task::spawn_blocking(move || step(&member)).await;
+        result.map_err(|e| RpcStatus::internal(e.to_string()))?.map_err(|e| refusal(&e))
     }
 
     async fn shard(&self) -> Result<Status, RpcStatus> {
@@ -103,7 +108,7 @@ impl Admin {
 
 #[tonic::async_trait]
 impl BlockdAdmin for Admin {
-    async fn status(&self, _: Request<BlockdStatusRequest>) -> Result<Response<BlockdStatus>, RpcStatus> {
+    async fn status(&self, _: Request<BlockdStatusRequest>) -> RpcResult<BlockdStatus> {
         let (status, snapshot) = (self.shard().await?, self.member.snapshot());
         let (drives, reported) = (health::drives(&self.member, &status), snapshot.whole_drives());
         let drives = drives.iter().map(|drive| {
@@ -139,10 +144,10 @@ impl BlockdAdmin for Admin {
         let metad = self.member.metad.last_response();
         Ok(Response::new(BlockdStatus {
             node: self.member.node.0,
-            name: listed.map_or(&self.info.name, |node| &node.name).clone(),
+            name: listed.map_or(&self.member.registration.name, |node| &node.name).clone(),
             cluster: self.member.cluster.0.to_be_bytes().to_vec(),
             process: self.member.process.0,
-            data_address: self.info.data_address.clone(),
+            data_address: self.member.registration.data_address.clone(),
             nbd_socket: self.info.nbd_socket.clone(),
             version: crate::VERSION.into(),
             uptime_ms: millis(self.info.started.elapsed()),
@@ -156,10 +161,7 @@ impl BlockdAdmin for Admin {
         }))
     }
 
-    async fn add_drive(
-        &self,
-        request: Request<AddDriveRequest>,
-    ) -> Result<Response<AddDriveResponse>, RpcStatus> {
+    async fn add_drive(&self, request: Request<AddDriveRequest>) -> RpcResult<AddDriveResponse> {
         let is_dry_run = request.metadata().contains_key(api::dry_run::HEADER);
         let request = request.into_inner();
         let path = PathBuf::from(&request.path);
@@ -180,28 +182,21 @@ impl BlockdAdmin for Admin {
             force: !request.force.is_empty(),
         });
         if is_dry_run {
-            let member = self.member.clone();
-            let checked = tokio::task::spawn_blocking(move || mount::check(&member, &path, options.as_ref()));
-            checked.await.map_err(|e| RpcStatus::internal(e.to_string()))?.map_err(|e| refusal(&e))?;
+            self.blocking(move |member| mount::check(member, &path, options.as_ref())).await?;
             return Err(api::dry_run::passed());
         }
-        let (member, force, pool) = (self.member.clone(), request.force, request.pool);
-        let added = tokio::task::spawn_blocking(move || {
+        let added = self.blocking(move |member| {
             member.mounts.claims().wait_until_released(&path);
-            mount::add(&member, &path, options.as_ref(), &force, &pool).map_err(|e| refusal(&e))
+            mount::add(member, &path, options.as_ref(), &request.force, &request.pool)
         });
-        let mount::Mounted { drive, size, slices } =
-            added.await.map_err(|e| RpcStatus::internal(e.to_string()))??;
+        let mount::Mounted { drive, size, slices } = added.await?;
         if !self.member.is_accepted(drive).await {
             return Err(refusal(&MountError::Removed(request.path.into())));
         }
         Ok(Response::new(AddDriveResponse { drive: drive.0, capacity: size, slices: slices.into() }))
     }
 
-    async fn sessions(
-        &self,
-        _: Request<BlockdSessionsRequest>,
-    ) -> Result<Response<BlockdSessions>, RpcStatus> {
+    async fn sessions(&self, _: Request<BlockdSessionsRequest>) -> RpcResult<BlockdSessions> {
         let (status, snapshot) = (self.shard().await?, self.member.snapshot());
         let sessions = snapshot.sessions.iter().map(|session| {
             let export = status.exports.iter().find(|e| e.branch == Some(session.branch));
@@ -230,10 +225,7 @@ impl BlockdAdmin for Admin {
         Ok(Response::new(BlockdSessions { sessions: sessions.collect() }))
     }
 
-    async fn shutdown(
-        &self,
-        request: Request<ShutdownRequest>,
-    ) -> Result<Response<ShutdownResponse>, RpcStatus> {
+    async fn shutdown(&self, request: Request<ShutdownRequest>) -> RpcResult<ShutdownResponse> {
         tracing::warn!(reason = request.into_inner().reason, "shutdown requested through the admin socket");
         self.member.shards().broadcast(|| ToShard::Stop);
         Ok(Response::new(ShutdownResponse {}))

@@ -1,12 +1,12 @@
 //! Turns the read cache's settings, which metad sends with each response to a report, into messages for the shards.
 
-use super::ToShard;
-use crate::shard::group::Group;
 use api::v1;
-use cache::Limits;
-use cache::redis::Redis;
+use node::cache::Limits;
+use platform::redis::Redis;
 use proto::Span;
 use proto::text::format_size;
+use shard::group::Group;
+use shard::to_shard::ToShard;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ const REDIS_TIMEOUT: Duration = Duration::from_millis(100);
 /// Applies settings that differ from the previous ones. Each shard gets an equal part of the cache.
 pub fn apply(shards: &Group, settings: &v1::CacheSettings) {
     let meminfo = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    let max_bytes = settings.max_bytes.min(cache::host_limit(&meminfo).unwrap_or(u64::MAX));
+    let max_bytes = settings.max_bytes.min(node::cache::host_limit(&meminfo).unwrap_or(u64::MAX));
     if max_bytes < settings.max_bytes {
         let size = format_size(max_bytes);
         tracing::warn!(size, "the read cache is limited to a quarter of this host's memory");
@@ -38,7 +38,7 @@ fn start_redis(settings: &v1::CacheSettings) -> Option<Redis> {
     if settings.max_bytes == 0 || settings.redis_hosts.is_empty() {
         return None;
     }
-    let started = Redis::start(&cache::redis::Settings {
+    let started = Redis::start(&platform::redis::Settings {
         hosts: settings.redis_hosts.clone(),
         password: settings.redis_password.clone(),
         key: settings.redis_key[..].try_into().ok()?,

@@ -3,36 +3,27 @@
 //! NBD clients use these contexts to query the blocks that changed since a snapshot. A snapshot is comparable
 //! only with a later view of the same branch. Any other snapshot is reported as nonexistent.
 
-use super::ChangeBases;
 use proto::control::{MetaRefusal, MetaRequest, MetaResponse};
 use proto::{BranchId, Generation};
+use shard::to_control::ChangeBases;
 use std::future::Future;
 
 /// The view that an export or a snapshot presents: a branch up to a generation.
 type View = (BranchId, Generation);
 
 /// Looks up the export and then each snapshot through `call`. Returns `None` if metad is unavailable.
-pub async fn resolve_bases<F>(
+pub async fn resolve_bases<F: Future<Output = MetaResponse>>(
     export: &str,
     snapshots: &[String],
     call: impl Fn(MetaRequest) -> F,
-) -> Option<ChangeBases>
-where
-    F: Future<Output = MetaResponse>,
-{
-    let lookup = |volume: &str, snapshot: &str| MetaRequest::Snapshot {
-        volume: volume.to_owned(),
-        snapshot: snapshot.to_owned(),
-    };
-    let (volume, request) = match export.split_once('@') {
-        Some((volume, snapshot)) => (volume, lookup(volume, snapshot)),
-        None => (export, MetaRequest::Volumes { name: Some(export.to_owned()) }),
-    };
+) -> Option<ChangeBases> {
+    let volume = export.split_once('@').map_or(export, |(volume, _)| volume);
+    let request = lookup_of(export);
     let none_found = ChangeBases { branch: BranchId(0), generations: vec![None; snapshots.len()] };
     let Some((branch, export_generation)) = view_in(call(request).await)? else { return Some(none_found) };
     let mut generations = Vec::with_capacity(snapshots.len());
     for s in snapshots {
-        let base = view_in(call(lookup(volume, s)).await)?;
+        let base = view_in(call(lookup_of(&format!("{volume}@{s}"))).await)?;
         generations.push(base.filter(|(b, g)| *b == branch && *g < export_generation).map(|(_, g)| g));
     }
     Some(ChangeBases { branch, generations })
@@ -47,6 +38,16 @@ fn view_in(response: MetaResponse) -> Option<Option<View>> {
         MetaResponse::Volumes(v) => Some(v.first().map(|v| (v.branch, Generation(u32::MAX)))),
         MetaResponse::Refused(MetaRefusal::NoSuchVolume | MetaRefusal::NoSuchSnapshot) => Some(None),
         _ => None,
+    }
+}
+
+/// Returns the request that looks up `VOLUME` or `VOLUME@SNAPSHOT`.
+pub fn lookup_of(name: &str) -> MetaRequest {
+    match name.split_once('@') {
+        Some((volume, snapshot)) => {
+            MetaRequest::Snapshot { volume: volume.into(), snapshot: snapshot.into() }
+        }
+        None => MetaRequest::Volumes { name: Some(name.into()) },
     }
 }
 

@@ -1,18 +1,20 @@
 //! The `BlockdDevices` service: vhost-user-blk sockets, and the volumes behind kernel block devices.
 
+use super::change_bases::lookup_of;
 use super::mappings::MappingTable;
 use super::member::Member;
 use super::sockets::Sockets;
-use crate::export::mapping::State;
-use crate::export::vhost_user::Options;
-use crate::export::{Exports, Handle};
-use crate::ring::Ring;
-use crate::shard::Tag;
+use api::v1;
 use api::v1::blockd_devices_server::BlockdDevices;
-use api::v1::{self};
-use proto::control::{MetaRefusal, MetaRequest, MetaResponse};
+use proto::control::{MetaRefusal, MetaResponse};
 use proto::error::{ErrorCode, Failure};
 use proto::exit;
+use shard::export::Exports;
+use shard::export::handle::Handle;
+use shard::export::mapping::State;
+use shard::export::vhost_user::Options;
+use shard::ring::Ring;
+use shard::ring::tag::Tag;
 use std::sync::Arc;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
@@ -56,13 +58,8 @@ pub(super) async fn on_shards<T: Send + 'static>(
 impl Devices {
     /// Checks that a volume or snapshot exists, which also ensures that its name is safe in a path.
     async fn check_exists(&self, name: &str) -> Result<()> {
-        let (kind, request) = match name.split_once('@') {
-            Some((volume, snapshot)) => {
-                ("snapshot", MetaRequest::Snapshot { volume: volume.into(), snapshot: snapshot.into() })
-            }
-            None => ("volume", MetaRequest::Volumes { name: Some(name.into()) }),
-        };
-        match self.member.look_up(&request).await {
+        let kind = if name.contains('@') { "snapshot" } else { "volume" };
+        match self.member.look_up(&lookup_of(name)).await {
             MetaResponse::Snapshot(_) => Ok(()),
             MetaResponse::Volumes(volumes) if volumes.iter().any(|volume| volume.name == name) => Ok(()),
             MetaResponse::Volumes(_)
@@ -92,7 +89,7 @@ impl BlockdDevices for Devices {
     ) -> Result<Response<v1::VhostUserExport>> {
         let is_dry_run = request.metadata().contains_key(api::dry_run::HEADER);
         let v1::AttachVhostUserRequest { volume, serial, read_only } = request.into_inner();
-        if serial.len() > virtio::SERIAL_MAX || !serial.bytes().all(|byte| byte.is_ascii_graphic()) {
+        if serial.len() > shard::virtio::SERIAL_MAX || !serial.bytes().all(|byte| byte.is_ascii_graphic()) {
             let fix = "use at most 20 printable ASCII characters, without spaces";
             return Err(error(ErrorCode::USAGE, format!("invalid serial number {serial:?}"), fix));
         }

@@ -9,8 +9,8 @@ use crate::config::Config;
 use crate::state_dir::StateDir;
 use anyhow::{Context, bail};
 use api::enroll::{CREDENTIAL_FILE, KEY_FILE, RENEW_INTERVAL};
+use api::pki::{Credential, Key, Tls, Token};
 use api::v1::{EnrollRequest, RegisterRequest, RenewRequest};
-use pki::{Credential, Key, Tls, Token};
 use platform::OptionalPort;
 use proto::ErrorCode;
 use std::sync::Arc;
@@ -62,7 +62,7 @@ async fn attempt(
     node: &RegisterRequest,
     hosts: &Hosts,
 ) -> anyhow::Result<Attempt> {
-    let Some(text) = state.read(TOKEN_FILE)? else { return Ok(Attempt::NoToken) };
+    let Some(text) = state.dir.read(TOKEN_FILE)? else { return Ok(Attempt::NoToken) };
     let token: Token = match text.parse() {
         Ok(token) => token,
         // The file may still be being written.
@@ -85,9 +85,9 @@ async fn attempt(
     };
     let metads: Vec<String> = voters.into_iter().map(|voter| voter.address).collect();
     state.set_metads(metads.clone())?;
-    credential.save(&state.path().join(CREDENTIAL_FILE))?;
+    credential.save(&state.dir.path().join(CREDENTIAL_FILE))?;
     // A token that remains is harmless, because using it again changes nothing.
-    let _ = [TOKEN_FILE, KEY_FILE].map(|file| std::fs::remove_file(state.path().join(file)));
+    let _ = [TOKEN_FILE, KEY_FILE].map(|file| std::fs::remove_file(state.dir.path().join(file)));
     tracing::info!(identity = %credential.identity(), "enrolled");
     Ok(Attempt::Enrolled(Box::new(credential), metads))
 }
@@ -97,7 +97,7 @@ async fn attempt(
 /// # Errors
 /// Fails if metad refuses the token or the node, or if the state directory cannot be written.
 pub async fn enroll(state: &StateDir, node: &RegisterRequest, hosts: &Hosts) -> anyhow::Result<Credential> {
-    let key = Key::load_or_create(&state.path().join(KEY_FILE))?;
+    let key = Key::load_or_create(&state.dir.path().join(KEY_FILE))?;
     let mut logged: Option<Instant> = None;
     loop {
         let reason = match attempt(state, &key, node, hosts).await? {
@@ -138,18 +138,14 @@ async fn renew(member: &Member, hosts: &Hosts) -> anyhow::Result<()> {
             return Ok(());
         }
         Attempt::Refused(reason) => {
-            std::fs::remove_file(member.state.path().join(TOKEN_FILE))?;
+            std::fs::remove_file(member.state.dir.path().join(TOKEN_FILE))?;
             bail!("{reason}");
         }
         Attempt::Retry(reason) => tracing::warn!(reason, "cannot use the join token yet"),
         Attempt::NoToken => {}
     }
-    let request = RenewRequest {
-        dashboard: String::new(),
-        current: Some(api::enroll::certificates_of(&old)),
-        hosts: hosts.current(),
-        address: String::new(),
-    };
+    let current = Some(api::enroll::certificates_of(&old));
+    let request = RenewRequest { current, hosts: hosts.current(), ..RenewRequest::default() };
     let certificates = match member.metad.renew(&request).await {
         Ok(response) => response.certificates,
         Err(CallError::Unavailable) if old.certificate().expires() < SystemTime::now() => {
@@ -161,7 +157,7 @@ async fn renew(member: &Member, hosts: &Hosts) -> anyhow::Result<()> {
     if let Some(certificates) = certificates {
         let new = api::enroll::credential(&certificates, old.key().clone())
             .context("metad sent an invalid certificate")?;
-        let (tls, path) = (tls.clone(), member.state.path().join(CREDENTIAL_FILE));
+        let (tls, path) = (tls.clone(), member.state.dir.path().join(CREDENTIAL_FILE));
         tokio::task::spawn_blocking(move || new.save(&path).and_then(|()| tls.replace(new))).await??;
         tracing::info!("installed new certificates");
     }

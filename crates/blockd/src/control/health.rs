@@ -3,17 +3,17 @@
 //! Each line names the affected object, the duration of the problem, its cause and, where possible, the
 //! remedy.
 
-use super::Status;
 use super::member::Member;
 use super::search::RETRY_INTERVAL;
-use crate::counters::IoCounters;
-use crate::export::statistics::volume_name;
-use crate::shard::drives::DriveCounts;
-use crate::sys;
 use crate::tools::format::remedy;
+use api::v1::MountState;
 use node::DriveState;
 use proto::control::MetaRefusal;
 use proto::{Span, Time};
+use shard::counters::IoCounters;
+use shard::export::statistics::volume_name;
+use shard::status::{DriveCounts, Status};
+use shard::sys;
 use std::time::Duration;
 
 /// An attachment that has waited for less than this is normal and is not reported.
@@ -34,13 +34,13 @@ fn format_age(age: Duration) -> String {
 }
 
 /// The reportable state of one drive, whether or not it is mounted.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct DriveReport {
     /// Drive id, or 0 until it is known.
     pub drive: u64,
     pub path: String,
     pub capacity: u64,
-    pub state: &'static str,
+    pub state: MountState,
     /// Why the drive is not serving. Empty while it is serving.
     pub reason: String,
     /// Time since the drive entered this state.
@@ -54,7 +54,7 @@ pub struct DriveReport {
 impl DriveReport {
     #[must_use]
     pub fn is_serving(&self) -> bool {
-        self.state == "serving"
+        self.state == MountState::Serving
     }
 
     /// Adds the report of a further slice. The drive serves only if all its slices do.
@@ -105,7 +105,7 @@ pub fn drives(member: &Member, status: &Status) -> Vec<DriveReport> {
             )
         })
         .collect();
-    let drives = crate::device::slices::fold(
+    let drives = shard::device::slices::fold(
         slices,
         |(id, _)| *id,
         |(id, whole), (_, slice)| {
@@ -118,31 +118,27 @@ pub fn drives(member: &Member, status: &Status) -> Vec<DriveReport> {
         reports.push(DriveReport {
             drive: missing.drive.0,
             path: missing.path.display().to_string(),
-            capacity: 0,
-            state: "failed",
+            state: MountState::Failed,
             reason: format!(
                 "cannot mount it: {}. Retrying every {} s",
                 missing.error,
                 RETRY_INTERVAL.as_secs()
             ),
             state_age: missing.since.elapsed(),
-            counts: DriveCounts::default(),
-            completed: IoCounters::default(),
-            journal: node::JournalUsage::default(),
-            corruption: node::CorruptionCounters::default(),
+            ..DriveReport::default()
         });
     }
     reports
 }
 
-fn name(state: &DriveState) -> &'static str {
+fn name(state: &DriveState) -> MountState {
     match state {
-        DriveState::Mounting => "opening",
-        DriveState::AwaitingConfirmation { .. } => "confirming",
-        DriveState::Serving => "serving",
-        DriveState::RolledBack => "rolled-back",
-        DriveState::Failed(_) => "failed",
-        DriveState::Closed => "closed",
+        DriveState::Mounting => MountState::Opening,
+        DriveState::AwaitingConfirmation { .. } => MountState::Confirming,
+        DriveState::Serving => MountState::Serving,
+        DriveState::RolledBack => MountState::RolledBack,
+        DriveState::Failed(_) => MountState::Failed,
+        DriveState::Closed => MountState::Closed,
     }
 }
 
@@ -197,20 +193,15 @@ pub fn problems(member: &Member, status: &Status) -> Vec<String> {
             volume_name(&stall.volume)
         )
     });
-    let attaching = status
-        .attaching
-        .iter()
-        .filter(|attachment| Duration::from_nanos(ago(attachment.since).0) >= ATTACH_GRACE_PERIOD)
-        .map(|attachment| {
-            let age = format_age(Duration::from_nanos(ago(attachment.since).0));
-            let (volume, exports, requests) =
-                (&attachment.volume, attachment.exports, attachment.queued_requests);
-            format!(
-                "volume {volume} has been waiting to attach for {age} (exports: {exports}, blocked \
-                 requests: {requests}): {}",
-                attachment.reason
-            )
-        });
+    let attaching = status.attaching.iter().filter_map(|attachment| {
+        let node::PendingAttachment { volume, since, exports, queued_requests, reason, .. } = attachment;
+        let age = Some(Duration::from_nanos(ago(*since).0)).filter(|age| *age >= ATTACH_GRACE_PERIOD)?;
+        Some(format!(
+            "volume {volume} has been waiting to attach for {} (exports: {exports}, blocked \
+             requests: {queued_requests}): {reason}",
+            format_age(age)
+        ))
+    });
     let metad_problem = match member.metad.last_response() {
         None => Some("no metad has responded yet".to_string()),
         Some((_, ago)) if ago.as_secs() >= 5 => {

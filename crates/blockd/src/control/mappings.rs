@@ -3,11 +3,13 @@
 //! A mapping starts on shard 0, and is opened again elsewhere if that shard does not serve its volume. Each message to a
 //! shard is sent while the table is locked, so that a close cannot overtake the move.
 
-use crate::export::mapping::{Mappings, State};
-use crate::export::{Context, Handle};
-use crate::shard::group::Group;
+use platform::locked;
+use shard::export::front_end::Context;
+use shard::export::handle::Handle;
+use shard::export::mapping::{Mappings, State};
+use shard::group::Group;
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use tokio::sync::{oneshot, watch};
 
 /// The response of a shard. It never arrives if the shard has stopped.
@@ -33,10 +35,6 @@ impl MappingTable {
         MappingTable { shards, locations: Mutex::default() }
     }
 
-    fn locked(&self) -> MutexGuard<'_, BTreeMap<u64, Location>> {
-        self.locations.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn call<T: Send + 'static>(
         &self,
         location: Option<&Location>,
@@ -52,17 +50,17 @@ impl MappingTable {
     /// Opens a mapping, and returns the receiver of its state once that is [`State::Open`] or [`State::Refused`].
     /// Returns `None` if the mapping is closed first, or if blockd is stopping.
     pub async fn open(&self, id: u64, volume: &str) -> Option<watch::Receiver<State>> {
-        self.locked().entry(id).or_default().opens += 1;
+        locked(&self.locations).entry(id).or_default().opens += 1;
         loop {
             let (moves, response) = {
-                let locations = self.locked();
+                let locations = locked(&self.locations);
                 let (location, volume) = (locations.get(&id)?, volume.to_owned());
                 let moves = location.moves;
                 (moves, self.call(Some(location), move |mappings, cx| mappings.open(cx, id, volume, moves)))
             };
             let mut states = response.await.ok()?;
             let state = states.wait_for(|state| *state != State::Opening).await.ok()?.clone();
-            let mut locations = self.locked();
+            let mut locations = locked(&self.locations);
             let location = locations.get_mut(&id)?;
             match state {
                 State::OtherShard(shard) if location.moves == moves => {
@@ -84,12 +82,14 @@ impl MappingTable {
 
     /// See [`Mappings::serve_ublk`].
     pub fn serve_ublk(&self, id: u64, index: u32, depth: u16) -> Response<std::io::Result<()>> {
-        self.call(self.locked().get(&id), move |mappings, cx| mappings.serve_ublk(cx, id, index, depth))
+        self.call(locked(&self.locations).get(&id), move |mappings, cx| {
+            mappings.serve_ublk(cx, id, index, depth)
+        })
     }
 
     /// See [`Mappings::close`].
     pub fn close(&self, id: u64) -> Response<()> {
-        let mut locations = self.locked();
+        let mut locations = locked(&self.locations);
         self.call(locations.remove(&id).as_ref(), move |mappings, cx| mappings.close(cx, id))
     }
 }

@@ -3,24 +3,27 @@
 //! Requests wait until metad has accepted a registration that lists every drive added so far. metad therefore
 //! never receives a message about a drive that it does not know.
 
-use super::change_bases::resolve_bases;
+use super::change_bases::{lookup_of, resolve_bases};
 use super::metad_client::{CallError, MetadClient};
 use super::mount::Mounts;
-use super::{Reply, ToControl, ToShard};
-use crate::shard::group::Group;
-use crate::shard::mailbox::Sender;
-use crate::shard::placement::Placement;
 use crate::state_dir::{StateDir, StateError};
 use api::v1::{DeviceHealth, RegisterDrive, RegisterRequest, WatchRequest};
 use node::{Combined, Combiner};
-use proto::control::health::Stall;
+use platform::locked;
+use proto::control::health::{FileSystemSpace, Stall};
 use proto::control::{
     DriveStatus, MetaRefusal, MetaRequest, MetaResponse, NodeSummary, SessionStatus, WatchUpdate,
 };
 use proto::{ClusterId, DriveId, NodeId, ProcessNumber};
+use shard::group::Group;
+use shard::mailbox::Sender;
+use shard::placement::Placement;
+use shard::status;
+use shard::to_control::{Reply, ToControl};
+use shard::to_shard::ToShard;
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 
@@ -67,7 +70,7 @@ impl ClusterSnapshot {
     /// cover all slices.
     #[must_use]
     pub fn whole_drives(&self) -> Vec<DriveStatus> {
-        crate::device::slices::fold(
+        shard::device::slices::fold(
             self.drives.clone(),
             |status| status.drive,
             |whole, slice| {
@@ -109,10 +112,6 @@ pub struct Member {
     /// needed.
     registered: watch::Sender<Option<u64>>,
     snapshot: Mutex<ClusterSnapshot>,
-}
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Member {
@@ -286,10 +285,9 @@ impl Member {
     pub async fn watch_loop(self: Arc<Self>, nbd_address: String) {
         // Registration checks the feature level. Before that, the updates might not be decodable.
         self.wait_until_registered().await;
+        let request = WatchRequest { node: self.node.0, process: self.process.0, nbd_address };
         loop {
-            let request =
-                WatchRequest { node: self.node.0, process: self.process.0, nbd_address: nbd_address.clone() };
-            match self.metad.watch(request).await {
+            match self.metad.watch(&request).await {
                 Ok(mut stream) => loop {
                     match stream.message().await {
                         Ok(Some(event)) => self.forward_update(&event.update),
@@ -309,17 +307,15 @@ impl Member {
     fn forward_update(&self, bytes: &[u8]) {
         match proto::compat::decode::<WatchUpdate>(bytes) {
             Ok(update) => {
-                if let WatchUpdate::Nodes(nodes) = &update {
-                    platform::logging::set_node_names(
-                        nodes.iter().map(|n| (n.node.to_string(), n.name.clone())),
-                    );
-                    locked(&self.snapshot).nodes.clone_from(nodes);
-                }
-                if let WatchUpdate::FeatureLevel(level) = &update {
-                    locked(&self.snapshot).level = Some(*level);
-                }
-                if let WatchUpdate::Access(list) = &update {
-                    self.members.send_replace(list.nodes.clone());
+                match &update {
+                    WatchUpdate::Nodes(nodes) => {
+                        let names = nodes.iter().map(|n| (n.node.to_string(), n.name.clone()));
+                        platform::logging::set_node_names(names);
+                        locked(&self.snapshot).nodes.clone_from(nodes);
+                    }
+                    WatchUpdate::FeatureLevel(level) => locked(&self.snapshot).level = Some(*level),
+                    WatchUpdate::Access(list) => drop(self.members.send_replace(list.nodes.clone())),
+                    _ => {}
                 }
                 self.shards.broadcast(|| ToShard::Watch(update.clone()));
             }
@@ -358,7 +354,8 @@ impl Member {
             Combined::Send { mut request, waiters } => {
                 if let MetaRequest::Heartbeat { drives, state_dir, .. } = &mut request {
                     drives.iter_mut().for_each(|status| status.grown_by = self.mounts.grown_by(status.drive));
-                    *state_dir = self.state.space();
+                    *state_dir = platform::files::space(self.state.dir.path())
+                        .map(|(free, total)| FileSystemSpace { free, total });
                 }
                 let response = self.call(&request).await;
                 for (shard, token) in waiters {
@@ -374,13 +371,7 @@ impl Member {
         match message {
             ToControl::Meta { token, request } => self.call_for_shard(from, token, request).await,
             ToControl::Volumes { query, name } => {
-                let snapshot = name.as_deref().and_then(|n| n.split_once('@'));
-                let request = match snapshot {
-                    Some((volume, snapshot)) => {
-                        MetaRequest::Snapshot { volume: volume.to_owned(), snapshot: snapshot.to_owned() }
-                    }
-                    None => MetaRequest::Volumes { name },
-                };
+                let request = name.as_deref().map_or(MetaRequest::Volumes { name: None }, lookup_of);
                 let response = self.look_up(&request).await;
                 shard.send(ToShard::Volumes { query, response });
             }
@@ -389,9 +380,14 @@ impl Member {
                     resolve_bases(&export, &snapshots, async |request| self.look_up(&request).await).await;
                 shard.send(ToShard::ChangeBases { connection, export, response });
             }
-            ToControl::Audit(record) => self.metad.report_access(*record).await,
+            ToControl::Audit(record) => self.metad.report_access(&record).await,
             ToControl::SaveClients { text } => {
-                shard.send(ToShard::ClientsSaved(self.save_clients(text).await))
+                let save = move |state: &StateDir| state.dir.write(shard::clients::FILE, &text);
+                let result = self.update_state_dir(save).await.map_err(|error| error.to_string());
+                if let Err(error) = &result {
+                    tracing::error!(%error, "cannot record the clients in state_dir; new clients are refused");
+                }
+                shard.send(ToShard::ClientsSaved(result));
             }
             ToControl::Failed { drive } => {
                 if let Err(error) =
@@ -418,14 +414,6 @@ impl Member {
         }
     }
 
-    async fn save_clients(&self, text: String) -> Result<(), String> {
-        let result = self.update_state_dir(move |state| state.write(crate::clients::FILE, &text)).await;
-        if let Err(error) = &result {
-            tracing::error!(%error, "cannot record the clients in state_dir; new clients are refused");
-        }
-        result.map_err(|error| error.to_string())
-    }
-
     /// Updates the state directory on a blocking thread, because the update waits for fsync.
     pub(super) async fn update_state_dir(
         &self,
@@ -438,14 +426,14 @@ impl Member {
     }
 
     /// Requests a status snapshot of all shards. Returns `None` unless all respond within two seconds.
-    pub async fn shard_status(&self) -> Option<super::Status> {
+    pub async fn shard_status(&self) -> Option<status::Status> {
         let asked =
             Vec::from_iter((0..self.shards.count()).map(|shard| self.ask_shard(shard, ToShard::Status)));
         let mut all = Vec::new();
         for response in asked {
             all.push(response.await?);
         }
-        all.into_iter().reduce(super::Status::merge)
+        all.into_iter().reduce(status::Status::merge)
     }
 
     /// Sends a shard the message that `query` builds. The result is `None` if it does not respond within two seconds.

@@ -5,6 +5,7 @@
 //! node retries them.
 
 use api::error::root_cause;
+use api::pki::{Fingerprint, Tls};
 use api::tls::Security;
 use api::v1::enrollment_service_client::EnrollmentServiceClient;
 use api::v1::node_service_client::NodeServiceClient;
@@ -12,12 +13,12 @@ use api::v1::{self, RenewRequest, RenewResponse};
 use api::v1::{
     DriveIds, ErrorDetail, NodeRequest, RegisterRequest, RegisterResponse, WatchEvent, WatchRequest,
 };
-use pki::{Fingerprint, Tls};
+use platform::locked;
 use proto::ErrorCode;
 use proto::control::{MetaRequest, MetaResponse};
 use std::collections::HashMap;
 use std::path::PathBuf;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
@@ -27,10 +28,13 @@ const KEEPALIVE: Duration = Duration::from_secs(2);
 /// Delay before trying the next address after a failure.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
+/// The time limit of a call that has none of its own.
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time limit of a call for monitoring.
 const MONITORING_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The known metad addresses and their connections.
+#[derive(Default)]
 struct Directory {
     /// The addresses from the configuration.
     configured: Vec<String>,
@@ -48,15 +52,19 @@ struct Directory {
 }
 
 impl Directory {
+    fn add(&mut self, addresses: impl IntoIterator<Item = String>) {
+        for address in addresses {
+            if !self.addresses.contains(&address) {
+                self.addresses.push(address);
+            }
+        }
+    }
+
     /// Drops outdated addresses, each of which would delay the search for a leader.
     fn rebuild(&mut self) {
         let current = self.addresses.get(self.current).cloned();
         (self.addresses, self.current) = (Vec::new(), 0);
-        for address in current.iter().chain(&self.configured).chain(&self.members) {
-            if !self.addresses.contains(address) {
-                self.addresses.push(address.clone());
-            }
-        }
+        self.add([current.as_slice(), &self.configured[..], &self.members[..]].concat());
         self.channels.retain(|address, _| self.addresses.contains(address));
     }
 }
@@ -90,16 +98,8 @@ impl MetadClient {
     /// Creates a client. `file` optionally lists further addresses, one per line, and may change later.
     #[must_use]
     pub fn new(addresses: Vec<String>, file: Option<PathBuf>, tls: Tls) -> MetadClient {
-        let directory = Mutex::new(Directory {
-            configured: addresses.clone(),
-            members: Vec::new(),
-            addresses,
-            channels: HashMap::new(),
-            current: 0,
-            last_success: None,
-            failed: HashMap::new(),
-        });
-        let metad = MetadClient { directory, file, tls };
+        let directory = Directory { configured: addresses.clone(), addresses, ..Directory::default() };
+        let metad = MetadClient { directory: Mutex::new(directory), file, tls };
         metad.reload();
         metad
     }
@@ -110,13 +110,9 @@ impl MetadClient {
         &self.tls
     }
 
-    fn directory(&self) -> MutexGuard<'_, Directory> {
-        self.directory.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Replaces the addresses from the configuration, and reads the address file again.
     pub fn set_configured(&self, addresses: Vec<String>) {
-        let mut directory = self.directory();
+        let mut directory = locked(&self.directory);
         directory.configured = addresses;
         directory.rebuild();
         drop(directory);
@@ -125,7 +121,7 @@ impl MetadClient {
 
     /// Replaces the addresses of the group's members. An empty list is ignored.
     pub fn set_members(&self, addresses: Vec<String>) {
-        let mut directory = self.directory();
+        let mut directory = locked(&self.directory);
         if !addresses.is_empty() && addresses != directory.members {
             directory.members = addresses;
             directory.rebuild();
@@ -135,68 +131,51 @@ impl MetadClient {
     /// Returns the addresses of the group's members, as far as they are known.
     #[must_use]
     pub fn members(&self) -> Vec<String> {
-        self.directory().members.clone()
+        locked(&self.directory).members.clone()
     }
 
     /// Adds the addresses that the address file currently lists.
     fn reload(&self) {
         let Some(text) = self.file.as_ref().and_then(|f| std::fs::read_to_string(f).ok()) else { return };
         let lines = text.split_whitespace().filter(|l| platform::config::is_endpoint(l)).map(String::from);
-        self.add_addresses(lines);
-    }
-
-    fn add_addresses(&self, addresses: impl IntoIterator<Item = String>) {
-        let mut directory = self.directory();
-        for a in addresses {
-            if !directory.addresses.contains(&a) {
-                directory.addresses.push(a);
-            }
-        }
+        locked(&self.directory).add(lines);
     }
 
     /// Returns the address of the metad that responded last, and the time since that response.
     #[must_use]
     pub fn last_response(&self) -> Option<(String, Duration)> {
-        self.directory().last_success.as_ref().map(|(address, at)| (address.clone(), at.elapsed()))
+        locked(&self.directory).last_success.as_ref().map(|(address, at)| (address.clone(), at.elapsed()))
     }
 
     /// Lists every address with its latest error, for log messages.
     #[must_use]
     pub fn describe_attempts(&self) -> String {
-        let directory = self.directory();
+        let directory = locked(&self.directory);
         let reason = |a: &String| directory.failed.get(a).map_or("not tried yet", String::as_str).to_string();
         let all: Vec<String> = directory.addresses.iter().map(|a| format!("{a} ({})", reason(a))).collect();
         if all.is_empty() { "no metad address is known".into() } else { all.join(", ") }
     }
 
     fn note_failure(&self, address: &str, reason: String) {
-        self.directory().failed.insert(address.into(), reason);
+        locked(&self.directory).failed.insert(address.into(), reason);
     }
 
     /// Returns the address of the presumed leader and a channel to it.
     fn current_channel(&self) -> Option<(String, Channel)> {
-        let mut directory = self.directory();
+        let mut directory = locked(&self.directory);
         let address = directory.addresses.get(directory.current)?.clone();
-        let channel = match directory.channels.get(&address) {
-            Some(c) => c.clone(),
-            None => {
-                let channel =
-                    api::tls::channel(&address, Security::AnyMetad(self.tls.clone()), KEEPALIVE).ok()?;
-                directory.channels.insert(address.clone(), channel.clone());
-                channel
-            }
-        };
-        Some((address, channel))
-    }
-
-    fn note_success(&self, address: &str) {
-        self.directory().last_success = Some((address.into(), Instant::now()));
+        if !directory.channels.contains_key(&address) {
+            let channel =
+                api::tls::channel(&address, Security::AnyMetad(self.tls.clone()), KEEPALIVE).ok()?;
+            directory.channels.insert(address.clone(), channel);
+        }
+        Some((address.clone(), directory.channels[&address].clone()))
     }
 
     /// Moves on after a failure at `address`: to `leader` if a redirect named one, and otherwise to the next
     /// address.
     fn advance(&self, address: &str, leader: Option<String>) {
-        let mut directory = self.directory();
+        let mut directory = locked(&self.directory);
         if directory.addresses.get(directory.current).is_some_and(|a| a != address) {
             return; // A concurrent call has already moved on.
         }
@@ -249,7 +228,7 @@ impl MetadClient {
             let Some((address, client)) = self.current_channel() else { return Err(CallError::Unavailable) };
             match tokio::time::timeout_at(deadline, call(client)).await {
                 Ok(Ok(response)) => {
-                    self.note_success(&address);
+                    locked(&self.directory).last_success = Some((address, Instant::now()));
                     return Ok(response.into_inner());
                 }
                 Ok(Err(status)) => self.handle_failure(&address, &status).await?,
@@ -269,13 +248,11 @@ impl MetadClient {
     /// Sends one request and returns the response, or `Unavailable` on any failure.
     pub async fn call(&self, request: &MetaRequest) -> MetaResponse {
         let bytes = postcard::to_stdvec(request).expect("encoding to a vector cannot fail");
-        let response = self
-            .with_leader(Duration::from_nanos(request.timeout().0), |c| {
-                let (request, wall_ms) = (bytes.clone(), platform::wall_ms());
-                async move { node_service(c).call(NodeRequest { request, wall_ms }).await }
-            })
-            .await;
-        match response {
+        let call = |c| {
+            let request = NodeRequest { request: bytes.clone(), wall_ms: platform::wall_ms() };
+            async move { node_service(c).call(request).await }
+        };
+        match self.with_leader(Duration::from_nanos(request.timeout().0), call).await {
             Ok(a) => {
                 self.set_members(a.metad);
                 proto::compat::decode(&a.response).unwrap_or_else(|error| {
@@ -299,14 +276,10 @@ impl MetadClient {
     /// # Errors
     /// Fails if metad refuses the node or if no leader responds within two seconds.
     pub async fn register(&self, request: &RegisterRequest) -> Result<RegisterResponse, CallError> {
-        let response = self
-            .with_leader(Duration::from_secs(2), |c| {
-                let request = request.clone();
-                async move { node_service(c).register(request).await }
-            })
-            .await?;
-        self.set_members(response.metad.clone());
-        Ok(response)
+        let call = |channel| async move { node_service(channel).register(request.clone()).await };
+        self.with_leader(CALL_TIMEOUT, call)
+            .await
+            .inspect(|response| self.set_members(response.metad.clone()))
     }
 
     /// Asks whether the node needs new certificates.
@@ -314,32 +287,25 @@ impl MetadClient {
     /// # Errors
     /// Fails if metad refuses the node or if no leader responds within two seconds.
     pub async fn renew(&self, request: &RenewRequest) -> Result<RenewResponse, CallError> {
-        self.with_leader(Duration::from_secs(2), |c| {
-            let request = request.clone();
-            async move { EnrollmentServiceClient::new(c).renew(request).await }
-        })
-        .await
+        let call =
+            |channel| async move { EnrollmentServiceClient::new(channel).renew(request.clone()).await };
+        self.with_leader(CALL_TIMEOUT, call).await
     }
 
     /// Returns those of `drives` that were removed from the cluster, or none if no leader responds.
     pub async fn removed_drives(&self, drives: Vec<u64>) -> Vec<u64> {
-        let response = self.with_leader(Duration::from_secs(2), |c| {
-            let request = DriveIds { drives: drives.clone() };
-            async move { node_service(c).removed_drives(request).await }
-        });
-        response.await.map(|removed| removed.drives).unwrap_or_default()
+        let request = &DriveIds { drives };
+        let call = |channel| async move { node_service(channel).removed_drives(request.clone()).await };
+        self.with_leader(CALL_TIMEOUT, call).await.map(|removed| removed.drives).unwrap_or_default()
     }
 
     /// Opens the leader's stream of updates for this node.
     ///
     /// # Errors
     /// Fails if metad refuses the request or if no leader responds within two seconds.
-    pub async fn watch(&self, request: WatchRequest) -> Result<Streaming<WatchEvent>, CallError> {
-        self.with_leader(Duration::from_secs(2), |channel| {
-            let request = request.clone();
-            async move { node_service(channel).watch(request).await }
-        })
-        .await
+    pub async fn watch(&self, request: &WatchRequest) -> Result<Streaming<WatchEvent>, CallError> {
+        let call = |channel| async move { node_service(channel).watch(request.clone()).await };
+        self.with_leader(CALL_TIMEOUT, call).await
     }
 }
 
@@ -380,16 +346,13 @@ impl MetadClient {
     }
 
     /// Sends a record for the audit log. If that fails, it goes to this daemon's log instead.
-    pub async fn report_access(&self, record: v1::AuditRecord) {
+    pub async fn report_access(&self, record: &v1::AuditRecord) {
         // Remote clients cause these calls, and must not be able to accumulate them.
         static IN_FLIGHT: tokio::sync::Semaphore = tokio::sync::Semaphore::const_new(64);
-        let call = |channel| {
-            let record = record.clone();
-            async move { node_service(channel).report_access(record).await }
-        };
+        let call = |channel| async move { node_service(channel).report_access(record.clone()).await };
         let permit = IN_FLIGHT.try_acquire();
         if permit.is_err() || self.with_leader(Duration::from_secs(10), call).await.is_err() {
-            let v1::AuditRecord { caller, address, action, object, result, .. } = &record;
+            let v1::AuditRecord { caller, address, action, object, result, .. } = record;
             tracing::info!(
                 caller,
                 address,
@@ -407,12 +370,12 @@ mod tests {
     use super::*;
 
     fn new_client(addresses: Vec<String>, file: Option<PathBuf>) -> MetadClient {
-        let (cluster, key) = (proto::ClusterId(1), pki::Key::generate().unwrap());
-        let authority = pki::Authority::create(cluster).unwrap();
-        let identity = pki::Identity { cluster, subject: pki::Subject::Node(proto::NodeId(1)) };
+        let (cluster, key) = (proto::ClusterId(1), api::pki::Key::generate().unwrap());
+        let authority = api::pki::Authority::create(cluster).unwrap();
+        let identity = api::pki::Identity { cluster, subject: api::pki::Subject::Node(proto::NodeId(1)) };
         let certificate =
             authority.issue(&identity, &key.public_key(), &[], std::time::SystemTime::now()).unwrap();
-        let credential = pki::Credential::new(key, certificate, vec![authority.certificate]).unwrap();
+        let credential = api::pki::Credential::new(key, certificate, vec![authority.certificate]).unwrap();
         MetadClient::new(addresses, file, Tls::new(credential).unwrap())
     }
 
@@ -420,7 +383,7 @@ mod tests {
         new_client((0..n).map(|i| format!("m{i}:1")).collect(), None)
     }
     fn current(client: &MetadClient) -> String {
-        let directory = client.directory();
+        let directory = locked(&client.directory);
         directory.addresses[directory.current].clone()
     }
 
@@ -482,9 +445,9 @@ mod tests {
         let client = new_client(vec!["a:1".into()], None);
         client.set_members(vec!["a:1".into(), "b:1".into()]);
         client.set_members(vec!["a:1".into(), "c:1".into()]);
-        assert_eq!(client.directory().addresses, ["a:1", "c:1"]);
+        assert_eq!(locked(&client.directory).addresses, ["a:1", "c:1"]);
         client.set_configured(vec!["d:1".into()]);
-        assert_eq!(client.directory().addresses, ["a:1", "d:1", "c:1"]);
+        assert_eq!(locked(&client.directory).addresses, ["a:1", "d:1", "c:1"]);
     }
 
     #[test]
@@ -494,6 +457,6 @@ mod tests {
         let client = new_client(vec!["a:1".into()], Some(file.clone()));
         std::fs::write(&file, "b:2\na:1\nrubbish\n").unwrap();
         client.reload();
-        assert_eq!(client.directory().addresses, ["a:1", "b:2"]);
+        assert_eq!(locked(&client.directory).addresses, ["a:1", "b:2"]);
     }
 }

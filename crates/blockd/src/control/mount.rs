@@ -6,19 +6,20 @@
 //!
 //! The slices of a drive are claimed and locked once, and then registered and mounted like separate drives.
 
-use super::ToShard;
 use super::member::Member;
 use super::pools;
-use crate::device::claims::{Claim, Claims};
-use crate::device::{self, Access, DeviceError, Drive, slices};
 use crate::state_dir::StateError;
 use crate::tools::format::{self, FormatError, SuperblockError, remedy};
+use platform::locked;
 use proto::compat::FeatureLevel;
 use proto::{DriveId, MountId};
+use shard::device::claims::{Claim, Claims};
+use shard::device::{self, Access, DeviceError, Drive, slices};
+use shard::to_shard::ToShard;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
+use std::sync::{Arc, Mutex, mpsc};
 use std::time::{Duration, Instant};
 use store::event::Failure;
 use store::format::superblock::Superblock;
@@ -101,10 +102,6 @@ pub struct Mounts {
     missing: Mutex<BTreeMap<(DriveId, PathBuf), MissingDrive>>,
     /// The bytes that were added to each enlarged device, as of the last measurement.
     growth: Mutex<BTreeMap<DriveId, u64>>,
-}
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Mounts {

@@ -1,9 +1,9 @@
 //! Converts mount errors into the structured errors that blockctl displays.
 
 use super::mount::MountError;
-use crate::device::DeviceError;
 use crate::tools::format::{FormatError, SuperblockError};
 use proto::ErrorCode;
+use shard::device::DeviceError;
 use std::io;
 use store::event::Failure;
 use tonic::Status;

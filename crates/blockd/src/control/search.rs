@@ -9,11 +9,12 @@
 
 use super::member::Member;
 use super::mount::{self, MountError};
-use crate::device::claims::Identity;
-use crate::device::scan::{Probe, Scanner};
-use crate::device::slices;
 use crate::state_dir::{StateDir, StateError};
+use crate::tools::scan::{Probe, Scanner};
+use backon::{BackoffBuilder, ExponentialBuilder};
 use proto::DriveId;
+use shard::device::claims::Identity;
+use shard::device::slices;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -98,14 +99,14 @@ impl Search {
 
     /// Repeats [`Search::attempt`] until nothing is left to mount. Run it on a dedicated thread.
     pub fn run(mut self, member: &Member) {
-        let mut interval = FIRST_RETRY_INTERVAL;
-        loop {
+        let backoff =
+            ExponentialBuilder::new().with_min_delay(FIRST_RETRY_INTERVAL).with_max_delay(RETRY_INTERVAL);
+        for interval in backoff.without_max_times().build() {
             self.attempt(member);
             if self.is_done() {
                 return;
             }
             std::thread::sleep(interval);
-            interval = RETRY_INTERVAL.min(interval * 2);
         }
     }
 

@@ -4,11 +4,13 @@
 
 use super::devices::{error, on_shards};
 use super::member::Member;
-use crate::export::vhost_user::{self, Options, State};
-use crate::net::listener;
-use crate::shard::group::Group;
+use crate::state_dir::SOCKETS_FILE;
+use api::v1::SocketState;
 use api::v1::VhostUserExport;
 use proto::ErrorCode;
+use shard::export::vhost_user::{self, Options, State};
+use shard::group::Group;
+use shard::net::listener;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::Shutdown;
@@ -21,8 +23,6 @@ use tokio::sync::{Mutex, watch};
 use tokio::task::JoinHandle;
 use tonic::Status;
 
-/// The file in the state directory that holds the [`Options`] of each socket, as one line of JSON each.
-pub const FILE: &str = "vhost-user";
 /// The longest path of a Unix socket, in bytes.
 const PATH_MAX: usize = 107;
 /// The longest file name of a socket without its extension. It leaves space for the temporary name that binding uses.
@@ -108,7 +108,8 @@ impl Sockets {
         let line =
             |options| serde_json::to_string(options).expect("options are representable in JSON") + "\n";
         let text: String = options.map(line).collect();
-        self.member.update_state_dir(move |state| state.write(FILE, &text)).await.map_err(|cause| {
+        let saved = self.member.update_state_dir(move |state| state.dir.write(SOCKETS_FILE, &text));
+        saved.await.map_err(|cause| {
             let fix = "make sure that blockd's state directory is writable and has free space";
             error(ErrorCode::OS_ERROR, format!("cannot record the vhost-user sockets in {cause}"), fix)
         })
@@ -119,7 +120,7 @@ impl Sockets {
         let (mut all, volume) = (self.by_volume.lock().await, options.volume.clone());
         let existing = all.get(&volume);
         if options.serial.is_empty() {
-            let default = || shorten(&volume, virtio::SERIAL_MAX);
+            let default = || shorten(&volume, shard::virtio::SERIAL_MAX);
             options.serial = existing.map_or_else(default, |socket| socket.options.serial.clone());
         }
         if existing.is_some_and(|socket| socket.options != options) {
@@ -197,14 +198,17 @@ impl Sockets {
         let Options { volume, serial, read_only } = socket.options.clone();
         let last_error = socket.activity.borrow().last_error.clone();
         let (state, last_error) = match states.get(&volume) {
-            None if socket.listener.is_none() => ("failed", last_error),
-            None => ("listening", last_error),
-            Some(State::Opening) => ("opening", last_error),
-            Some(State::Connected) => ("connected", last_error),
-            Some(State::Fenced) => {
-                ("fenced", "the volume has changed behind the guest, which must be restarted".into())
+            None if socket.listener.is_none() => (SocketState::Failed, last_error),
+            None => (SocketState::Listening, last_error),
+            Some(State::Opening) => (SocketState::Opening, last_error),
+            Some(State::Connected) => (SocketState::Connected, last_error),
+            Some(State::Fenced) => (
+                SocketState::Fenced,
+                "the volume has changed behind the guest, which must be restarted".into(),
+            ),
+            Some(State::Failed(fault)) => {
+                (SocketState::Failed, format!("the guest must reset the device: {fault}"))
             }
-            Some(State::Failed(fault)) => ("failed", format!("the guest must reset the device: {fault}")),
         };
         let socket = self.path(&volume).display().to_string();
         VhostUserExport { volume, socket, serial, read_only, state: state.into(), last_error }

@@ -6,13 +6,15 @@ use super::devices::Devices;
 use super::mappings::MappingTable;
 use super::member::Member;
 use super::sockets::Sockets;
-use super::{ToControl, ToShard};
 use crate::config::Config;
-use crate::export::vhost_user;
-use crate::shard::count::Policy;
-use crate::{monitoring, sys};
+use crate::monitoring;
+use crate::shard_count::Policy;
 use api::v1::blockd_devices_server::BlockdDevicesServer;
 use platform::logging::FilterHandle;
+use shard::export::vhost_user;
+use shard::sys;
+use shard::to_control::ToControl;
+use shard::to_shard::ToShard;
 use std::future::Future;
 use std::io;
 use std::net::TcpListener;
@@ -22,6 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
+use tokio_stream::wrappers::UnixListenerStream;
 use tonic::transport::Server;
 
 /// Time from the first SIGTERM until the process exits, even if the shard hangs.
@@ -65,44 +68,25 @@ pub fn runtime() -> io::Result<tokio::runtime::Runtime> {
 /// Fails if a listening socket cannot be registered with the runtime.
 pub fn run(runtime: &tokio::runtime::Runtime, setup: Setup) -> io::Result<()> {
     runtime.block_on(async move {
-        let Setup {
-            member,
-            info,
-            mut from_shards,
-            shard_policy,
-            vhost_user,
-            admin_socket,
-            admin_port,
-            monitoring,
-            log,
-            config,
-        } = setup;
+        let Setup { member, info, mut from_shards, admin_socket, .. } = setup;
         tokio::spawn(member.clone().registration_loop());
         tokio::spawn(member.clone().watch_loop(info.nbd_address.clone()));
-        super::upkeep::spawn(&member, shard_policy);
-        monitoring::start(&member, monitoring)?;
+        super::upkeep::spawn(&member, setup.shard_policy);
+        monitoring::start(&member, setup.monitoring)?;
         admin_socket.set_nonblocking(true)?;
-        let socket = tokio_stream::wrappers::UnixListenerStream::new(tokio::net::UnixListener::from_std(
-            admin_socket,
-        )?);
-        let server = || Server::builder().accept_http1(true);
-        let sockets = Sockets::restore(member.clone(), info.nbd_socket.as_ref(), vhost_user).await;
+        let socket = UnixListenerStream::new(tokio::net::UnixListener::from_std(admin_socket)?);
+        let sockets = Sockets::restore(member.clone(), info.nbd_socket.as_ref(), setup.vhost_user).await;
         let mappings = Arc::new(MappingTable::new(member.shards().clone()));
         let devices =
             Devices { member: member.clone(), sockets, mappings, nbd_socket: info.nbd_socket.clone() };
         let routes = admin::routes(&member, &info).add_service(BlockdDevicesServer::new(devices));
-        serve(server().add_routes(routes).serve_with_incoming(socket));
-        if let Some(port) = admin_port {
-            let port = api::listener::bounded(crate::net::accept::bounded(port)?);
+        serve(Server::builder().accept_http1(true).add_routes(routes).serve_with_incoming(socket));
+        if let Some(port) = setup.admin_port {
+            let port = shard::net::accept::bounded(port)?;
             // The TCP port has no access control, so it serves only the read-only pages.
-            serve(
-                server()
-                    .max_concurrent_streams(4)
-                    .add_routes(admin::pages(&member))
-                    .serve_with_incoming(port),
-            );
+            serve(api::listener::serve_pages(port, admin::pages(&member)));
         }
-        tokio::spawn(signals(member.clone(), log, config));
+        tokio::spawn(signals(member.clone(), setup.log, setup.config));
         while let Some((shard, message)) = from_shards.recv().await {
             tokio::spawn(member.clone().handle(shard, message));
         }

@@ -2,8 +2,9 @@
 //! and of the cluster current.
 
 use super::member::Member;
-use super::{ToControl, ToShard};
-use crate::shard::count::Policy;
+use crate::shard_count::Policy;
+use shard::to_control::ToControl;
+use shard::to_shard::ToShard;
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -3,12 +3,12 @@
 //! The reads use a descriptor of their own, which is read-only and holds no lock. A read from a hung drive cannot be
 //! cancelled, so each drive has at most one reading thread.
 
-use super::locked;
-use crate::device::{self, Access};
 use api::v1::DriveProbe;
+use platform::locked;
 use proto::control::DriveStatus;
 use proto::limits::BLOCK;
 use proto::{DriveId, PageBuf};
+use shard::device::{self, Access};
 use std::collections::BTreeMap;
 use std::os::unix::fs::FileExt;
 use std::path::Path;

@@ -5,13 +5,14 @@
 
 use super::datagrams::Datagrams;
 use super::drive_probe::DriveProber;
+use super::metrics;
 use super::window::Windows;
-use super::{locked, metrics};
 use crate::control::health;
 use crate::control::member::Member;
-use crate::net::probe;
 use api::v1::{ExaminationOrder, LinkProbe, NodeExamination};
+use platform::locked;
 use proto::control::NodeSummary;
+use shard::net::probe;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -59,7 +60,7 @@ impl Examiner {
         snapshot.drives = snapshot.whole_drives();
         snapshot.drives.retain(|drive| request.drives && drive.serving);
         // The shard measures its own delay, because the tests keep this thread busy.
-        let asked = crate::sys::now();
+        let asked = shard::sys::now();
         let (status, links, drives) = tokio::join!(
             self.member.shard_status(),
             self.probe_links(order.id, snapshot.nodes, deadline),

@@ -1,7 +1,6 @@
 //! Serves `/metrics` on `metrics_address`, to clients that have an API token.
 
 use super::metrics;
-use crate::control::ToControl;
 use crate::control::member::Member;
 use api::https::Client;
 use api::listener::Listener;
@@ -11,6 +10,7 @@ use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::http::header::WWW_AUTHENTICATE;
 use axum::response::{IntoResponse, Response};
+use shard::to_control::ToControl;
 use std::sync::Arc;
 use tokio::runtime::Handle;
 

@@ -1,20 +1,18 @@
 //! Builds the node's `/metrics` page from a status snapshot. `docs/reference/metrics.md` lists the metrics.
 
-use crate::control::Status;
 use crate::control::health::{self, DriveReport, SHARD_UNRESPONSIVE};
 use crate::control::member::{ClusterSnapshot, Member};
-use crate::counters::{IoCounters, Kind, Totals};
-use crate::export::statistics::Series;
-use crate::net::PeerTraffic;
-use crate::shard::status::ShardStatus;
 use api::telemetry::LATENCY_BOUNDS_US;
-use api::v1::{CacheStats, DeviceHealth};
+use api::v1::CacheStats;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use platform::metrics::Value::{Counter, FloatCounter, FloatGauge, Gauge};
-use platform::metrics::{Labels, Page, Value};
+use platform::metrics::Value::{self, Counter, FloatCounter, FloatGauge, Gauge};
+use platform::metrics::{Labels, Page};
 use proto::control::SessionStatus;
 use proto::{DriveId, NodeId};
+use shard::counters::{IoCounters, Kind, Totals};
+use shard::export::statistics::Series;
+use shard::status::{ShardStatus, Status};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -82,15 +80,14 @@ fn render(
 }
 
 fn add_shards(page: &mut Page, shards: &[ShardStatus]) {
-    let mut add = |name, help, value: fn(&ShardStatus) -> Value| {
-        let series = |(index, shard): (usize, _)| (vec![("shard", index.to_string())], value(shard));
-        page.add_family(name, help, shards.iter().enumerate().map(series));
-    };
-    add("blockd_shard_cpu_seconds", "CPU time of the shard's thread", |s| FloatCounter(s.cpu.as_secs_f64()));
-    add("blockd_shard_guest_requests", "Guest requests received", |s| Counter(s.requests));
-    add("blockd_shard_iterations", "Iterations of the event loop", |s| Counter(s.iterations));
-    add("blockd_shard_drives", "Drives and slices", |s| Gauge(s.drives.len() as u64));
-    add("blockd_shard_volumes", "Open volumes and snapshots", |s| Gauge(s.volumes.len() as u64));
+    let mut each = page.group(shards.iter().enumerate().map(|(i, s)| (vec![("shard", i.to_string())], s)));
+    each.add("blockd_shard_cpu_seconds", "CPU time of the shard's thread", |s| {
+        FloatCounter(s.cpu.as_secs_f64())
+    });
+    each.counter("blockd_shard_guest_requests", "Guest requests received", |s| s.requests);
+    each.counter("blockd_shard_iterations", "Iterations of the event loop", |s| s.iterations);
+    each.gauge("blockd_shard_drives", "Drives and slices", |s| s.drives.len() as u64);
+    each.gauge("blockd_shard_volumes", "Open volumes and snapshots", |s| s.volumes.len() as u64);
 }
 
 fn add_cache(page: &mut Page, cache: &CacheStats) {
@@ -113,62 +110,47 @@ fn histogram(totals: &Totals) -> Value {
     Value::Histogram { sum: seconds(totals.latency_ns), buckets: bounds.zip(totals.buckets).collect() }
 }
 
-/// Returns one time series for each kind of operation that has a `value`.
-fn by_kind(
-    labels: &Labels,
-    io: &IoCounters,
-    value: fn(Kind, &Totals) -> Option<Value>,
-) -> Vec<(Labels, Value)> {
-    let labels = |kind: Kind| labels.iter().cloned().chain([("kind", kind.name().into())]).collect();
-    io.by_kind().filter_map(|(kind, totals)| Some((labels(kind), value(kind, totals)?))).collect()
+/// Returns the totals of each kind of operation, with the kind added to `labels`.
+fn by_kind(labels: Labels, io: &IoCounters) -> impl Iterator<Item = (Labels, (Kind, &Totals))> {
+    let labels =
+        move |kind: Kind| Labels::from_iter(labels.iter().cloned().chain([("kind", kind.name().into())]));
+    io.by_kind().map(move |(kind, totals)| (labels(kind), (kind, totals)))
 }
 
 fn add_volumes(page: &mut Page, volumes: &[Series]) {
     let labels = |series: &Series| vec![("volume", series.volume.clone())];
-    let mut add = |name, help, value: fn(Kind, &Totals) -> Option<Value>| {
-        page.add_family(
-            name,
-            help,
-            volumes.iter().flat_map(|series| by_kind(&labels(series), &series.io, value)),
-        );
-    };
-    add("blockd_volume_requests", "Completed requests", |_, totals| Some(Counter(totals.count())));
-    add("blockd_volume_bytes", "Bytes read or written", |kind, totals| {
+    let mut each = page.group(volumes.iter().flat_map(|series| by_kind(labels(series), &series.io)));
+    each.counter("blockd_volume_requests", "Completed requests", |(_, totals)| totals.count());
+    each.add("blockd_volume_bytes", "Bytes read or written", |(kind, totals)| {
         (kind != Kind::Flush).then_some(Counter(totals.bytes))
     });
-    add("blockd_volume_errors", "Failed requests", |_, totals| Some(Counter(totals.errors)));
-    add("blockd_volume_request_duration_seconds", "Latency of requests", |_, totals| Some(histogram(totals)));
-    let mut add = |name, help, value: fn(&Series) -> Value| {
-        page.add_family(name, help, volumes.iter().map(|series| (labels(series), value(series))));
-    };
-    add("blockd_volume_requests_in_flight", "Requests that have not completed", |s| {
-        Gauge(s.in_flight.into())
+    each.counter("blockd_volume_errors", "Failed requests", |(_, totals)| totals.errors);
+    each.add("blockd_volume_request_duration_seconds", "Latency of requests", |(_, totals)| {
+        histogram(totals)
     });
-    add("blockd_volume_oldest_request_age_seconds", "Age of the oldest request in flight", |series| {
+    let mut each = page.group(volumes.iter().map(|series| (labels(series), series)));
+    each.gauge("blockd_volume_requests_in_flight", "Requests that have not completed", |s| {
+        u64::from(s.in_flight)
+    });
+    each.add("blockd_volume_oldest_request_age_seconds", "Age of the oldest request in flight", |series| {
         FloatGauge(seconds(series.oldest_request.0))
     });
 }
 
 fn add_limits(page: &mut Page, volumes: &[Series]) {
-    let mut add = |name, help, value: fn(&Series) -> Option<Value>| {
-        let limited = volumes.iter().filter(|s| s.limits.is_limited() || s.throttled_requests > 0);
-        page.add_family(
-            name,
-            help,
-            limited.filter_map(|s| Some((vec![("volume", s.volume.clone())], value(s)?))),
-        );
-    };
-    add("blockd_volume_limit_iops", "Limit on requests per second", |s| {
+    let limited = volumes.iter().filter(|s| s.limits.is_limited() || s.throttled_requests > 0);
+    let mut each = page.group(limited.map(|s| (vec![("volume", s.volume.clone())], s)));
+    each.add("blockd_volume_limit_iops", "Limit on requests per second", |s| {
         (s.limits.iops > 0).then_some(Gauge(s.limits.iops))
     });
-    add("blockd_volume_limit_bytes_per_second", "Limit on throughput", |s| {
+    each.add("blockd_volume_limit_bytes_per_second", "Limit on throughput", |s| {
         (s.limits.bytes_per_second > 0).then_some(Gauge(s.limits.bytes_per_second))
     });
-    add("blockd_volume_throttled_requests", "Requests that waited for a limit", |s| {
-        Some(Counter(s.throttled_requests))
+    each.counter("blockd_volume_throttled_requests", "Requests that waited for a limit", |s| {
+        s.throttled_requests
     });
-    add("blockd_volume_throttled_seconds", "Sum of the waits for a limit", |s| {
-        Some(FloatCounter(s.throttled_seconds))
+    each.add("blockd_volume_throttled_seconds", "Sum of the waits for a limit", |s| {
+        FloatCounter(s.throttled_seconds)
     });
 }
 
@@ -177,31 +159,29 @@ fn drive_labels(path: &str, id: u64) -> Labels {
 }
 
 fn add_drives(page: &mut Page, drives: &[DriveReport], snapshot: &ClusterSnapshot) {
-    let mut add = |name, help, value: fn(&DriveReport) -> Value| {
-        page.add_family(name, help, drives.iter().map(|d| (drive_labels(&d.path, d.drive), value(d))));
-    };
-    add("blockd_drive_capacity_bytes", "Size of the drive", |d| Gauge(d.capacity));
-    add("blockd_drive_serving", "1 if the drive is serving", |d| Gauge(d.is_serving().into()));
-    add("blockd_drive_reads", "Read operations", |d| Counter(d.counts.reads));
-    add("blockd_drive_writes", "Write operations", |d| Counter(d.counts.writes));
-    add("blockd_drive_flushes", "Flush operations", |d| Counter(d.counts.flushes));
-    add("blockd_drive_read_bytes", "Bytes read", |d| Counter(d.counts.bytes_read));
-    add("blockd_drive_written_bytes", "Bytes written", |d| Counter(d.counts.bytes_written));
-    add("blockd_drive_data_written_bytes", "Bytes of replica data written", |d| {
-        Counter(d.journal.data_bytes)
+    let mut each = page.group(drives.iter().map(|d| (drive_labels(&d.path, d.drive), d)));
+    each.gauge("blockd_drive_capacity_bytes", "Size of the drive", |d| d.capacity);
+    each.gauge("blockd_drive_serving", "1 if the drive is serving", |d| u64::from(d.is_serving()));
+    each.counter("blockd_drive_reads", "Read operations", |d| d.counts.reads);
+    each.counter("blockd_drive_writes", "Write operations", |d| d.counts.writes);
+    each.counter("blockd_drive_flushes", "Flush operations", |d| d.counts.flushes);
+    each.counter("blockd_drive_read_bytes", "Bytes read", |d| d.counts.bytes_read);
+    each.counter("blockd_drive_written_bytes", "Bytes written", |d| d.counts.bytes_written);
+    each.counter("blockd_drive_data_written_bytes", "Bytes of replica data written", |d| {
+        d.journal.data_bytes
     });
-    add("blockd_drive_write_through", "1 if guests' flushes need not wait for the drive", |d| {
-        Gauge(d.journal.write_through.into())
+    each.gauge("blockd_drive_write_through", "1 if guests' flushes need not wait for the drive", |d| {
+        u64::from(d.journal.write_through)
     });
-    add("blockd_drive_journal_bytes", "Size of the journal", |d| Gauge(d.journal.size_bytes));
-    add("blockd_drive_journal_used_bytes", "Journal space in use", |d| Gauge(d.journal.used_bytes));
-    add("blockd_drive_bad_blocks", "Bad blocks that are not repaired yet", |d| {
-        Gauge(d.corruption.bad_blocks)
+    each.gauge("blockd_drive_journal_bytes", "Size of the journal", |d| d.journal.size_bytes);
+    each.gauge("blockd_drive_journal_used_bytes", "Journal space in use", |d| d.journal.used_bytes);
+    each.gauge("blockd_drive_bad_blocks", "Bad blocks that are not repaired yet", |d| {
+        d.corruption.bad_blocks
     });
-    add("blockd_drive_bad_blocks_found", "Bad blocks detected", |d| Counter(d.corruption.found_blocks));
-    add("blockd_drive_bad_blocks_repaired", "Bad blocks repaired", |d| Counter(d.corruption.repaired_blocks));
-    add("blockd_drive_scrubbed_bytes", "Bytes verified by the scrub", |d| {
-        Counter(d.corruption.scrubbed_bytes)
+    each.counter("blockd_drive_bad_blocks_found", "Bad blocks detected", |d| d.corruption.found_blocks);
+    each.counter("blockd_drive_bad_blocks_repaired", "Bad blocks repaired", |d| d.corruption.repaired_blocks);
+    each.counter("blockd_drive_scrubbed_bytes", "Bytes verified by the scrub", |d| {
+        d.corruption.scrubbed_bytes
     });
     let reported = snapshot.whole_drives();
     let used = reported.iter().map(|d| (drive_labels(&d.path, d.drive.0), Gauge(d.used)));
@@ -210,48 +190,37 @@ fn add_drives(page: &mut Page, drives: &[DriveReport], snapshot: &ClusterSnapsho
     let scrubs =
         scrubs.map(|d| (drive_labels(&d.path, d.drive.0), FloatGauge(f64::from(d.scrub_percent) / 100.0)));
     page.add_family("blockd_drive_scrub_progress_ratio", "Progress of the current scrub pass", scrubs);
-    let latencies =
-        |d: &DriveReport| by_kind(&drive_labels(&d.path, d.drive), &d.completed, |_, t| Some(histogram(t)));
-    let latencies = drives.iter().flat_map(latencies);
-    page.add_family(
-        "blockd_drive_operation_duration_seconds",
-        "Latency of the drive's operations",
-        latencies,
-    );
+    let mut each =
+        page.group(drives.iter().flat_map(|d| by_kind(drive_labels(&d.path, d.drive), &d.completed)));
+    let help = "Latency of the drive's operations";
+    each.add("blockd_drive_operation_duration_seconds", help, |(_, totals)| histogram(totals));
 }
 
 fn add_device_health(page: &mut Page, drives: &[DriveReport], snapshot: &ClusterSnapshot) {
-    let mut add = |name, help, value: fn(&DeviceHealth) -> Option<Value>| {
-        let series = |drive: &DriveReport| {
-            Some((
-                drive_labels(&drive.path, drive.drive),
-                value(snapshot.health.get(&DriveId(drive.drive))?)?,
-            ))
-        };
-        page.add_family(name, help, drives.iter().filter_map(series));
-    };
-    add("blockd_drive_smart_passed", "0 if the device predicts its failure", |h| {
+    let known = drives.iter().filter_map(|d| Some((d, snapshot.health.get(&DriveId(d.drive))?)));
+    let mut each = page.group(known.map(|(d, health)| (drive_labels(&d.path, d.drive), health)));
+    each.add("blockd_drive_smart_passed", "0 if the device predicts its failure", |h| {
         Some(Gauge(h.passed?.into()))
     });
-    add("blockd_drive_wear_ratio", "Used part of the rated endurance", |h| h.wear_ratio.map(FloatGauge));
-    add("blockd_drive_media_errors", "Unrecoverable media errors", |h| h.media_errors.map(Counter));
-    add("blockd_drive_temperature_celsius", "Device temperature", |h| h.temperature_celsius.map(FloatGauge));
+    each.add("blockd_drive_wear_ratio", "Used part of the rated endurance", |h| h.wear_ratio.map(FloatGauge));
+    each.add("blockd_drive_media_errors", "Unrecoverable media errors", |h| h.media_errors.map(Counter));
+    each.add("blockd_drive_temperature_celsius", "Device temperature", |h| {
+        h.temperature_celsius.map(FloatGauge)
+    });
 }
 
 fn add_links(page: &mut Page, node: NodeId, status: &Status, snapshot: &ClusterSnapshot) {
-    let mut add = |name, help, value: fn(bool, PeerTraffic) -> Option<Value>| {
-        let series = snapshot.nodes.iter().filter(|peer| peer.node != node).filter_map(|peer| {
-            let traffic = status.peers.get(&peer.node).copied().unwrap_or_default();
-            Some((vec![("peer", peer.name.clone())], value(snapshot.reaches.contains(&peer.node), traffic)?))
-        });
-        page.add_family(name, help, series);
-    };
-    add("blockd_link_up", "1 if the connection to the peer works", |is_up, _| Some(Gauge(is_up.into())));
-    add("blockd_link_round_trip_seconds", "Shortest recent round trip to the peer", |_, traffic| {
+    let peers = snapshot.nodes.iter().filter(|peer| peer.node != node).map(|peer| {
+        let traffic = status.peers.get(&peer.node).copied().unwrap_or_default();
+        (vec![("peer", peer.name.clone())], (snapshot.reaches.contains(&peer.node), traffic))
+    });
+    let mut each = page.group(peers);
+    each.gauge("blockd_link_up", "1 if the connection to the peer works", |(is_up, _)| u64::from(is_up));
+    each.add("blockd_link_round_trip_seconds", "Shortest recent round trip to the peer", |(_, traffic)| {
         Some(FloatGauge(traffic.round_trip?.as_secs_f64()))
     });
-    add("blockd_link_sent_bytes", "Bytes sent to the peer", |_, traffic| Some(Counter(traffic.sent)));
-    add("blockd_link_received_bytes", "Bytes received from the peer", |_, t| Some(Counter(t.received)));
+    each.counter("blockd_link_sent_bytes", "Bytes sent to the peer", |(_, traffic)| traffic.sent);
+    each.counter("blockd_link_received_bytes", "Bytes received from the peer", |(_, t)| t.received);
 }
 
 fn add_sessions(page: &mut Page, status: &Status, sessions: &[SessionStatus]) {
@@ -263,11 +232,13 @@ fn add_sessions(page: &mut Page, status: &Status, sessions: &[SessionStatus]) {
         let volume = status.session_names.get(&session.branch).cloned().unwrap_or_default();
         vec![("branch", session.branch.0.to_string()), ("volume", volume)]
     };
-    let mut add = |name, help, value: fn(&SessionStatus) -> u64| {
-        page.add_family(name, help, sessions.iter().map(|session| (labels(session), Gauge(value(session)))));
-    };
-    add("blockd_session_degraded_chunks", "Chunks with a replica out of sync", |s| s.degraded_chunks.into());
-    add("blockd_session_resync_remaining_bytes", "Bytes still to compare or transfer", |s| s.resync_left);
+    let mut each = page.group(sessions.iter().map(|session| (labels(session), session)));
+    each.gauge("blockd_session_degraded_chunks", "Chunks with a replica out of sync", |s| {
+        u64::from(s.degraded_chunks)
+    });
+    each.gauge("blockd_session_resync_remaining_bytes", "Bytes still to compare or transfer", |s| {
+        s.resync_left
+    });
 
     let waiting = |mut labels: Labels, reason: &str| {
         labels.push(("reason", reason.into()));
@@ -286,12 +257,14 @@ fn add_sessions(page: &mut Page, status: &Status, sessions: &[SessionStatus]) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use api::v1::DeviceHealth;
     use proto::Span;
     use proto::qos::Limits;
+    use shard::net::PeerTraffic;
 
     const LIMITS: Limits = Limits { iops: 3000, bytes_per_second: 125_000_000, burst_ms: 0 };
 
-    fn drive(path: &str, state: &'static str) -> DriveReport {
+    fn drive(path: &str, state: api::v1::MountState) -> DriveReport {
         DriveReport {
             drive: 7,
             path: path.into(),
@@ -299,7 +272,7 @@ mod tests {
             state,
             reason: String::new(),
             state_age: std::time::Duration::ZERO,
-            counts: crate::shard::drives::DriveCounts::default(),
+            counts: shard::status::DriveCounts::default(),
             completed: IoCounters::default(),
             journal: node::JournalUsage { used_bytes: 3, size_bytes: 9, ..Default::default() },
             corruption: node::CorruptionCounters {
@@ -371,7 +344,7 @@ mod tests {
     /// Renders a page on which every metric has at least one time series.
     fn full_page() -> String {
         let mut status = Status {
-            exports: vec![crate::control::ExportStatus {
+            exports: vec![shard::status::ExportStatus {
                 volume: "v1".into(),
                 branch: Some(proto::BranchId(3)),
                 clients: 2,
@@ -403,7 +376,10 @@ mod tests {
             NodeId(1),
             5000,
             &status,
-            &[drive("/dev/a\"b", "serving"), drive("/dev/c", "rolled-back")],
+            &[
+                drive("/dev/a\"b", api::v1::MountState::Serving),
+                drive("/dev/c", api::v1::MountState::RolledBack),
+            ],
             &snapshot,
         )
     }

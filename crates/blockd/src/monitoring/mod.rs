@@ -16,7 +16,7 @@ use crate::control::member::Member;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use tokio::runtime::Handle;
 
 /// The usual port of `metrics_address`.
@@ -32,10 +32,6 @@ pub struct Setup {
     pub drive_health_file: PathBuf,
 }
 
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Starts the tasks and the thread, which run until the process exits. Call it on the control thread.
 ///
 /// # Errors
@@ -46,7 +42,7 @@ pub fn start(member: &Arc<Member>, setup: Setup) -> io::Result<()> {
     let (listener, metrics_address) = setup.metrics_port.unzip();
     let listener = {
         let _context = worker.enter();
-        listener.map(crate::net::accept::bounded).transpose()
+        listener.map(shard::net::accept::bounded).transpose()
     };
     let run = move || runtime.block_on(std::future::pending::<()>());
     std::thread::Builder::new().name("monitoring".into()).spawn(run)?;

@@ -3,15 +3,16 @@
 //! A report describes only its own interval, so a lost one is not repeated. The exception is the space per branch,
 //! which the leader keeps until it changes.
 
-use super::locked;
 use super::window::Windows;
 use crate::control::member::{ClusterSnapshot, Member};
-use crate::control::{Status, ToShard, cache, pools};
-use crate::net::PeerTraffic;
-use crate::shard::status::ShardStatus;
+use crate::control::{cache, pools};
 use api::telemetry::REPORT_INTERVAL;
 use api::v1::{LinkActivity, NodeReport, ShardActivity, SpaceReport};
+use platform::locked;
 use proto::{DriveId, NodeId, Span, Time};
+use shard::net::PeerTraffic;
+use shard::status::{ShardStatus, Status};
+use shard::to_shard::ToShard;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};

@@ -1,9 +1,9 @@
 //! Turns the shard's ever-growing counters into the totals of the last report interval and the last minute.
 
-use crate::control::Status;
-use crate::counters::IoCounters;
 use api::v1::{DriveActivity, IoTotals, VolumeActivity};
 use proto::{Span, Time};
+use shard::counters::IoCounters;
+use shard::status::Status;
 use std::collections::{BTreeMap, VecDeque};
 
 /// A window keeps this many copies, which are this far apart. The oldest is then 45 to 60 seconds old.
@@ -70,7 +70,7 @@ impl Windows {
     /// Like [`Windows::advance_volumes`], for all drives that have been mounted. It does not set their `health`.
     pub fn advance_drives(&mut self, status: &Status, period: Span) -> Vec<DriveActivity> {
         let mut known = std::mem::take(&mut self.drives);
-        let advance = |drive: &crate::control::DriveStatus| {
+        let advance = |drive: &shard::status::DriveStatus| {
             let mut window = Window::resume(known.remove(&drive.drive), drive.added);
             let io = window.advance(status.now, period, &drive.completed);
             let recent = window.recent(status.now, &drive.completed);
@@ -78,7 +78,7 @@ impl Windows {
             DriveActivity { drive: drive.drive, io: Some(io), recent: Some(recent), health: None }
         };
         let slices = status.drives.iter().filter(|drive| drive.drive != 0).map(advance).collect();
-        crate::device::slices::fold(
+        shard::device::slices::fold(
             slices,
             |activity: &DriveActivity| proto::DriveId(activity.drive),
             |whole, slice| {
@@ -115,7 +115,7 @@ fn add_totals(sum: &mut IoTotals, more: IoTotals) {
     }
 }
 
-fn activity(series: &crate::export::statistics::Series, io: IoTotals) -> VolumeActivity {
+fn activity(series: &shard::export::statistics::Series, io: IoTotals) -> VolumeActivity {
     VolumeActivity {
         volume: series.volume.clone(),
         io: Some(io),
@@ -127,7 +127,7 @@ fn activity(series: &crate::export::statistics::Series, io: IoTotals) -> VolumeA
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::counters::Kind;
+    use shard::counters::Kind;
 
     #[test]
     fn reports_have_each_request_once_and_recent_totals_cover_about_a_minute() {

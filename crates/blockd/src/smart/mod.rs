@@ -108,7 +108,7 @@ fn listed_drives(list: &Path) -> io::Result<BTreeMap<DriveId, PathBuf>> {
 pub fn collect(state_dir: &Path, file: &Path, disks: &Disks) -> anyhow::Result<Vec<String>> {
     let list = state_dir.join(crate::state_dir::DRIVES);
     let drives = listed_drives(&list).with_context(|| format!("cannot read {}", list.display()))?;
-    let drives = crate::device::slices::fold(drives.into_iter().collect(), |(id, _)| *id, |_, _| {});
+    let drives = shard::device::slices::fold(drives.into_iter().collect(), |(id, _)| *id, |_, _| {});
     let drives: Vec<_> = drives.into_iter().map(|(drive, path)| (drive, disks.behind(&path))).collect();
     let readings =
         smartctl::read_all(drives.iter().filter_map(|(_, disk)| disk.clone()).collect::<BTreeSet<_>>())

@@ -3,11 +3,11 @@
 //! The `store` crate plans the layout and the writes, and this module executes the plan with blocking I/O. A
 //! drive that holds recognizable data is never formatted unless the operator forces it.
 
-use crate::device::slices::{self, Reader};
-use crate::device::{self, Access, DeviceError, Drive, signature};
 use proto::limits::{BLOCK, DRIVE_MIN};
 use proto::text::format_size;
 use proto::{ClusterId, DriveId, NodeId, PageBuf};
+use shard::device::slices::{self, Reader};
+use shard::device::{self, Access, DeviceError, Drive, signature};
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -170,7 +170,7 @@ fn existing_contents(file: &File, size: u64) -> io::Result<Option<String>> {
     if size >= SUPERBLOCK_BYTES
         && let Ok(found) = read_superblock(file)?
     {
-        let cluster = crate::config::format_cluster(found.cluster);
+        let cluster = crate::state_dir::format_cluster(found.cluster);
         return Ok(Some(format!(
             "a blockd drive ({}) of node {} in cluster {cluster}",
             found.drive, found.node
@@ -187,11 +187,8 @@ pub fn read_superblock(file: &File) -> io::Result<Result<Superblock, Failure>> {
 
 fn newest_superblock(file: &Reader) -> io::Result<Result<Superblock, Failure>> {
     let pages = usize::try_from(SUPERBLOCK_PAGES).expect("a small constant");
-    let mut copies = [PageBuf::zeroed(pages), PageBuf::zeroed(pages)];
-    for (slot, copy) in (0_u8..).zip(&mut copies) {
-        file.read_exact_at(copy.bytes_mut(), Layout::superblock(slot))?;
-    }
-    Ok(superblock::newest([copies[0].bytes(), copies[1].bytes()]).map(|(_, s)| s))
+    let read = |slot| file.read_pages(Layout::superblock(slot), pages);
+    Ok(superblock::newest([read(0)?.bytes(), read(1)?.bytes()]).map(|(_, s)| s))
 }
 
 /// The reason why a drive's superblock could not be read.

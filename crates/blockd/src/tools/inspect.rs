@@ -4,12 +4,12 @@
 //! The structures are decoded directly, without mounting the store, so this also works on drives that blockd
 //! rejects. `docs/internals/disk-format.md` describes them.
 
-use crate::device::Drive;
-use crate::device::slices::{self, Reader};
-use crate::tools::format::{SuperblockError, drive_superblock};
-use proto::DriveId;
+use crate::tools::format::drive_superblock;
+use anyhow::Context;
 use proto::limits::BLOCK;
 use serde_json::{Value, json};
+use shard::device::Drive;
+use shard::device::slices::{self, Reader};
 use std::collections::BTreeMap;
 use std::io;
 use store::format::entry;
@@ -19,33 +19,20 @@ use store::format::page::{
     extent_at, newest_slot, slot_at,
 };
 use store::format::superblock::Superblock;
-use store::layout::Layout;
-
-/// The reason why a drive could not be inspected.
-#[derive(Debug, thiserror::Error)]
-pub enum InspectError {
-    /// Reading failed.
-    #[error(transparent)]
-    Io(#[from] io::Error),
-    /// The drive has no usable superblock.
-    #[error(transparent)]
-    Drive(#[from] SuperblockError),
-    /// The drive has only this many slices.
-    #[error("there is no such slice; the drive has {0}, and they are numbered from 0")]
-    NoSlice(u8),
-}
 
 /// Number of table or record pages read per I/O. Each page has two slots on disk.
-const READ_BATCH_PAGES: u64 = 128;
+const READ_BATCH_PAGES: usize = 128;
 
 /// Returns the metadata of one slice of the drive as JSON. Damaged record and table pages are listed in the result.
 ///
 /// # Errors
 /// Fails if the drive cannot be read or has no valid superblock.
-pub fn inspect(drive: Drive, slice: u8) -> Result<Value, InspectError> {
+pub fn inspect(drive: Drive, slice: u8) -> anyhow::Result<Value> {
     let (first, size) = (drive_superblock(&drive)?, drive.size);
     let drive = slices::split(drive, &first)?.into_iter().nth(slice.into());
-    let drive = drive.ok_or(InspectError::NoSlice(first.slice_count()))?;
+    let drive = drive.with_context(|| {
+        format!("there is no such slice; the drive has {}, and they are numbered from 0", first.slice_count())
+    })?;
     let (file, superblock) = (Reader::new(&drive)?, drive_superblock(&drive)?);
     let (records, bad_records) = records(&file, &superblock)?;
     Ok(json!({
@@ -64,7 +51,7 @@ pub fn inspect(drive: Drive, slice: u8) -> Result<Value, InspectError> {
 fn describe_superblock(superblock: &Superblock) -> Value {
     let layout = &superblock.layout;
     json!({
-        "cluster": crate::config::format_cluster(superblock.cluster),
+        "cluster": crate::state_dir::format_cluster(superblock.cluster),
         "node": superblock.node.0,
         "drive": superblock.drive.to_string(),
         "slice": superblock.slice.map_or(0, |slice| slice.index),
@@ -95,50 +82,45 @@ fn describe_superblock(superblock: &Superblock) -> Value {
     })
 }
 
-/// Calls `each` for every page of a zone with the page's index and the body of its newest slot. The body is
-/// `None` if both slots are damaged. `at` maps a page index to its byte offset.
+/// Calls `each` for every page of a zone with the page's index and the body of its newest slot. Returns the indexes
+/// of the pages in which both slots are damaged.
 fn pages(
     file: &Reader,
-    drive: DriveId,
+    superblock: &Superblock,
     zone: Zone,
-    (count, at): (u64, impl Fn(u64) -> u64),
-    mut each: impl FnMut(u64, Option<&[u8]>),
-) -> io::Result<()> {
-    let mut page = 0;
-    while page < count {
-        let page_count = READ_BATCH_PAGES.min(count - page);
-        let buf = file.read_pages(at(page), usize::try_from(2 * page_count).expect("a small batch"))?;
+    mut each: impl FnMut(u64, &[u8]),
+) -> io::Result<Vec<u64>> {
+    let layout = &superblock.layout;
+    let count = if zone == Zone::Table { layout.table_pages } else { layout.record_pages };
+    let mut damaged = Vec::new();
+    for page in (0..count).step_by(READ_BATCH_PAGES) {
+        let buf =
+            file.read_pages(layout.page(zone, page, 0), 2 * (page..count).take(READ_BATCH_PAGES).count())?;
         for (index, both) in (page..).zip(buf.bytes().chunks_exact(2 * BLOCK)) {
-            each(index, newest_slot(both, zone, drive, index).map(|(_, _, body)| body));
+            match newest_slot(both, zone, superblock.drive, index) {
+                Some((_, _, body)) => each(index, body),
+                None => damaged.push(index),
+            }
         }
-        page += page_count;
     }
-    Ok(())
+    Ok(damaged)
 }
 
 /// Returns all records, and the indexes of the damaged record pages.
 fn records(file: &Reader, superblock: &Superblock) -> io::Result<(Vec<Value>, Vec<u64>)> {
-    let layout: &Layout = &superblock.layout;
-    let (mut found, mut damaged) = (Vec::new(), Vec::new());
-    pages(
-        file,
-        superblock.drive,
-        Zone::Records,
-        (layout.record_pages, |p| layout.record_page(p, 0)),
-        |index, body| {
-            let Some(body) = body else { return damaged.push(index) };
-            for at in 0..RECORDS_PER_PAGE {
-                match slot_at(body, at) {
-                    Some(Slot::Empty) => {}
-                    Some(Slot::Branch(record)) => found.push(branch(&record)),
-                    Some(Slot::Replica(record)) => found.push(replica(&record)),
-                    Some(Slot::Retention(window)) => found.push(retention_window(&window)),
-                    Some(Slot::Zeroes(window)) => found.push(zeroes(&window)),
-                    None => found.push(json!({ "kind": "unknown", "page": index, "slot": at })),
-                }
+    let mut found = Vec::new();
+    let damaged = pages(file, superblock, Zone::Records, |index, body| {
+        for at in 0..RECORDS_PER_PAGE {
+            match slot_at(body, at) {
+                Some(Slot::Empty) => {}
+                Some(Slot::Branch(record)) => found.push(branch(&record)),
+                Some(Slot::Replica(record)) => found.push(replica(&record)),
+                Some(Slot::Retention(window)) => found.push(retention_window(&window)),
+                Some(Slot::Zeroes(window)) => found.push(zeroes(&window)),
+                None => found.push(json!({ "kind": "unknown", "page": index, "slot": at })),
             }
-        },
-    )?;
+        }
+    })?;
     Ok((found, damaged))
 }
 
@@ -213,33 +195,17 @@ fn replica(record: &ReplicaRecord) -> Value {
 }
 
 fn table(file: &Reader, superblock: &Superblock) -> io::Result<Value> {
-    let layout = &superblock.layout;
-    let (mut used, mut damaged) = (0_u64, Vec::new());
     let mut per_branch: BTreeMap<u64, u64> = BTreeMap::new();
-    pages(
-        file,
-        superblock.drive,
-        Zone::Table,
-        (layout.table_pages, |p| layout.table_page(p, 0)),
-        |index, body| {
-            let Some(body) = body else { return damaged.push(index) };
-            for at in 0..TABLE_PER_PAGE {
-                let extent = extent_at(body, at);
-                if !extent.is_free() {
-                    used += 1;
-                    *per_branch.entry(extent.branch.get()).or_default() += 1;
-                }
-            }
-        },
-    )?;
-    let branches: Vec<Value> = per_branch
-        .into_iter()
-        .map(|(branch, extents)| json!({ "branch": branch, "extents": extents }))
-        .collect();
+    let damaged = pages(file, superblock, Zone::Table, |_, body| {
+        for extent in (0..TABLE_PER_PAGE).map(|at| extent_at(body, at)).filter(|extent| !extent.is_free()) {
+            *per_branch.entry(extent.branch.get()).or_default() += 1;
+        }
+    })?;
+    let branches = per_branch.iter().map(|(branch, extents)| json!({ "branch": branch, "extents": extents }));
     Ok(json!({
-        "extents": layout.extents,
-        "used": used,
-        "branches": branches,
+        "extents": superblock.layout.extents,
+        "used": per_branch.values().sum::<u64>(),
+        "branches": Vec::from_iter(branches),
         "damaged_pages": damaged,
     }))
 }

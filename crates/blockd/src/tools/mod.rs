@@ -4,3 +4,4 @@
 pub mod format;
 pub mod inspect;
 pub mod salvage;
+pub mod scan;

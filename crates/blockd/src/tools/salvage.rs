@@ -10,16 +10,19 @@
 //! The result is known to be current only if every in-sync replica was read. Otherwise the [`Report`] marks
 //! the range as stale. See `docs/guides/salvage.md`.
 
-use crate::device::slices::{self, Reader};
-use crate::device::{Access, Drive, READ_ONLY_LOCK_WAIT, open};
 use crate::state_dir::boot_id;
+use anyhow::{Context, bail};
 use proto::inventory::{BranchInventory, ReplicaInventory};
 use proto::keys::{Cipher, DataKeyId};
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT, EXTENT, LINEAGE_BITS, SLICES_MAX};
 use proto::message::View;
 use proto::record::Checksum;
-use proto::{BranchId, ChunkIndex, ClusterId, DriveId, Epoch, Generation, Generations, Geometry};
-use proto::{CommitIndex, Member, MountId, NodeId, PageBuf, Time, Version, VolumeLabel};
+use proto::{
+    BranchId, ChunkIndex, ClusterId, CommitIndex, DriveId, Epoch, Generation, Generations, Geometry, Member,
+    MountId, NodeId, PageBuf, Time, Version, VolumeLabel,
+};
+use shard::device::slices::{self, Reader};
+use shard::device::{Access, Drive, READ_ONLY_LOCK_WAIT, open};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
@@ -36,44 +39,6 @@ use store::{Effect, MountParams, Store};
 /// Maximum number of drives in one run, counting each slice. Sets of drives are stored as 128-bit masks.
 pub const DRIVES_MAX: usize = 128;
 const BLOCKS: usize = BLOCKS_PER_EXTENT as usize;
-
-/// The reason why a salvage could not run.
-#[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the error messages explain the fields")]
-pub enum SalvageError {
-    /// No drive is readable. Holds one error per drive.
-    #[error("none of the drives can be read:{}", .0.iter().map(|b| format!("\n  {b}")).collect::<String>())]
-    NoDrive(Vec<String>),
-    /// The drives belong to at least these two clusters.
-    #[error("the drives belong to different clusters: {0} and {1}")]
-    Clusters(String, String),
-    /// More than [`DRIVES_MAX`] drives were given.
-    #[error("{0} drives or slices were given, but at most {DRIVES_MAX} are supported")]
-    TooMany(usize),
-    /// No volume or branch has this name.
-    #[error("no volume \"{0}\" is on these drives. Omit the volume name to list all volumes")]
-    Unknown(String),
-    /// Several volumes have had this name.
-    #[error("several volumes have had the name \"{name}\": {ids}. Select one by its id")]
-    Ambiguous { name: String, ids: String },
-    #[error(
-        "{name} is no longer a volume, and its last state is partly erased. Select a retained generation \
-         with --generation: {kept}"
-    )]
-    /// The branch is no longer a volume, so only its retained generations are complete.
-    NotAVolume { name: String, kept: String },
-    /// The requested generation is not retained.
-    #[error("volume \"{name}\" does not retain generation {generation}; its retained generations are {kept}")]
-    Generation { name: String, generation: u32, kept: String },
-    /// The volume needs a data key that was not supplied.
-    #[error(
-        "volume \"{name}\" is encrypted with key {key}. Use --keys with a file from `blockctl key export` that contains it"
-    )]
-    KeyMissing { name: String, key: DataKeyId },
-    /// The image could not be written, or the boot id could not be read.
-    #[error(transparent)]
-    Io(#[from] io::Error),
-}
 
 /// A drive and the store that was mounted on it.
 struct Source {
@@ -204,13 +169,10 @@ fn mount_store(drive: &Drive, file: &Reader, mut store: Store, strict: bool) -> 
         }
         let (io, op) = pending_io.pop().expect("a mounting store always has I/O pending");
         let result = match op {
-            IoOp::Read { offset, blocks } if strict => {
-                let mut buf = PageBuf::zeroed(blocks as usize);
-                match file.read_exact_at(buf.bytes_mut(), offset) {
-                    Ok(()) => IoResult::Read(buf.freeze()),
-                    Err(e) => IoResult::Failed(e.raw_os_error().unwrap_or(libc::EIO)),
-                }
-            }
+            IoOp::Read { offset, blocks } if strict => match file.read_pages(offset, blocks as usize) {
+                Ok(buf) => IoResult::Read(buf.freeze()),
+                Err(e) => IoResult::Failed(e.raw_os_error().unwrap_or(libc::EIO)),
+            },
             IoOp::Read { offset, blocks } => IoResult::Read(read(file, offset, blocks as usize).freeze()),
             IoOp::Write { .. } => IoResult::Written,
             IoOp::Discard { .. } => IoResult::Discarded,
@@ -284,7 +246,7 @@ impl Salvage {
     ///
     /// # Errors
     /// Fails if no drive is usable, if the drives belong to different clusters, or if there are too many.
-    pub fn open(paths: &[PathBuf]) -> Result<Salvage, SalvageError> {
+    pub fn open(paths: &[PathBuf]) -> anyhow::Result<Salvage> {
         let boot = boot_id()?;
         let (mut sources, mut unreadable, mut cluster) = (Vec::new(), Vec::new(), None);
         let mut drives = Vec::new();
@@ -295,22 +257,23 @@ impl Salvage {
             }
         }
         if drives.len() > DRIVES_MAX {
-            return Err(SalvageError::TooMany(drives.len()));
+            bail!("{} drives or slices were given, but at most {DRIVES_MAX} are supported", drives.len());
         }
         for drive in drives {
             match Source::open(drive, boot) {
                 Ok((owner, source)) => {
                     let first = *cluster.get_or_insert(owner);
                     if first != owner {
-                        let [a, b] = [first, owner].map(crate::config::format_cluster);
-                        return Err(SalvageError::Clusters(a, b));
+                        let [a, b] = [first, owner].map(crate::state_dir::format_cluster);
+                        bail!("the drives belong to different clusters: {a} and {b}");
                     }
                     sources.push(source);
                 }
                 Err(reason) => unreadable.push(reason.to_string()),
             }
         }
-        let Some(cluster) = cluster else { return Err(SalvageError::NoDrive(unreadable)) };
+        let reasons: String = unreadable.iter().map(|reason| format!("\n  {reason}")).collect();
+        let cluster = cluster.with_context(|| format!("none of the drives can be read:{reasons}"))?;
         let branches = branches(&sources);
         Ok(Salvage { cluster, sources, branches, ciphers: BTreeMap::new(), unreadable })
     }
@@ -336,7 +299,7 @@ impl Salvage {
     ///
     /// # Errors
     /// Fails if nothing matches or if the name is ambiguous.
-    pub fn find(&self, name: &str) -> Result<&Branch, SalvageError> {
+    pub fn find(&self, name: &str) -> anyhow::Result<&Branch> {
         let mut named: Vec<&Branch> =
             self.branches().filter(|b| b.is_volume && b.label.name == name).collect();
         if named.iter().any(|b| !b.label.in_trash) {
@@ -344,13 +307,15 @@ impl Salvage {
         }
         match named[..] {
             [one] => Ok(one),
-            [] => {
-                let by_id = self.branches().find(|b| b.id.to_string() == name);
-                by_id.ok_or_else(|| SalvageError::Unknown(name.into()))
-            }
+            [] => self.branches().find(|b| b.id.to_string() == name).with_context(|| {
+                format!("no volume \"{name}\" is on these drives. Omit the volume name to list all volumes")
+            }),
             _ => {
                 let ids: Vec<String> = named.iter().map(|b| b.id.to_string()).collect();
-                Err(SalvageError::Ambiguous { name: name.into(), ids: ids.join(", ") })
+                bail!(
+                    "several volumes have had the name \"{name}\": {}. Select one by its id",
+                    ids.join(", ")
+                )
             }
         }
     }
@@ -386,19 +351,25 @@ impl Salvage {
         size: u64,
         out: &File,
         mut progress: impl FnMut(u64),
-    ) -> Result<Report, SalvageError> {
-        if let Some(g) = at.filter(|g| !branch.retained.contains(*g)) {
-            let kept = format_generations(&branch.retained);
-            return Err(SalvageError::Generation { name: branch.label.name.clone(), generation: g.0, kept });
+    ) -> anyhow::Result<Report> {
+        let Branch { id, label: VolumeLabel { name, .. }, .. } = branch;
+        let kept = format_generations(&branch.retained);
+        if let Some(Generation(g)) = at.filter(|g| !branch.retained.contains(*g)) {
+            bail!("volume \"{name}\" does not retain generation {g}; its retained generations are {kept}");
         }
         if at.is_none() && !branch.is_volume {
-            let kept = format_generations(&branch.retained);
-            return Err(SalvageError::NotAVolume { name: branch.id.to_string(), kept });
+            bail!(
+                "{id} is no longer a volume, and its last state is partly erased. Select a retained generation \
+                 with --generation: {kept}"
+            );
         }
         if let Some(key) =
             self.keys_needed(branch, at).into_iter().find(|key| !self.ciphers.contains_key(key))
         {
-            return Err(SalvageError::KeyMissing { name: branch.label.name.clone(), key });
+            bail!(
+                "volume \"{name}\" is encrypted with key {key}. Use --keys with a file from `blockctl key \
+                 export` that contains it"
+            );
         }
         out.set_len(size)?;
         let mut report = Report::default();

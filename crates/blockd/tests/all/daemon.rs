@@ -13,13 +13,13 @@ use api::v1::{
 };
 use api::v1::{Certificates, EnrollRequest, EnrollResponse, RenewRequest, RenewResponse};
 use blockd::config::{Config, LogFormat};
-use blockd::shard::StopOutcome;
 use blockd::startup;
 use blockd::tools::format::format;
 use common::{CLUSTER, FakeNode, Guest, SIZE, format_options};
 use nbd::client::{Event as ClientEvent, Goal};
 use proto::control::{MetaRequest, MetaResponse, NodeSummary, VolumeSummary, WatchUpdate};
 use proto::{BranchId, Geometry, NodeId, VolumeId};
+use shard::StopOutcome;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
@@ -67,11 +67,11 @@ struct FakeMetad {
     registered: Arc<Mutex<Vec<RegisterRequest>>>,
 }
 
-static AUTHORITY: LazyLock<pki::Authority> =
-    LazyLock::new(|| pki::Authority::create(proto::ClusterId(CLUSTER)).unwrap());
+static AUTHORITY: LazyLock<api::pki::Authority> =
+    LazyLock::new(|| api::pki::Authority::create(proto::ClusterId(CLUSTER)).unwrap());
 
-fn issue(subject: pki::Subject, public_key: &[u8]) -> Certificates {
-    let identity = pki::Identity { cluster: proto::ClusterId(CLUSTER), subject };
+fn issue(subject: api::pki::Subject, public_key: &[u8]) -> Certificates {
+    let identity = api::pki::Identity { cluster: proto::ClusterId(CLUSTER), subject };
     let expires = std::time::SystemTime::now() + Duration::from_secs(3600);
     let certificate = AUTHORITY.issue(&identity, public_key, &[], expires).unwrap().der().to_vec();
     Certificates { certificate, authorities: vec![AUTHORITY.certificate.der().to_vec()] }
@@ -79,8 +79,8 @@ fn issue(subject: pki::Subject, public_key: &[u8]) -> Certificates {
 
 /// Puts a join token for the metad at `address` into the state directory below `dir`.
 fn write_token(dir: &Path, address: String) {
-    let (authority, secret) = (AUTHORITY.certificate.fingerprint(), pki::Secret::generate());
-    let token = pki::Token { metads: vec![address], authority, secret, node_only: true };
+    let (authority, secret) = (AUTHORITY.certificate.fingerprint(), api::pki::Secret::generate());
+    let token = api::pki::Token { metads: vec![address], authority, secret, node_only: true };
     std::fs::create_dir_all(dir.join("state")).unwrap();
     std::fs::write(dir.join("state/join-token"), token.to_string()).unwrap();
 }
@@ -91,7 +91,7 @@ impl EnrollmentService for FakeMetad {
         if let Some(leader) = &self.leader {
             return Err(api::error::not_leader(Some(leader.clone())));
         }
-        let certificates = Some(issue(pki::Subject::Node(NodeId(5)), &request.get_ref().public_key));
+        let certificates = Some(issue(api::pki::Subject::Node(NodeId(5)), &request.get_ref().public_key));
         let members = vec![api::v1::MetadMember { address: self.address.clone(), ..Default::default() }];
         Ok(Response::new(EnrollResponse { certificates, members }))
     }
@@ -184,14 +184,16 @@ fn serve(leader: Option<String>) -> (String, Arc<Mutex<Vec<RegisterRequest>>>) {
     let address = listener.local_addr().unwrap().to_string();
     listener.set_nonblocking(true).unwrap();
     let metad = FakeMetad { leader, address: address.clone(), registered: Arc::default() };
-    let key = pki::Key::generate().unwrap();
-    let credential = api::enroll::credential(&issue(pki::Subject::Metad(1), &key.public_key()), key).unwrap();
+    let key = api::pki::Key::generate().unwrap();
+    let credential =
+        api::enroll::credential(&issue(api::pki::Subject::Metad(1), &key.public_key()), key).unwrap();
     let registered = metad.registered.clone();
     std::thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async move {
             let listener = tokio::net::TcpListener::from_std(listener).unwrap();
-            let acceptor = tokio_rustls::TlsAcceptor::from(pki::Tls::new(credential).unwrap().open_server());
+            let acceptor =
+                tokio_rustls::TlsAcceptor::from(api::pki::Tls::new(credential).unwrap().open_server());
             // A plain copy of each connection stands in for tonic's own TLS support.
             let (connections, incoming) = tokio::sync::mpsc::unbounded_channel::<std::io::Result<_>>();
             tokio::spawn(async move {
@@ -297,7 +299,7 @@ fn node_joins_serves_reports_status_and_stops_cleanly() {
         let status = client.status(BlockdStatusRequest {}).await.unwrap().into_inner();
         assert_eq!((status.node, status.process, status.data_address), (5, 1, data));
         assert_eq!((status.drives.len(), status.problems.len()), (1, 0));
-        assert_eq!((&*status.drives[0].state, &*status.drives[0].reason), ("serving", ""));
+        assert_eq!((&*status.drives[0].state().to_string(), &*status.drives[0].reason), ("serving", ""));
         assert!(client.sessions(BlockdSessionsRequest {}).await.is_ok());
         client.shutdown(ShutdownRequest { reason: "the test ends".into() }).await.unwrap();
     });

@@ -4,21 +4,21 @@
 use crate::common;
 
 use api::v1::RegisterRequest;
-use blockd::control::ToShard;
 use blockd::control::member::Member;
 use blockd::control::metad_client::MetadClient;
 use blockd::control::mount::add;
 use blockd::control::search::Search;
-use blockd::device::{self, Access};
-use blockd::net::Handshaker;
-use blockd::ring::Ring;
-use blockd::shard::mailbox::Mailbox;
-use blockd::shard::{Shard, StopOutcome};
 use blockd::state_dir::StateDir;
 use blockd::tools::format::{FormatOptions, format};
 use common::{CLUSTER, FakeNode, format_options};
 use node::DriveState;
 use proto::DriveId;
+use shard::device::{self, Access};
+use shard::mailbox::Mailbox;
+use shard::net::Handshaker;
+use shard::ring::Ring;
+use shard::to_shard::ToShard;
+use shard::{Shard, StopOutcome};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
@@ -33,7 +33,7 @@ struct TestShard {
 
 fn start(mount_results: Vec<DriveState>) -> TestShard {
     let (sender_tx, sender_rx) = mpsc::channel();
-    let tls = pki::Tls::new(crate::tls::node_credential(5)).unwrap();
+    let tls = api::pki::Tls::new(crate::tls::node_credential(5)).unwrap();
     let shard_tls = tls.clone();
     let thread = std::thread::spawn(move || {
         let (mailbox, wake) = Mailbox::new().unwrap();

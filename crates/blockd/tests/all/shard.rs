@@ -5,19 +5,20 @@
 use crate::common;
 use crate::tls::node_credential;
 
-use blockd::control::Status;
-use blockd::control::{ToControl, ToShard, VolumeQuery};
-use blockd::counters::Kind;
-use blockd::export::nbd::Limits;
-use blockd::net::{Handshaker, listener};
-use blockd::ring::Ring;
-use blockd::shard::mailbox::{Mailbox, Sender};
-use blockd::shard::{Shard, StopOutcome};
 use common::{FakeNode, Guest, SIZE};
 use nbd::client::{Command, Event as ClientEvent, Goal, Outcome};
 use proto::control::{MetaResponse, SnapshotInfo, VolumeSummary, WatchUpdate};
 use proto::limits::EXPORT_CREDIT_REQUESTS;
 use proto::{BranchId, Epoch, Geometry, Span, VolumeId};
+use shard::counters::Kind;
+use shard::export::nbd::Limits;
+use shard::mailbox::{Mailbox, Sender};
+use shard::net::{Handshaker, listener};
+use shard::ring::Ring;
+use shard::status::Status;
+use shard::to_control::{ToControl, VolumeQuery};
+use shard::to_shard::ToShard;
+use shard::{Shard, StopOutcome};
 use std::io::{Read, Write};
 use std::net::SocketAddr;
 use std::os::unix::net::UnixStream;
@@ -48,7 +49,7 @@ fn start_with(limits: Limits) -> TestShard {
     start_node(node_credential(5), true, limits)
 }
 
-pub fn start_node(credential: pki::Credential, encrypt: bool, limits: Limits) -> TestShard {
+pub fn start_node(credential: api::pki::Credential, encrypt: bool, limits: Limits) -> TestShard {
     let bind = || listener::tcp("127.0.0.1:0".parse().unwrap(), None).unwrap();
     let ((data_port, data), (nbd_port, nbd)) = (bind(), bind());
     let dir = tempfile::tempdir().unwrap();
@@ -74,7 +75,7 @@ pub fn start_node(credential: pki::Credential, encrypt: bool, limits: Limits) ->
             }
             _ => {}
         };
-        let tls = pki::Tls::new(credential).unwrap();
+        let tls = api::pki::Tls::new(credential).unwrap();
         let handshaker = Handshaker::start(tls, encrypt, data_port, Some(nbd_port), mail.clone()).unwrap();
         let mut shard = Shard::new(fake, Ring::new().unwrap(), (mailbox, wake), handshaker, control);
         shard.configure_exports("n5", limits);

@@ -3,13 +3,13 @@
 
 use crate::common::{CLUSTER, Guest};
 use crate::shard::{TestShard, start_node};
-use blockd::control::ToShard;
-use blockd::export::nbd::Limits;
+use api::pki::{Authority, Credential, Identity, Key, Subject};
 use client::nbd_client::{Client, Error, Settings};
-use pki::{Authority, Credential, Identity, Key, Subject};
 use proto::access::{AccessList, Grant, UserAccess};
 use proto::control::{NodeSummary, WatchUpdate};
 use proto::{ClusterId, NodeId, VolumeId};
+use shard::export::nbd::Limits;
+use shard::to_shard::ToShard;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::LazyLock;
@@ -116,9 +116,10 @@ fn established_link_survives_a_restored_metad_that_does_not_know_its_peer() {
 }
 
 fn probe(from: &Credential, to: u32, address: SocketAddr) -> api::v1::LinkProbe {
-    let (tls, runtime) = (pki::Tls::new(from.clone()).unwrap(), blockd::control::thread::runtime().unwrap());
+    let (tls, runtime) =
+        (api::pki::Tls::new(from.clone()).unwrap(), blockd::control::thread::runtime().unwrap());
     let deadline = tokio::time::Instant::now() + Duration::from_secs(60);
-    runtime.block_on(blockd::net::probe::probe(&tls, NodeId(to), address, deadline))
+    runtime.block_on(shard::net::probe::probe(&tls, NodeId(to), address, deadline))
 }
 
 #[test]
@@ -143,12 +144,12 @@ fn probes_are_served_only_for_members_and_never_reach_the_shard() {
 #[test]
 fn probe_recognizes_a_release_without_probes_and_limits_its_packets() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let (address, tls) = (listener.local_addr().unwrap(), pki::Tls::new(node_credential(5)).unwrap());
+    let (address, tls) = (listener.local_addr().unwrap(), api::pki::Tls::new(node_credential(5)).unwrap());
     let old_node = std::thread::spawn(move || {
         [(); 2].map(|()| {
             let mut socket = listener.accept().unwrap().0;
-            pki::rustls::ServerConnection::new(tls.server()).unwrap().complete_io(&mut socket).unwrap();
-            blockd::sys::tcp_info(&socket).unwrap().segment_size
+            api::pki::rustls::ServerConnection::new(tls.server()).unwrap().complete_io(&mut socket).unwrap();
+            shard::sys::tcp_info(&socket).unwrap().segment_size
         })
     });
     let result = probe(&node_credential(6), 5, address);

@@ -54,8 +54,7 @@ impl Cluster {
     ///
     /// Fails only for the reasons that [all methods](Cluster#errors) share.
     pub async fn list_projects(&self) -> Result<Vec<v1::Definition>> {
-        let response = self.control.call(v1::ListDefinitionsRequest {}, Rpc::list_projects).await?;
-        Ok(response.definitions)
+        Ok(self.control.call(v1::ListDefinitionsRequest {}, Rpc::list_projects).await?.definitions)
     }
 
     /// Creates a class.
@@ -94,7 +93,6 @@ impl Cluster {
     ///
     /// Fails only for the reasons that [all methods](Cluster#errors) share.
     pub async fn list_classes(&self) -> Result<Vec<v1::Definition>> {
-        let response = self.control.call(v1::ListDefinitionsRequest {}, Rpc::list_classes).await?;
-        Ok(response.definitions)
+        Ok(self.control.call(v1::ListDefinitionsRequest {}, Rpc::list_classes).await?.definitions)
     }
 }

@@ -3,6 +3,7 @@
 //! They only collect values. metad validates them, so the rules are the same for every client.
 
 use crate::v1;
+pub use api::v1::FailureDomain;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -114,7 +115,7 @@ impl Volume {
         Some(v1::VolumeConfig {
             properties: self.properties.clone(),
             labels: self.labels.clone(),
-            remove_labels: Vec::new(),
+            ..Default::default()
         })
     }
 }
@@ -188,15 +189,6 @@ impl Project {
     property_methods!();
 }
 
-/// How strictly the copies of a chunk are kept apart.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum FailureDomain {
-    /// They are on different nodes, and in different zones if there are enough.
-    Node,
-    /// They are in different zones.
-    Zone,
-}
-
 /// The destination of a move. The parts of the volume's placement that it does not set stay as they are.
 ///
 /// ```
@@ -221,11 +213,7 @@ impl Destination {
 
     /// Sets the failure domain.
     pub fn with_failure_domain(self, domain: FailureDomain) -> Destination {
-        let name = match domain {
-            FailureDomain::Node => "node",
-            FailureDomain::Zone => "zone",
-        };
-        Destination(v1::MoveVolumeRequest { failure_domain: name.into(), ..self.0 })
+        Destination(v1::MoveVolumeRequest { failure_domain: domain.into(), ..self.0 })
     }
 
     /// Sets the zones that may hold replicas. An empty list allows all zones.

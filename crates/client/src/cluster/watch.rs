@@ -141,7 +141,9 @@ impl Cluster {
     /// Fails if the caller's role is confined to a project.
     pub async fn watch_lifecycle_events(&self) -> Result<Watch<Event>> {
         let is_wanted = |event: &Result<Event>| {
-            std::future::ready(!matches!(event, Ok(event) if !event.kind.starts_with(LIFECYCLE_EVENTS)))
+            std::future::ready(
+                !matches!(event, Ok(event) if !event.kind().to_string().starts_with(LIFECYCLE_EVENTS)),
+            )
         };
         Ok(Watch(Box::pin(self.watch_events().await?.filter(is_wanted))))
     }

@@ -10,11 +10,11 @@
 pub mod cache;
 pub mod health;
 mod jobs;
-pub mod labels;
 mod messages;
 mod policy;
 mod record;
 mod repository;
+pub mod retention;
 mod status;
 mod task;
 pub mod tiers;

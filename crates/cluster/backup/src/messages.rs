@@ -100,15 +100,8 @@ impl RepositoryConfig {
     /// Splits `access` into the part that viewers may see, and the secrets.
     #[must_use]
     pub fn from_api(access: v1::RepositoryAccess) -> (RepositoryConfig, RepositorySecret) {
-        let v1::RepositoryAccess {
-            url,
-            key,
-            s3_endpoint: endpoint,
-            s3_region: region,
-            ca_pem,
-            allow_http,
-            credentials,
-        } = access;
+        let v1::RepositoryAccess { url, key, ca_pem, allow_http, credentials, .. } = access;
+        let (endpoint, region) = (access.s3_endpoint, access.s3_region);
         let v1::S3Credentials { access_key_id, secret_access_key } = credentials.unwrap_or_default();
         (
             RepositoryConfig { url, endpoint, region, ca_pem, allow_http, ..RepositoryConfig::default() },

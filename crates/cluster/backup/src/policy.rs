@@ -76,11 +76,9 @@ pub struct PolicyStatus {
 impl Policy {
     /// Returns a clause that describes the first invalid setting.
     pub(crate) fn validate(&self) -> Result<(), String> {
-        self.selector
-            .as_deref()
-            .map(str::parse::<Selector>)
-            .transpose()
-            .map_err(|error| error.to_string())?;
+        if let Some(selector) = &self.selector {
+            selector.parse::<Selector>().map_err(|error| error.to_string())?;
+        }
         let hooks = self.hooks.iter().flat_map(|hooks| [&hooks.freeze, &hooks.thaw]);
         let mut hooks = hooks.chain(self.drills.iter().map(|drills| &drills.command)).flatten();
         hooks
@@ -96,9 +94,7 @@ impl Policy {
             selector.as_ref().is_none_or(|selector| selector.as_ref().is_ok_and(|s| s.matches(volume)))
         };
         let is_usable = |volume: &v1::VolumeSummary| {
-            volume.hold.is_none()
-                && volume.retired_name.is_empty()
-                && !volume.labels.contains_key(crate::labels::CREATED_BY)
+            volume.hold.is_none() && volume.retired_name.is_empty() && volume.creator().is_none()
         };
         let selected = volumes
             .iter()
@@ -149,9 +145,7 @@ pub const PRESETS: [Preset; 4] = [
 /// Returns whether `name` can name a repository, a policy or a hook. Such a name is also a safe file name.
 #[must_use]
 pub fn is_valid_name(name: &str) -> bool {
-    (1..=NAME_MAX).contains(&name.len())
-        && !name.starts_with(['-', '.'])
-        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
+    name.len() <= NAME_MAX && proto::names::check(name).is_ok()
 }
 
 /// Returns whether all of `name` matches `pattern`, in which `*` stands for any text and `?` for any character.

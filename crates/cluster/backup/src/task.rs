@@ -195,6 +195,12 @@ impl Work {
         }
     }
 
+    /// Returns the kind and the object, such as `backup volume web`.
+    #[must_use]
+    pub fn describe(&self) -> String {
+        format!("{} {}", self.kind(), self.target())
+    }
+
     /// Returns the repository that the work uses, if it names one.
     #[must_use]
     pub fn repository(&self) -> Option<&str> {

@@ -1,7 +1,9 @@
 //! The requests of administrators, after metad has parsed them and has added the random values.
 
-use meta::catalog::{CatalogRequest, Config};
+use crate::backups::Call;
+use meta::catalog::{CatalogRequest, Config, Owner};
 use meta::model::{Class, ClassChange, Quota};
+use meta::pools::PoolRequest;
 use proto::compat::Build;
 use proto::{BranchId, ClusterId, DriveId, JobId, NodeId, ProcessNumber, RequestId};
 use schedule::Retention;
@@ -196,7 +198,7 @@ pub enum AdminRequest {
     /// Changes the records and holds of clients.
     Records(meta::records::Commit),
     /// Reads or changes backups, standbys, tiers or the settings of the read cache.
-    Backups(Box<crate::backups::Request>),
+    Backups(Box<crate::backups::calls::Request>),
 
     // Clones.
     /// Clones a snapshot of `source`, or its current contents if `snapshot` is `None`.
@@ -280,4 +282,88 @@ pub struct SnapshotSpec {
     pub name: SnapshotName,
     /// Random, globally unique ID for the snapshot.
     pub id: u128,
+}
+
+/// Something that a request names.
+pub(crate) enum Object<'a> {
+    /// An existing volume.
+    Volume(&'a str),
+    /// The name that a volume is going to have.
+    NewName(&'a str),
+    /// A volume in the trash, by name or ID.
+    Trashed(&'a str),
+    Job(JobId),
+    Project(&'a str),
+}
+
+/// Returns the objects that a request names, or `None` if it concerns the whole cluster.
+pub(crate) fn objects(request: &AdminRequest) -> Option<Vec<Object<'_>>> {
+    use Object::{NewName, Trashed, Volume};
+    Some(match request {
+        // `Scope::redact` filters the responses.
+        AdminRequest::ClusterStatus
+        | AdminRequest::SettingsGet
+        | AdminRequest::NodeList
+        | AdminRequest::NodeShow { .. }
+        | AdminRequest::DriveList
+        | AdminRequest::Pools(PoolRequest::List)
+        | AdminRequest::Catalog(CatalogRequest::List { .. })
+        | AdminRequest::VolumeList
+        | AdminRequest::TrashList
+        | AdminRequest::JobList
+        | AdminRequest::PolicyList { .. }
+        | AdminRequest::SnapshotList { volume: None } => Vec::new(),
+        AdminRequest::VolumeShow { name }
+        | AdminRequest::VolumeWait { name, .. }
+        | AdminRequest::VolumeResize { name, .. }
+        | AdminRequest::VolumeGrow { name, .. }
+        | AdminRequest::VolumeReconnect { name }
+        | AdminRequest::VolumeMigrate { name, .. }
+        | AdminRequest::VolumeSet { name, .. }
+        | AdminRequest::VolumeDelete { name, .. }
+        | AdminRequest::VolumeAcceptLoss { name, .. }
+        | AdminRequest::VolumeStalePlan { name }
+        | AdminRequest::VolumeAcceptStale { name, .. }
+        | AdminRequest::VolumeVerify { name, .. }
+        | AdminRequest::VolumeSpace { name, .. }
+        | AdminRequest::VolumeFlatten { name }
+        | AdminRequest::VolumeQuota { name, .. }
+        | AdminRequest::Provision { name, .. }
+        | AdminRequest::Pools(PoolRequest::Move { name, .. })
+        | AdminRequest::Catalog(
+            CatalogRequest::Configure { name, .. } | CatalogRequest::Properties { name },
+        )
+        | AdminRequest::PolicyAttach { volume: name, .. }
+        | AdminRequest::PolicyDetach { volume: name, .. }
+        | AdminRequest::SnapshotList { volume: Some(name) } => vec![Volume(name)],
+        AdminRequest::VolumeRollback { name, .. }
+        | AdminRequest::SnapshotShow { name }
+        | AdminRequest::SnapshotDelete { name }
+        | AdminRequest::SnapshotRename { name, .. }
+        | AdminRequest::SnapshotProtect { name, .. }
+        | AdminRequest::SnapshotLabel { name, .. } => vec![Volume(&name.volume)],
+        AdminRequest::SnapshotCreate { items, .. } => {
+            items.iter().map(|item| Volume(&item.name.volume)).collect()
+        }
+        AdminRequest::VolumeCreate { name, .. } => vec![NewName(name)],
+        AdminRequest::VolumeRename { name, to } => vec![Volume(name), NewName(to)],
+        AdminRequest::VolumeClone { source, name, .. } => vec![Volume(source), NewName(name)],
+        AdminRequest::VolumeRestore { name, to: Some(to) } => vec![Trashed(name), NewName(to)],
+        AdminRequest::VolumeRestore { name, to: None } | AdminRequest::VolumePurge { name } => {
+            vec![Trashed(name)]
+        }
+        AdminRequest::JobShow { job } | AdminRequest::JobCancel { job } => vec![Object::Job(*job)],
+        AdminRequest::Catalog(CatalogRequest::Define { owner: Owner::Project, name, .. }) => {
+            vec![Object::Project(name)]
+        }
+        AdminRequest::Backups(request) => match &request.call {
+            // The handler filters the response.
+            Call::ListBackups(_) => Vec::new(),
+            Call::StartBackup(request) => request.volumes.iter().map(|name| Volume(name)).collect(),
+            Call::StartRestore(request) => vec![NewName(&request.name)],
+            Call::CancelJob(request) => vec![Object::Job(JobId(request.id))],
+            _ => return None,
+        },
+        _ => return None,
+    })
 }

@@ -4,7 +4,7 @@
 //! A dry run takes the same path as a real request until its command is submitted, so it meets the same
 //! checks, and a new kind of request needs no code here. A seal is assumed to succeed.
 
-use crate::service::{Proposal, Service, Token};
+use crate::ids::{Proposal, Token};
 use meta::answer::Response;
 use meta::command::Command;
 use meta::{AdminResponse, MetaState};
@@ -28,7 +28,7 @@ pub(crate) struct DryRuns {
     /// The commands that recent dry runs would have proposed, oldest first.
     commands: VecDeque<(Origin, Command)>,
     /// The requests whose last command has yet to be evaluated.
-    due: Vec<(Token, Proposal)>,
+    pub(crate) due: Vec<(Token, Proposal)>,
 }
 
 impl DryRuns {
@@ -71,18 +71,5 @@ impl DryRuns {
             }
         }
         (copy, result)
-    }
-}
-
-impl Service {
-    /// Delivers the results of the commands that dry runs have submitted.
-    pub(crate) fn finish_dry_runs(&mut self, state: &MetaState) {
-        while let Some((token, proposal)) = self.dry_runs.due.pop() {
-            match self.dry_runs.evaluate(token, state).1 {
-                Some(refused @ Response::Admin(Err(_))) => self.applied(state, proposal, refused),
-                Some(_) => self.applied(state, proposal, Response::Admin(Ok(AdminResponse::DryRunPassed))),
-                None => self.failed(proposal),
-            }
-        }
     }
 }

@@ -1,18 +1,16 @@
 //! The leader's side of pools: checks that need the drives' usage, and the warning about misplaced replicas.
 
-use crate::requests::{Decided, find_volume};
+use crate::lookup::{Decided, find_volume};
 use crate::service::Service;
-use meta::abbreviate;
 use meta::command::Op;
 use meta::model::JobKind;
 use meta::pools::rules::Placements;
 use meta::pools::{Placement, PoolOp, PoolRefusal, PoolRequest, Registration};
 use meta::refusal::AdminRefusal;
-use meta::{AdminResponse, MetaState, total};
+use meta::{AdminResponse, MetaState, abbreviate, total};
 use proto::compat::FeatureLevel;
-use proto::health_codes;
 use proto::text::count as counted;
-use proto::{BranchId, DriveId, VolumeId};
+use proto::{BranchId, DriveId, VolumeId, health_codes};
 use schema::v1::{Health, HealthCheck};
 use std::collections::{BTreeMap, BTreeSet};
 

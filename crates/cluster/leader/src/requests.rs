@@ -4,21 +4,23 @@
 //! resolved to IDs, and drives are chosen for new chunks. The command is validated again when it is applied,
 //! because the state may have changed by then.
 
-use crate::admin::{AdminRequest, ShrinkOptions, SnapshotName};
+use crate::admin::{AdminRequest, ShrinkOptions};
 use crate::catalog;
 use crate::closing::Arrival;
+use crate::ids::Token;
 use crate::liveness::LastHeartbeat;
+use crate::lookup::{Decided, find_node, find_snapshot, find_volume, nodes_and_zones};
 use crate::planner::placement::Candidate;
 use crate::planner::relocate::placer_in;
 use crate::scope::Scope;
-use crate::service::{Service, Token};
+use crate::service::Service;
 use meta::answer::Response;
 use meta::catalog::{Config, Contents};
 use meta::chunks::Chunks;
 use meta::command::{Op, Plan, Replacement};
 use meta::model::{Class, Phase};
 use meta::pools::Placement;
-use meta::refusal::{AdminRefusal, ObjectKind};
+use meta::refusal::AdminRefusal;
 use meta::settings::Setting;
 use meta::validate::{check_chunk_shift, check_copies, check_size};
 use meta::{AdminResponse, MetaState};
@@ -27,7 +29,7 @@ use proto::control::{
 };
 use proto::keys::DataKeyId;
 use proto::limits::CHUNK_SHIFT_DEFAULT;
-use proto::{BranchId, DriveId, Generation, Geometry, NodeId, VolumeId};
+use proto::{BranchId, DriveId, Geometry, NodeId, VolumeId};
 
 impl Service {
     pub(crate) fn node_request(
@@ -299,98 +301,135 @@ impl Service {
         token: Token,
         request: AdminRequest,
     ) -> Result<Decided, AdminRefusal> {
-        let command = |op| Ok(Decided::Command(op));
-        match request {
-            AdminRequest::ClusterInit { cluster, name } => command(Op::ClusterInit { cluster, name }),
-            AdminRequest::Audit(entry) => command(Op::AuditAppend(entry)),
-            AdminRequest::Access(op) => command(Op::Access(op)),
+        let op = match request {
+            AdminRequest::ClusterInit { cluster, name } => Op::ClusterInit { cluster, name },
+            AdminRequest::Audit(entry) => Op::AuditAppend(entry),
+            AdminRequest::Access(op) => Op::Access(op),
             AdminRequest::SettingSet { key, value } => {
-                command(Op::SettingSet { setting: Setting::parse(&key, &value)? })
+                Op::SettingSet { setting: Setting::parse(&key, &value)? }
             }
             AdminRequest::NodeAdd { name, zone, address, identity } => {
-                command(Op::NodeAdd { name, zone, address, identity })
+                Op::NodeAdd { name, zone, address, identity }
             }
             AdminRequest::NodeRegister { node, zone, address, identity, process } => {
-                command(Op::NodeRegister { node, zone, address, identity, process })
+                Op::NodeRegister { node, zone, address, identity, process }
             }
             AdminRequest::NodeBuild { node, build } => match state.nodes().get(&node) {
-                Some(row) if row.build.as_ref() == Some(&build) => Ok(Decided::Answer(AdminResponse::Done)),
-                _ => command(Op::NodeBuild { node, build }),
+                Some(row) if row.build.as_ref() == Some(&build) => {
+                    return Ok(Decided::Answer(AdminResponse::Done));
+                }
+                _ => Op::NodeBuild { node, build },
             },
             AdminRequest::Versions { metads } => {
-                Ok(Decided::Answer(AdminResponse::Versions(Box::new(self.survey_versions(state, metads)))))
+                return Ok(Decided::Answer(AdminResponse::Versions(Box::new(
+                    self.survey_versions(state, metads),
+                ))));
             }
-            AdminRequest::NodeDrain { .. }
-            | AdminRequest::NodeRemove { .. }
-            | AdminRequest::NodeMaintenance { .. }
-            | AdminRequest::NodeReadmit { .. } => command(node_command(state, request)?),
-            AdminRequest::DriveAdd { .. }
-            | AdminRequest::DriveRetire { .. }
-            | AdminRequest::DriveRemove { .. } => command(drive_command(request)),
+            AdminRequest::NodeDrain { node, drain } => {
+                Op::NodeDrain { node: find_node(state, &node)?, drain }
+            }
+            AdminRequest::NodeReadmit { node } => Op::NodeReadmit { node: find_node(state, &node)? },
+            AdminRequest::NodeMaintenance { node, on } => {
+                Op::NodeMaintenance { node: find_node(state, &node)?, on }
+            }
+            AdminRequest::NodeRemove { node } => Op::NodeRemove { node: find_node(state, &node)? },
+            AdminRequest::DriveAdd { node, drive, capacity, path } => {
+                Op::DriveAdd { node, drive, capacity, path }
+            }
+            AdminRequest::DriveRetire { drive, retire } => Op::DriveRetire { drive, retire },
+            AdminRequest::DriveRemove { drive } => Op::DriveRemove { drive },
             AdminRequest::VolumeCreate { name, size, chunk_shift, class, prefer, config } => {
                 let chunk_shift = chunk_shift.unwrap_or(CHUNK_SHIFT_DEFAULT);
-                command(self.create(state, name, Geometry { size, chunk_shift }, class, prefer, &config)?)
+                self.create(state, name, Geometry { size, chunk_shift }, class, prefer, &config)?
             }
-            AdminRequest::Catalog(request) => catalog::decide(state, request),
-            AdminRequest::VolumeResize { name, size, shrink } => {
-                command(self.resize(state, &name, size, shrink)?)
-            }
-            AdminRequest::VolumeGrow { name, by } => command(self.grow(state, &name, by)?),
+            AdminRequest::Catalog(request) => return catalog::decide(state, request),
+            AdminRequest::VolumeResize { name, size, shrink } => self.resize(state, &name, size, shrink)?,
+            AdminRequest::VolumeGrow { name, by } => self.grow(state, &name, by)?,
             AdminRequest::VolumeRename { name, to } => {
                 state.check_volume_name(&to)?;
-                command(Op::VolumeRename { volume: find_volume(state, &name)?, from: name, to })
+                Op::VolumeRename { volume: find_volume(state, &name)?, from: name, to }
             }
             AdminRequest::VolumeSet { name, change } => {
-                command(Op::VolumeSet { volume: find_volume(state, &name)?, change })
+                Op::VolumeSet { volume: find_volume(state, &name)?, change }
             }
-            AdminRequest::VolumeAcceptLoss { name, reason } => {
-                command(self.accept_loss(state, name, reason)?)
+            AdminRequest::VolumeAcceptLoss { name, reason } => self.accept_loss(state, name, reason)?,
+            AdminRequest::VolumeAcceptStale { name, fingerprint, reason } => {
+                Op::StaleAccept { volume: self.volume_with_lost_replicas(state, name)?, fingerprint, reason }
             }
-            AdminRequest::VolumeAcceptStale { name, fingerprint, reason } => command(Op::StaleAccept {
-                volume: self.volume_with_lost_replicas(state, name)?,
-                fingerprint,
-                reason,
-            }),
-            AdminRequest::VolumeDelete { .. }
-            | AdminRequest::VolumeRestore { .. }
-            | AdminRequest::VolumePurge { .. } => command(trash_command(state, request)?),
-            AdminRequest::Adopt { .. }
-            | AdminRequest::Discard { .. }
-            | AdminRequest::DriveLost { .. }
-            | AdminRequest::NodeRejoin { .. } => command(recovery_command(request)),
+            AdminRequest::VolumeDelete { name, force, with_snapshots, skip_trash, allow_clones } => {
+                let volume = find_volume(state, &name)?;
+                let to_trash = !skip_trash && (allow_clones || state.settings().trash_ms > 0);
+                if to_trash {
+                    Op::VolumeTrash { volume, force, with_snapshots, allow_clones }
+                } else {
+                    Op::VolumeDelete { volume, force, with_snapshots }
+                }
+            }
+            AdminRequest::VolumeRestore { name, to } => {
+                let volume = state.find_trashed(&name)?;
+                let name = to.unwrap_or_else(|| state.trash()[&volume].volume.name.clone());
+                Op::VolumeRestore { volume, name }
+            }
+            AdminRequest::VolumePurge { name } => {
+                Op::VolumePurge { volume: state.find_trashed(&name)?, early: true }
+            }
+            AdminRequest::Adopt { branch, name } => Op::Adopt { branch, name },
+            AdminRequest::Discard { branch } => Op::Discard { branch },
+            AdminRequest::DriveLost { drive } => Op::DriveLost { drive },
+            AdminRequest::NodeRejoin { node, name, zone, address, identity, process } => {
+                Op::NodeRejoin { node, name, zone, address, identity, process }
+            }
             AdminRequest::Provision { name, action } => {
-                command(Op::Provision { volume: find_volume(state, &name)?, action })
+                Op::Provision { volume: find_volume(state, &name)?, action }
             }
-            AdminRequest::VolumeFlatten { name } => command(flatten(state, &name)?),
-            AdminRequest::JobCancel { job } => command(Op::JobCancel { job }),
-            AdminRequest::Pools(request) => self.pool_request(state, request),
-            AdminRequest::Keys(op) => command(Op::Keys(op)),
-            AdminRequest::Records(commit) => commit.check().and_then(|()| command(Op::Records(commit))),
-            AdminRequest::Backups(request) => self.backup_request(state, token, *request),
-            AdminRequest::Balance => command(Op::Balance),
-            AdminRequest::VolumeMigrate { .. } => command(migrate(state, request)?),
+            AdminRequest::VolumeFlatten { name } => flatten(state, &name)?,
+            AdminRequest::JobCancel { job } => Op::JobCancel { job },
+            AdminRequest::Pools(request) => return self.pool_request(state, request),
+            AdminRequest::Keys(op) => Op::Keys(op),
+            AdminRequest::Records(commit) => commit.check().map(|()| Op::Records(commit))?,
+            AdminRequest::Backups(request) => return self.backup_request(state, token, *request),
+            AdminRequest::Balance => Op::Balance,
+            AdminRequest::VolumeMigrate { name, to, force } => {
+                let to = to.map(|node| find_node(state, &node)).transpose()?;
+                Op::Migrate { volume: find_volume(state, &name)?, to, force }
+            }
             AdminRequest::VolumeReconnect { name } => {
-                self.reconnect(state, &name).map(|done| Decided::Answer(AdminResponse::ConditionMet(done)))
+                return self
+                    .reconnect(state, &name)
+                    .map(|done| Decided::Answer(AdminResponse::ConditionMet(done)));
             }
             AdminRequest::VolumeVerify { name, request, repair } => {
                 let branch = state.volumes()[&find_volume(state, &name)?].branch;
-                self.verify(state, branch, request, repair).map(Decided::Answer)
+                return self.verify(state, branch, request, repair).map(Decided::Answer);
             }
             AdminRequest::VolumeSpace { name, request } => {
                 let view = self.measure_space(state, &name, request)?;
-                Ok(Decided::Answer(AdminResponse::Space(Box::new(view))))
+                return Ok(Decided::Answer(AdminResponse::Space(Box::new(view))));
             }
             AdminRequest::PolicyCreate { .. }
             | AdminRequest::PolicyDelete { .. }
             | AdminRequest::PolicyAttach { .. }
             | AdminRequest::PolicyDetach { .. }
-            | AdminRequest::VolumeQuota { .. } => command(self.policy_command(state, request)?),
-            AdminRequest::SnapshotDelete { .. }
-            | AdminRequest::SnapshotRename { .. }
-            | AdminRequest::SnapshotProtect { .. }
-            | AdminRequest::SnapshotLabel { .. } => command(snapshot_command(state, request)?),
-            read => self.read(state, read).map(Decided::Answer),
-        }
+            | AdminRequest::VolumeQuota { .. } => self.policy_command(state, request)?,
+            AdminRequest::SnapshotDelete { name } => {
+                let ((branch, generation), name) = find_snapshot(state, &name)?;
+                Op::SnapshotDelete { branch, generation, name }
+            }
+            AdminRequest::SnapshotRename { name, to } => {
+                let ((branch, generation), from) = find_snapshot(state, &name)?;
+                Op::SnapshotRename { branch, generation, from, to }
+            }
+            AdminRequest::SnapshotProtect { name, until_ms, force } => {
+                let ((branch, generation), name) = find_snapshot(state, &name)?;
+                Op::SnapshotProtect { branch, generation, name, until_ms, force }
+            }
+            AdminRequest::SnapshotLabel { name, set, remove } => {
+                let ((branch, generation), name) = find_snapshot(state, &name)?;
+                Op::SnapshotLabel { branch, generation, name, set, remove }
+            }
+            read => return self.read(state, read).map(Decided::Answer),
+        };
+        Ok(Decided::Command(op))
     }
 
     fn create(
@@ -531,145 +570,9 @@ fn is_frozen(state: &MetaState, volume: &VolumeRef) -> bool {
     }
 }
 
-fn drive_command(request: AdminRequest) -> Op {
-    match request {
-        AdminRequest::DriveAdd { node, drive, capacity, path } => {
-            Op::DriveAdd { node, drive, capacity, path }
-        }
-        AdminRequest::DriveRetire { drive, retire } => Op::DriveRetire { drive, retire },
-        AdminRequest::DriveRemove { drive } => Op::DriveRemove { drive },
-        _ => unreachable!("the caller matched the variant"),
-    }
-}
-
-/// Translates the requests that are used after a metadata restore.
-fn recovery_command(request: AdminRequest) -> Op {
-    match request {
-        AdminRequest::Adopt { branch, name } => Op::Adopt { branch, name },
-        AdminRequest::Discard { branch } => Op::Discard { branch },
-        AdminRequest::DriveLost { drive } => Op::DriveLost { drive },
-        AdminRequest::NodeRejoin { node, name, zone, address, identity, process } => {
-            Op::NodeRejoin { node, name, zone, address, identity, process }
-        }
-        _ => unreachable!("the caller matched the variant"),
-    }
-}
-
-fn node_command(state: &MetaState, request: AdminRequest) -> Result<Op, AdminRefusal> {
-    match request {
-        AdminRequest::NodeDrain { node, drain } => {
-            Ok(Op::NodeDrain { node: find_node(state, &node)?, drain })
-        }
-        AdminRequest::NodeReadmit { node } => Ok(Op::NodeReadmit { node: find_node(state, &node)? }),
-        AdminRequest::NodeMaintenance { node, on } => {
-            Ok(Op::NodeMaintenance { node: find_node(state, &node)?, on })
-        }
-        AdminRequest::NodeRemove { node } => Ok(Op::NodeRemove { node: find_node(state, &node)? }),
-        _ => unreachable!("the caller matched the variant"),
-    }
-}
-fn migrate(state: &MetaState, request: AdminRequest) -> Result<Op, AdminRefusal> {
-    let AdminRequest::VolumeMigrate { name, to, force } = request else {
-        unreachable!("the caller matched the variant")
-    };
-    let to = to.map(|node| find_node(state, &node)).transpose()?;
-    Ok(Op::Migrate { volume: find_volume(state, &name)?, to, force })
-}
 fn flatten(state: &MetaState, name: &str) -> Result<Op, AdminRefusal> {
     let volume = find_volume(state, name)?;
     Ok(Op::Flatten { volume, branch: state.volumes()[&volume].branch })
-}
-
-/// Translates a request to delete, restore or purge a volume.
-fn trash_command(state: &MetaState, request: AdminRequest) -> Result<Op, AdminRefusal> {
-    match request {
-        AdminRequest::VolumeDelete { name, force, with_snapshots, skip_trash, allow_clones } => {
-            let volume = find_volume(state, &name)?;
-            let to_trash = !skip_trash && (allow_clones || state.settings().trash_ms > 0);
-            Ok(if to_trash {
-                Op::VolumeTrash { volume, force, with_snapshots, allow_clones }
-            } else {
-                Op::VolumeDelete { volume, force, with_snapshots }
-            })
-        }
-        AdminRequest::VolumeRestore { name, to } => {
-            let volume = state.find_trashed(&name)?;
-            let name = to.unwrap_or_else(|| state.trash()[&volume].volume.name.clone());
-            Ok(Op::VolumeRestore { volume, name })
-        }
-        AdminRequest::VolumePurge { name } => {
-            Ok(Op::VolumePurge { volume: state.find_trashed(&name)?, early: true })
-        }
-        _ => unreachable!("the caller matched the variant"),
-    }
-}
-
-/// Translates a request that modifies an existing snapshot.
-fn snapshot_command(state: &MetaState, request: AdminRequest) -> Result<Op, AdminRefusal> {
-    match request {
-        AdminRequest::SnapshotDelete { name } => {
-            let ((branch, generation), name) = find_snapshot(state, &name)?;
-            Ok(Op::SnapshotDelete { branch, generation, name })
-        }
-        AdminRequest::SnapshotRename { name, to } => {
-            let ((branch, generation), from) = find_snapshot(state, &name)?;
-            Ok(Op::SnapshotRename { branch, generation, from, to })
-        }
-        AdminRequest::SnapshotProtect { name, until_ms, force } => {
-            let ((branch, generation), name) = find_snapshot(state, &name)?;
-            Ok(Op::SnapshotProtect { branch, generation, name, until_ms, force })
-        }
-        AdminRequest::SnapshotLabel { name, set, remove } => {
-            let ((branch, generation), name) = find_snapshot(state, &name)?;
-            Ok(Op::SnapshotLabel { branch, generation, name, set, remove })
-        }
-        _ => unreachable!("the caller matched the variant"),
-    }
-}
-
-/// The result of handling an administrative request: an immediate response, or a command to propose.
-pub(crate) enum Decided {
-    Answer(AdminResponse),
-    Command(Op),
-}
-
-/// Returns the nodes and zones of the given drives.
-pub(crate) fn nodes_and_zones(state: &MetaState, drives: &[DriveId]) -> (Vec<NodeId>, Vec<String>) {
-    let nodes: Vec<NodeId> = drives.iter().filter_map(|d| state.drives().get(d)).map(|d| d.node).collect();
-    let zones = nodes.iter().filter_map(|n| state.nodes().get(n)).map(|n| n.zone.clone()).collect();
-    (nodes, zones)
-}
-
-/// Looks up a node by name, or by an ID such as `n3`.
-pub(crate) fn find_node(state: &MetaState, word: &str) -> Result<NodeId, AdminRefusal> {
-    let by_number = || {
-        let id = NodeId(word.strip_prefix('n')?.parse().ok()?);
-        state.nodes().contains_key(&id).then_some(id)
-    };
-    state
-        .node_named(word)
-        .or_else(by_number)
-        .ok_or_else(|| AdminRefusal::NotFound { noun: ObjectKind::Node, name: word.to_owned() })
-}
-
-pub(crate) fn find_volume(state: &MetaState, name: &str) -> Result<VolumeId, AdminRefusal> {
-    state
-        .volume_named(name)
-        .map(|(id, _)| id)
-        .ok_or_else(|| AdminRefusal::NotFound { noun: ObjectKind::Volume, name: name.to_owned() })
-}
-
-/// Looks up a visible snapshot, and returns its key and name.
-pub(crate) fn find_snapshot(
-    state: &MetaState,
-    name: &SnapshotName,
-) -> Result<((BranchId, Generation), String), AdminRefusal> {
-    let volume = find_volume(state, &name.volume)?;
-    let found = state.snapshot_named(volume, &name.snapshot).filter(|(_, s)| !s.hidden);
-    let full = || format!("{}@{}", name.volume, name.snapshot);
-    let (key, row) =
-        found.ok_or_else(|| AdminRefusal::NotFound { noun: ObjectKind::Snapshot, name: full() })?;
-    Ok((key, row.name.clone()))
 }
 
 fn summaries(state: &MetaState, name: Option<&str>) -> Vec<VolumeSummary> {

@@ -13,13 +13,13 @@
 //! - All effects are drained before the next event.
 
 use crate::admin::AdminRequest;
-use crate::backups::schedule::BackupScheduler;
 use crate::catalog::ExpiryTimer;
 use crate::clocks::{Clocks, Uptime};
 use crate::clone::CloneTracker;
 use crate::closing::{Arrival, DelayedRequests};
 use crate::consolidate::Consolidations;
 use crate::dry_run::DryRuns;
+use crate::ids::{Caller, Proposal, ProposalKey, Token};
 use crate::liveness::Liveness;
 use crate::pacing::Pacing;
 use crate::planner::Planner;
@@ -35,7 +35,6 @@ use crate::verify::Verifications;
 use crate::watch::Watch;
 use meta::answer::Response;
 use meta::command::{Command, Op};
-use meta::model::PolicyId;
 use meta::refusal::AdminRefusal;
 use meta::{AdminResponse, MetaState};
 use proto::compat::FeatureLevel;
@@ -43,23 +42,6 @@ use proto::control::{MetaRefusal, MetaRequest, MetaResponse, WatchUpdate};
 use proto::{LogIndex, NodeId, ProcessNumber, RequestId, Span, Time};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use tenancy::roles::Principal;
-
-/// Identifies a request that awaits a response. The I/O layer chooses the value.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct Token(pub u64);
-
-/// Identifies a command on its way through Raft. Unique within one process.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct Proposal(pub u64);
-
-/// The sender of a request.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Caller {
-    /// Its rights.
-    pub principal: Principal,
-    /// Its name, its address and its request. The time and the result are not set yet.
-    pub entry: tenancy::audit::Entry,
-}
 
 /// An input to [`Service::handle`].
 #[derive(Clone, Debug)]
@@ -226,37 +208,6 @@ pub struct Service {
     pub(crate) verifications: Verifications,
     pub(crate) progress: Progress,
     pub(crate) inventory: InventoryRequests,
-}
-
-/// The subject of an internal proposal, used to avoid proposing the same thing twice.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub(crate) enum ProposalKey {
-    Node(NodeId),
-    Drive(proto::DriveId),
-    Branch(proto::BranchId),
-    Seal(proto::BranchId),
-    /// The snapshot that this clone or rollback request needs first.
-    ForkPoint(Token),
-    /// The removal of a hidden snapshot that no clone uses.
-    UnusedForkPoint(proto::BranchId, proto::Generation),
-    /// The start or abort of a consolidation.
-    Consolidate(proto::BranchId),
-    /// The completion of a drain or balance job.
-    Job(proto::JobId),
-    /// The purge of an expired volume from the trash.
-    Purge(proto::VolumeId),
-    /// The move of an expired volume to the trash.
-    Expire(proto::VolumeId),
-    /// A run of a policy on a volume.
-    PolicyRun(proto::VolumeId, PolicyId),
-    /// A plan of the scheduler of backups.
-    Backups,
-    /// The start of an automatic balance job.
-    Balance,
-    /// The periodic commit of the uptime.
-    Tick,
-    /// A raise of the feature level.
-    Level,
 }
 
 impl Service {
@@ -599,5 +550,31 @@ impl Service {
     }
     pub(crate) fn push(&mut self, node: NodeId, update: WatchUpdate) {
         self.effects.push_back(ServiceEffect::Push { node, update });
+    }
+}
+
+impl Service {
+    /// Delivers the results of the commands that dry runs have submitted.
+    pub(crate) fn finish_dry_runs(&mut self, state: &MetaState) {
+        while let Some((token, proposal)) = self.dry_runs.due.pop() {
+            match self.dry_runs.evaluate(token, state).1 {
+                Some(refused @ Response::Admin(Err(_))) => self.applied(state, proposal, refused),
+                Some(_) => self.applied(state, proposal, Response::Admin(Ok(AdminResponse::DryRunPassed))),
+                None => self.failed(proposal),
+            }
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct BackupScheduler {
+    /// `None` while the cluster has no records.
+    pub(crate) next_check: Option<Time>,
+    pub(crate) next_cleanup: Time,
+}
+
+impl BackupScheduler {
+    pub fn next_wake(&self) -> Time {
+        self.next_check.unwrap_or(Time::NEVER)
     }
 }

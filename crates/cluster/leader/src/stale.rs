@@ -4,7 +4,7 @@
 //! then keep serving an old session, which the accepted replica cannot fence. The leader therefore also requires that
 //! no heartbeat shows a trace of the drive.
 
-use crate::requests::find_volume;
+use crate::lookup::find_volume;
 use crate::service::Service;
 use meta::MetaState;
 use meta::refusal::AdminRefusal;

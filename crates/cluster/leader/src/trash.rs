@@ -1,8 +1,9 @@
 //! Purges volumes from the trash when their retention expires. The trash itself is `state/apply/trash.rs`.
 //!
-//! Retention is measured in the cluster's uptime (`state/clock.rs`), so a wrong wall clock cannot shorten it.
+//! Retention is measured in the cluster's uptime (`state/clock/`), so a wrong wall clock cannot shorten it.
 
-use crate::service::{ProposalKey, Service};
+use crate::ids::ProposalKey;
+use crate::service::Service;
 use meta::MetaState;
 use meta::command::Op;
 use meta::model::Trashed;

@@ -31,8 +31,9 @@ mod api;
 
 pub mod state;
 
-pub use api::refusal_text::abbreviate;
-pub use api::{answer, command, refusal, total, validate};
+pub use api::{answer, command, total, validate};
+pub use proto::text::abbreviate;
+pub use schema::refusal;
 pub use state::{
     access, apply::policy, catalog, chunks, event, model, provisioning, recovery, rows, settings,
 };

@@ -6,119 +6,68 @@
 //! three-letter English names, and both 0 and 7 mean Sunday.
 //!
 //! As in cron, if both the day and the weekday are restricted, a date matches when either of them does.
+//!
+//! The name of a time zone may follow, as in `30 2 * * * Europe/Berlin`. The default is UTC. If that 02:30 is skipped
+//! in spring, the schedule is due at 03:00. If it is repeated in autumn, the schedule is due only the first time.
+//!
+//! Every metad must be able to parse the schedules in the Raft log. So the extensions of `croner` are refused, and
+//! the time zones are compiled in.
 
-use crate::calendar::{DAY, HOUR, LAST, MINUTE, Moment};
+use chrono::DateTime;
+use chrono_tz::Tz;
+use croner::Cron;
+use croner::parser::{CronParser, FixedTimeRule};
 use serde::{Deserialize, Serialize};
+use std::sync::Arc;
 
-/// A bit set of the numbers below 64.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct BitSet(u64);
-impl BitSet {
-    fn contains(self, n: u32) -> bool {
-        self.0 >> n & 1 == 1
-    }
-}
-
-/// A set of minutes in UTC at which a snapshot is due. It is serialized as its source text.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+/// A set of minutes at which a snapshot or a backup is due. It is serialized as its source text.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Schedule {
     text: String,
-    minutes: BitSet,
-    hours: BitSet,
-    days: BitSet,
-    months: BitSet,
-    weekdays: BitSet,
-    /// Whether both day fields are restricted, so that a date needs to match only one.
-    either_day: bool,
+    cron: Arc<Cron>,
+    zone: Option<Tz>,
 }
 
 /// The reason why a text is not a valid schedule.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum ScheduleError {
-    #[error(
-        "invalid schedule: {0:?} has {1} fields; use hourly, daily, weekly, monthly, yearly, or five fields \
-         (minute hour day month weekday) as in \"30 2 * * mon-fri\""
-    )]
-    /// The text is not a keyword, and it has this number of fields instead of five.
-    Fields(String, usize),
-    #[error(
-        "invalid {field} {part:?} in schedule: use a number from {min} to {max}, a range, a list or *, \
-         optionally with a step as in */5"
-    )]
-    /// One element of a field's list is invalid.
-    Part {
-        /// The name of the field.
-        field: &'static str,
-        /// The invalid element.
-        part: String,
-        /// The field's smallest value.
-        min: u32,
-        /// The field's largest value.
-        max: u32,
-    },
-    /// The schedule names only dates that do not exist, such as 31 February.
-    #[error("schedule {0:?} is never due: use a day that exists in the given month")]
-    Never(String),
+#[error(
+    "invalid schedule {text:?}: {problem}; use hourly, daily, weekly, monthly, yearly, or five fields \
+     (minute hour day month weekday), and optionally a time zone, as in \"30 2 * * mon-fri Europe/Berlin\""
+)]
+pub struct ScheduleError {
+    text: String,
+    problem: String,
 }
 
-struct Field {
-    name: &'static str,
-    min: u32,
-    max: u32,
-    /// The names of the values, starting at `min`.
-    names: &'static [&'static str],
-}
-
-const FIELDS: [Field; 5] = [
-    Field { name: "minute", min: 0, max: 59, names: &[] },
-    Field { name: "hour", min: 0, max: 23, names: &[] },
-    Field { name: "day of the month", min: 1, max: 31, names: &[] },
-    Field {
-        name: "month",
-        min: 1,
-        max: 12,
-        names: &["jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec"],
-    },
-    Field { name: "weekday", min: 0, max: 7, names: &["sun", "mon", "tue", "wed", "thu", "fri", "sat"] },
+/// Each field's name, its smallest and largest values, and the names of its first values.
+const FIELDS: [(&str, usize, usize, &str); 5] = [
+    ("minute", 0, 59, ""),
+    ("hour", 0, 23, ""),
+    ("day of the month", 1, 31, ""),
+    ("month", 1, 12, "jan feb mar apr may jun jul aug sep oct nov dec"),
+    ("weekday", 0, 7, "sun mon tue wed thu fri sat"),
 ];
 
-impl Field {
-    fn number(&self, text: &str) -> Option<u32> {
-        let named = self.names.iter().position(|n| n.eq_ignore_ascii_case(text));
-        if let Some(i) = named {
-            return Some(self.min + u32::try_from(i).ok()?);
-        }
-        let digits = !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
-        let n: u32 = digits.then(|| text.parse().ok())??;
-        (self.min..=self.max).contains(&n).then_some(n)
-    }
-    fn part(&self, text: &str) -> Option<u64> {
-        let (range, step) = match text.split_once('/') {
-            Some((range, step)) => (range, step.parse::<u32>().ok().filter(|step| (1..64).contains(step))?),
-            None => (text, 1),
-        };
-        let (from, to) = match (range, range.split_once('-')) {
-            ("*", _) => (self.min, self.max - u32::from(self.name == "weekday")),
-            (_, Some((a, b))) => (self.number(a)?, self.number(b)?),
-            (_, None) => {
-                let n = self.number(range)?;
-                (n, if step > 1 { self.max } else { n })
-            }
-        };
-        (from <= to).then(|| (from..=to).step_by(step as usize).fold(0, |set, n| set | 1 << n))
-    }
-    fn parse(&self, text: &str) -> Result<BitSet, ScheduleError> {
-        text.split(',').try_fold(BitSet(0), |set, part| {
-            let bits = self.part(part).ok_or_else(|| ScheduleError::Part {
-                field: self.name,
-                part: part.to_owned(),
-                min: self.min,
-                max: self.max,
-            })?;
-            Ok(BitSet(set.0 | bits))
-        })
-    }
+/// Rewrites one element of a field as a list of numbers, or returns `None` if it is invalid. Programs disagree about
+/// elements such as `5/20` and `mon/2`, and a stored schedule must keep the meaning that it had in release 0.1.0.
+fn expand(element: &str, min: usize, max: usize, names: &str) -> Option<String> {
+    let number = |word: &str| {
+        let named = names.split_whitespace().position(|name| name.eq_ignore_ascii_case(word));
+        let number = named.map(|index| min + index).or(word.parse().ok())?;
+        ((min..=max).contains(&number) && !word.starts_with('+')).then_some(number)
+    };
+    let (range, step) = element.split_once('/').unwrap_or((element, "1"));
+    let step = step.parse().ok().filter(|step| (1..64).contains(step))?;
+    let (from, to) = match range.split_once('-') {
+        // After a change of daylight saving time, `croner` catches up only on schedules without a `*` in their time.
+        None if range == "*" && step == 1 => return Some("*".into()),
+        None if range == "*" => (min, max),
+        None if step > 1 => (number(range)?, max),
+        None => (number(range)?, number(range)?),
+        Some((from, to)) => (number(from)?, number(to)?),
+    };
+    (from <= to).then(|| Vec::from_iter((from..=to).step_by(step).map(|n| n.to_string())).join(","))
 }
 
 impl Schedule {
@@ -126,96 +75,81 @@ impl Schedule {
     ///
     /// # Errors
     ///
-    /// Fails if the text is malformed or the schedule is never due.
+    /// Fails if the text is malformed, the time zone is unknown or the schedule is never due.
     pub fn parse(text: &str) -> Result<Schedule, ScheduleError> {
-        let fields = match text.trim().to_ascii_lowercase().as_str() {
-            "hourly" => "0 * * * *",
-            "daily" => "0 0 * * *",
-            "weekly" => "0 0 * * 0",
-            "monthly" => "0 0 1 * *",
-            "yearly" => "0 0 1 1 *",
-            _ => text,
+        let invalid = |problem| ScheduleError { text: text.into(), problem };
+        let mut words = Vec::from_iter(text.split_whitespace());
+        let keyword = match words.first().unwrap_or(&"").to_ascii_lowercase().as_str() {
+            "hourly" => Some("0 * * * *"),
+            "daily" => Some("0 0 * * *"),
+            "weekly" => Some("0 0 * * 0"),
+            "monthly" => Some("0 0 1 * *"),
+            "yearly" => Some("0 0 1 1 *"),
+            _ => None,
         };
-        let parts: Vec<&str> = fields.split_whitespace().collect();
-        let &[minute, hour, day, month, weekday] = &parts[..] else {
-            return Err(ScheduleError::Fields(text.to_owned(), parts.len()));
-        };
-        let weekdays = FIELDS[4].parse(weekday)?;
-        let schedule = Schedule {
-            text: text.trim().to_owned(),
-            minutes: FIELDS[0].parse(minute)?,
-            hours: FIELDS[1].parse(hour)?,
-            days: FIELDS[2].parse(day)?,
-            months: FIELDS[3].parse(month)?,
-            weekdays: BitSet((weekdays.0 | weekdays.0 >> 7) & 0x7f),
-            either_day: !day.starts_with('*') && !weekday.starts_with('*'),
-        };
-        // The rarest date, 29 February, occurs at least every eight years, and the search covers nine.
-        if schedule.next_after(0).is_none() {
-            Err(ScheduleError::Never(text.to_owned()))
-        } else {
-            Ok(schedule)
+        if let Some(fields) = keyword {
+            words.splice(..1, fields.split(' '));
         }
+        let zone = match words.len() {
+            5 => None,
+            6 => Some(words[5].parse().map_err(|_| invalid(format!("{} is not a time zone", words[5])))?),
+            _ => return Err(invalid(format!("it has {} fields", text.split_whitespace().count()))),
+        };
+        let mut fields = Vec::new();
+        for (word, (name, min, max, names)) in words.iter().zip(FIELDS) {
+            let elements: Option<Vec<_>> =
+                word.split(',').map(|element| expand(element, min, max, names)).collect();
+            let problem = || format!("the {name} must be a number from {min} to {max}, a range, a list or *");
+            fields.push(elements.ok_or_else(|| invalid(problem()))?.join(","));
+        }
+        let parser = CronParser::builder()
+            .dom_and_dow(words[2].starts_with('*') || words[4].starts_with('*'))
+            .fixed_time_rule(FixedTimeRule::NoWildcard);
+        let cron = parser.build().parse(&fields.join(" ")).map_err(|error| invalid(error.to_string()))?;
+        let schedule = Schedule { text: text.trim().into(), cron: Arc::new(cron), zone };
+        // The rarest date, 29 February, occurs at least every eight years.
+        let first = schedule.next_after(0).filter(|first| *first <= 9 * 366 * crate::calendar::DAY);
+        first.and(Some(schedule)).ok_or_else(|| invalid("it is never due".into()))
     }
+
     /// Returns the source text, without surrounding whitespace.
     #[must_use]
     pub fn text(&self) -> &str {
         &self.text
     }
 
-    fn day_is_due(&self, m: Moment) -> bool {
-        let (day, weekday) = (self.days.contains(m.day), self.weekdays.contains(m.weekday()));
-        self.months.contains(m.month) && if self.either_day { day || weekday } else { day && weekday }
+    /// Returns whether the schedule names a time zone. Release 0.1.0 cannot read such a schedule.
+    #[must_use]
+    pub fn has_zone(&self) -> bool {
+        self.zone.is_some()
     }
 
-    /// Returns the first due time strictly after `unix_ms`, or `None` if there is none within nine years and
-    /// before [`LAST`].
+    fn local(&self, unix_ms: u64) -> Option<DateTime<Tz>> {
+        let time = DateTime::from_timestamp((unix_ms / 1000).try_into().ok()?, 0)?;
+        Some(time.with_timezone(&self.zone.unwrap_or(Tz::UTC)))
+    }
+
+    /// Returns the first due time strictly after `unix_ms`, or `None` if there is none before the year 5000.
     #[must_use]
     pub fn next_after(&self, unix_ms: u64) -> Option<u64> {
-        let mut at = (unix_ms / MINUTE + 1) * MINUTE;
-        let end = at.saturating_add(9 * 366 * DAY).min(LAST);
-        while at <= end {
-            let m = Moment::from_unix_ms(at);
-            if !self.months.contains(m.month) {
-                let (year, month) = if m.month == 12 { (m.year + 1, 1) } else { (m.year, m.month + 1) };
-                at = Moment { year, month, day: 1, hour: 0, minute: 0 }.unix_ms()?;
-            } else if !self.day_is_due(m) {
-                at = (at / DAY + 1) * DAY;
-            } else if !self.hours.contains(m.hour) {
-                at = (at / HOUR + 1) * HOUR;
-            } else if !self.minutes.contains(m.minute) {
-                at += MINUTE;
-            } else {
-                return Some(at);
-            }
-        }
-        None
+        self.cron.find_next_occurrence(&self.local(unix_ms)?, false).ok()?.timestamp_millis().try_into().ok()
     }
 
-    /// Returns the last due time at or before `unix_ms`, or `None` if there is none within nine years and
-    /// since 1970.
+    /// Returns the last due time at or before `unix_ms`, or `None` if there is none since 1970.
     #[must_use]
     pub fn last_until(&self, unix_ms: u64) -> Option<u64> {
-        let mut at = unix_ms.min(LAST) / MINUTE * MINUTE;
-        let end = at.saturating_sub(9 * 366 * DAY);
-        loop {
-            let m = Moment::from_unix_ms(at);
-            let before = if !self.months.contains(m.month) {
-                Moment { day: 1, hour: 0, minute: 0, ..m }.unix_ms()?
-            } else if !self.day_is_due(m) {
-                at / DAY * DAY
-            } else if !self.hours.contains(m.hour) {
-                at / HOUR * HOUR
-            } else if !self.minutes.contains(m.minute) {
-                at
-            } else {
-                return Some(at);
-            };
-            at = before.checked_sub(MINUTE)?;
-            if at < end {
-                return None;
-            }
-        }
+        self.cron
+            .find_previous_occurrence(&self.local(unix_ms)?, true)
+            .ok()?
+            .timestamp_millis()
+            .try_into()
+            .ok()
+    }
+}
+
+impl std::fmt::Debug for Schedule {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Schedule").field("text", &self.text).finish()
     }
 }
 
@@ -246,6 +180,7 @@ pub fn jitter(volume: u64, max_ms: u64) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::calendar::{DAY, MINUTE, Moment};
     use proptest::prelude::*;
 
     fn ms(year: u32, month: u32, day: u32, hour: u32, minute: u32) -> u64 {
@@ -279,6 +214,31 @@ mod tests {
     }
 
     #[test]
+    fn a_local_time_is_due_once_on_the_days_on_which_the_clocks_change() {
+        let text = "30 2 * * * Europe/Berlin";
+        let schedule = Schedule::parse(text).unwrap();
+        assert_eq!(next(text, ms(2027, 3, 27, 0, 0)), m(2027, 3, 27, 1, 30));
+        assert_eq!(next(text, ms(2027, 3, 27, 1, 30)), m(2027, 3, 28, 1, 0));
+        assert_eq!(next(text, ms(2027, 10, 30, 0, 30)), m(2027, 10, 31, 0, 30));
+        assert_eq!(next(text, ms(2027, 10, 31, 0, 30)), m(2027, 11, 1, 1, 30));
+        for due in [ms(2027, 3, 28, 1, 0), ms(2027, 10, 31, 0, 30)] {
+            for minutes in 0..180 {
+                assert_eq!(schedule.last_until(due + minutes * MINUTE), Some(due));
+            }
+        }
+        assert_eq!(next("daily Asia/Kolkata", ms(2027, 1, 1, 0, 0)), m(2027, 1, 1, 18, 30));
+    }
+
+    #[test]
+    fn the_time_zones_are_those_of_feature_level_4() {
+        assert_eq!(
+            chrono_tz::TZ_VARIANTS.len(),
+            597,
+            "older metads cannot read a new name, so it needs a new level"
+        );
+    }
+
+    #[test]
     fn invalid_schedules_are_rejected() {
         for (text, word) in [
             ("", "has 0"),
@@ -294,9 +254,11 @@ mod tests {
             ("+5 * * * *", "minute"),
             ("0 0 31 2 *", "never"),
             ("sometimes", "has 1"),
+            ("daily Mars/Olympus", "not a time zone"),
+            ("0 0 L * *", "day of the month"),
         ] {
             let error = Schedule::parse(text).unwrap_err().to_string();
-            assert!(error.contains(word), "{text:?}: {error}");
+            assert!(error.split(';').next().unwrap().contains(word), "{text:?}: {error}");
         }
     }
 
@@ -327,10 +289,7 @@ mod tests {
         #[test]
         fn the_search_finds_exactly_the_due_minutes(schedule in schedules(), day in 0..60_000u64) {
             let start = day * DAY;
-            let due = |at: u64| {
-                let m = Moment::from_unix_ms(at);
-                schedule.day_is_due(m) && schedule.hours.contains(m.hour) && schedule.minutes.contains(m.minute)
-            };
+            let due = |at: u64| schedule.cron.is_time_matching(&schedule.local(at).unwrap()).unwrap();
             let expected: Vec<u64> = (0..2 * 1440).map(|i| start + i * MINUTE).filter(|at| due(*at)).collect();
             let mut found = vec![];
             let mut at = start.saturating_sub(1);

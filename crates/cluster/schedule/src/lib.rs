@@ -1,10 +1,10 @@
 //! Snapshot schedules and retention rules.
 //!
 //! A [`Schedule`] determines when a snapshot is due, and a [`Retention`] determines which snapshots to keep.
-//! All times are Unix milliseconds, interpreted in UTC.
+//! All times are Unix milliseconds. The days and months of a retention are those of UTC.
 //!
-//! The crate never reads a clock. metad's replicated state machine calls it with times from the Raft log, so
-//! the results must be identical on every member and in every version.
+//! The crate never reads a clock. metad's replicated state machine applies retentions with times from the Raft log,
+//! so their results must be identical on every member and in every version.
 //!
 //! # Example
 //!

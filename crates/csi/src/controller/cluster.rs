@@ -68,13 +68,9 @@ pub fn found<T>(result: Result<T>) -> Result<Option<T>> {
 }
 
 #[derive(Clone)]
-pub struct Cluster(Arc<Control>);
+pub struct Cluster(pub Arc<Control>);
 
 impl Cluster {
-    pub fn new(control: Control) -> Cluster {
-        Cluster(Arc::new(control))
-    }
-
     pub async fn nodes(&self) -> Result<Vec<meta::StorageNode>> {
         Ok(self.0.call(meta::DescribeStorageRequest {}, Rpc::describe_storage).await.map_err(status)?.nodes)
     }

@@ -10,8 +10,9 @@ mod publications;
 mod snapshots;
 mod volumes;
 
-use crate::calls::{Calls, Lock};
+use crate::calls::{Calls, Lock, service};
 use crate::{Result, credential, names, v1};
+use backon::{ExponentialBuilder, Retryable};
 use cluster::Cluster;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -20,8 +21,10 @@ use tonic::{Code, Request, Response, Status};
 
 /// How long a handler is restarted before the caller gets its error.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
-const RETRY_INTERVAL_MIN: Duration = Duration::from_millis(25);
-const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(1);
+const BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
+    .with_min_delay(Duration::from_millis(25))
+    .with_max_delay(Duration::from_secs(1))
+    .without_max_times();
 
 pub struct Controller {
     calls: Arc<Calls>,
@@ -43,7 +46,7 @@ impl Controller {
         }
         let control =
             credential::load(&self.credential).map_err(|error| Status::unavailable(error.to_string()))?;
-        Ok(connection.insert((version, Cluster::new(control))).1.clone())
+        Ok(connection.insert((version, Cluster(Arc::new(control)))).1.clone())
     }
 
     async fn run<R, T, F>(
@@ -60,101 +63,42 @@ impl Controller {
     {
         let (cluster, request) = (self.cluster(), request.into_inner());
         let work = async move {
-            let (cluster, start, mut interval) = (cluster?, Instant::now(), RETRY_INTERVAL_MIN);
-            loop {
-                match handler(cluster.clone(), request.clone()).await {
-                    Err(error) if error.code() == Code::Aborted && start.elapsed() < RETRY_TIMEOUT => {
-                        tracing::debug!(method, cause = error.message(), "retrying");
-                    }
-                    result => return result,
-                }
-                tokio::time::sleep(interval).await;
-                interval = RETRY_INTERVAL_MAX.min(interval * 2);
-            }
+            let (cluster, start) = (cluster?, Instant::now());
+            (move || handler(cluster.clone(), request.clone()))
+                .retry(BACKOFF)
+                .when(|error| error.code() == Code::Aborted && start.elapsed() < RETRY_TIMEOUT)
+                .notify(|error, _| tracing::debug!(method, cause = error.message(), "retrying"))
+                .await
         };
         self.calls.run(method, lock, work).await
     }
 }
 
-#[tonic::async_trait]
-impl v1::controller_server::Controller for Controller {
-    async fn create_volume(
-        &self,
-        request: Request<v1::CreateVolumeRequest>,
-    ) -> Result<Response<v1::CreateVolumeResponse>> {
-        let v1::CreateVolumeRequest { name, parameters, .. } = request.get_ref();
-        let lock = Lock::Volume(names::volume(parameters.get(names::PROJECT_KEY), name));
-        self.run("CreateVolume", lock, request, volumes::create).await
-    }
+service! {
+    impl controller_server::Controller for Controller;
 
-    async fn delete_volume(
-        &self,
-        request: Request<v1::DeleteVolumeRequest>,
-    ) -> Result<Response<v1::DeleteVolumeResponse>> {
-        let lock = Lock::Volume(request.get_ref().volume_id.clone());
-        self.run("DeleteVolume", lock, request, volumes::delete).await
-    }
-
-    async fn controller_expand_volume(
-        &self,
-        request: Request<v1::ControllerExpandVolumeRequest>,
-    ) -> Result<Response<v1::ControllerExpandVolumeResponse>> {
-        let lock = Lock::Volume(request.get_ref().volume_id.clone());
-        self.run("ControllerExpandVolume", lock, request, volumes::expand).await
-    }
-
-    async fn controller_modify_volume(
-        &self,
-        request: Request<v1::ControllerModifyVolumeRequest>,
-    ) -> Result<Response<v1::ControllerModifyVolumeResponse>> {
-        let lock = Lock::Volume(request.get_ref().volume_id.clone());
-        self.run("ControllerModifyVolume", lock, request, volumes::modify).await
-    }
-
-    async fn validate_volume_capabilities(
-        &self,
-        request: Request<v1::ValidateVolumeCapabilitiesRequest>,
-    ) -> Result<Response<v1::ValidateVolumeCapabilitiesResponse>> {
-        self.run("ValidateVolumeCapabilities", Lock::None, request, volumes::validate).await
-    }
-
-    async fn get_capacity(
-        &self,
-        request: Request<v1::GetCapacityRequest>,
-    ) -> Result<Response<v1::GetCapacityResponse>> {
-        self.run("GetCapacity", Lock::None, request, volumes::capacity).await
-    }
-
-    async fn controller_publish_volume(
-        &self,
-        request: Request<v1::ControllerPublishVolumeRequest>,
-    ) -> Result<Response<v1::ControllerPublishVolumeResponse>> {
-        let lock = Lock::Volume(request.get_ref().volume_id.clone());
-        self.run("ControllerPublishVolume", lock, request, publications::publish).await
-    }
-
-    async fn controller_unpublish_volume(
-        &self,
-        request: Request<v1::ControllerUnpublishVolumeRequest>,
-    ) -> Result<Response<v1::ControllerUnpublishVolumeResponse>> {
-        let lock = Lock::Volume(request.get_ref().volume_id.clone());
-        self.run("ControllerUnpublishVolume", lock, request, publications::unpublish).await
-    }
-
-    async fn create_snapshot(
-        &self,
-        request: Request<v1::CreateSnapshotRequest>,
-    ) -> Result<Response<v1::CreateSnapshotResponse>> {
-        let lock = Lock::Snapshot(names::object(&request.get_ref().name));
-        self.run("CreateSnapshot", lock, request, snapshots::create).await
-    }
-
-    async fn delete_snapshot(
-        &self,
-        request: Request<v1::DeleteSnapshotRequest>,
-    ) -> Result<Response<v1::DeleteSnapshotResponse>> {
-        let lock = Lock::Snapshot(request.get_ref().snapshot_id.clone());
-        self.run("DeleteSnapshot", lock, request, snapshots::delete).await
+    calls {
+        create_volume(CreateVolumeRequest) -> CreateVolumeResponse:
+            volumes::create,
+            |request| Lock::Volume(names::volume(request.parameters.get(names::PROJECT_KEY), &request.name));
+        delete_volume(DeleteVolumeRequest) -> DeleteVolumeResponse:
+            volumes::delete, |request| Lock::Volume(request.volume_id.clone());
+        controller_expand_volume(ControllerExpandVolumeRequest) -> ControllerExpandVolumeResponse:
+            volumes::expand, |request| Lock::Volume(request.volume_id.clone());
+        controller_modify_volume(ControllerModifyVolumeRequest) -> ControllerModifyVolumeResponse:
+            volumes::modify, |request| Lock::Volume(request.volume_id.clone());
+        validate_volume_capabilities(ValidateVolumeCapabilitiesRequest) -> ValidateVolumeCapabilitiesResponse:
+            volumes::validate, |_| Lock::None;
+        get_capacity(GetCapacityRequest) -> GetCapacityResponse:
+            volumes::capacity, |_| Lock::None;
+        controller_publish_volume(ControllerPublishVolumeRequest) -> ControllerPublishVolumeResponse:
+            publications::publish, |request| Lock::Volume(request.volume_id.clone());
+        controller_unpublish_volume(ControllerUnpublishVolumeRequest) -> ControllerUnpublishVolumeResponse:
+            publications::unpublish, |request| Lock::Volume(request.volume_id.clone());
+        create_snapshot(CreateSnapshotRequest) -> CreateSnapshotResponse:
+            snapshots::create, |request| Lock::Snapshot(names::object(&request.name));
+        delete_snapshot(DeleteSnapshotRequest) -> DeleteSnapshotResponse:
+            snapshots::delete, |request| Lock::Snapshot(request.snapshot_id.clone());
     }
 
     async fn list_volumes(
@@ -200,29 +144,16 @@ impl v1::controller_server::Controller for Controller {
     }
 }
 
-#[tonic::async_trait]
-impl v1::group_controller_server::GroupController for Controller {
-    async fn create_volume_group_snapshot(
-        &self,
-        request: Request<v1::CreateVolumeGroupSnapshotRequest>,
-    ) -> Result<Response<v1::CreateVolumeGroupSnapshotResponse>> {
-        let lock = Lock::Snapshot(names::group(&request.get_ref().name));
-        self.run("CreateVolumeGroupSnapshot", lock, request, snapshots::create_group).await
-    }
+service! {
+    impl group_controller_server::GroupController for Controller;
 
-    async fn delete_volume_group_snapshot(
-        &self,
-        request: Request<v1::DeleteVolumeGroupSnapshotRequest>,
-    ) -> Result<Response<v1::DeleteVolumeGroupSnapshotResponse>> {
-        let lock = Lock::Snapshot(request.get_ref().group_snapshot_id.clone());
-        self.run("DeleteVolumeGroupSnapshot", lock, request, snapshots::delete_group).await
-    }
-
-    async fn get_volume_group_snapshot(
-        &self,
-        request: Request<v1::GetVolumeGroupSnapshotRequest>,
-    ) -> Result<Response<v1::GetVolumeGroupSnapshotResponse>> {
-        self.run("GetVolumeGroupSnapshot", Lock::None, request, snapshots::get_group).await
+    calls {
+        create_volume_group_snapshot(CreateVolumeGroupSnapshotRequest) -> CreateVolumeGroupSnapshotResponse:
+            snapshots::create_group, |request| Lock::Snapshot(names::group(&request.name));
+        delete_volume_group_snapshot(DeleteVolumeGroupSnapshotRequest) -> DeleteVolumeGroupSnapshotResponse:
+            snapshots::delete_group, |request| Lock::Snapshot(request.group_snapshot_id.clone());
+        get_volume_group_snapshot(GetVolumeGroupSnapshotRequest) -> GetVolumeGroupSnapshotResponse:
+            snapshots::get_group, |_| Lock::None;
     }
 
     async fn group_controller_get_capabilities(

@@ -8,8 +8,7 @@ use super::page;
 use super::parameters::KUBERNETES_PREFIX;
 use crate::{Result, missing, names, required, signed, v1};
 use api::v1 as meta;
-use std::collections::BTreeMap;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use tonic::Status;
 
 pub struct Snapshot {
@@ -29,16 +28,8 @@ impl From<meta::Snapshot> for Snapshot {
     fn from(snapshot: meta::Snapshot) -> Snapshot {
         let meta::Snapshot { id, name, size, clones, sealed, created_ms, .. } = snapshot;
         let meta::SnapshotName { volume, snapshot: name } = name.unwrap_or_default();
-        Snapshot {
-            id: hex::encode(id),
-            volume_id: volume.clone(),
-            volume,
-            name,
-            size,
-            clones,
-            sealed,
-            created_ms,
-        }
+        let volume_id = volume.clone();
+        Snapshot { id: hex::encode(id), volume_id, volume, name, size, clones, sealed, created_ms }
     }
 }
 
@@ -89,12 +80,8 @@ async fn ensure(
         for volume in volumes {
             cluster.volume(volume).await?;
         }
-        return Ok(cluster
-            .create_snapshots(volumes, name, labels)
-            .await?
-            .into_iter()
-            .map(Snapshot::from)
-            .collect());
+        let created = cluster.create_snapshots(volumes, name, labels).await?;
+        return Ok(created.into_iter().map(Snapshot::from).collect());
     }
     let sources: BTreeSet<&String> = existing.iter().map(|snapshot| &snapshot.volume_id).collect();
     if sources != volumes.iter().collect() {

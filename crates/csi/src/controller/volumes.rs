@@ -125,7 +125,7 @@ impl NewVolume {
     async fn create(&self, cluster: &Cluster, near: u32, nodes: &[meta::StorageNode]) -> Result<()> {
         let (name, request_id) = (self.name.clone(), request_id());
         let (min_in_sync, write_through) =
-            (self.parameters.min_in_sync.unwrap_or(0), self.parameters.write_through);
+            (self.parameters.min_in_sync.unwrap_or(0), self.parameters.write_through.then_some(true));
         let config = Some(self.parameters.config(&self.mutable));
         let origin = self.origin(cluster).await?;
         let result = match &origin {
@@ -156,7 +156,7 @@ impl NewVolume {
                     copies: self.parameters.copies_of_clone(&source, nodes)?,
                     min_in_sync,
                     write_through,
-                    fail_when_degraded: false,
+                    fail_when_degraded: None,
                     near,
                     request_id,
                     config,
@@ -257,29 +257,23 @@ pub async fn validate(
     cluster: Cluster,
     request: v1::ValidateVolumeCapabilitiesRequest,
 ) -> Result<v1::ValidateVolumeCapabilitiesResponse> {
-    let v1::ValidateVolumeCapabilitiesRequest {
-        volume_id,
-        volume_context,
-        volume_capabilities,
-        parameters,
-        mutable_parameters,
-    } = request;
-    required("volume_id", &volume_id)?;
-    if volume_capabilities.is_empty() {
+    let name = required("volume_id", &request.volume_id)?;
+    if request.volume_capabilities.is_empty() {
         return Err(missing("volume_capabilities"));
     }
-    let volume = cluster.volume(&volume_id).await?;
-    let parsed = parse_mutable(&mutable_parameters).and_then(|_| Parameters::parse(&parameters));
-    let conflict = match (minimum_size(&volume_capabilities), parsed) {
+    let volume = cluster.volume(name).await?;
+    let parsed =
+        parse_mutable(&request.mutable_parameters).and_then(|_| Parameters::parse(&request.parameters));
+    let conflict = match (minimum_size(&request.volume_capabilities), parsed) {
         (Err(error), _) | (_, Err(error)) => Some(error.message().to_owned()),
         (Ok(size), _) if size > volume.size => Some(format!("the file system needs {size} bytes")),
-        (_, Ok(parsed)) => parsed.conflict(&volume).filter(|_| !parameters.is_empty()),
+        (_, Ok(parsed)) => parsed.conflict(&volume).filter(|_| !request.parameters.is_empty()),
     };
     let confirmed = v1::validate_volume_capabilities_response::Confirmed {
-        volume_context,
-        volume_capabilities,
-        parameters,
-        mutable_parameters,
+        volume_context: request.volume_context,
+        volume_capabilities: request.volume_capabilities,
+        parameters: request.parameters,
+        mutable_parameters: request.mutable_parameters,
     };
     Ok(v1::ValidateVolumeCapabilitiesResponse {
         confirmed: conflict.is_none().then_some(confirmed),

@@ -85,7 +85,7 @@ impl<'a> LockedDevice<'a> {
         options: &MountOptions,
         formatting: Formatting,
         read_only: bool,
-    ) -> Result<FileSystem> {
+    ) -> Result<()> {
         let file_system = self.prepare(options.file_system, formatting, read_only)?;
         let own_flags = match (file_system, read_only) {
             (FileSystem::Ext4, false) => "rw",
@@ -106,7 +106,7 @@ impl<'a> LockedDevice<'a> {
                 "{error}; if the volume is a copy of a mounted file system, its journal must be replayed: \
                  mount a ReadWriteOnce copy once, stop its pod, and clone that copy instead"
             ),
-            result => result.map(|()| file_system),
+            result => result,
         }
     }
 

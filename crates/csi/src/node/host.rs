@@ -73,9 +73,9 @@ impl<'a> Staging<'a> {
         Ok(staging)
     }
 
-    /// Returns the mount of `device` at the staging path.
-    fn mount_of(&self, device: &Device) -> Result<Option<Mount>> {
-        Ok(mounts::at(self.path).map_err(failure(self.volume))?.filter(|mount| mount.is_of(&device.path)))
+    /// Returns the mount of `device` at `path`.
+    fn mount_of(&self, device: &Device, path: &Path) -> Result<Option<Mount>> {
+        Ok(mounts::at(path).map_err(failure(self.volume))?.filter(|mount| mount.is_of(&device.path)))
     }
 
     /// Formats, mounts and grows the file system, as far as that has not been done.
@@ -114,17 +114,14 @@ impl Host {
         loop {
             let version = Some(credential::Version::read(&self.credential));
             if version != sent {
-                match self.clone().blocking(Host::send_credential).await {
+                let send = |host: &Host| host.mapper.set_credential(&host.credential).map_err(status);
+                match self.clone().blocking(send).await {
                     Ok(()) => sent = version,
                     Err(error) => tracing::warn!(cause = error.message(), "cannot pass on the credential"),
                 }
             }
             tokio::time::sleep(CREDENTIAL_INTERVAL).await;
         }
-    }
-
-    fn send_credential(&self) -> Result<()> {
-        self.mapper.set_credential(&self.credential).map_err(status)
     }
 
     /// Returns the name of this host in the cluster, if it is a storage node.
@@ -172,7 +169,7 @@ impl Host {
     }
 
     fn mount(&self, staging: &Staging, device: &Device) -> Result<()> {
-        let (volume, existing) = (staging.volume, staging.mount_of(device)?);
+        let (volume, existing) = (staging.volume, staging.mount_of(device, staging.path)?);
         if let Some(Mount { file_system, .. }) = &existing {
             let accepts = |options: &MountOptions| {
                 options.file_system.is_none_or(|wanted| wanted.name() == file_system)
@@ -242,11 +239,11 @@ impl Host {
         let (volume, is_block) = (staging.volume, staging.access.mount.is_none());
         // If a host was fenced and gets the volume back, its kubelet may believe that the volume is still staged.
         let device = self.map(&staging)?;
-        if is_block || staging.mount_of(&device)?.is_none() {
+        if is_block || staging.mount_of(&device, staging.path)?.is_none() {
             self.mount(&staging, &device)?;
         }
         let is_staged_read_only =
-            device.read_only || staging.mount_of(&device)?.is_some_and(|mount| mount.read_only);
+            device.read_only || staging.mount_of(&device, staging.path)?.is_some_and(|mount| mount.read_only);
         let read_only = request.readonly || is_staged_read_only;
         if is_block && read_only && !device.read_only {
             // A read-only mount of a device node does not prevent writes to the device.
@@ -255,9 +252,7 @@ impl Host {
                  the access mode ReadOnlyMany, or remove readOnly from the pod"
             )));
         }
-        if let Some(mount) =
-            mounts::at(target).map_err(failure(volume))?.filter(|mount| mount.is_of(&device.path))
-        {
+        if let Some(mount) = staging.mount_of(&device, target)? {
             if mount.read_only != read_only || mount.is_node(&device.path) != is_block {
                 let message =
                     format!("volume {volume} is already published at {} in another way", target.display());
@@ -295,17 +290,15 @@ impl Host {
         let volume = &request.volume_id;
         let access_type =
             request.volume_capability.as_ref().and_then(|capability| capability.access_type.as_ref());
-        let (mut device, is_block) = match self.device(volume)? {
+        let wants_block =
+            matches!(access_type, Some(AccessType::Block(_))) && !request.volume_path.is_empty();
+        let (is_block, mut device) = match self.device(volume)? {
             // The path may be the staging path, at which a raw block device has no mount.
-            Some(device)
-                if matches!(access_type, Some(AccessType::Block(_))) && !request.volume_path.is_empty() =>
-            {
-                (device, true)
+            Some(device) if wants_block => (true, device),
+            _ => {
+                let (device, mount) = self.find(volume, &request.volume_path)?;
+                (mount.is_node(&device.path), device)
             }
-            _ => self.find(volume, &request.volume_path).map(|(device, mount)| {
-                let is_block = mount.is_node(&device.path);
-                (device, is_block)
-            })?,
         };
         // Readers have a snapshot, which cannot grow. The next writer grows the file system when it stages the volume.
         if !device.read_only {
@@ -332,19 +325,17 @@ impl Host {
             available: signed(available),
         };
         let (device, mount) = self.find(&request.volume_id, &request.volume_path)?;
-        if mount.is_node(&device.path) {
-            return Ok(v1::NodeGetVolumeStatsResponse {
-                usage: vec![usage(Unit::Bytes, [device.size, 0, 0])],
-            });
-        }
-        let counts =
-            rustix::fs::statvfs(&mount.path).context("statvfs").map_err(failure(&request.volume_id))?;
-        let blocks = [counts.f_blocks, counts.f_blocks.saturating_sub(counts.f_bfree), counts.f_bavail];
-        let inodes = [counts.f_files, counts.f_files.saturating_sub(counts.f_ffree), counts.f_ffree];
-        let bytes = blocks.map(|blocks| blocks.saturating_mul(counts.f_frsize));
-        Ok(v1::NodeGetVolumeStatsResponse {
-            usage: vec![usage(Unit::Bytes, bytes), usage(Unit::Inodes, inodes)],
-        })
+        let usage = if mount.is_node(&device.path) {
+            vec![usage(Unit::Bytes, [device.size, 0, 0])]
+        } else {
+            let counts =
+                rustix::fs::statvfs(&mount.path).context("statvfs").map_err(failure(&request.volume_id))?;
+            let blocks = [counts.f_blocks, counts.f_blocks.saturating_sub(counts.f_bfree), counts.f_bavail];
+            let inodes = [counts.f_files, counts.f_files.saturating_sub(counts.f_ffree), counts.f_ffree];
+            let bytes = blocks.map(|blocks| blocks.saturating_mul(counts.f_frsize));
+            vec![usage(Unit::Bytes, bytes), usage(Unit::Inodes, inodes)]
+        };
+        Ok(v1::NodeGetVolumeStatsResponse { usage })
     }
 }
 

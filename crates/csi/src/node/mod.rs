@@ -7,7 +7,7 @@ mod program;
 
 pub use host::Host;
 
-use crate::calls::{Calls, Lock};
+use crate::calls::{Calls, Lock, service};
 use crate::{Result, v1};
 use std::sync::Arc;
 use tonic::{Request, Response};
@@ -30,60 +30,24 @@ impl Node {
     }
 }
 
-#[tonic::async_trait]
-impl v1::node_server::Node for Node {
-    async fn node_stage_volume(
-        &self,
-        request: Request<v1::NodeStageVolumeRequest>,
-    ) -> Result<Response<v1::NodeStageVolumeResponse>> {
-        let lock = Lock::Volume(request.get_ref().volume_id.clone());
-        self.run("NodeStageVolume", lock, request, Host::stage).await
-    }
+service! {
+    impl node_server::Node for Node;
 
-    async fn node_unstage_volume(
-        &self,
-        request: Request<v1::NodeUnstageVolumeRequest>,
-    ) -> Result<Response<v1::NodeUnstageVolumeResponse>> {
-        let lock = Lock::Volume(request.get_ref().volume_id.clone());
-        self.run("NodeUnstageVolume", lock, request, Host::unstage).await
-    }
-
-    async fn node_publish_volume(
-        &self,
-        request: Request<v1::NodePublishVolumeRequest>,
-    ) -> Result<Response<v1::NodePublishVolumeResponse>> {
-        let lock = Lock::Volume(request.get_ref().volume_id.clone());
-        self.run("NodePublishVolume", lock, request, Host::publish).await
-    }
-
-    async fn node_unpublish_volume(
-        &self,
-        request: Request<v1::NodeUnpublishVolumeRequest>,
-    ) -> Result<Response<v1::NodeUnpublishVolumeResponse>> {
-        let lock = Lock::Volume(request.get_ref().volume_id.clone());
-        self.run("NodeUnpublishVolume", lock, request, |_, request| host::unpublish(request)).await
-    }
-
-    async fn node_expand_volume(
-        &self,
-        request: Request<v1::NodeExpandVolumeRequest>,
-    ) -> Result<Response<v1::NodeExpandVolumeResponse>> {
-        let lock = Lock::Volume(request.get_ref().volume_id.clone());
-        self.run("NodeExpandVolume", lock, request, Host::expand).await
-    }
-
-    async fn node_get_volume_stats(
-        &self,
-        request: Request<v1::NodeGetVolumeStatsRequest>,
-    ) -> Result<Response<v1::NodeGetVolumeStatsResponse>> {
-        self.run("NodeGetVolumeStats", Lock::None, request, Host::statistics).await
-    }
-
-    async fn node_get_info(
-        &self,
-        request: Request<v1::NodeGetInfoRequest>,
-    ) -> Result<Response<v1::NodeGetInfoResponse>> {
-        self.run("NodeGetInfo", Lock::None, request, |host, _| host.info()).await
+    calls {
+        node_stage_volume(NodeStageVolumeRequest) -> NodeStageVolumeResponse:
+            Host::stage, |request| Lock::Volume(request.volume_id.clone());
+        node_unstage_volume(NodeUnstageVolumeRequest) -> NodeUnstageVolumeResponse:
+            Host::unstage, |request| Lock::Volume(request.volume_id.clone());
+        node_publish_volume(NodePublishVolumeRequest) -> NodePublishVolumeResponse:
+            Host::publish, |request| Lock::Volume(request.volume_id.clone());
+        node_unpublish_volume(NodeUnpublishVolumeRequest) -> NodeUnpublishVolumeResponse:
+            |_, request| host::unpublish(request), |request| Lock::Volume(request.volume_id.clone());
+        node_expand_volume(NodeExpandVolumeRequest) -> NodeExpandVolumeResponse:
+            Host::expand, |request| Lock::Volume(request.volume_id.clone());
+        node_get_volume_stats(NodeGetVolumeStatsRequest) -> NodeGetVolumeStatsResponse:
+            Host::statistics, |_| Lock::None;
+        node_get_info(NodeGetInfoRequest) -> NodeGetInfoResponse:
+            |host, _| host.info(), |_| Lock::None;
     }
 
     async fn node_get_capabilities(

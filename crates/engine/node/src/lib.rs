@@ -43,9 +43,11 @@
 #![warn(missing_docs)]
 
 mod attachment;
+pub mod cache;
 mod combiner;
 mod deadline;
 pub mod event;
+mod ids;
 mod metad;
 mod node;
 mod outbox;

@@ -4,8 +4,9 @@
 //! outstanding request, so that the response can be routed. Any request or response can be lost, and each sender
 //! retries its own requests.
 
-use crate::attachment::{AttachmentId, Instance};
+use crate::attachment::Instance;
 use crate::event::Effect;
+use crate::ids::AttachmentId;
 use crate::outbox::Outbox;
 use crate::replica::DriveIndex;
 use crate::token;

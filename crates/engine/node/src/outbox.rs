@@ -4,8 +4,9 @@
 //! from the effect of another could re-enter a machine or reorder messages. Their input is therefore queued as
 //! [`Task`]s, which the node runs in order before it returns to the I/O layer.
 
-use crate::attachment::{AttachmentId, Instance};
+use crate::attachment::Instance;
 use crate::event::{Effect, Notice};
+use crate::ids::AttachmentId;
 use crate::replica::DriveIndex;
 use proto::message::ReplyFrame;
 use proto::{BranchId, NodeId};

@@ -4,14 +4,15 @@
 //! to read the drive's state, submit I/O, queue journal entries and send responses. The methods that build
 //! journal entries are in [`crate::write::entries`].
 
-use crate::checkpoint::loader::PendingLoad;
 use crate::event::{Effect, Failure, IoId, IoOp, IoResult, Notice, Source};
 use crate::format::page::Zone;
 use crate::ids::BlockRef;
+use crate::journal::overlay::{Block, Content};
 use crate::state::Disk;
 use crate::write::durability::Durability;
 use crate::write::flush::Flusher;
 use crate::write::intake::Intake;
+use crate::write::op::ReplyTo;
 use proto::message::{Reply, ReplyFrame};
 use proto::{BranchId, DriveId, Map, Refusal, Set, Time, Version};
 use std::collections::VecDeque;
@@ -66,14 +67,6 @@ impl Phase {
     pub fn is_mounted(self) -> bool {
         self == Phase::Running || self.is_closing()
     }
-}
-
-/// The address of a response.
-#[derive(Clone, Copy)]
-pub(crate) struct ReplyTo {
-    pub source: Source,
-    pub token: u64,
-    pub branch: BranchId,
 }
 
 /// The state that parts of the store borrow while they handle an event.
@@ -279,5 +272,21 @@ impl Context {
             self.broadcast(Reply::DriveState { drive: self.drive(), failed: true, in_doubt: Vec::new() });
         }
         self.emit(Effect::Failed(failure));
+    }
+}
+
+/// A block that has yet to be read.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct PendingLoad {
+    pub(crate) position: u64,
+    pub(crate) at: BlockRef,
+    /// Failed reads so far. After the first failure the block is read on its own.
+    pub(crate) failures: u8,
+}
+
+impl PendingLoad {
+    /// Returns the block, unless it has been overwritten or marked as bad since it was queued.
+    pub(crate) fn block<'a>(&self, disk: &'a Disk) -> Option<&'a Block> {
+        disk.current_block(self.at).filter(|block| block.content == Content::Data)
     }
 }

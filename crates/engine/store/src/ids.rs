@@ -83,3 +83,7 @@ impl BlockRef {
 pub fn blocks_in(mask: u16) -> impl Iterator<Item = u32> {
     (0..u16::BITS).filter(move |block| mask >> block & 1 == 1)
 }
+
+/// Identifies an extent lock.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct LockId(pub(crate) u64);

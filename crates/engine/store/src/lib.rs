@@ -32,7 +32,6 @@
 //! | `replica/` | records, fencing, retention lists and manifests |
 //! | `background/` | garbage collection, scrubbing, bad blocks, discards and the I/O timeout |
 //! | `format/` | the bytes on the drive, specified in `docs/internals/disk-format.md` |
-//! | `medium.rs` | a simulated drive for tests |
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
@@ -44,7 +43,6 @@ pub mod event;
 pub mod format;
 mod ids;
 mod journal;
-pub mod medium;
 mod read;
 mod recovery;
 mod replica;
@@ -54,7 +52,8 @@ mod store;
 pub mod view;
 mod write;
 
+pub use crate::recovery::MountParams;
 pub use event::{Effect, Event, IoId, IoOp, IoResult, Source};
 pub use format::{FormatParams, FormatStep, format, inspect, layout};
 pub use space::usage::UsageCounter;
-pub use store::{MountParams, Store};
+pub use store::Store;

@@ -6,13 +6,14 @@
 
 use crate::background::bad_blocks::BadBlockReporter;
 use crate::background::merge::Merge;
-use crate::context::{Context, Job, ReplyTo};
+use crate::context::{Context, Job};
 use crate::event::{Failure, IoOp, IoResult};
 use crate::format::page::Presence;
 use crate::ids::{PhysicalExtent, ReplicaIndex};
 use crate::journal::overlay::Content;
 use crate::replica::manifest::{mix, newest_generation};
 use crate::state::Disk;
+use crate::write::op::ReplyTo;
 use proto::checksum::{Checksum, xxh3};
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT, FRAME_PAYLOAD_MAX, READER_EPOCH};
 use proto::message::{BlockState, ManifestEntry, Reply, Request, Run, Scope, View};

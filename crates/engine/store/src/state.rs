@@ -5,7 +5,6 @@
 //! extent table. [`Disk`] performs no I/O and sends no messages. Queries that serve a single feature are in
 //! that feature's module.
 
-use crate::background::bad_blocks::BadBlocks;
 use crate::checkpoint::pages::Pages;
 use crate::checkpoint::superblock::SuperblockState;
 use crate::format::entry::ExtentKey;
@@ -20,6 +19,7 @@ use crate::space::table::Table;
 use proto::bugs::Bug;
 use proto::message::Scope;
 use proto::{BlockRange, DriveId, Generation, Refusal, Version};
+use std::collections::BTreeSet;
 
 /// The in-memory counterpart of everything that is stored on the drive.
 pub(crate) struct Disk {
@@ -191,5 +191,36 @@ impl Disk {
         });
         records
             .on_flushed(journal.flushed(), |slot, seq| record_pages.mark_dirty(record_page_of(slot.0), seq));
+    }
+}
+
+/// A physical extent, and the index of a block within it.
+pub(crate) type BlockAddress = (PhysicalExtent, u32);
+
+/// The blocks that are known to be corrupt. Code that overwrites or frees a block must remove it here.
+#[derive(Default)]
+pub(crate) struct BadBlocks {
+    pub(crate) blocks: BTreeSet<BlockAddress>,
+}
+
+impl BadBlocks {
+    pub fn len(&self) -> usize {
+        self.blocks.len()
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = BlockAddress> {
+        self.blocks.iter().copied()
+    }
+
+    pub fn remove(&mut self, physical: PhysicalExtent, block: u32) {
+        if !self.blocks.is_empty() {
+            self.blocks.remove(&(physical, block));
+        }
+    }
+
+    pub fn remove_extent(&mut self, physical: PhysicalExtent) {
+        if !self.blocks.is_empty() {
+            self.blocks.retain(|(extent, _)| *extent != physical);
+        }
     }
 }

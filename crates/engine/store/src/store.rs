@@ -15,34 +15,15 @@ use crate::context::{Context, Job, Phase};
 use crate::event::{Effect, Event, Failure, IoId, IoOp, IoResult};
 use crate::format::page::TABLE_PER_PAGE;
 use crate::read::{Purpose, ReadJob, Reader};
-use crate::recovery::{OnLoss, Progress, Recovery};
+use crate::recovery::{MountParams, OnLoss, Progress, Recovery};
 use crate::replica::admin::{self, Tombstones};
 use crate::replica::retention;
 use crate::space::allocator::Allocator;
 use crate::space::reclaim::Reclaimer;
 use crate::state::Disk;
 use crate::write::watermarks::WatermarkWriter;
+use proto::Time;
 use proto::message::Reply;
-use proto::{ClusterId, MountId, NodeId, Time};
-
-/// The parameters for mounting a drive.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct MountParams {
-    /// The current size of the drive in bytes.
-    pub size: u64,
-    /// The kernel's boot id. A change since the last mount means that the drive's cache may have been lost.
-    pub boot_id: [u8; 16],
-    /// The cluster that the drive must belong to.
-    pub cluster: ClusterId,
-    /// The node that the drive must belong to.
-    pub node: NodeId,
-    /// The id of this mount, chosen at random by the caller.
-    pub mount_id: MountId,
-    /// False for a block device that reports no volatile write cache, where completed writes are durable.
-    pub volatile_cache: bool,
-    /// The current time.
-    pub now: Time,
-}
 
 /// The extent store of one drive. See the [crate documentation](crate) for how to drive it.
 pub struct Store {
@@ -306,7 +287,7 @@ impl Store {
         cx.on_superblock_flushed(flush.mark);
         let disk = cx.disk.as_mut().expect("the drive is mounted");
         disk.on_flushed(flush.mark, flush.upto);
-        cx.flusher.commit_blocks(disk, &mut self.reclaimer);
+        cx.flusher.commit_blocks(disk, |extent| self.reclaimer.add(extent));
         self.watermarks.on_flushed(disk);
         let flushed = disk.journal.flushed();
         while let Some(response) = cx.flusher.pop_deferred(flushed) {

@@ -170,8 +170,18 @@ impl Mapping {
         self.io(self.0.clear().and_then(|()| self.0.save(&Record::new(options, false)?)))
     }
 
+    /// Starts a mapper a limited number of times. systemd ignores a start until it has noticed the previous exit.
+    fn start_mapper(&self, launch: fn(&Directory) -> anyhow::Result<()>, starts: &mut u32) -> Result<()> {
+        if *starts == STARTS_MAX {
+            return Err(self.unfinished("blockd-map keeps exiting"));
+        }
+        std::thread::sleep(RESTART_INTERVAL * *starts);
+        *starts += 1;
+        launch(&self.0).map_err(|error| self.unfinished(format!("{error:#}")))
+    }
+
     fn wait_until_mapped(&self, deadline: Instant) -> Result<Record> {
-        let mut starter = Starter::new(launch::start);
+        let mut starts = 0;
         loop {
             // In this order, a mapper that gives up and exits is not mistaken for one that has crashed.
             let (running, record) = (self.0.has_mapper(), self.io(self.0.load())?);
@@ -194,7 +204,7 @@ impl Mapping {
                     return Err(self.unfinished(problem("blockd has not opened the volume yet")));
                 }
                 _ if running => std::thread::sleep(POLL_INTERVAL),
-                _ => starter.start(self)?,
+                _ => self.start_mapper(launch::start, &mut starts)?,
             }
         }
     }
@@ -242,7 +252,7 @@ impl Mapping {
     }
 
     fn wait_until_removed(&self) -> Result<()> {
-        let (start, mut starter) = (Instant::now(), Starter::new(launch::start_detached));
+        let (start, mut starts) = (Instant::now(), 0);
         loop {
             let running = self.0.has_mapper();
             let Some(record) = self.active_record()? else { return Ok(()) };
@@ -256,7 +266,7 @@ impl Mapping {
             if running {
                 std::thread::sleep(POLL_INTERVAL);
             } else {
-                starter.start(self)?;
+                self.start_mapper(launch::start_detached, &mut starts)?;
             }
         }
     }
@@ -331,26 +341,5 @@ fn prepare_removal(record: &Record) -> Result<()> {
             Err(Error::NotFlushed { device: device.path(), reason })
         }
         Ok(()) | Err(Obstacle::Flush(_)) => Ok(()),
-    }
-}
-
-/// Starts a mapper a limited number of times. systemd ignores a start until it has noticed the previous exit.
-struct Starter {
-    launch: fn(&Directory) -> anyhow::Result<()>,
-    starts: u32,
-}
-
-impl Starter {
-    fn new(launch: fn(&Directory) -> anyhow::Result<()>) -> Starter {
-        Starter { launch, starts: 0 }
-    }
-
-    fn start(&mut self, mapping: &Mapping) -> Result<()> {
-        if self.starts == STARTS_MAX {
-            return Err(mapping.unfinished("blockd-map keeps exiting"));
-        }
-        std::thread::sleep(RESTART_INTERVAL * self.starts);
-        self.starts += 1;
-        (self.launch)(&mapping.0).map_err(|error| mapping.unfinished(format!("{error:#}")))
     }
 }

@@ -21,6 +21,7 @@
 
 mod blockd;
 mod commands;
+mod context;
 mod directory;
 mod driver;
 pub mod host;

@@ -1,8 +1,8 @@
 //! The main thread of `blockd-map`. It decides when the mapping ends, and is never blocked by the device.
 
 use crate::blockd::{Blockd, Connector};
+use crate::context::Context;
 use crate::directory::{Directory, name_of_instance};
-use crate::driver::Context;
 use crate::record::{Device, Method, Phase, Record};
 use crate::supervisor::Supervisor;
 use crate::usage::{self, Obstacle};

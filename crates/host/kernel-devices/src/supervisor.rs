@@ -8,7 +8,8 @@
 //! - Every change to a device follows a check that the device is still this mapping's.
 //! - When the supervisor ends, the device is removed, and blockd has closed the volume or is not running.
 
-use crate::driver::{self, Context, Driver};
+use crate::context::Context;
+use crate::driver::{self, Driver};
 use crate::links::{self, Link};
 use crate::published;
 use crate::record::{Device, Method, Phase, Problem, Record};

@@ -3,13 +3,14 @@
 //! A daemon resolves its own name when it starts, and advertises the name, not the result. Its peers resolve the name
 //! for every new connection, so they follow a host whose IP address changes.
 
+use crate::locked;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, ToSocketAddrs};
 use std::str::FromStr;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 /// A host and a port, written as `10.0.0.1:7400`, `[fd00::1]:7400` or `node01:7400`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -177,14 +178,14 @@ impl Resolver {
     /// Fails if the address is malformed or cannot be resolved.
     pub fn resolve(&self, address: &str) -> io::Result<SocketAddr> {
         let found = address.parse::<Address>().map_err(io::Error::other)?.resolve()?;
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(address.into(), found);
+        locked(&self.0).insert(address.into(), found);
         Ok(found)
     }
 
     /// Returns the last successful result for `address`.
     #[must_use]
     pub fn last(&self, address: &str) -> Option<SocketAddr> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).get(address).copied()
+        locked(&self.0).get(address).copied()
     }
 }
 

@@ -2,6 +2,8 @@
 
 use std::fs::{File, TryLockError};
 use std::io::{self, Write};
+use std::os::unix::fs::{FileTypeExt, PermissionsExt};
+use std::os::unix::net::UnixListener;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -42,15 +44,40 @@ pub fn read_optional(path: &Path) -> io::Result<Option<String>> {
     }
 }
 
-/// Atomically replaces the file `name` in `dir`. The new content is durable when this returns.
+/// Atomically replaces the file `name` in `dir`. The new content is durable when this returns. Only one
+/// process may replace the file at a time.
 ///
 /// # Errors
 /// Fails on an I/O error. The file then has either its old or its new content.
 pub fn replace(dir: &Path, name: &str, content: impl AsRef<[u8]>) -> io::Result<()> {
-    let temporary = dir.join(format!("{name}.new"));
-    let mut file = File::create(&temporary)?;
-    file.write_all(content.as_ref())?;
-    file.sync_all()?;
-    std::fs::rename(&temporary, dir.join(name))?;
+    replace_with_mode(dir, name, content.as_ref(), 0o666)
+}
+
+/// Like [`replace`], and gives the file the permissions `mode`, less the umask.
+///
+/// # Errors
+/// Fails like [`replace`].
+pub fn replace_with_mode(dir: &Path, name: &str, content: &[u8], mode: u32) -> io::Result<()> {
+    // With a fixed name, crashes leave at most one temporary file behind.
+    let temporary = format!("{name}.new");
+    let _ = std::fs::remove_file(dir.join(&temporary));
+    let mut file = tempfile::Builder::new()
+        .prefix(&temporary)
+        .rand_bytes(0)
+        .permissions(PermissionsExt::from_mode(mode))
+        .tempfile_in(dir)?;
+    file.as_file_mut().write_all(content)?;
+    file.as_file().sync_all()?;
+    file.persist(dir.join(name))?;
     File::open(dir)?.sync_all()
+}
+
+/// Listens on a Unix socket with the permissions `mode`, in place of one that an earlier process has left.
+pub fn listen(path: &Path, mode: u32) -> io::Result<UnixListener> {
+    if path.symlink_metadata().is_ok_and(|file| file.file_type().is_socket()) {
+        std::fs::remove_file(path)?;
+    }
+    let listener = UnixListener::bind(path)?;
+    std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode))?;
+    Ok(listener)
 }

@@ -8,6 +8,7 @@
 //! - [`manual`] generates a program's manual pages.
 //! - [`metrics`] renders the `/metrics` page.
 //! - [`priority`] raises the scheduling priority of latency-sensitive threads.
+//! - [`state_dir`] is the locked directory in which a daemon keeps its state.
 //!
 //! The crate root holds the helpers for starting and ending a process, the wall clock and random ids.
 #![deny(unsafe_code)]
@@ -23,12 +24,15 @@ pub mod manual;
 pub mod metrics;
 pub mod priority;
 pub mod process;
+pub mod redis;
+pub mod state_dir;
 
 pub use address::{Address, OptionalPort, Resolver};
 
 use sd_notify::NotifyState;
 use serde::{Deserialize, Serialize};
 use std::process::ExitCode;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Output format of the log.
@@ -121,4 +125,16 @@ pub fn random_u64() -> std::io::Result<u64> {
 /// Fails if the kernel's random source is unavailable.
 pub fn random_u128() -> std::io::Result<u128> {
     Ok(u128::from(random_u64()?) << 64 | u128::from(random_u64()?))
+}
+
+/// Returns the text of `--version`: the build version and the supported feature levels.
+#[must_use]
+pub fn long_version() -> &'static str {
+    static TEXT: std::sync::OnceLock<String> = std::sync::OnceLock::new();
+    TEXT.get_or_init(|| format!("{}\nfeature levels: {}", proto::compat::VERSION, proto::compat::SUPPORTED))
+}
+
+/// Locks `mutex` even if it is poisoned. A panic aborts a daemon, so that happens only in tests.
+pub fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

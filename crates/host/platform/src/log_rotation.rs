@@ -6,52 +6,36 @@
 
 use rustix::stdio::{dup2_stderr, dup2_stdout};
 use std::fs::{File, OpenOptions};
-use std::io::{self, Write};
+use std::io;
 use std::path::{Path, PathBuf};
 
 /// Environment variable that holds the maximum size of the log file, in bytes.
 pub const LOG_MAX: &str = "BLOCKD_LOG_MAX";
 
-/// A writer for stderr that rotates the underlying file if a limit is set.
-#[derive(Debug, Default)]
-pub struct Stderr {
-    file: Option<LogFile>,
-}
-
 /// The file behind stderr, with its size limit and current length in bytes.
 #[derive(Debug)]
-struct LogFile {
+pub struct LogFile {
     path: PathBuf,
     max: u64,
     len: u64,
 }
 
-impl Stderr {
-    /// Enables rotation if [`LOG_MAX`] is set and stderr is a regular file.
-    #[must_use]
-    pub fn from_environment() -> Stderr {
-        let max = std::env::var(LOG_MAX).ok().and_then(|t| t.parse().ok());
-        Stderr { file: max.and_then(LogFile::behind_stderr) }
-    }
-
-    /// Writes one line. Errors are ignored because there is nowhere left to report them.
-    pub fn write(&mut self, line: &[u8]) {
-        let _ = io::stderr().write_all(line);
-        if let Some(file) = &mut self.file {
-            file.len += line.len() as u64;
-            // If the rotation fails, it is retried after another `max` bytes.
-            if file.len > file.max {
-                let _ = file.rotate();
-            }
-        }
-    }
-}
-
 impl LogFile {
-    fn behind_stderr(max: u64) -> Option<LogFile> {
+    /// Returns the file to rotate if [`LOG_MAX`] is set and stderr is a regular file.
+    pub fn from_environment() -> Option<LogFile> {
+        let max = std::env::var(LOG_MAX).ok()?.parse().ok()?;
         let path = std::fs::read_link("/proc/self/fd/2").ok()?;
         let metadata = std::fs::metadata(&path).ok().filter(std::fs::Metadata::is_file)?;
         Some(LogFile { path, max, len: metadata.len() })
+    }
+
+    /// Counts a line that was written to stderr, and rotates the file if it is full.
+    pub fn count(&mut self, line: &str) {
+        self.len += line.len() as u64;
+        // If the rotation fails, it is retried after another `max` bytes.
+        if self.len > self.max {
+            let _ = self.rotate();
+        }
     }
 
     /// Redirects stderr to a new file. Stdout follows if it pointed to the same file.
@@ -76,6 +60,7 @@ fn rotate_file(path: &Path) -> io::Result<File> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::io::Write;
 
     #[test]
     fn rotation_keeps_one_old_file() {

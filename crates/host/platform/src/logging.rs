@@ -7,10 +7,12 @@
 //! [`set_node_names`] has supplied it.
 
 use crate::LogFormat;
-use crate::log_rotation::Stderr;
+use crate::locked;
+use crate::log_rotation::LogFile;
 use chrono::{DateTime, SecondsFormat};
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::fmt::Write as _;
+use std::io::Write as _;
 use std::sync::Mutex;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use tracing::field::{Field, Visit};
@@ -39,9 +41,7 @@ pub fn recent() -> String {
 
 /// Sets the names under which nodes appear in the log. Each item is a displayed ID, such as `n2`, and a name.
 pub fn set_node_names(names: impl IntoIterator<Item = (String, String)>) {
-    if let Ok(mut known) = NODE_NAMES.lock() {
-        *known = names.into_iter().collect();
-    }
+    *locked(&NODE_NAMES) = names.into_iter().collect();
 }
 
 /// A handle that changes the log filter of the running process.
@@ -67,7 +67,7 @@ pub(crate) fn parse_filter(filter: &str) -> Result<Targets, ParseError> {
 /// Installs the process-wide logger. `filter` uses the syntax of [`Targets`].
 pub fn start(filter: &str, format: LogFormat) -> FilterHandle {
     let (filter, handle) = reload::Layer::new(parse_filter(filter).unwrap_or_default());
-    let layer = LineLayer { format, limits: Mutex::default(), out: Mutex::new(Stderr::from_environment()) };
+    let layer = LineLayer { format, limits: Mutex::default(), out: Mutex::new(LogFile::from_environment()) };
     let subscriber = Registry::default().with(filter).with(layer);
     // This fails only if a logger is already installed, which happens in tests. That logger stays in place.
     let _ = tracing::subscriber::set_global_default(subscriber);
@@ -78,7 +78,7 @@ pub fn start(filter: &str, format: LogFormat) -> FilterHandle {
 struct LineLayer {
     format: LogFormat,
     limits: Mutex<HashMap<tracing::callsite::Identifier, RateLimit>>,
-    out: Mutex<Stderr>,
+    out: Mutex<Option<LogFile>>,
 }
 
 /// The token bucket of one log statement.
@@ -113,11 +113,8 @@ impl RateLimit {
 impl<S: Subscriber> Layer<S> for LineLayer {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let now = Instant::now();
-        let suppressed = {
-            // A panic aborts the process, so the lock is never poisoned.
-            let Ok(mut limits) = self.limits.lock() else { return };
-            limits.entry(event.metadata().callsite()).or_insert_with(|| RateLimit::new(now)).admit(now)
-        };
+        let callsite = event.metadata().callsite();
+        let suppressed = locked(&self.limits).entry(callsite).or_insert(RateLimit::new(now)).admit(now);
         let Some(suppressed) = suppressed else { return };
         let mut fields = Fields::default();
         event.record(&mut fields);
@@ -129,15 +126,15 @@ impl<S: Subscriber> Layer<S> for LineLayer {
             LogFormat::Logfmt => logfmt(since, event.metadata(), &fields),
             LogFormat::Json => json(since, event.metadata(), &fields),
         };
-        if let Ok(mut out) = self.out.lock() {
-            out.write(line.as_bytes());
+        let mut file = locked(&self.out);
+        // Errors are ignored because there is nowhere left to report them.
+        let _ = std::io::stderr().write_all(line.as_bytes());
+        file.iter_mut().for_each(|file| file.count(&line));
+        let mut recent = locked(&RECENT);
+        if recent.len() == RECENT_LINES {
+            recent.pop_front();
         }
-        if let Ok(mut recent) = RECENT.lock() {
-            if recent.len() == RECENT_LINES {
-                recent.pop_front();
-            }
-            recent.push_back(line);
-        }
+        recent.push_back(line);
     }
 }
 

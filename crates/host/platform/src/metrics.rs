@@ -66,6 +66,11 @@ impl Page {
         }
     }
 
+    /// Starts a group of metrics that have one time series for each of the labelled `objects`.
+    pub fn group<T>(&mut self, objects: impl Iterator<Item = (Labels, T)>) -> Group<'_, T> {
+        Group { page: self, objects: objects.collect() }
+    }
+
     /// Adds the version of the program `daemon`, and the standard metrics of its process.
     pub fn add_process(&mut self, daemon: &str, version: &str) {
         let labels = vec![("daemon", daemon.to_owned()), ("version", version.to_owned())];
@@ -98,6 +103,30 @@ impl Page {
             }
         }
         page
+    }
+}
+
+/// Adds metrics about the same objects to a page.
+pub struct Group<'a, T> {
+    page: &'a mut Page,
+    objects: Vec<(Labels, T)>,
+}
+
+impl<T: Copy> Group<'_, T> {
+    /// Adds a metric. An object whose value is `None` has no time series.
+    pub fn add<V: Into<Option<Value>>>(&mut self, name: &str, help: &str, value: impl Fn(T) -> V) {
+        let series = |(labels, object): &(Labels, T)| Some((labels.clone(), value(*object).into()?));
+        self.page.add_family(name, help, self.objects.iter().filter_map(series));
+    }
+
+    /// Like [`Group::add`], for a [`Value::Gauge`].
+    pub fn gauge<V: Into<Option<u64>>>(&mut self, name: &str, help: &str, value: impl Fn(T) -> V) {
+        self.add(name, help, |object| value(object).into().map(Value::Gauge));
+    }
+
+    /// Like [`Group::add`], for a [`Value::Counter`].
+    pub fn counter(&mut self, name: &str, help: &str, value: impl Fn(T) -> u64) {
+        self.add(name, help, |object| Value::Counter(value(object)));
     }
 }
 

@@ -2,31 +2,29 @@
 
 use super::gate;
 use super::roster::{Roster, stored};
+use crate::access::upstream::normalize;
 use crate::driver::Driver;
-use crate::rpc::cluster::refused;
-use crate::rpc::convert::{parse_id, request_id};
-use crate::rpc::leadership::Leadership;
-use crate::rpc::node::shutting_down;
+use crate::rpc::RpcResult;
+use crate::rpc::convert::{parse_id, refused, request_id};
+use crate::rpc::leadership::{Leadership, members_in};
 use crate::rpc::{dry_run, internal};
+use api::pki::{Authority, Certificate, Secret, Subject, Token};
 use api::v1::enrollment_service_server::EnrollmentService;
 use api::v1::{self, Certificates};
 use leader::AdminRequest;
 use meta::access::{AccessOp, Applicant, Enrolled, RotationStep, User};
 use meta::{AdminRefusal, AdminResponse};
-use pki::{Authority, Certificate, Secret, Subject, Token};
+use platform::locked;
 use platform::wall_ms;
 use proto::{ClusterId, ErrorCode, NodeId, ProcessNumber};
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 use tonic::{Request, Response, Status};
 
 const TOKEN_TTL_DEFAULT_MS: u64 = 60 * 60_000;
 /// The longest validity of a token or of a user's certificate: 100 years.
 const TTL_MAX_MS: u64 = 36_500 * 24 * 60 * 60_000;
-/// The number of host names in a node's certificate.
-const HOSTS_MAX: usize = 32;
 
 /// A metad counts as down if it has not called `Renew` for this long.
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(15);
@@ -56,10 +54,6 @@ impl Issuer {
         Issuer { driver, leadership, lifetime, reports: Arc::default() }
     }
 
-    fn reports(&self) -> MutexGuard<'_, Reports> {
-        self.reports.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Confirms leadership and returns the current roster.
     pub async fn roster(&self) -> Result<Arc<Roster>, Status> {
         self.leadership.confirm().await?;
@@ -71,7 +65,7 @@ impl Issuer {
         self.leadership.confirm().await?;
         let result =
             self.driver.handle_admin_request(dry_run::current(), request_id(id)?, AdminRequest::Access(op));
-        match result.await.map_err(shutting_down)? {
+        match result.await? {
             Some(Ok(AdminResponse::DryRunPassed)) => Err(api::dry_run::passed()),
             Some(response) => response.map_err(|refusal| refused(&refusal)),
             None => Err(api::error::not_leader(None)),
@@ -79,17 +73,8 @@ impl Issuer {
     }
 
     fn voters(&self) -> Vec<v1::MetadMember> {
-        let stored = self.leadership.metrics().membership_config;
-        let voters: BTreeSet<u64> = stored.voter_ids().collect();
-        let nodes = stored.nodes().filter(|(id, _)| voters.contains(id));
-        nodes
-            .map(|(id, node)| v1::MetadMember {
-                id: *id,
-                address: node.addr.clone(),
-                voter: true,
-                matched: None,
-            })
-            .collect()
+        let voters = members_in(&self.leadership.metrics()).into_iter().filter(|member| member.voter);
+        voters.map(|voter| v1::MetadMember { matched: None, ..voter }).collect()
     }
 
     pub async fn list_metads(&self) -> Result<v1::Metads, Status> {
@@ -108,7 +93,7 @@ impl Issuer {
 
     /// Adds the contents of a metad's latest `Renew` call.
     pub fn sample_of(&self, metad: v1::EnrolledMetad) -> v1::MetadSample {
-        let reports = self.reports();
+        let reports = locked(&self.reports);
         let report = reports.get(&Subject::Metad(metad.id));
         v1::MetadSample {
             metad: Some(metad),
@@ -140,7 +125,7 @@ impl Issuer {
         let roster = self.roster().await?;
         let certificates = roster.issue(Subject::User(name.clone()), &public_key, &[], expires)?;
         let issuer = roster.newest()?.certificate.key_id();
-        let user = User { role, key: pki::key_id(&public_key), issuer, expires_ms };
+        let user = User { role, key: api::pki::key_id(&public_key), issuer, expires_ms };
         self.apply(&request_id, AccessOp::UserCreate { name, user, replace }).await?;
         Ok(certificates)
     }
@@ -180,26 +165,13 @@ impl Issuer {
             .map(|(id, m)| (Subject::Metad(*id), format!("metad {id} on {}", m.name)));
         let nodes = roster.nodes.iter().filter(|(_, (_, key))| *key != 0);
         let daemons = metads.chain(nodes.map(|(id, (name, _))| (Subject::Node(*id), format!("node {name}"))));
-        let reports = self.reports();
+        let reports = locked(&self.reports);
         let behind = daemons
             .filter(|(daemon, _)| reports.get(daemon).is_none_or(|report| report.authorities != expected))
             .map(|(_, name)| name);
         let fingerprint = roster.newest()?.certificate.fingerprint().to_string();
         Ok(v1::RotateCaResponse { behind: behind.collect(), fingerprint })
     }
-}
-
-/// Returns the valid host names and IP addresses among `hosts`, in the form in which a certificate yields them.
-pub fn normalize(hosts: &[String]) -> BTreeSet<String> {
-    let is_name = |host: &str| {
-        (1..=253).contains(&host.len())
-            && host.bytes().all(|c| c.is_ascii_alphanumeric() || b"-_.".contains(&c))
-    };
-    let valid = hosts.iter().filter_map(|host| match host.parse::<IpAddr>() {
-        Ok(ip) => Some(ip.to_string()),
-        Err(_) => is_name(host).then(|| host.to_ascii_lowercase()),
-    });
-    valid.take(HOSTS_MAX).collect()
 }
 
 /// Returns whether a certificate should be replaced because of its age: after a third of its lifetime, or if a
@@ -224,17 +196,14 @@ fn applicant(request: &v1::EnrollRequest) -> Result<Applicant, Status> {
 
 #[tonic::async_trait]
 impl EnrollmentService for Issuer {
-    async fn enroll(
-        &self,
-        request: Request<v1::EnrollRequest>,
-    ) -> Result<Response<v1::EnrollResponse>, Status> {
+    async fn enroll(&self, request: Request<v1::EnrollRequest>) -> RpcResult<v1::EnrollResponse> {
         let request = request.into_inner();
         self.leadership.check()?;
         let (token, key) =
-            (Secret(parse_id("secret", &request.secret)?).hash().0, pki::key_id(&request.public_key));
+            (Secret(parse_id("secret", &request.secret)?).hash().0, api::pki::key_id(&request.public_key));
         let roster = self.driver.roster();
         // Anyone can get this far, and must not be able to cause Raft traffic. The command checks again.
-        if !roster.access.accepts_token(&token, key, wall_ms(), 0) {
+        if roster.access.token(&token, key, wall_ms(), 0).is_none() {
             return Err(refused(&AdminRefusal::BadToken));
         }
         if !request.cluster.is_empty() {
@@ -260,7 +229,7 @@ impl EnrollmentService for Issuer {
         Ok(Response::new(v1::EnrollResponse { certificates: Some(certificates), members: self.voters() }))
     }
 
-    async fn renew(&self, request: Request<v1::RenewRequest>) -> Result<Response<v1::RenewResponse>, Status> {
+    async fn renew(&self, request: Request<v1::RenewRequest>) -> RpcResult<v1::RenewResponse> {
         let (request, peer) = (request.into_inner(), gate::peer()?);
         self.leadership.check()?;
         let roster = self.driver.roster();
@@ -276,9 +245,8 @@ impl EnrollmentService for Issuer {
             .map_err(|e| Status::invalid_argument(e.to_string()))?;
         let (authorities, dashboard) = (current.authorities.clone(), request.dashboard);
         let report = Report { at: Instant::now(), authorities, expires_ms: old.expires_ms(), dashboard };
-        self.reports().insert(peer.subject.clone(), report);
-        let steady =
-            self.driver.read(|state| state.is_clock_steady(wall_ms())).await.map_err(shutting_down)?;
+        locked(&self.reports).insert(peer.subject.clone(), report);
+        let steady = self.driver.read(|state| state.is_clock_steady(wall_ms())).await?;
         let (now, signing) = (SystemTime::now(), roster.signing()?);
         let outdated = !old.names_issuer(&signing.certificate) || *old.hosts() != hosts;
         let next = if outdated || is_due(old.expires(), now, self.lifetime, steady) {

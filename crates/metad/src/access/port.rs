@@ -1,22 +1,19 @@
 //! metad's TCP port: TLS handshakes, and the separation of the cluster's members from everyone else.
 
-use super::gate::{Gate, Peer, PeerInfo};
+use super::gate::{Peer, PeerInfo};
+use crate::access::gate::admission::Gate;
+use api::https::Stream;
 use api::listener::{Connection, Listener};
-use pki::Tls;
+use api::pki::Tls;
 use std::io;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio_rustls::TlsAcceptor;
-use tokio_rustls::server::TlsStream;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::transport::server::Connected;
 
 /// The connections for one gRPC server.
-pub type Incoming = ReceiverStream<io::Result<Client>>;
+pub type Incoming = ReceiverStream<io::Result<Stream<Connection, PeerInfo>>>;
 
 /// Accepts connections until a stream is dropped. The first stream yields the members of the cluster. The second
 /// yields all other clients, which stay on probation (see [`api::listener`]).
@@ -41,7 +38,7 @@ pub fn accept(listener: TcpListener, tls: Tls, gate: Gate) -> (Incoming, Incomin
                 else {
                     return;
                 };
-                let peer = pki::peer(stream.get_ref().1).and_then(|certificate| {
+                let peer = api::pki::peer(stream.get_ref().1).and_then(|certificate| {
                     let subject = certificate.identity()?.subject.clone();
                     Some(Arc::new(Peer { subject, key: certificate.key_id(), certificate }))
                 });
@@ -50,48 +47,10 @@ pub fn accept(listener: TcpListener, tls: Tls, gate: Gate) -> (Incoming, Incomin
                     stream.get_mut().0.end_probation();
                 }
                 let address = stream.get_ref().0.tcp().peer_addr().ok().map(|address| address.ip());
-                let client = Client { stream, peer: PeerInfo { peer, address } };
+                let client = Stream { tls: stream, client: PeerInfo { peer, address }, before_io: |_, _| {} };
                 let _ = if is_member { members } else { others }.send(Ok(client)).await;
             });
         }
     });
     (ReceiverStream::new(of_members), ReceiverStream::new(of_others))
-}
-
-/// A connection whose handshake is complete.
-pub struct Client {
-    stream: TlsStream<Connection>,
-    peer: PeerInfo,
-}
-
-impl Connected for Client {
-    type ConnectInfo = PeerInfo;
-
-    fn connect_info(&self) -> PeerInfo {
-        self.peer.clone()
-    }
-}
-
-impl AsyncRead for Client {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buf: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_read(cx, buf)
-    }
-}
-
-impl AsyncWrite for Client {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(cx, buf)
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(cx)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(cx)
-    }
 }

@@ -3,10 +3,10 @@
 //! The driver publishes it before it reports a change as applied. Checking a request therefore neither waits
 //! for the driver nor misses a revocation that its caller has seen completed.
 
+use api::pki::{Authority, Certificate, Identity, Key, Subject};
 use meta::MetaState;
 use meta::access::web::Web;
 use meta::access::{Access, StoredAuthority};
-use pki::{Authority, Certificate, Identity, Key, Subject};
 use proto::{ClusterId, NodeId};
 use std::collections::BTreeMap;
 use std::time::SystemTime;

@@ -3,7 +3,6 @@
 //! A standby has no Raft state from which to learn the voters, so their addresses are kept in a file.
 
 use super::gate::CALLER_HEADER;
-use super::issuer::normalize;
 use super::roster::{Roster, Standing};
 use crate::driver::Driver;
 use crate::raft::network::Transport;
@@ -12,18 +11,20 @@ use crate::rpc::internal;
 use crate::rpc::leadership::Leadership;
 use api::enroll::{CREDENTIAL_FILE, RENEW_INTERVAL};
 use api::error::{detail, not_leader};
+use api::pki::{Credential, Key, Subject};
 use api::v1::cluster_service_client::ClusterServiceClient;
 use api::v1::enrollment_service_client::EnrollmentServiceClient;
 use api::v1::{MetadMember, RecordAuditRequest, RenewRequest};
 use axum::body::{Body, Bytes};
 use axum::http::request::Parts;
 use axum::response::Response;
-use pki::{Credential, Key, Subject};
+use platform::locked;
 use proto::ErrorCode;
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::io;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
@@ -103,20 +104,16 @@ impl Upstream {
         Ok(Upstream { transport, leadership, state_dir: dir.into(), own, known })
     }
 
-    fn known(&self) -> MutexGuard<'_, Known> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns the voters as the leader last reported them.
     pub fn voters(&self) -> Vec<MetadMember> {
         let member = |(id, address)| MetadMember { id, address, voter: true, matched: None };
-        self.known().voters.clone().into_iter().map(member).collect()
+        locked(&self.known).voters.clone().into_iter().map(member).collect()
     }
 
     /// Replaces the known voters.
     pub fn set_voters(&self, voters: &[MetadMember]) {
         let new: BTreeMap<_, _> = voters.iter().map(|voter| (voter.id, voter.address.clone())).collect();
-        let mut known = self.known();
+        let mut known = locked(&self.known);
         if new.is_empty() || new == known.voters {
             return;
         }
@@ -136,14 +133,14 @@ impl Upstream {
 
     /// Returns the address to which a client should be redirected.
     pub fn presumed_leader(&self) -> Option<String> {
-        self.raft_leader().or_else(|| self.known().leader.clone())
+        self.raft_leader().or_else(|| locked(&self.known).leader.clone())
     }
 
     /// Returns the addresses to try, the most promising first.
     fn candidates(&self) -> VecDeque<String> {
         let stored = self.leadership.metrics().membership_config;
         let members = stored.voter_ids().filter_map(|id| self.transport.address_of(id));
-        let (raft_leader, mut known) = (self.raft_leader(), self.known());
+        let (raft_leader, mut known) = (self.raft_leader(), locked(&self.known));
         let mut voters: Vec<String> = known.voters.values().cloned().collect();
         known.turn = (known.turn + 1) % voters.len().max(1);
         voters.rotate_left(known.turn);
@@ -151,7 +148,7 @@ impl Upstream {
     }
 
     fn channel(&self, address: &str) -> Result<Channel, Status> {
-        let mut known = self.known();
+        let mut known = locked(&self.known);
         if !known.channels.contains_key(address) {
             known.channels.insert(address.into(), self.transport.channel(address, None).map_err(internal)?);
         }
@@ -170,7 +167,7 @@ impl Upstream {
             }
             let status = match attempt(self.channel(&address)?).await {
                 Ok(response) => {
-                    self.known().leader = Some(address);
+                    locked(&self.known).leader = Some(address);
                     return Ok(response);
                 }
                 Err(status) if status.code() == Code::Unavailable => status,
@@ -269,4 +266,20 @@ impl Upstream {
             .map_err(|s| s.message().to_owned())?;
         self.install(credential).await.map_err(|status| status.message().to_owned())
     }
+}
+
+/// The number of host names in a node's certificate.
+const HOSTS_MAX: usize = 32;
+
+/// Returns the valid host names and IP addresses among `hosts`, in the form in which a certificate yields them.
+pub fn normalize(hosts: &[String]) -> BTreeSet<String> {
+    let is_name = |host: &str| {
+        (1..=253).contains(&host.len())
+            && host.bytes().all(|c| c.is_ascii_alphanumeric() || b"-_.".contains(&c))
+    };
+    let valid = hosts.iter().filter_map(|host| match host.parse::<IpAddr>() {
+        Ok(ip) => Some(ip.to_string()),
+        Err(_) => is_name(host).then(|| host.to_ascii_lowercase()),
+    });
+    valid.take(HOSTS_MAX).collect()
 }

@@ -8,96 +8,21 @@
 
 mod limiter;
 mod mirror;
+pub(crate) mod recorder;
 
 use crate::config::Config;
-use crate::rpc::cluster::ClusterRpc;
+use crate::rpc::RpcResult;
+use crate::rpc::execute::ClusterRpc;
 use crate::rpc::members::Members;
-use crate::rpc::node::shutting_down;
 use api::v1::{self, AuditRecord};
 use leader::AdminRequest;
-use limiter::Limiter;
-use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
-use tenancy::audit::{DENIED, Entry, Record};
-use tokio::sync::Notify;
-use tonic::{Code, Response, Status};
+use std::time::Duration;
+use tenancy::audit::{Entry, Record};
+use tonic::{Code, Response};
 
-/// The number of entries that may wait for a leader.
-const QUEUE_MAX: usize = 1000;
 /// How often the limiter is asked for the denials that it has held back.
 const FLUSH_INTERVAL: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-
-#[derive(Default)]
-struct Pending {
-    limiter: Limiter,
-    queue: VecDeque<Entry>,
-    /// The entries that did not fit into the queue.
-    lost: u64,
-}
-
-impl Pending {
-    fn push(&mut self, entries: impl IntoIterator<Item = Entry>) {
-        for entry in entries {
-            if self.queue.len() < QUEUE_MAX { self.queue.push_back(entry) } else { self.lost += 1 }
-        }
-    }
-}
-
-/// Collects the entries that are not part of a command. It never blocks its callers.
-#[derive(Default)]
-pub struct Recorder {
-    pending: Mutex<Pending>,
-    wake: Notify,
-}
-
-impl Recorder {
-    fn pending(&self) -> MutexGuard<'_, Pending> {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Queues an entry with the current time. A denial may only be counted.
-    pub fn record(&self, entry: Entry) {
-        let (entry, mut pending) =
-            (Entry { time_ms: platform::wall_ms(), ..entry }.sanitized(), self.pending());
-        let entry =
-            if entry.result == DENIED { pending.limiter.admit(entry, Instant::now()) } else { Some(entry) };
-        if entry.is_some() {
-            pending.push(entry);
-            self.wake.notify_one();
-        }
-    }
-
-    /// Queues what a node has reported. A node must not be able to invent the record of a change.
-    pub fn record_for_node(&self, node: &str, record: AuditRecord) -> Result<(), Status> {
-        if ![api::audit::NBD_OPEN, api::audit::METRICS].contains(&&*record.action) {
-            return Err(Status::invalid_argument("a node cannot report this action"));
-        }
-        let entry = Record::from(record).entry;
-        self.record(Entry { detail: format!("on {node}: {}", entry.detail), ..entry });
-        Ok(())
-    }
-
-    fn next(&self) -> Option<Entry> {
-        let mut pending = self.pending();
-        let due = pending.limiter.flush(Instant::now());
-        pending.push(due);
-        if pending.queue.is_empty() && pending.lost > 0 {
-            let detail = format!("{} records did not fit into the queue", std::mem::take(&mut pending.lost));
-            let [caller, action, result] = ["metad", "RecordAudit", "lost"].map(String::from);
-            return Some(Entry {
-                time_ms: platform::wall_ms(),
-                caller,
-                action,
-                detail,
-                result,
-                ..Entry::default()
-            });
-        }
-        pending.queue.pop_front()
-    }
-}
 
 /// Sends the recorder's entries to the leader, and runs the mirrors. Never returns.
 pub async fn run(members: Members, config: Config) {
@@ -140,14 +65,14 @@ fn matches(filter: &v1::ListAuditRequest, entry: &Entry) -> bool {
 }
 
 impl ClusterRpc {
-    pub async fn audit_log(&self, filter: v1::ListAuditRequest) -> Result<Response<v1::AuditLog>, Status> {
+    pub async fn audit_log(&self, filter: v1::ListAuditRequest) -> RpcResult<v1::AuditLog> {
         self.leadership.confirm().await?;
         let after = filter.after.saturating_add(1);
         let read = self.driver.read(move |state| {
             let log = state.audit_log();
             (log.head, Vec::from_iter(log.records.range(after..).map(|(_, record)| record.clone())))
         });
-        let (head, mut records) = read.await.map_err(shutting_down)?;
+        let (head, mut records) = read.await?;
         records.retain(|record| matches(&filter, &record.entry));
         let surplus = filter.limit.map_or(0, |limit| records.len().saturating_sub(limit as usize));
         let records = records[surplus..].iter().map(|record| AuditRecord::from(&**record)).collect();
@@ -155,7 +80,7 @@ impl ClusterRpc {
         Ok(Response::new(v1::AuditLog { records, head: head.to_string(), suppressed }))
     }
 
-    pub async fn append_audit(&self, request: v1::RecordAuditRequest) -> Result<Response<v1::Done>, Status> {
+    pub async fn append_audit(&self, request: v1::RecordAuditRequest) -> RpcResult<v1::Done> {
         let entry = Record::from(request.record.unwrap_or_default()).entry.sanitized();
         self.perform(&request.request_id, AdminRequest::Audit(Box::new(entry))).await
     }

@@ -2,10 +2,11 @@
 
 use super::{check, samples, survey};
 use crate::access::refuse;
-use crate::rpc::cluster::ClusterRpc;
+use crate::driver::shutting_down;
+use crate::rpc::RpcResult;
 use crate::rpc::dry_run;
+use crate::rpc::execute::ClusterRpc;
 use crate::rpc::members::Members;
-use crate::rpc::node::shutting_down;
 use api::v1;
 use leader::AdminRequest;
 use meta::MetaState;
@@ -31,7 +32,7 @@ pub async fn unlock(members: &Members, ids: Vec<DataKeyId>) -> Result<MetaRespon
         let stored = |id| state.wrapped_keys().get(&id).cloned().ok_or(id);
         BTreeSet::from_iter(ids).into_iter().map(stored).collect::<Result<Vec<_>, _>>()
     };
-    let wrapped = match members.driver.read(look_up).await.map_err(shutting_down)? {
+    let wrapped = match members.driver.read(look_up).await? {
         Ok(wrapped) => wrapped,
         Err(id) => {
             return refused(format!("the cluster lacks key {id}, which `blockctl key import` can restore"));
@@ -94,15 +95,12 @@ impl ClusterRpc {
         Ok(())
     }
 
-    pub(crate) async fn keys(&self) -> Result<Response<v1::Keys>, Status> {
+    pub(crate) async fn keys(&self) -> RpcResult<v1::Keys> {
         let keys = self.read_keys(MetaState::key_views).await?;
         Ok(Response::new(v1::Keys { keys, metads: check(&self.members, true).await }))
     }
 
-    pub(crate) async fn rotate(
-        &self,
-        args: v1::RotateKeysRequest,
-    ) -> Result<Response<v1::KeysRotated>, Status> {
+    pub(crate) async fn rotate(&self, args: v1::RotateKeysRequest) -> RpcResult<v1::KeysRotated> {
         self.leadership.confirm().await?;
         check_distributed(&self.members).await?;
         let (samples, is_real) = (samples(&self.members).await, dry_run::current().is_none());
@@ -128,7 +126,7 @@ impl ClusterRpc {
         Ok(Response::new(v1::KeysRotated { wrapping_key, rewrapped, replaced }))
     }
 
-    pub(crate) async fn export(&self) -> Result<Response<v1::KeyExport>, Status> {
+    pub(crate) async fn export(&self) -> RpcResult<v1::KeyExport> {
         let export = self.read_keys(|state| {
             let stored = state.wrapped_keys();
             let text = keys::export::write(stored.iter().map(|(id, key)| (key.clone(), state.needing(*id))));
@@ -137,7 +135,7 @@ impl ClusterRpc {
         export.await.map(Response::new)
     }
 
-    pub(crate) async fn import(&self, args: v1::KeyExport) -> Result<Response<v1::KeysImported>, Status> {
+    pub(crate) async fn import(&self, args: v1::KeyExport) -> RpcResult<v1::KeysImported> {
         let wrapped = keys::export::read(&args.text).map_err(|cause| {
             refuse(
                 ErrorCode::INVALID_KEY_EXPORT,
@@ -152,7 +150,7 @@ impl ClusterRpc {
         Ok(Response::new(v1::KeysImported { keys: wrapped.len() as u64, added }))
     }
 
-    pub(crate) async fn erase(&self, args: v1::EraseKeyRequest) -> Result<Response<v1::Done>, Status> {
+    pub(crate) async fn erase(&self, args: v1::EraseKeyRequest) -> RpcResult<v1::Done> {
         let key = args.id.parse().map_err(Status::invalid_argument)?;
         self.perform(&args.request_id, AdminRequest::Keys(KeyOp::Erase(key))).await
     }

@@ -1,11 +1,12 @@
 //! Evaluates the records of the backup daemons for the cluster's status and its samples.
 
-use super::{Observer, locked};
+use super::Observer;
+use crate::driver::shutting_down;
 use crate::rpc::members::Members;
-use crate::rpc::node::shutting_down;
 use api::v1;
 use backup::health::{Occupant, Warning};
 use meta::MetaState;
+use platform::locked;
 use tonic::Status;
 
 impl Observer {
@@ -26,13 +27,10 @@ impl Observer {
             backups.warnings(&tiers, &mut locked(&progress), now_ms)
         });
         let check = |Warning { code, text, action, since_ms }| v1::HealthCheck {
-            health: v1::Health::Warn.into(),
-            code: code.into(),
-            text,
             since_ms,
-            action,
+            ..v1::HealthCheck::warning(code, text, action)
         };
-        Ok(warnings.await.map_err(shutting_down)?.into_iter().map(check).collect())
+        Ok(warnings.await?.into_iter().map(check).collect())
     }
 
     /// Returns the records from which the metrics are computed.

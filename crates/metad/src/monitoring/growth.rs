@@ -91,7 +91,7 @@ pub async fn run(members: Members) {
                 {
                     tracing::warn!(
                         volume = name,
-                        error = refusal.message(),
+                        error = refusal.failure().message,
                         "cannot grow a volume that is nearly full"
                     );
                 }

@@ -3,13 +3,14 @@
 //! It has its own runtime and runs at normal priority, so that neither browsers nor attackers can take CPU time from
 //! Raft or from the guests. It reaches the cluster through this metad's local socket, like any other client.
 
-use super::{locked, settings};
+use super::settings;
 use crate::config::Config;
 use crate::rpc::members::Members;
 use anyhow::Context;
+use api::pki::rustls::ServerConfig;
 use api::v1::CheckApiTokenResponse;
 use client::control::{Control, DEFAULT_TIMEOUT};
-use pki::rustls::ServerConfig;
+use platform::locked;
 use platform::metrics::{Page, Value};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -85,7 +86,7 @@ impl OwnCertificate {
     fn read([chain, key]: &[PathBuf; 2]) -> anyhow::Result<Arc<ServerConfig>> {
         let read =
             |path: &PathBuf| std::fs::read(path).with_context(|| format!("cannot read {}", path.display()));
-        pki::web_server_from_pem(&read(chain)?, &read(key)?)
+        api::pki::web_server_from_pem(&read(chain)?, &read(key)?)
             .with_context(|| format!("cannot use {} with {}", chain.display(), key.display()))
     }
 
@@ -150,7 +151,7 @@ impl Web {
 }
 
 /// Serves the dashboard. Never returns.
-async fn serve(site: Option<Site>, tls: pki::Tls, monitor: Arc<Monitor>) {
+async fn serve(site: Option<Site>, tls: api::pki::Tls, monitor: Arc<Monitor>) {
     if let Some(Site { listener, certificate }) = site {
         let config = move || certificate.as_ref().map_or_else(|| tls.web_server(), OwnCertificate::current);
         let server = async {

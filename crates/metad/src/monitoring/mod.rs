@@ -16,17 +16,14 @@ mod sample;
 pub mod settings;
 mod space;
 
-use api::v1::{NodeReport, ReportResponse};
+use api::v1::{ClusterSample, NodeReport, ReportResponse};
 use examinations::Examinations;
+use platform::locked;
 use proto::NodeId;
 pub use space::Space;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Instant;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 use web::monitor::Telemetry;
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// The measurements that this metad holds. None of them is replicated, because the nodes repeat their reports every
 /// two seconds to whichever metad leads.
@@ -34,7 +31,7 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 pub struct Observer {
     telemetry: Mutex<Telemetry>,
     pub examinations: Examinations,
-    latest: Mutex<Option<sample::Cached>>,
+    latest: Mutex<Option<Cached>>,
     /// Held while a sample is taken.
     sampling: tokio::sync::Mutex<()>,
     /// When a status last found that the backup daemons had made progress.
@@ -56,3 +53,24 @@ impl Observer {
         Space::new(locked(&self.telemetry).space(Instant::now()))
     }
 }
+
+/// From this many volumes on, a caller gets the previous sample instead of waiting for a new one.
+const MANY_VOLUMES: u32 = 5_000;
+
+pub(crate) struct Cached {
+    pub(crate) sample: ClusterSample,
+    pub(crate) taken: Instant,
+    pub(crate) cost: Duration,
+    pub(crate) applied: u64,
+}
+
+impl Cached {
+    /// Returns whether the cluster is so large that even an outdated sample is better than waiting.
+    fn is_worth_reusing(&self) -> bool {
+        let is_large = self.sample.status.as_ref().is_some_and(|status| status.volumes >= MANY_VOLUMES);
+        is_large && self.taken.elapsed() < 2 * SHARED_FOR_MAX
+    }
+}
+
+/// A sample is not delayed for longer than this, in case it was slow only because the process was paused.
+pub(crate) const SHARED_FOR_MAX: Duration = Duration::from_secs(30);

@@ -1,13 +1,13 @@
 //! Builds the cluster's status and its samples on the leader.
 
-use super::{Observer, locked};
+use super::{Cached, Observer, SHARED_FOR_MAX};
 use crate::rpc::execute::Content;
 use crate::rpc::members::Members;
-use crate::rpc::node::shutting_down;
 use api::v1::{self, ClusterSample, ClusterStatus};
 use leader::AdminRequest;
 use meta::event::EventKind;
 use meta::pools::PoolRequest;
+use platform::locked;
 use platform::wall_ms;
 use std::time::{Duration, Instant};
 use tonic::Status;
@@ -18,30 +18,11 @@ const SHARED_FOR: Duration = Duration::from_secs(1);
 /// A sample is also shared for this multiple of the time that it took. In a very large cluster, sampling therefore
 /// becomes less frequent instead of occupying the leader.
 const COST_FACTOR: u32 = 20;
-/// A sample is not delayed for longer than this, in case it was slow only because the process was paused.
-const SHARED_FOR_MAX: Duration = Duration::from_secs(30);
-/// From this many volumes on, a caller gets the previous sample instead of waiting for a new one.
-const MANY_VOLUMES: u32 = 5_000;
-
-pub(super) struct Cached {
-    sample: ClusterSample,
-    taken: Instant,
-    cost: Duration,
-    applied: u64,
-}
-
-impl Cached {
-    /// Returns whether the cluster is so large that even an outdated sample is better than waiting.
-    fn is_worth_reusing(&self) -> bool {
-        let is_large = self.sample.status.as_ref().is_some_and(|status| status.volumes >= MANY_VOLUMES);
-        is_large && self.taken.elapsed() < 2 * SHARED_FOR_MAX
-    }
-}
 
 /// Reads from the leader's service, without confirming the leadership with a quorum.
 async fn ask<T: Content>(members: &Members, request: AdminRequest) -> Result<T, Status> {
-    match members.driver.handle_admin_request(None, None, request).await.map_err(shutting_down)? {
-        Some(response) => response.map_err(|refusal| crate::rpc::cluster::refused(&refusal)).and_then(T::of),
+    match members.driver.handle_admin_request(None, None, request).await? {
+        Some(response) => response.map_err(|refusal| crate::rpc::convert::refused(&refusal)).and_then(T::of),
         None => Err(api::error::not_leader(None)),
     }
 }
@@ -117,7 +98,7 @@ impl Observer {
         let nodes: Vec<v1::Node> = ask(members, AdminRequest::NodeList).await?;
         let drives: Vec<v1::Drive> = ask(members, AdminRequest::DriveList).await?;
         let jobs = ask(members, AdminRequest::JobList).await?;
-        let stored = self.space().by_pool(&members.driver).await.map_err(shutting_down)?;
+        let stored = self.space().by_pool(&members.driver).await?;
         let growth_per_day = *locked(&self.growth_per_day);
         let read = members.driver.read(move |state| {
             let sizes = state.volumes().values().map(|volume| state.branches()[&volume.branch].geometry.size);
@@ -131,7 +112,7 @@ impl Observer {
                 state.events().values().rfind(|event| matches!(event.kind, EventKind::SealAborted { .. }));
             (totals, state.header().last_event, failed.map(|event| event.at_ms))
         });
-        let (totals, last_event, snapshot_failed_ms) = read.await.map_err(shutting_down)?;
+        let (totals, last_event, snapshot_failed_ms) = read.await?;
         let views: Vec<v1::Pool> = ask(members, AdminRequest::Pools(PoolRequest::List)).await?;
         let mut pools = Vec::new();
         if views.len() > 1 {

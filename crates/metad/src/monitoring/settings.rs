@@ -1,6 +1,5 @@
 //! The calls that manage the API tokens and the webhook.
 
-use super::locked;
 use crate::access::refuse;
 use crate::access::roster::Roster;
 use crate::rpc::members::Members;
@@ -8,6 +7,7 @@ use crate::rpc::{dry_run, internal};
 use api::v1;
 use meta::access::AccessOp;
 use meta::access::web::{ApiToken, WebOp, WebhookUrl};
+use platform::locked;
 use platform::wall_ms;
 use proto::ErrorCode;
 use proto::error::Failure;
@@ -83,6 +83,6 @@ pub async fn show_webhook(members: &Members, test: bool) -> Result<v1::Webhook, 
             )
         })?;
     }
-    let url_sha256 = pki::Fingerprint::of(url.as_bytes()).to_string();
+    let url_sha256 = api::pki::Fingerprint::of(url.as_bytes()).to_string();
     Ok(v1::Webhook { origin, url_sha256, last_error: locked(&members.observer.webhook_error).clone() })
 }

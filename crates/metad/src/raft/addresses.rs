@@ -6,8 +6,9 @@
 //! member and the cluster that it is meant for.
 
 use super::types::MetadId;
+use platform::locked;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 /// How long an override lasts. The command that set it renews it with every retry.
@@ -18,22 +19,15 @@ const LIFETIME: Duration = Duration::from_secs(30);
 pub struct Addresses(Arc<Mutex<BTreeMap<MetadId, (String, Instant)>>>);
 
 impl Addresses {
-    fn overrides(&self) -> MutexGuard<'_, BTreeMap<MetadId, (String, Instant)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Overrides the addresses of these members.
     pub fn set(&self, addresses: BTreeMap<MetadId, String>) {
         let now = Instant::now();
-        self.overrides().extend(addresses.into_iter().map(|(id, address)| (id, (address, now))));
+        locked(&self.0).extend(addresses.into_iter().map(|(id, address)| (id, (address, now))));
     }
 
     /// Returns the override for a member, if there is one.
     pub fn get(&self, id: MetadId) -> Option<String> {
-        self.overrides()
-            .get(&id)
-            .filter(|(_, at)| at.elapsed() < LIFETIME)
-            .map(|(address, _)| address.clone())
+        locked(&self.0).get(&id).filter(|(_, at)| at.elapsed() < LIFETIME).map(|(address, _)| address.clone())
     }
 
     /// Returns the address to use for a member whose address in the membership is `listed`.

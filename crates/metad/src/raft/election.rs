@@ -17,9 +17,10 @@ use super::types::{LogId, MetadId, Metrics, Raft, Vote};
 use api::v1::MetadRequest;
 use api::v1::cluster_service_client::ClusterServiceClient;
 use openraft::ServerState;
+use platform::locked;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -80,14 +81,14 @@ impl Elections {
     /// quorum, so a metad that has lost its leader is presented as a candidate.
     pub fn metrics(&self) -> Metrics {
         let mut metrics = self.raft.metrics().borrow().clone();
-        if *self.lost_leader.lock().unwrap_or_else(PoisonError::into_inner) == Some(metrics.vote) {
+        if *locked(&self.lost_leader) == Some(metrics.vote) {
             (metrics.state, metrics.current_leader) = (ServerState::Candidate, None);
         }
         metrics
     }
 
     fn set_lost_leader(&self, vote: Option<Vote>) {
-        *self.lost_leader.lock().unwrap_or_else(PoisonError::into_inner) = vote;
+        *locked(&self.lost_leader) = vote;
     }
 
     fn heartbeat_interval(&self) -> Duration {

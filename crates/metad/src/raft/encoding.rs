@@ -150,11 +150,7 @@ pub fn put_vote(vote: &Vote) -> Vec<u8> {
 
 pub fn get_vote(bytes: &[u8]) -> Result<Vote, DecodeError> {
     let disk: DiskVote = get("vote", bytes)?;
-    Ok(if disk.committed {
-        Vote::new_committed(disk.term, disk.candidate)
-    } else {
-        Vote::new(disk.term, disk.candidate)
-    })
+    Ok(Vote { committed: disk.committed, ..Vote::new(disk.term, disk.candidate) })
 }
 
 pub fn put_membership(m: &StoredMembership) -> Vec<u8> {

@@ -84,16 +84,9 @@ impl RaftLogStorage<Types> for LogStore {
         I::IntoIter: OptionalSend,
     {
         let encoded = entries.into_iter().map(|e| (e.log_id.index, encoding::put_entry(&e))).collect();
-        match self.db.write(Write::Append(encoded)).await {
-            Ok(()) => {
-                callback.log_io_completed(Ok(()));
-                Ok(())
-            }
-            Err(e) => {
-                callback.log_io_completed(Err(io::Error::other(e.to_string())));
-                Err(write_error(e))
-            }
-        }
+        let result = self.db.write(Write::Append(encoded)).await;
+        callback.log_io_completed(result.as_ref().copied().map_err(|e| io::Error::other(e.to_string())));
+        result.map_err(write_error)
     }
 
     async fn truncate(&mut self, log_id: LogId) -> Result<(), StorageError> {

@@ -1,13 +1,13 @@
 //! Implements openraft's network on gRPC, with one HTTP/2 connection per peer.
 //!
 //! Each message is an opaque payload in an envelope that names the sender, the receiver and the cluster.
-//! `rpc::raft` validates the envelope and then calls the receiving functions at the end of this file.
+//! `rpc::raft` validates the envelope and then passes the payload to Raft.
 
 use super::addresses::Addresses;
 use super::responsiveness::Responsiveness;
 use super::snapshot::SnapshotFile;
 use super::state_dirs::StateDirs;
-use super::types::{MetadId, Raft, SnapshotMeta, StorageIOError, Types, Vote};
+use super::types::{MetadId, Raft, SnapshotMeta, StorageError, StorageIOError, Types, Vote};
 use api::tls::Security;
 use api::v1::raft_service_client::RaftServiceClient;
 use api::v1::snapshot_part::Part;
@@ -21,6 +21,7 @@ use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
 };
 use openraft::{BasicNode, OptionalSend, Snapshot};
+use platform::locked;
 use proto::control::health::FileSystemSpace;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -28,7 +29,7 @@ use std::collections::BTreeMap;
 use std::future::Future;
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -60,7 +61,7 @@ pub struct Transport {
     /// This metad's id.
     pub id: MetadId,
     pub cluster: ClusterCell,
-    pub tls: pki::Tls,
+    pub tls: api::pki::Tls,
     pub responsiveness: Responsiveness,
     pub addresses: Addresses,
     pub state_dirs: StateDirs,
@@ -71,7 +72,7 @@ pub struct Transport {
 }
 
 impl Transport {
-    pub fn new(id: MetadId, state_dirs: StateDirs, tls: pki::Tls) -> Transport {
+    pub fn new(id: MetadId, state_dirs: StateDirs, tls: api::pki::Tls) -> Transport {
         Transport {
             id,
             tls,
@@ -184,10 +185,6 @@ impl Network {
     }
 }
 
-fn connection(shared: &SharedConnection) -> MutexGuard<'_, Option<RaftServiceClient<Channel>>> {
-    shared.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl RaftNetworkFactory<Types> for Network {
     type Network = Peer;
 
@@ -196,7 +193,7 @@ impl RaftNetworkFactory<Types> for Network {
         self.connections.retain(|(to, known), _| *to != target || *known == address);
         let shared = self.connections.entry((target, address.clone())).or_default().clone();
         let client = {
-            let mut known = connection(&shared);
+            let mut known = locked(&shared);
             *known = known.take().or_else(|| connect(&self.transport, target, &address));
             known.clone()
         };
@@ -231,18 +228,12 @@ pub enum CallError {
     #[error("request to metad {0} timed out")]
     TimedOut(MetadId),
 }
-impl CallError {
-    /// Returns whether openraft should back off before it retries.
-    fn unreachable(&self) -> bool {
-        !matches!(self, CallError::Malformed(..))
-    }
-}
 impl<E: std::error::Error> From<CallError> for RPCError<MetadId, BasicNode, E> {
     fn from(e: CallError) -> Self {
-        if e.unreachable() {
-            RPCError::Unreachable(Unreachable::new(&e))
-        } else {
-            RPCError::Network(NetworkError::new(&e))
+        match e {
+            CallError::Malformed(..) => RPCError::Network(NetworkError::new(&e)),
+            // This makes openraft back off before it retries.
+            _ => RPCError::Unreachable(Unreachable::new(&e)),
         }
     }
 }
@@ -267,20 +258,17 @@ impl Peer {
 
     /// Decodes a response. The outer error is a transport failure, and the inner one comes from the peer's
     /// Raft.
-    fn decode_response<T: DeserializeOwned, E>(
+    fn decode_response<T: DeserializeOwned, E: DeserializeOwned>(
         &self,
         result: Result<tonic::Response<api::v1::RaftResponse>, Status>,
-    ) -> Result<Result<T, E>, CallError>
-    where
-        E: DeserializeOwned,
-    {
+    ) -> Result<Result<T, E>, CallError> {
         let result = result
             .inspect_err(|status| self.transport.responsiveness.record_error(self.to, status.message()));
         let bytes = result.map_err(|s| match s.code() {
             Code::FailedPrecondition | Code::InvalidArgument => CallError::Refused(self.to, Box::new(s)),
             _ => {
                 // The connection may stay half-open for seconds, so make the next client reconnect.
-                *connection(&self.shared) = None;
+                *locked(&self.shared) = None;
                 CallError::Unreachable(self.to, Box::new(s))
             }
         })?;
@@ -344,7 +332,7 @@ impl RaftNetwork<Types> for Peer {
             closed = cancel => return Err(closed.into()),
         };
         if let Ok(Err(e)) = reader.await {
-            return Err(StorageIOError::read_snapshot(None, AnyError::new(&e)).into_streaming());
+            return Err(StorageError::from(StorageIOError::read_snapshot(None, AnyError::new(&e))).into());
         }
         let result = result.map_err(|_| CallError::TimedOut(self.to))?;
         let response = self.decode_response::<_, Fatal<MetadId>>(result)?;
@@ -354,15 +342,6 @@ impl RaftNetwork<Types> for Peer {
 
     fn backoff(&self) -> Backoff {
         Backoff::new(std::iter::repeat(BACKOFF))
-    }
-}
-
-trait IntoStreaming {
-    fn into_streaming(self) -> StreamingError<Types, Fatal<MetadId>>;
-}
-impl IntoStreaming for StorageIOError {
-    fn into_streaming(self) -> StreamingError<Types, Fatal<MetadId>> {
-        StreamingError::StorageError(self.into())
     }
 }
 
@@ -388,25 +367,7 @@ fn send_parts(
     Ok(())
 }
 
-/// Handles a peer's AppendEntries request and returns the encoded result.
-pub async fn append(raft: &Raft, payload: &[u8]) -> Result<Vec<u8>, Status> {
-    let result = raft.append_entries(decode(payload)?).await;
-    Ok(encode(&result))
-}
-
-/// Handles a peer's vote request and returns the encoded result.
-pub async fn vote(raft: &Raft, payload: &[u8]) -> Result<Vec<u8>, Status> {
-    let result = raft.vote(decode(payload)?).await;
-    Ok(encode(&result))
-}
-
 pub fn decode<T: DeserializeOwned>(payload: &[u8]) -> Result<T, Status> {
     postcard::from_bytes(payload)
         .map_err(|e| Status::invalid_argument(format!("malformed Raft message: {e}")))
-}
-
-/// Installs a snapshot that has been received completely and returns the encoded result.
-pub async fn install(raft: &Raft, call: SnapshotCall, file: SnapshotFile) -> Vec<u8> {
-    let snapshot = Snapshot { meta: call.meta, snapshot: Box::new(file) };
-    encode(&raft.install_full_snapshot(call.vote, snapshot).await)
 }

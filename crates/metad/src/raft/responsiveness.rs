@@ -5,8 +5,9 @@
 //! get a response.
 
 use super::types::MetadId;
+use platform::locked;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 /// Requests further apart than this belong to different periods of leadership, so the earlier ones are
@@ -33,13 +34,9 @@ pub struct Responsiveness {
 }
 
 impl Responsiveness {
-    fn peers(&self) -> MutexGuard<'_, BTreeMap<MetadId, Unanswered>> {
-        self.peers.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records that a request is being sent to `peer`.
     pub fn record_request(&self, peer: MetadId, now: Instant) {
-        let mut peers = self.peers();
+        let mut peers = locked(&self.peers);
         let unanswered =
             peers.entry(peer).or_insert(Unanswered { first: now, last: now, error: None, logged: false });
         if now.saturating_duration_since(unanswered.last) > LEADERSHIP_GAP {
@@ -55,12 +52,12 @@ impl Responsiveness {
 
     /// Records why the latest request to `peer` failed.
     pub fn record_error(&self, peer: MetadId, error: &str) {
-        self.peers().entry(peer).and_modify(|unanswered| unanswered.error = Some(error.into()));
+        locked(&self.peers).entry(peer).and_modify(|unanswered| unanswered.error = Some(error.into()));
     }
 
     /// Records a response from `peer`.
     pub fn record_response(&self, peer: MetadId) {
-        if self.peers().remove(&peer).is_some_and(|unanswered| unanswered.logged) {
+        if locked(&self.peers).remove(&peer).is_some_and(|unanswered| unanswered.logged) {
             tracing::info!(metad = peer, "metad member is reachable again");
         }
     }
@@ -68,7 +65,7 @@ impl Responsiveness {
     /// Returns the peers that have been unresponsive for at least `limit`, with the duration for each.
     pub fn unresponsive(&self, now: Instant, limit: Duration) -> BTreeMap<MetadId, Duration> {
         let since = |u: &Unanswered| now.saturating_duration_since(u.first);
-        self.peers().iter().map(|(id, u)| (*id, since(u))).filter(|(_, d)| *d >= limit).collect()
+        locked(&self.peers).iter().map(|(id, u)| (*id, since(u))).filter(|(_, d)| *d >= limit).collect()
     }
 }
 

@@ -146,11 +146,8 @@ impl Snapshots {
     /// Writes the current rows to a temporary file, for a backup. The caller must discard the file.
     pub fn write_temporary(&self, db: &Db) -> Result<(SnapshotMeta, SnapshotFile), SnapshotError> {
         let target = self.begin()?;
-        let written = self.write(db, &target);
-        if written.is_err() {
-            self.discard(&target);
-        }
-        Ok((written?, target))
+        let meta = self.write(db, &target).inspect_err(|_| self.discard(&target))?;
+        Ok((meta, target))
     }
 
     /// Writes the given rows to a temporary file, for a restore.
@@ -174,12 +171,8 @@ impl Snapshots {
 
     /// Writes the current rows to a file and makes it the current snapshot.
     pub fn build(&self, db: &Db) -> Result<(SnapshotMeta, SnapshotFile), SnapshotError> {
-        let target = self.begin()?;
-        let result = self.write(db, &target).and_then(|meta| Ok((meta, self.make_current(&target)?)));
-        if result.is_err() {
-            self.discard(&target);
-        }
-        result
+        let (meta, target) = self.write_temporary(db)?;
+        Ok((meta, self.make_current(&target).inspect_err(|_| self.discard(&target))?))
     }
 
     fn write(&self, db: &Db, target: &SnapshotFile) -> Result<SnapshotMeta, SnapshotError> {

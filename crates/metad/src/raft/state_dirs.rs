@@ -4,10 +4,11 @@
 //! their responses to the leader's heartbeats.
 
 use super::types::MetadId;
+use platform::locked;
 use proto::control::health::FileSystemSpace;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 /// This metad's state directory, and the latest report of each peer. Clones share the reports.
 #[derive(Clone, Debug)]
@@ -28,10 +29,10 @@ impl StateDirs {
 
     /// Returns the latest report of a peer.
     pub fn of_peer(&self, peer: MetadId) -> Option<FileSystemSpace> {
-        self.peers.lock().unwrap_or_else(PoisonError::into_inner).get(&peer).copied()
+        locked(&self.peers).get(&peer).copied()
     }
 
     pub fn record(&self, peer: MetadId, space: FileSystemSpace) {
-        self.peers.lock().unwrap_or_else(PoisonError::into_inner).insert(peer, space);
+        locked(&self.peers).insert(peer, space);
     }
 }

@@ -47,6 +47,12 @@ impl StateMachine {
     pub fn new(db: Db, snapshots: Snapshots, machine: mpsc::Sender<MachineCall>) -> StateMachine {
         StateMachine { db, snapshots, machine }
     }
+
+    async fn call<T>(&self, call: impl FnOnce(oneshot::Sender<T>) -> MachineCall) -> Result<T, StorageError> {
+        let (done, wait) = oneshot::channel();
+        self.machine.send(call(done)).await.map_err(|_| write_error(ShuttingDown))?;
+        wait.await.map_err(|_| write_error(ShuttingDown))
+    }
 }
 
 /// The driver task has ended, which happens only during shutdown.
@@ -113,12 +119,8 @@ impl RaftStateMachine<Types> for StateMachine {
             };
             committed.push(Committed { index: to_index(entry.log_id), command });
         }
-        let (done, wait) = oneshot::channel();
-        self.machine
-            .send(MachineCall::Apply { entries: committed, done })
-            .await
-            .map_err(|_| write_error(ShuttingDown))?;
-        let outcomes = wait.await.map_err(|_| write_error(ShuttingDown))?.map_err(write_error)?;
+        let outcomes = self.call(|done| MachineCall::Apply { entries: committed, done }).await?;
+        let outcomes = outcomes.map_err(write_error)?;
         let (replies, changes): (Vec<Reply>, Vec<Vec<KeyChange>>) = outcomes.into_iter().unzip();
         let changes = changes.into_iter().flatten().collect();
         self.db.write(Write::Apply { changes, applied }).await.map_err(write_error)?;
@@ -143,12 +145,7 @@ impl RaftStateMachine<Types> for StateMachine {
         let applied = Applied { last: meta.last_log_id, membership: meta.last_membership.clone() };
         self.db.write(Write::Install { rows, applied }).await.map_err(snapshot_error)?;
         self.snapshots.make_current(&snapshot).map_err(snapshot_error)?;
-        let (done, wait) = oneshot::channel();
-        self.machine
-            .send(MachineCall::Install { state, done })
-            .await
-            .map_err(|_| write_error(ShuttingDown))?;
-        wait.await.map_err(|_| write_error(ShuttingDown))
+        self.call(|done| MachineCall::Install { state, done }).await
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<Types>>, StorageError> {

@@ -7,10 +7,10 @@
 //! `docs/internals/consistency.md#metadata-loss`.
 
 use super::internal;
-use super::leadership::Leadership;
+use super::members::Members;
 use crate::raft::database::Db;
 use crate::raft::snapshot::{self, SnapshotFile, Snapshots};
-use crate::raft::types::{LogId, Membership, MetadId, Raft, SnapshotMeta, StoredMembership, Vote};
+use crate::raft::types::{LogId, Membership, MetadId, SnapshotMeta, StoredMembership, Vote};
 use api::v1::backup_part::Part;
 use api::v1::{BackupHead, BackupPart, BackupTail};
 use meta::MetaState;
@@ -19,10 +19,8 @@ use proto::ErrorCode;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::path::Path;
-use std::pin::Pin;
 use std::time::Duration;
 use tokio::sync::mpsc;
-use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
@@ -31,16 +29,12 @@ const FICTITIOUS_LEADER: MetadId = MetadId::MAX;
 /// How long a restore waits for this metad to elect itself.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub type PartStream = Pin<Box<dyn Stream<Item = Result<BackupPart, Status>> + Send>>;
+pub type PartStream = ReceiverStream<Result<BackupPart, Status>>;
 
 /// Writes backups, and starts a Raft group from a given state.
 #[derive(Clone)]
 pub struct Backups {
-    pub id: MetadId,
-    /// This metad's advertised address.
-    pub address: String,
-    pub raft: Raft,
-    pub leadership: Leadership,
+    pub members: Members,
     pub db: Db,
     pub snapshots: Snapshots,
 }
@@ -85,14 +79,15 @@ impl Backups {
                 put(Err(e));
             }
         });
-        Box::pin(ReceiverStream::new(stream))
+        ReceiverStream::new(stream)
     }
 
     /// Installs `state` in a new group whose only member is this metad, and waits until it is the leader.
     pub async fn start_group(&self, state: MetaState) -> Result<(), Status> {
+        let Members { id, ref address, ref raft, ref leadership, .. } = self.members;
         let log_id = LogId::new(CommittedLeaderId::new(1, FICTITIOUS_LEADER), state.header().applied.0 - 1);
-        let nodes = BTreeMap::from([(self.id, BasicNode::new(&self.address))]);
-        let membership = Membership::new(vec![BTreeSet::from([self.id])], nodes);
+        let nodes = BTreeMap::from([(id, BasicNode::new(address))]);
+        let membership = Membership::new(vec![BTreeSet::from([id])], nodes);
         let meta = SnapshotMeta {
             last_log_id: Some(log_id),
             last_membership: StoredMembership::new(Some(log_id), membership),
@@ -103,16 +98,11 @@ impl Backups {
         let file = written.await.map_err(internal)?.map_err(internal)?;
         let snapshot = Snapshot { meta, snapshot: Box::new(file) };
         let vote = Vote::new_committed(1, FICTITIOUS_LEADER);
-        self.raft.install_full_snapshot(vote, snapshot).await.map_err(internal)?;
-        self.raft.trigger().elect().await.map_err(internal)?;
-        let id = self.id;
-        let elected = self
-            .raft
-            .wait(Some(ELECTION_TIMEOUT))
-            .metrics(|m| m.current_leader == Some(id), "this metad is elected")
-            .await;
-        elected.map_err(internal)?;
-        self.leadership.confirm().await
+        raft.install_full_snapshot(vote, snapshot).await.map_err(internal)?;
+        raft.trigger().elect().await.map_err(internal)?;
+        let wait = raft.wait(Some(ELECTION_TIMEOUT));
+        wait.metrics(|m| m.current_leader == Some(id), "this metad is elected").await.map_err(internal)?;
+        leadership.confirm().await
     }
 }
 

@@ -1,9 +1,10 @@
 //! Converts the requests for projects, classes and properties. `catalog.proto` documents them.
 
-use super::cluster::refused;
+use crate::rpc::convert::{refused, stored_keys, stored_labels};
 use api::v1;
 use leader::AdminRequest;
 use meta::catalog::{CatalogRequest, Config, Edits, Owner, Property, Value, WriteMode, property};
+use meta::{AdminRefusal, Class};
 use std::collections::BTreeMap;
 use tonic::Status;
 
@@ -16,8 +17,8 @@ pub fn config(config: Option<&v1::VolumeConfig>) -> Result<Config, Status> {
     let Some(config) = config else { return Ok(Config::default()) };
     Ok(Config {
         properties: edits(Owner::Volume, &config.properties)?,
-        labels: config.labels.clone(),
-        remove_labels: config.remove_labels.iter().cloned().collect(),
+        labels: stored_labels(config.labels.clone(), config.marks.as_ref())?,
+        remove_labels: stored_keys(&config.remove_labels, config.unmark.as_ref())?,
         key: None,
     })
 }
@@ -45,15 +46,33 @@ pub fn list(owner: Owner) -> AdminRequest {
 pub fn config_of_new(request: &v1::CreateVolumeRequest) -> Result<Config, Status> {
     let mut config = config(request.config.as_ref())?;
     let number = |number| (number != 0).then_some(Value::Number(number));
-    let switch = |is_on: bool| is_on.then(|| Value::switch(true));
+
     let fields = [
         (Property::MinInSync, number(request.min_in_sync.into())),
         (Property::ChunkSize, number(request.chunk_bytes)),
-        (Property::WriteThrough, switch(request.write_through)),
-        (Property::FailWhenDegraded, switch(request.fail_when_degraded)),
+        (Property::WriteThrough, request.write_through.map(Value::switch)),
+        (Property::FailWhenDegraded, request.fail_when_degraded.map(Value::switch)),
     ];
     for (property, value) in fields.into_iter().filter(|(_, value)| value.is_some()) {
         config.properties.entry(property).or_insert(value);
     }
     Ok(config)
+}
+
+/// Builds the replication settings of a new volume, using defaults for fields that are 0.
+pub fn class(args: &v1::CreateVolumeRequest) -> Result<Class, Status> {
+    let too_many =
+        |_| refused(&AdminRefusal::BadCopies { copies: args.copies, max: proto::limits::COPIES_MAX });
+    let mut class = match u8::try_from(args.copies).map_err(too_many)? {
+        // An explicit minimum asks for redundancy that fewer copies might not provide.
+        0 => Class { automatic: args.min_in_sync == 0, ..Class::default() },
+        n => Class::of_copies(n),
+    };
+    if args.min_in_sync != 0 {
+        let bad = AdminRefusal::BadMinInSync { min_in_sync: args.min_in_sync, copies: class.copies };
+        class.min_in_sync = u8::try_from(args.min_in_sync).map_err(|_| refused(&bad))?;
+    }
+    class.write_through = args.write_through();
+    class.wait_when_degraded = !args.fail_when_degraded();
+    Ok(class)
 }

@@ -3,21 +3,16 @@
 //! Most handlers convert the request to an [`AdminRequest`] and execute it on the leader, which responds with a message
 //! of the API.
 
-use super::backup::{Backups, PartStream};
-use super::catalog;
-use super::convert::{self, request_id};
-use super::execute::Content;
-use super::leadership::Leadership;
-use super::members::Members;
-use super::node::shutting_down;
+use super::backup::PartStream;
+use super::convert::{self, refused, request_id, unexpected};
+use super::execute::{ClusterRpc, Content};
+use super::protection::pass_to_leader;
 use super::watch::{self, Messages};
-
-use super::provisioning::NbdAddresses;
-use super::snapshots;
-
+use super::{catalog, snapshots};
 use crate::access::gate;
-use crate::driver::Driver;
+use crate::driver::shutting_down;
 use crate::monitoring::settings;
+use crate::rpc::catalog::class;
 use api::v1::cluster_service_server::ClusterService;
 use api::v1::{self, Done};
 use leader::AdminRequest;
@@ -26,24 +21,13 @@ use meta::access::AccessOp;
 use meta::access::web::WebOp;
 use meta::catalog::{CatalogRequest, Owner};
 use meta::provisioning::Action;
-use meta::{AdminRefusal, AdminResponse, Class, ClassChange};
+use meta::{AdminRefusal, AdminResponse, ClassChange};
 use platform::wall_ms;
 use proto::error::{ErrorCode, Failure};
 use proto::{BranchId, ChunkIndex, DriveId, JobId, NodeId, VolumeId};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 use tonic::{Request, Response, Status};
-
-#[derive(Clone)]
-pub struct ClusterRpc {
-    pub driver: Driver,
-    pub leadership: Leadership,
-    pub members: Members,
-    pub backups: Backups,
-    pub nbd_addresses: NbdAddresses,
-    /// Held while a call changes backups, standbys or tiers.
-    pub backup_changes: std::sync::Arc<tokio::sync::Mutex<()>>,
-}
 
 type RpcResult<T> = Result<Response<T>, Status>;
 
@@ -52,18 +36,9 @@ const WAIT_MAX: Duration = Duration::from_secs(1);
 /// Maximum number of chunks in one `ShowVolume` response.
 const CHUNKS_MAX: u32 = 1 << 17;
 
-/// Converts a refusal into a gRPC status with an `ErrorDetail`.
-pub fn refused(refusal: &AdminRefusal) -> Status {
-    api::error::refusal(refusal.failure())
-}
-
 /// Converts an optional protobuf string, which is empty if unset.
 fn non_empty(text: String) -> Option<String> {
     (!text.is_empty()).then_some(text)
-}
-
-pub fn unexpected(response: &AdminResponse) -> Status {
-    Status::internal(format!("unexpected response from the metadata service: {response:?}"))
 }
 
 impl ClusterRpc {
@@ -263,49 +238,7 @@ impl ClusterService for ClusterRpc {
         self.commit(request.into_inner()).await
     }
 
-    super::protection::pass_to_leader! {
-        list_repositories: ListRepositories(ListRequest) -> Repositories,
-        show_repository_access: ShowRepositoryAccess(ShowRepositoryAccessRequest) -> RepositoryAccess,
-        add_repository: AddRepository(AddRepositoryRequest) -> Accepted,
-        set_repository: SetRepository(SetRepositoryRequest) -> Accepted,
-        remove_repository: RemoveRepository(NameRequest) -> Accepted,
-        scan_repository: ScanRepository(NameRequest) -> Accepted,
-        list_backups: ListBackups(ListBackupsRequest) -> Backups,
-        list_latest_backups: ListLatestBackups(ListByVolumeRequest) -> LatestBackups,
-        list_drills: ListDrills(ListByVolumeRequest) -> Drills,
-        list_backup_daemons: ListBackupDaemons(ListRequest) -> BackupDaemons,
-        start_backup: StartBackup(StartBackupRequest) -> Accepted,
-        start_restore: StartRestore(StartRestoreRequest) -> Accepted,
-        start_drill: StartDrill(StartDrillRequest) -> Accepted,
-        verify_backups: VerifyBackups(VerifyBackupsRequest) -> Accepted,
-        prune_backups: PruneBackups(PruneBackupsRequest) -> Accepted,
-        delete_backups: DeleteBackups(DeleteBackupsRequest) -> Accepted,
-        list_backup_policies: ListBackupPolicies(ListRequest) -> BackupPolicies,
-        set_backup_policy: SetBackupPolicy(SetBackupPolicyRequest) -> Accepted,
-        delete_backup_policy: DeleteBackupPolicy(NameRequest) -> Accepted,
-        run_backup_policy: RunBackupPolicy(NameRequest) -> Accepted,
-        list_standbys: ListStandbys(ListRequest) -> Standbys,
-        add_standbys: AddStandbys(AddStandbysRequest) -> Accepted,
-        sync_standbys: SyncStandbys(StandbysRequest) -> Accepted,
-        promote_standbys: PromoteStandbys(PromoteStandbysRequest) -> Accepted,
-        remove_standbys: RemoveStandbys(StandbysRequest) -> Accepted,
-        list_tiers: ListTiers(ListRequest) -> Tiers,
-        list_volume_tiers: ListVolumeTiers(ListByVolumeRequest) -> VolumeTiers,
-        set_tier: SetTier(SetTierRequest) -> Accepted,
-        unset_tier: UnsetTier(UnsetTierRequest) -> Accepted,
-        recall_volume: RecallVolume(RecallVolumeRequest) -> Accepted,
-        list_lifecycle_rules: ListLifecycleRules(ListRequest) -> LifecycleRules,
-        set_lifecycle_rule: SetLifecycleRule(SetLifecycleRuleRequest) -> Accepted,
-        enable_lifecycle_rule: EnableLifecycleRule(EnableLifecycleRuleRequest) -> Accepted,
-        delete_lifecycle_rule: DeleteLifecycleRule(NameRequest) -> Accepted,
-        plan_lifecycle: PlanLifecycle(PlanLifecycleRequest) -> LifecyclePlan,
-        run_lifecycle: RunLifecycle(ActionRequest) -> Accepted,
-        show_cache: ShowCache(ListRequest) -> CacheConfig,
-        set_cache: SetCache(SetCacheRequest) -> Accepted,
-        clear_cache: ClearCache(ActionRequest) -> Accepted,
-        discard_record: DiscardRecord(NameRequest) -> Accepted,
-        submit_work: SubmitWork(SubmitWorkRequest) -> Accepted,
-    }
+    leader::backup_calls!(pass_to_leader);
 
     async fn move_to_tier(&self, request: Request<v1::MoveToTierRequest>) -> RpcResult<v1::Accepted> {
         self.change_tier(request.into_inner()).await
@@ -901,7 +834,8 @@ impl ClusterService for ClusterRpc {
 
     async fn label_snapshot(&self, request: Request<v1::LabelSnapshotRequest>) -> RpcResult<Done> {
         let args = request.into_inner();
-        let (set, remove) = (args.set, args.remove.into_iter().collect());
+        let set = convert::stored_labels(args.set, args.marks.as_ref())?;
+        let remove = convert::stored_keys(&args.remove, args.unmark.as_ref())?;
         let name = snapshots::name(args.name)?;
         self.perform(&args.request_id, AdminRequest::SnapshotLabel { name, set, remove }).await
     }
@@ -917,24 +851,6 @@ fn chunk_shift(bytes: u64) -> Result<Option<u8>, Status> {
         return Err(refused(&AdminRefusal::BadChunkSize { low, high }));
     }
     Ok(Some(u8::try_from(bytes.trailing_zeros()).expect("a u64 has at most 64 trailing zeros")))
-}
-
-/// Builds the replication settings of a new volume, using defaults for fields that are 0.
-pub fn class(args: &v1::CreateVolumeRequest) -> Result<Class, Status> {
-    let too_many =
-        |_| refused(&AdminRefusal::BadCopies { copies: args.copies, max: proto::limits::COPIES_MAX });
-    let mut class = match u8::try_from(args.copies).map_err(too_many)? {
-        // An explicit minimum asks for redundancy that fewer copies might not provide.
-        0 => Class { automatic: args.min_in_sync == 0, ..Class::default() },
-        n => Class::of_copies(n),
-    };
-    if args.min_in_sync != 0 {
-        let bad = AdminRefusal::BadMinInSync { min_in_sync: args.min_in_sync, copies: class.copies };
-        class.min_in_sync = u8::try_from(args.min_in_sync).map_err(|_| refused(&bad))?;
-    }
-    class.write_through = args.write_through;
-    class.wait_when_degraded = !args.fail_when_degraded;
-    Ok(class)
 }
 
 /// Narrows the numbers of a `SetVolume` request. The state machine checks their ranges.

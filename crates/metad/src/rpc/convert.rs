@@ -1,7 +1,11 @@
 //! Parses ids, and describes the replicas of a chunk.
 
 use api::v1;
+use meta::{AdminRefusal, AdminResponse};
+use proto::error::Failure;
 use proto::{ChunkIndex, Configuration, MemberState, RequestId};
+use schema::marks;
+use std::collections::{BTreeMap, BTreeSet};
 use tonic::Status;
 
 /// Parses a 16-byte id. `field` names it in the error.
@@ -36,4 +40,35 @@ pub fn chunk(state: &meta::MetaState, index: ChunkIndex, c: &Configuration) -> v
         configuration_number: c.number.0,
         replicas: c.members.iter().map(replica).collect(),
     }
+}
+
+/// Converts a refusal into a gRPC status with an `ErrorDetail`.
+pub fn refused(refusal: &AdminRefusal) -> Status {
+    api::error::refusal(refusal.failure())
+}
+
+pub fn unexpected(response: &AdminResponse) -> Status {
+    Status::internal(format!("unexpected response from the metadata service: {response:?}"))
+}
+
+/// Combines the labels and the marks of a request into their stored form.
+pub fn stored_labels(
+    labels: BTreeMap<String, String>,
+    marks: Option<&v1::Marks>,
+) -> Result<BTreeMap<String, String>, Status> {
+    let Some(key) = labels.keys().find(|key| marks::is_mark(key)) else {
+        return Ok(marks::encode(labels, marks));
+    };
+    let failure = AdminRefusal::BadLabel { key: format!("{key:.80}") }.failure();
+    Err(api::error::refusal(Failure {
+        cause: "the key is reserved for the backup daemons".into(),
+        ..failure
+    }))
+}
+
+/// Like [`stored_labels`], for the labels and the marks to remove.
+pub fn stored_keys(keys: &[String], marks: Option<&v1::Marks>) -> Result<BTreeSet<String>, Status> {
+    Ok(stored_labels(keys.iter().map(|key| (key.clone(), String::new())).collect(), marks)?
+        .into_keys()
+        .collect())
 }

@@ -1,9 +1,12 @@
 //! Executes an administrator's request on the leader.
 
-use super::cluster::{ClusterRpc, refused, unexpected};
-use super::convert::request_id;
+use super::convert::{refused, request_id, unexpected};
 use super::dry_run;
-use super::node::shutting_down;
+use crate::driver::{Driver, shutting_down};
+use crate::rpc::backup::Backups;
+use crate::rpc::leadership::Leadership;
+use crate::rpc::members::Members;
+use crate::rpc::provisioning::NbdAddresses;
 use api::v1::{self, Done};
 use leader::AdminRequest;
 use meta::keys::KeyRefusal;
@@ -98,4 +101,15 @@ contents! {
     v1::Versions: AdminResponse::Versions(message) => *message,
     v1::VolumeCreated: AdminResponse::VolumeCreated { volume } => v1::VolumeCreated { id: volume.0 },
     v1::ConditionResponse: AdminResponse::ConditionMet(reached) => v1::ConditionResponse { reached },
+}
+
+#[derive(Clone)]
+pub struct ClusterRpc {
+    pub driver: Driver,
+    pub leadership: Leadership,
+    pub members: Members,
+    pub backups: Backups,
+    pub nbd_addresses: NbdAddresses,
+    /// Held while a call changes backups, standbys or tiers.
+    pub backup_changes: std::sync::Arc<tokio::sync::Mutex<()>>,
 }

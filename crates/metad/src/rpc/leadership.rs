@@ -37,6 +37,18 @@ fn applied(metrics: &Metrics) -> u64 {
     metrics.last_applied.map_or(0, |l| l.index)
 }
 
+/// Lists the voters and the learners.
+pub fn members_in(metrics: &Metrics) -> Vec<api::v1::MetadMember> {
+    let matched = |id: &MetadId| metrics.replication.as_ref()?.get(id)?.as_ref().map(|l| l.index);
+    let members = metrics.membership_config.nodes().map(|(id, node)| api::v1::MetadMember {
+        id: *id,
+        address: node.addr.clone(),
+        voter: metrics.membership_config.voter_ids().any(|voter| voter == *id),
+        matched: matched(id),
+    });
+    members.collect()
+}
+
 impl Leadership {
     pub fn new(
         raft: Raft,
@@ -120,10 +132,7 @@ impl Leadership {
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
         };
-        match tokio::time::timeout(CONFIRM_TIMEOUT, confirmed).await {
-            Ok(result) => result,
-            Err(_) => Err(error::not_leader(None)),
-        }
+        tokio::time::timeout(CONFIRM_TIMEOUT, confirmed).await.map_err(|_| error::not_leader(None))?
     }
 
     /// Notifies the driver of leadership changes until Raft stops. The driver becomes the leader only after

@@ -2,29 +2,27 @@
 //! calls.
 
 use super::backup::{self, invalid_backup};
-use super::cluster::refused;
-use super::convert::parse_id;
+use super::convert::{parse_id, refused};
 use super::{dry_run, internal, random_id};
 use crate::access::roster::{Roster, stored};
 use crate::access::upstream::{Advertised, issue_own, store_voters};
 use crate::access::{gate, refuse};
 use crate::config::Config;
+use crate::rpc::RpcResult;
 use crate::server::{Metad, Running};
 use anyhow::{Context, bail};
 use api::enroll::{CREDENTIAL_FILE, KEY_FILE};
+use api::pki::{Authority, Credential, Key, Subject, Token};
 use api::v1::cluster_service_client::ClusterServiceClient;
 use api::v1::local_service_server::LocalService;
 use api::v1::{self, RestoreResponse};
 use meta::access::EnrolledMetad;
 use meta::{Command, MetaState, Op};
-use pki::{Authority, Credential, Key, Subject, Token};
 use platform::wall_ms;
 use proto::{ClusterId, ErrorCode, LogIndex};
 use std::sync::{Arc, OnceLock};
 use tokio::sync::{Mutex, OwnedMutexGuard, mpsc};
 use tonic::{Request, Response, Status, Streaming};
-
-type RpcResult<T> = Result<Response<T>, Status>;
 
 struct Shared {
     config: Config,
@@ -89,8 +87,9 @@ impl LocalRpc {
                  be reused for another id"
             );
         }
-        let metad = Metad::start(&self.0.config, id, self.0.own.clone(), pki::Tls::new(credential)?).await?;
-        self.0.running.get_or_init(|| metad.running());
+        let metad =
+            Metad::start(&self.0.config, id, self.0.own.clone(), api::pki::Tls::new(credential)?).await?;
+        self.0.running.get_or_init(|| metad.running.clone());
         self.0.started.try_send(metad).ok().context("metad is shutting down")
     }
 
@@ -140,8 +139,11 @@ impl LocalRpc {
                 Key::generate().map_err(internal)?,
             ),
         };
-        let metad =
-            EnrolledMetad { name, address: self.0.own.address.clone(), key: pki::key_id(&key.public_key()) };
+        let metad = EnrolledMetad {
+            name,
+            address: self.0.own.address.clone(),
+            key: api::pki::key_id(&key.public_key()),
+        };
         state.found(id, metad, stored(&Authority::create(cluster.id).map_err(internal)?));
         let credential = issue_own(
             &Roster::of(&state),

@@ -3,9 +3,9 @@
 //! Every new member is contacted first to verify its id and cluster, because a wrong member could cost the
 //! group its quorum.
 
-use super::dry_run;
-use super::leadership::Leadership;
+use super::leadership::{Leadership, members_in};
 use super::quorum::{self, Peer};
+use super::{convert, dry_run};
 use crate::access::issuer::Issuer;
 use crate::access::refuse;
 use crate::access::upstream::Upstream;
@@ -13,14 +13,13 @@ use crate::driver::Driver;
 use crate::monitoring::Observer;
 use crate::raft::network::{Transport, cluster_bytes};
 use crate::raft::types::{MetadId, Metrics, Raft};
-use api::v1::MetadRole;
 use api::v1::cluster_service_client::ClusterServiceClient;
-use api::v1::{HealthCheck, MetadInfo, MetadMember, MetadRequest};
+use api::v1::{self, HealthCheck, MetadInfo, MetadMember, MetadRequest, MetadRole};
 use meta::access::{AccessEvent, AccessOp, AccessRefusal};
 use openraft::error::{ClientWriteError, RaftError};
 use openraft::{BasicNode, ChangeMembers, ServerState};
 use proto::ErrorCode;
-use proto::compat::SUPPORTED;
+use proto::compat::{Build, SUPPORTED};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -43,7 +42,7 @@ pub struct Members {
     /// The URL of this metad's dashboard. Empty if there is none.
     pub dashboard: String,
     pub observer: Arc<Observer>,
-    pub keys: Arc<crate::keys::KeyFile>,
+    pub keys: Arc<crate::keys::file::KeyFile>,
     pub raft: Raft,
     pub driver: Driver,
     pub leadership: Leadership,
@@ -56,17 +55,13 @@ pub struct Members {
     pub changing: Arc<Mutex<()>>,
 }
 
-fn wrong_metad(text: String, cause: &str) -> Status {
-    refuse(ErrorCode::WRONG_METAD, [&text, cause, "blockctl cluster status"])
-}
-
 fn not_a_member(id: MetadId) -> Status {
     let (text, cause) = (format!("metad {id} not found"), "it is not a member of the Raft group");
     refuse(ErrorCode::NOT_A_MEMBER, [&text, cause, "blockctl cluster status"])
 }
 
 fn not_enrolled(id: MetadId) -> Status {
-    super::cluster::refused(&AccessRefusal::NoMetad { id }.into())
+    convert::refused(&AccessRefusal::NoMetad { id }.into())
 }
 
 fn check_address(id: MetadId, address: &str) -> Result<(), Status> {
@@ -118,17 +113,6 @@ impl Members {
             ServerState::Shutdown => MetadRole::Shutdown,
         };
         let membership = metrics.membership_config.membership();
-        let voters: BTreeSet<MetadId> = membership.voter_ids().collect();
-        let matched = |id: &MetadId| metrics.replication.as_ref()?.get(id)?.as_ref().map(|l| l.index);
-        let members: Vec<MetadMember> = membership
-            .nodes()
-            .map(|(id, node)| MetadMember {
-                id: *id,
-                address: node.addr.clone(),
-                voter: voters.contains(id),
-                matched: matched(id),
-            })
-            .collect();
         let leader = metrics.current_leader.unwrap_or(0);
         MetadInfo {
             id: self.id,
@@ -137,23 +121,18 @@ impl Members {
             role: role.into(),
             term: metrics.current_term,
             leader,
-            leader_address: members
-                .iter()
-                .find(|x| x.id == leader)
-                .map_or_else(String::new, |x| x.address.clone()),
+            leader_address: membership.get_node(&leader).map(|node| node.addr.clone()).unwrap_or_default(),
             last_log: metrics.last_log_index.unwrap_or(0),
             applied: metrics.last_applied.map_or(0, |l| l.index),
             snapshot: metrics.snapshot.map_or(0, |l| l.index),
-            members,
+            members: members_in(&metrics),
             version: crate::VERSION.into(),
             level_min: SUPPORTED.min.0.into(),
             level_max: SUPPORTED.max.0.into(),
             dashboard: self.dashboard.clone(),
             wall_ms: platform::wall_ms(),
             certificate_expires_ms: self.transport.tls.credential().certificate().expires_ms(),
-            log: String::new(),
-            authorities_pem: String::new(),
-            keys: None,
+            ..MetadInfo::default()
         }
     }
 
@@ -167,7 +146,7 @@ impl Members {
     }
 
     pub fn authorities_pem(&self) -> String {
-        self.transport.tls.credential().authorities().iter().map(pki::Certificate::pem).collect()
+        self.transport.tls.credential().authorities().iter().map(api::pki::Certificate::pem).collect()
     }
 
     /// Returns the name of this host in the cluster, as far as it is known here.
@@ -243,14 +222,9 @@ impl Members {
         for (id, address) in addresses {
             let members = self.clone();
             calls.spawn(async move {
-                (
-                    id,
-                    if id == members.id {
-                        Some(members.show())
-                    } else {
-                        members.verify(id, &address).await.ok()
-                    },
-                )
+                let info =
+                    if id == members.id { Ok(members.show()) } else { members.verify(id, &address).await };
+                (id, info.ok())
             });
         }
         calls.join_all().await.into_iter().collect()
@@ -335,9 +309,9 @@ impl Members {
     /// Adds a voter, or changes the address of an existing one. A new member first catches up as a learner.
     pub async fn add(&self, id: MetadId, address: &str) -> Result<(), Status> {
         self.leadership.confirm().await?;
-        let build = crate::versions::build_of(&self.verify(id, address).await?);
+        let build = build_of(&self.verify(id, address).await?);
         let admitted = self.driver.read(move |state| state.admit_build("metad", &build)).await;
-        admitted.map_err(super::node::shutting_down)?.map_err(|refusal| super::cluster::refused(&refusal))?;
+        admitted?.map_err(|refusal| convert::refused(&refusal))?;
         let node = BasicNode::new(address);
         let metrics = self.leadership.metrics();
         let membership = metrics.membership_config.membership();
@@ -425,7 +399,7 @@ impl Members {
         } else {
             return Ok(info);
         };
-        Err(wrong_metad(text, cause))
+        Err(refuse(ErrorCode::WRONG_METAD, [&text, cause, "blockctl cluster status"]))
     }
 
     /// Removes a member, unless the remaining voters would lack a responsive majority.
@@ -475,11 +449,7 @@ impl Members {
         let is_voter = self.raft.with_raft_state(move |state| {
             state.membership_state.effective().voter_ids().any(|voter| voter == id)
         });
-        match is_voter.await {
-            Ok(true) => Ok(()),
-            Ok(false) => Err(api::error::not_leader(None)),
-            Err(error) => Err(Status::internal(error.to_string())),
-        }
+        if is_voter.await.map_err(super::internal)? { Ok(()) } else { Err(api::error::not_leader(None)) }
     }
 
     fn membership_error(&self, e: RaftError<MetadId, ClientWriteError<MetadId, BasicNode>>) -> Status {
@@ -497,4 +467,9 @@ impl Members {
             RaftError::Fatal(e) => Status::internal(e.to_string()),
         }
     }
+}
+
+/// Returns the program that a metad has reported.
+pub fn build_of(info: &v1::MetadInfo) -> Build {
+    Build::reported(&info.version, info.level_min, info.level_max)
 }

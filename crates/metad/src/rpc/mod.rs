@@ -26,6 +26,8 @@ mod watch;
 
 use tonic::Status;
 
+pub type RpcResult<T> = Result<tonic::Response<T>, Status>;
+
 /// Reports an unexpected failure to the client.
 pub fn internal(error: impl std::fmt::Display) -> Status {
     Status::internal(error.to_string())

@@ -1,12 +1,14 @@
 //! Implements `NodeService`, the API that blockd uses. `node.proto` documents the calls.
 
-use super::cluster::refused;
 use super::leadership::Leadership;
 use super::provisioning::NbdAddresses;
 use super::{cache, pools};
 use crate::access::gate;
-use crate::driver::{Driver, ShuttingDown};
+use crate::driver::Driver;
 use crate::monitoring::{Observer, settings};
+use crate::raft::network::encode;
+use crate::rpc::RpcResult;
+use crate::rpc::convert::{refused, unexpected};
 use api::v1::node_service_server::NodeService;
 use api::v1::{
     self, DriveIds, NodeRequest, NodeResponse, RegisterDrive, RegisterRequest, RegisterResponse, WatchEvent,
@@ -29,10 +31,6 @@ pub struct NodeRpc {
     pub nbd_addresses: NbdAddresses,
     pub observer: Arc<Observer>,
     pub members: super::members::Members,
-}
-
-pub fn shutting_down(_: ShuttingDown) -> Status {
-    Status::unavailable("metad is shutting down")
 }
 
 /// The identity that the sender of a request claims.
@@ -130,9 +128,9 @@ impl NodeRpc {
                 self.driver.read(holder).await
             }
         };
-        match entitled.map_err(shutting_down)? {
+        match entitled? {
             Some(other) if other != node => {
-                Err(gate::forbidden(&pki::Subject::Node(node), &format!("act as node/{}", other.0)))
+                Err(gate::forbidden(&api::pki::Subject::Node(node), &format!("act as node/{}", other.0)))
             }
             _ => Ok(node),
         }
@@ -143,21 +141,19 @@ impl NodeRpc {
         let (node, identity) = (self.sender(Claim::Node(NodeId(request.node))).await?, gate::peer()?.key);
         let (zone, address) = (request.zone.clone(), request.data_address.clone());
         let process = ProcessNumber(request.process);
-        let request = if self.driver.read(move |state| state.may_rejoin(node)).await.map_err(shutting_down)? {
+        let request = if self.driver.read(move |state| state.may_rejoin(node)).await? {
             AdminRequest::NodeRejoin { node, name: request.name.clone(), zone, address, identity, process }
         } else {
             AdminRequest::NodeRegister { node, zone, address, identity, process }
         };
         match self.admin(request).await? {
             AdminResponse::NodeAdded { node, .. } => Ok(node),
-            other => {
-                Err(Status::internal(format!("unexpected response from the metadata service: {other:?}")))
-            }
+            other => Err(unexpected(&other)),
         }
     }
 
     async fn admin(&self, request: AdminRequest) -> Result<AdminResponse, Status> {
-        match self.driver.handle_admin_request(None, None, request).await.map_err(shutting_down)? {
+        match self.driver.handle_admin_request(None, None, request).await? {
             None => Err(self.leadership.check().err().unwrap_or_else(|| api::error::not_leader(None))),
             Some(result) => result.map_err(|refusal| refused(&refusal)),
         }
@@ -166,14 +162,10 @@ impl NodeRpc {
 
 #[tonic::async_trait]
 impl NodeService for NodeRpc {
-    async fn register(
-        &self,
-        request: Request<RegisterRequest>,
-    ) -> Result<Response<RegisterResponse>, Status> {
+    async fn register(&self, request: Request<RegisterRequest>) -> RpcResult<RegisterResponse> {
         let request = request.into_inner();
         self.leadership.confirm().await?;
-        let cluster =
-            self.driver.read(|s| s.header().cluster.as_ref().map(|c| c.id)).await.map_err(shutting_down)?;
+        let cluster = self.driver.read(|s| s.header().cluster.as_ref().map(|c| c.id)).await?;
         let cluster = cluster.ok_or_else(|| refused(&AdminRefusal::NoCluster))?;
         let reported = request.cluster[..].try_into().ok().map(|id| ClusterId(u128::from_be_bytes(id)));
         if reported != Some(cluster) {
@@ -185,23 +177,23 @@ impl NodeService for NodeRpc {
         }
         let build = Build::reported(&request.version, request.level_min, request.level_max);
         let admitted = self.driver.read(move |state| state.admit_build("blockd", &build).map(|()| build));
-        let build = admitted.await.map_err(shutting_down)?.map_err(|refusal| refused(&refusal))?;
+        let build = admitted.await?.map_err(|refusal| refused(&refusal))?;
         let node = self.register_node(&request).await?;
         self.admin(AdminRequest::NodeBuild { node, build }).await?;
         for drive in &request.drives {
             let id = DriveId(drive.drive);
             // Skip a removed drive. The node learns of the removal when it asks metad to confirm the mount.
-            if self.driver.read(move |s| s.was_removed(id)).await.map_err(shutting_down)? {
+            if self.driver.read(move |s| s.was_removed(id)).await? {
                 continue;
             }
             self.admin(pools::registration(node, drive)).await?;
         }
         let metad = self.leadership.member_addresses();
         let response = self.driver.read(move |state| register_response(state, node, cluster, metad));
-        Ok(Response::new(response.await.map_err(shutting_down)?))
+        Ok(Response::new(response.await?))
     }
 
-    async fn removed_drives(&self, request: Request<DriveIds>) -> Result<Response<DriveIds>, Status> {
+    async fn removed_drives(&self, request: Request<DriveIds>) -> RpcResult<DriveIds> {
         // A removal is permanent, so even outdated state gives no wrong answer.
         self.leadership.check()?;
         let mut drives = request.into_inner().drives;
@@ -209,10 +201,10 @@ impl NodeService for NodeRpc {
             drives.retain(|id| state.was_removed(DriveId(*id)));
             DriveIds { drives }
         });
-        Ok(Response::new(removed.await.map_err(shutting_down)?))
+        Ok(Response::new(removed.await?))
     }
 
-    async fn call(&self, request: Request<NodeRequest>) -> Result<Response<NodeResponse>, Status> {
+    async fn call(&self, request: Request<NodeRequest>) -> RpcResult<NodeResponse> {
         let call = request.into_inner();
         let request: MetaRequest = compat::decode(&call.request)
             .map_err(|e| Status::invalid_argument(format!("malformed request: {e}")))?;
@@ -229,58 +221,51 @@ impl NodeService for NodeRpc {
         }
         let result = match request {
             MetaRequest::Unlock { keys } => crate::keys::unlock(&self.members, keys).await?,
-            request => self.driver.handle_node_request(from, request).await.map_err(shutting_down)?,
+            request => self.driver.handle_node_request(from, request).await?,
         };
         if result == MetaResponse::Unavailable {
             self.leadership.check()?;
         }
-        let response = postcard::to_stdvec(&result).expect("writing to a vector does not fail");
-        Ok(Response::new(NodeResponse { response, metad }))
+        Ok(Response::new(NodeResponse { response: encode(&result), metad }))
     }
 
     type WatchStream = Pin<Box<dyn Stream<Item = Result<WatchEvent, Status>> + Send>>;
 
-    async fn watch(&self, request: Request<WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
+    async fn watch(&self, request: Request<WatchRequest>) -> RpcResult<Self::WatchStream> {
         self.leadership.check()?;
         let WatchRequest { node, process, nbd_address } = request.into_inner();
         let node = self.sender(Claim::Node(NodeId(node))).await?;
         self.nbd_addresses.set(node, nbd_address);
         let updates = ReceiverStream::new(self.driver.watch(node, ProcessNumber(process)));
-        let events = updates.map(|update| {
-            let update = postcard::to_stdvec(&update).expect("writing to a vector does not fail");
-            Ok(WatchEvent { update })
-        });
+        let events = updates.map(|update| Ok(WatchEvent { update: encode(&update) }));
         Ok(Response::new(Box::pin(events)))
     }
 
-    async fn report(&self, request: Request<v1::NodeReport>) -> Result<Response<v1::ReportResponse>, Status> {
+    async fn report(&self, request: Request<v1::NodeReport>) -> RpcResult<v1::ReportResponse> {
         self.leadership.check()?;
         let node = gate::node()?;
         let response = self.observer.record(node, request.into_inner());
         let read = self.driver.read(move |state| (pools::drive_records(state, node), cache::settings(state)));
-        let (drives, cache) = read.await.map_err(shutting_down)?;
+        let (drives, cache) = read.await?;
         Ok(Response::new(v1::ReportResponse { drives, cache: Some(cache), ..response }))
     }
 
     type ExaminationsStream = ReceiverStream<Result<v1::ExaminationOrder, Status>>;
 
-    async fn examinations(
-        &self,
-        _: Request<v1::ExaminationsRequest>,
-    ) -> Result<Response<Self::ExaminationsStream>, Status> {
+    async fn examinations(&self, _: Request<v1::ExaminationsRequest>) -> RpcResult<Self::ExaminationsStream> {
         // In this order, a loss of leadership either ends the stream or fails the call.
         let orders = self.observer.examinations.subscribe(gate::node()?);
         self.leadership.check()?;
         Ok(Response::new(ReceiverStream::new(orders)))
     }
 
-    async fn examined(&self, request: Request<v1::NodeExamination>) -> Result<Response<v1::Done>, Status> {
+    async fn examined(&self, request: Request<v1::NodeExamination>) -> RpcResult<v1::Done> {
         self.leadership.check()?;
         self.observer.examinations.deliver(gate::node()?, request.into_inner());
         Ok(Response::new(v1::Done {}))
     }
 
-    async fn report_access(&self, request: Request<v1::AuditRecord>) -> Result<Response<v1::Done>, Status> {
+    async fn report_access(&self, request: Request<v1::AuditRecord>) -> RpcResult<v1::Done> {
         self.leadership.check()?;
         let node = gate::caller().map(|caller| caller.entry.caller).unwrap_or_default();
         self.driver.recorder.record_for_node(&node, request.into_inner()).map(|()| Response::new(v1::Done {}))
@@ -289,7 +274,7 @@ impl NodeService for NodeRpc {
     async fn check_api_token(
         &self,
         request: Request<v1::CheckApiTokenRequest>,
-    ) -> Result<Response<v1::CheckApiTokenResponse>, Status> {
+    ) -> RpcResult<v1::CheckApiTokenResponse> {
         self.leadership.check()?;
         Ok(Response::new(settings::check_token(&self.driver.roster(), &request.into_inner().hash)))
     }

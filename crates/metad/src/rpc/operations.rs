@@ -3,11 +3,12 @@
 //! An operation is a client of this metad. Each of its calls passes the gate as a call of the operation's caller, so it
 //! has that caller's rights and appears under that name in the audit log.
 
-use super::cluster::ClusterRpc;
 use super::dry_run::{self, WithDryRuns};
 use super::internal;
 use crate::access::gate;
 use crate::access::upstream::redirect_in;
+use crate::rpc::RpcResult;
+use crate::rpc::execute::ClusterRpc;
 use admin::{apply, doctor};
 use api::error::refusal;
 use api::v1;
@@ -15,8 +16,8 @@ use api::v1::cluster_service_server::ClusterServiceServer;
 use client::control::Control;
 use proto::error::{ErrorCode, Failure};
 use tokio::sync::{Semaphore, oneshot};
+use tonic::Response;
 use tonic::service::Routes;
-use tonic::{Response, Status};
 
 /// Files are applied one at a time. A request that is repeated after a timeout thus finds the first one finished.
 static WRITERS: Semaphore = Semaphore::const_new(1);
@@ -24,8 +25,6 @@ static WRITERS: Semaphore = Semaphore::const_new(1);
 static READERS: Semaphore = Semaphore::const_new(3);
 /// The stack of a main thread, on which `blockctl` runs the same code.
 const STACK_BYTES: usize = 8 << 20;
-
-type RpcResult<T> = Result<Response<T>, Status>;
 
 impl ClusterRpc {
     pub(super) async fn run_doctor(&self, request: v1::DiagnoseRequest) -> RpcResult<v1::Diagnosis> {

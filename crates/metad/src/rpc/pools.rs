@@ -1,9 +1,10 @@
 //! The calls for pools and for moving volumes. `pools.proto` documents them.
 
-use super::cluster::{ClusterRpc, refused};
-use super::node::shutting_down;
 use crate::driver::Driver;
 use crate::monitoring::Space;
+use crate::rpc::RpcResult;
+use crate::rpc::convert::refused;
+use crate::rpc::execute::ClusterRpc;
 use api::v1;
 use leader::AdminRequest;
 use meta::MetaState;
@@ -14,10 +15,12 @@ use std::str::FromStr;
 use tonic::{Response, Status};
 use web::monitor::capacity::{self, Totals};
 
-/// Parses a protobuf string that is empty if unset.
-fn parse<T: FromStr<Err = PoolRefusal>>(word: &str) -> Result<Option<T>, Status> {
-    let parsed = (!word.is_empty()).then(|| word.parse()).transpose();
-    parsed.map_err(|refusal: PoolRefusal| refused(&refusal.into()))
+/// Converts an enum of the API, which may be unspecified, to its stored form.
+fn parse<E: TryFrom<i32> + ToString, T: FromStr<Err = PoolRefusal>>(
+    number: i32,
+) -> Result<Option<T>, Status> {
+    let word = E::try_from(number).map_or("unknown".into(), |value| value.to_string());
+    (number != 0).then(|| T::from_str(&word)).transpose().map_err(|refusal| refused(&refusal.into()))
 }
 
 fn non_empty(text: String) -> Option<String> {
@@ -29,7 +32,7 @@ fn change(op: PoolOp) -> AdminRequest {
 }
 
 impl ClusterRpc {
-    pub(super) async fn pools(&self) -> Result<Response<v1::Pools>, Status> {
+    pub(super) async fn pools(&self) -> RpcResult<v1::Pools> {
         let views = self.ask(AdminRequest::Pools(PoolRequest::List)).await?;
         let nodes: Vec<v1::Node> = self.ask(AdminRequest::NodeList).await?;
         let drives: Vec<v1::Drive> = self.ask(AdminRequest::DriveList).await?;
@@ -37,42 +40,34 @@ impl ClusterRpc {
         Ok(Response::new(v1::Pools { pools }))
     }
 
-    pub(super) async fn assign(
-        &self,
-        args: v1::AssignDrivesRequest,
-    ) -> Result<Response<v1::DrainResponse>, Status> {
+    pub(super) async fn assign(&self, args: v1::AssignDrivesRequest) -> RpcResult<v1::DrainResponse> {
         let v1::AssignDrivesRequest { pool, drives, create, from, keep_data, request_id } = args;
         let (from, drives) = (non_empty(from), drives.into_iter().map(DriveId).collect());
         self.drain(&request_id, change(PoolOp::Assign { pool, create, from, drives, keep_data })).await
     }
 
-    pub(super) async fn drop_pool(&self, args: v1::DeletePoolRequest) -> Result<Response<v1::Done>, Status> {
+    pub(super) async fn drop_pool(&self, args: v1::DeletePoolRequest) -> RpcResult<v1::Done> {
         self.perform(&args.request_id, change(PoolOp::Delete { pool: args.name })).await
     }
 
-    pub(super) async fn set_media(
-        &self,
-        args: v1::SetDriveMediaRequest,
-    ) -> Result<Response<v1::Done>, Status> {
-        let op = PoolOp::SetMedia { drive: DriveId(args.drive), media: parse(&args.media)? };
+    pub(super) async fn set_media(&self, args: v1::SetDriveMediaRequest) -> RpcResult<v1::Done> {
+        let op = PoolOp::SetMedia { drive: DriveId(args.drive), media: parse::<v1::Media, _>(args.media)? };
         self.perform(&args.request_id, change(op)).await
     }
 
-    pub(super) async fn relocate(
-        &self,
-        args: v1::MoveVolumeRequest,
-    ) -> Result<Response<v1::DrainResponse>, Status> {
+    pub(super) async fn relocate(&self, args: v1::MoveVolumeRequest) -> RpcResult<v1::DrainResponse> {
         if args.all_zones && !args.zones.is_empty() {
             return Err(Status::invalid_argument("give either zones or all_zones"));
         }
         let (space, name) = (self.members.observer.space(), args.name.clone());
         let used = self.driver.read(move |state| space.of_volume(state, state.volume_named(&name)?.0));
         let request = PoolRequest::Move {
+            domain: parse::<v1::FailureDomain, _>(args.failure_domain)?,
             name: args.name,
             pool: non_empty(args.pool),
-            domain: parse(&args.failure_domain)?,
+
             zones: (args.all_zones || !args.zones.is_empty()).then(|| args.zones.into_iter().collect()),
-            used: used.await.map_err(shutting_down)?,
+            used: used.await?,
         };
         self.drain(&args.request_id, AdminRequest::Pools(request)).await
     }
@@ -86,8 +81,8 @@ pub async fn describe(
     nodes: &[v1::Node],
     drives: &[v1::Drive],
 ) -> Result<Vec<v1::Pool>, Status> {
-    let stored = space.by_pool(driver).await.map_err(shutting_down)?;
-    let full_percent = driver.read(|state| state.settings().full_percent).await.map_err(shutting_down)?;
+    let stored = space.by_pool(driver).await?;
+    let full_percent = driver.read(|state| state.settings().full_percent).await?;
     let describe = |view: v1::Pool| {
         let own = Vec::from_iter(drives.iter().filter(|drive| view.drives.contains(&drive.id)).cloned());
         let stored = stored.as_ref().map(|stored| stored.get(&view.name).copied().unwrap_or(0));

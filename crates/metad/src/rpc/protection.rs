@@ -1,9 +1,9 @@
 //! Passes the calls about backups, standbys, tiers and the read cache to [`leader::backups`].
 
-use super::cluster::{ClusterRpc, refused, unexpected};
-use super::convert::request_id;
-use super::node::shutting_down;
+use super::convert::{refused, request_id, unexpected};
 use super::{dry_run, internal};
+use crate::driver::shutting_down;
+use crate::rpc::execute::ClusterRpc;
 use api::v1;
 use backup::tiers::{Tier, TierConfig};
 use leader::AdminRequest;
@@ -19,14 +19,22 @@ const ATTEMPTS_MAX: usize = 50;
 /// Implements methods of `ClusterService` with [`ClusterRpc::protect`]. `async_trait` does not see the output of a
 /// macro, so the signatures have the form into which it rewrites an `async fn`.
 macro_rules! pass_to_leader {
-    ($($method:ident: $call:ident($request:ident) -> $response:ident,)+) => {$(
+    (
+        reads { $($read:ident($query:ident) -> $response:ident => $reader:ident::$answer:ident,)+ }
+        changes { $($change:ident($request:ident) => $planner:ident::$plan:ident $([$wrapped:ident])?,)+ }
+    ) => {
+        $(pass_to_leader!($answer: $read($query) -> $response);)+
+        $(pass_to_leader!($plan: $change($request) -> Accepted $($wrapped)?);)+
+    };
+    ($method:ident: $call:ident($request:ident) -> $response:ident wrapped) => {};
+    ($method:ident: $call:ident($request:ident) -> $response:ident) => {
         fn $method<'rpc: 'call, 'call>(
             &'rpc self,
             request: Request<v1::$request>,
         ) -> std::pin::Pin<Box<dyn Future<Output = RpcResult<v1::$response>> + Send + 'call>> {
             Box::pin(self.protect(leader::backups::Call::$call(request.into_inner())))
         }
-    )+};
+    };
 }
 pub(super) use pass_to_leader;
 

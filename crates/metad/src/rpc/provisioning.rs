@@ -1,9 +1,10 @@
 //! Builds the responses of the calls for container orchestrators. `provisioning.proto` documents them.
 
 use api::v1;
+use platform::locked;
 use proto::NodeId;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 /// The addresses at which the nodes serve NBD over TCP. They are not replicated, because each node reports its own
 /// whenever it starts watching a leader. Clones share the table.
@@ -13,12 +14,12 @@ pub struct NbdAddresses(Arc<Mutex<BTreeMap<NodeId, String>>>);
 impl NbdAddresses {
     /// Records a node's address, which is empty if its port is closed.
     pub fn set(&self, node: NodeId, address: String) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(node, address);
+        locked(&self.0).insert(node, address);
     }
 
     /// Describes the nodes, whose drives may be filled to `full_percent`.
     pub fn describe(&self, nodes: Vec<v1::Node>, full_percent: u64) -> v1::Storage {
-        let addresses = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let addresses = locked(&self.0);
         let describe = |node: v1::Node| v1::StorageNode {
             id: node.id,
             up: node.up,

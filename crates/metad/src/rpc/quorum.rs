@@ -31,7 +31,7 @@ impl Peer {
     /// Returns the failed health check for this metad, if any.
     fn check(&self, wall_ms: u64) -> Option<v1::HealthCheck> {
         let Peer { id, address, lag, .. } = self;
-        let (code, text, since_ms, action) = match self.unresponsive {
+        match self.unresponsive {
             Some(duration) => {
                 let ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
                 let action = format!(
@@ -40,15 +40,19 @@ impl Peer {
                      join takes its place"
                 );
                 let text = format!("metad {id} at {address} is not responding");
-                (health_codes::METAD_DOWN, text, Some(wall_ms.saturating_sub(ms)), action)
+                let check = v1::HealthCheck::warning(health_codes::METAD_DOWN, text, action);
+                Some(v1::HealthCheck { since_ms: Some(wall_ms.saturating_sub(ms)), ..check })
             }
             None if *lag > LAG_MAX => {
                 let text = format!("metad {id} at {address} is {lag} log entries behind");
-                (health_codes::METAD_BEHIND, text, None, "it is catching up automatically".to_owned())
+                Some(v1::HealthCheck::warning(
+                    health_codes::METAD_BEHIND,
+                    text,
+                    "it is catching up automatically",
+                ))
             }
-            None => return None,
-        };
-        Some(v1::HealthCheck { health: v1::Health::Warn.into(), code: code.into(), text, since_ms, action })
+            None => None,
+        }
     }
 }
 
@@ -66,17 +70,11 @@ pub fn assess(
         voters.iter().filter_map(|id| peers.get(id)).filter_map(|p| p.check(wall_ms)).collect();
     if voters.len() < MIN_FAULT_TOLERANT {
         let n = voters.len();
-        checks.push(v1::HealthCheck {
-            health: v1::Health::Warn.into(),
-            code: health_codes::METAD_FEW.into(),
-            text: format!(
-                "the cluster has only {n} of the {MIN_FAULT_TOLERANT} metads needed to survive the loss of \
-                 one"
-            ),
-            since_ms: None,
-            action: "add hosts or a witness: blockctl cluster token, then blockctl cluster join on each"
-                .into(),
-        });
+        let text = format!(
+            "the cluster has only {n} of the {MIN_FAULT_TOLERANT} metads needed to survive the loss of one"
+        );
+        let action = "add hosts or a witness: blockctl cluster token, then blockctl cluster join on each";
+        checks.push(v1::HealthCheck::warning(health_codes::METAD_FEW, text, action));
     }
     let survives = |config: &BTreeSet<MetadId>| {
         let good = config.iter().filter(|id| peers.get(*id).is_some_and(Peer::is_healthy)).count();
@@ -120,11 +118,7 @@ pub fn needed(
         good > config.len() / 2
     };
     let colocated: BTreeSet<MetadId> = configs.iter().flatten().copied().filter(on_machine).collect();
-    if colocated.is_empty() || configs.iter().all(is_majority) {
-        Vec::new()
-    } else {
-        colocated.into_iter().collect()
-    }
+    if configs.iter().all(is_majority) { Vec::new() } else { colocated.into_iter().collect() }
 }
 
 fn is_loopback(host: &str) -> bool {

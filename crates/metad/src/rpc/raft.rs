@@ -6,6 +6,7 @@ use crate::raft::election::Elections;
 use crate::raft::network::{self, SnapshotCall, Transport};
 use crate::raft::snapshot::{SnapshotFile, Snapshots};
 use crate::raft::types::Raft;
+use crate::rpc::RpcResult;
 use api::v1::raft_service_server::RaftService;
 use api::v1::snapshot_part::Part;
 use api::v1::{RaftEnvelope, RaftRequest, RaftResponse, SnapshotHead, SnapshotPart};
@@ -46,7 +47,7 @@ impl RaftRpc {
         let envelope =
             envelope.ok_or_else(|| Status::invalid_argument("the Raft message has no envelope"))?;
         let sender = &gate::peer()?.subject;
-        if *sender != pki::Subject::Metad(envelope.from) {
+        if *sender != api::pki::Subject::Metad(envelope.from) {
             return Err(gate::forbidden(sender, &format!("act as metad {}", envelope.from)));
         }
         if envelope.to != self.transport.id {
@@ -91,8 +92,9 @@ impl RaftRpc {
     ) -> Result<Vec<u8>, Status> {
         let call: SnapshotCall = network::decode(&head.payload)?;
         let file = self.snapshots.begin().map_err(internal)?;
+        let snapshot = openraft::Snapshot { meta: call.meta, snapshot: Box::new(file.clone()) };
         let result = match receive_chunks(&file, &mut parts).await {
-            Ok(()) => Ok(network::install(&self.raft, call, file.clone()).await),
+            Ok(()) => Ok(network::encode(&self.raft.install_full_snapshot(call.vote, snapshot).await)),
             Err(e) => Err(e),
         };
         self.snapshots.discard(&file);
@@ -122,23 +124,23 @@ async fn receive_chunks(file: &SnapshotFile, parts: &mut Streaming<SnapshotPart>
 
 #[tonic::async_trait]
 impl RaftService for RaftRpc {
-    async fn append(&self, request: Request<RaftRequest>) -> Result<Response<RaftResponse>, Status> {
+    async fn append(&self, request: Request<RaftRequest>) -> RpcResult<RaftResponse> {
         let call = request.into_inner();
         self.check(call.envelope.as_ref()).await?;
-        let payload = network::append(&self.raft, &call.payload).await?;
+        let payload = network::encode(&self.raft.append_entries(network::decode(&call.payload)?).await);
         let (state_dir_free, state_dir_total) =
             self.transport.state_dirs.own().map_or((0, 0), |space| (space.free, space.total));
         Ok(Response::new(RaftResponse { payload, state_dir_free, state_dir_total }))
     }
 
-    async fn vote(&self, request: Request<RaftRequest>) -> Result<Response<RaftResponse>, Status> {
+    async fn vote(&self, request: Request<RaftRequest>) -> RpcResult<RaftResponse> {
         let call = request.into_inner();
         self.check(call.envelope.as_ref()).await?;
-        let payload = network::vote(&self.raft, &call.payload).await?;
+        let payload = network::encode(&self.raft.vote(network::decode(&call.payload)?).await);
         Ok(Response::new(RaftResponse { payload, ..RaftResponse::default() }))
     }
 
-    async fn probe(&self, request: Request<RaftRequest>) -> Result<Response<RaftResponse>, Status> {
+    async fn probe(&self, request: Request<RaftRequest>) -> RpcResult<RaftResponse> {
         let call = request.into_inner();
         self.check(call.envelope.as_ref()).await?;
         let from = call.envelope.map_or(0, |envelope| envelope.from);
@@ -146,17 +148,14 @@ impl RaftService for RaftRpc {
         Ok(Response::new(RaftResponse { payload, ..RaftResponse::default() }))
     }
 
-    async fn readdress(&self, request: Request<RaftRequest>) -> Result<Response<RaftResponse>, Status> {
+    async fn readdress(&self, request: Request<RaftRequest>) -> RpcResult<RaftResponse> {
         let call = request.into_inner();
         self.check(call.envelope.as_ref()).await?;
         self.transport.addresses.set(network::decode(&call.payload)?);
         Ok(Response::new(RaftResponse::default()))
     }
 
-    async fn snapshot(
-        &self,
-        request: Request<Streaming<SnapshotPart>>,
-    ) -> Result<Response<RaftResponse>, Status> {
+    async fn snapshot(&self, request: Request<Streaming<SnapshotPart>>) -> RpcResult<RaftResponse> {
         let mut parts = request.into_inner();
         let Some(SnapshotPart { part: Some(Part::Head(head)) }) = parts.message().await? else {
             return Err(Status::invalid_argument("expected a snapshot head"));

@@ -1,7 +1,8 @@
 //! The calls for records and holds. `records.proto` documents them.
 
-use super::cluster::{ClusterRpc, unexpected};
-use super::node::shutting_down;
+use crate::rpc::RpcResult;
+use crate::rpc::convert::unexpected;
+use crate::rpc::execute::ClusterRpc;
 use api::v1;
 use leader::AdminRequest;
 use meta::records::{Commit, Hold, RecordEvent};
@@ -9,7 +10,7 @@ use meta::{AdminResponse, MetaState};
 use proto::VolumeId;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
-use tonic::{Response, Status};
+use tonic::Response;
 
 /// The longest wait for a change. It is below the clients' timeout for one attempt.
 const WAIT_MAX: Duration = Duration::from_secs(3);
@@ -29,10 +30,7 @@ fn list(state: &MetaState, prefix: &str, wall_ms: u64, unchanged: Option<u64>) -
 }
 
 impl ClusterRpc {
-    pub(super) async fn records(
-        &self,
-        args: v1::ListRecordsRequest,
-    ) -> Result<Response<v1::Records>, Status> {
+    pub(super) async fn records(&self, args: v1::ListRecordsRequest) -> RpcResult<v1::Records> {
         self.leadership.confirm().await?;
         let deadline = Instant::now() + WAIT_MAX;
         let (mut changes, unchanged) = (self.driver.record_changes(), args.changed_since);
@@ -41,7 +39,7 @@ impl ClusterRpc {
             let prefix = args.prefix.clone();
             let records =
                 self.driver.read_with_time(move |state, now_ms| list(state, &prefix, now_ms, unchanged));
-            let records = records.await.map_err(shutting_down)?;
+            let records = records.await?;
             if unchanged != Some(records.revision)
                 || !matches!(timeout_at(deadline, changes.changed()).await, Ok(Ok(())))
             {
@@ -50,16 +48,17 @@ impl ClusterRpc {
         }
     }
 
-    pub(super) async fn commit(
-        &self,
-        args: v1::CommitRecordsRequest,
-    ) -> Result<Response<v1::RecordsCommitted>, Status> {
-        let hold = |v1::HoldChange { volume, reason, ticket, kind }| {
-            (VolumeId(volume), (!reason.is_empty()).then_some(Hold { kind, reason, ticket }))
+    pub(super) async fn commit(&self, args: v1::CommitRecordsRequest) -> RpcResult<v1::RecordsCommitted> {
+        let hold = |change: v1::HoldChange| {
+            let hold = Hold { kind: change.kind().to_string(), reason: change.reason, ticket: change.ticket };
+            (VolumeId(change.volume), Some(hold).filter(|hold| !hold.reason.is_empty()))
         };
         let (deletes, puts) = (args.delete.into_iter().map(|key| (key, None)), args.put.into_iter());
-        let event =
-            RecordEvent { kind: args.event_kind, text: args.event, is_warning: args.event_is_warning };
+        let event = RecordEvent {
+            kind: v1::EventKind::try_from(args.event_kind).unwrap_or_default().to_string(),
+            text: args.event,
+            is_warning: args.event_is_warning,
+        };
         let commit = Commit {
             expected: args.expected.into_iter().collect(),
             writes: deletes.chain(puts.map(|(key, value)| (key, Some(value)))).collect(),

@@ -1,8 +1,8 @@
 //! Converts snapshot and clone requests between protobuf and `meta`'s types.
 
-use super::cluster::class;
-use super::convert::request_id;
+use super::convert::{parse_id, request_id, stored_labels};
 use super::random_id;
+use crate::rpc::catalog::class;
 use api::v1;
 use leader::AdminRequest;
 use leader::admin::{SnapshotName, SnapshotSpec};
@@ -21,9 +21,7 @@ pub fn create(request: v1::CreateSnapshotsRequest) -> Result<AdminRequest, Statu
     let mut given = request.ids.into_iter();
     let mut item = |n| {
         let id = match given.next() {
-            Some(bytes) => <[u8; 16]>::try_from(bytes)
-                .map(u128::from_be_bytes)
-                .map_err(|_| Status::invalid_argument("a snapshot id must be 16 bytes long"))?,
+            Some(bytes) => u128::from_be_bytes(parse_id("a snapshot id", &bytes)?),
             None => random_id()?,
         };
         Ok(SnapshotSpec { name: name(Some(n))?, id })
@@ -31,7 +29,7 @@ pub fn create(request: v1::CreateSnapshotsRequest) -> Result<AdminRequest, Statu
     let items = request.names.into_iter().map(&mut item).collect::<Result<_, Status>>()?;
     Ok(AdminRequest::SnapshotCreate {
         items,
-        labels: request.labels,
+        labels: stored_labels(request.labels, request.marks.as_ref())?,
         protect_until_ms: request.protect_until_ms,
     })
 }
@@ -39,10 +37,7 @@ pub fn create(request: v1::CreateSnapshotsRequest) -> Result<AdminRequest, Statu
 /// Returns the id for the snapshot that a clone or rollback takes implicitly. It equals the request id if
 /// there is one, so that a retry finds the same snapshot.
 pub fn implicit_snapshot_id(request: &[u8]) -> Result<u128, Status> {
-    match request_id(request)? {
-        Some(id) => Ok(id.0),
-        None => random_id(),
-    }
+    request_id(request)?.map_or_else(random_id, |id| Ok(id.0))
 }
 
 pub fn clone(request: v1::CloneVolumeRequest) -> Result<AdminRequest, Status> {

@@ -1,7 +1,8 @@
 //! Turns a call that reads into a stream. Each message is a linearizable read with the caller's rights at that time.
 
-use super::cluster::ClusterRpc;
 use crate::access::gate;
+use crate::rpc::RpcResult;
+use crate::rpc::execute::ClusterRpc;
 use api::telemetry::REPORT_INTERVAL;
 use api::v1;
 use std::ops::Range;
@@ -14,8 +15,7 @@ use tonic::{Request, Response, Status};
 pub type Messages<T> = ReceiverStream<Result<T, Status>>;
 
 /// A method of `ClusterService`.
-type Read<R, T> =
-    fn(&ClusterRpc, Request<R>) -> Pin<Box<dyn Future<Output = Result<Response<T>, Status>> + Send + '_>>;
+type Read<R, T> = fn(&ClusterRpc, Request<R>) -> Pin<Box<dyn Future<Output = RpcResult<T>> + Send + '_>>;
 
 /// The shortest and the longest time between two messages. Within this range, any applied command causes a message.
 type Pace = Range<Duration>;
@@ -43,7 +43,7 @@ impl ClusterRpc {
         pace: Pace,
         read: Read<R, T>,
         advance: fn(R, &T) -> Option<R>,
-    ) -> Result<Response<Messages<T>>, Status> {
+    ) -> RpcResult<Messages<T>> {
         let mut applied = self.leadership.applied();
         // A redirect or a refusal must be the call's own status, where a forwarding metad and the audit log see it.
         let mut result = Ok(read(self, Request::new(request)).await?);

@@ -3,6 +3,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
+use api::pki::{Credential, Key, Tls, Token};
 use api::tls::Security;
 use api::v1::cluster_service_client::ClusterServiceClient;
 use api::v1::local_service_client::LocalServiceClient;
@@ -12,7 +13,6 @@ use api::v1::{self, MetadMember};
 use metad::config::Config;
 use metad::host::Host;
 use metad::raft::types::Raft;
-use pki::{Credential, Key, Tls, Token};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;

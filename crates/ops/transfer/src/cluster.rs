@@ -6,11 +6,12 @@ use api::v1::{self, SnapshotName};
 use client::control::{Control, Rpc, RpcResult, dry_run_id, request_id};
 use client::nbd_client::{Client, Error, Settings};
 use client::uri::Uri;
+use nbd::client::Outcome;
 use proto::error::{ErrorCode, Failure};
 use proto::exit;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::runtime::Runtime;
 
 /// The number of bytes whose block status is queried at once.
@@ -245,6 +246,13 @@ pub fn diff(cluster: &Cluster, from: &SnapshotName, to: &SnapshotName) -> Result
     let changed = changed.map_err(|error| cluster.diagnose(&[&older, &newer], error))?;
     client.disconnect();
     Ok((changed, newer.size))
+}
+
+/// Returns the cookie and the data of the next read that completes. No other requests may be in flight.
+pub fn next_read(client: &mut Client, deadline: Instant) -> Result<(u64, Vec<u8>), Error> {
+    let (cookie, result) = client.next_completion(deadline)?.ok_or(Error::Timeout)?;
+    let Outcome::Read(bytes) = result.map_err(Error::Request)? else { unreachable!("a read returns data") };
+    Ok((cookie, bytes))
 }
 
 #[cfg(test)]

@@ -3,11 +3,11 @@
 //! A thread reads the source and skips its holes and zeroes, while the calling thread writes the data. The calling
 //! thread never blocks on the source, so it notices a signal even if the source is a silent pipe.
 
-use crate::cluster::{Observer, query_ranges, windows};
+use crate::cluster::{Observer, next_read, query_ranges, windows};
 use crate::stream_export::zero_runs;
 use crate::{Ranges, Result, interrupt};
-use client::nbd_client::{Client, Error};
-use nbd::client::{Command, Outcome};
+use client::nbd_client::Client;
+use nbd::client::Command;
 use nbd::wire::allocation;
 use proto::error::{ErrorCode, Failure};
 use proto::limits::EXTENT;
@@ -216,30 +216,15 @@ fn read_nbd(
                     .push_back((client.submit(Command::Read { offset, len, dont_fragment: false }), offset));
             }
             let Some((cookie, offset)) = pending.pop_front() else { break };
-            emit(offset, await_read(client, cookie, &mut arrived).map_err(failed)?)?;
+            client.send().map_err(failed)?;
+            while !arrived.contains_key(&cookie) {
+                let (completed, bytes) = next_read(client, Instant::now() + READ_TIMEOUT).map_err(failed)?;
+                arrived.insert(completed, bytes);
+            }
+            emit(offset, arrived.remove(&cookie).expect("the read has arrived"))?;
         }
     }
     Ok(())
-}
-
-/// Returns the data of the read `cookie`, and keeps that of other reads in `arrived`.
-fn await_read(
-    client: &mut Client,
-    cookie: u64,
-    arrived: &mut BTreeMap<u64, Vec<u8>>,
-) -> Result<Vec<u8>, Error> {
-    client.send()?;
-    loop {
-        if let Some(bytes) = arrived.remove(&cookie) {
-            return Ok(bytes);
-        }
-        let (cookie, result) =
-            client.next_completion(Instant::now() + READ_TIMEOUT)?.ok_or(Error::Timeout)?;
-        let Outcome::Read(bytes) = result.map_err(Error::Request)? else {
-            unreachable!("a read returns data")
-        };
-        arrived.insert(cookie, bytes);
-    }
 }
 
 #[cfg(test)]

@@ -29,7 +29,7 @@ pub use image_formats::Format;
 pub use image_import::{ImageImport, Located};
 pub use input::ValidatedStream;
 pub use ranges::Ranges;
-pub use stream_export::{check_creatable, export};
+pub use stream_export::{check_creatable, directory_of, export};
 pub use stream_import::import;
 
 /// The result of an operation.

@@ -17,16 +17,11 @@ impl Ranges {
     ///
     /// Panics if the range starts before the end of the last one.
     pub fn push(&mut self, offset: u64, len: u64) {
+        let end = self.0.last().map_or(0, |(start, len)| start + len);
+        assert!(end <= offset, "ranges must be appended in ascending order");
         match self.0.last_mut() {
-            Some((start, last_len)) => {
-                assert!(*start + *last_len <= offset, "ranges must be appended in ascending order");
-                if *start + *last_len == offset {
-                    *last_len += len;
-                } else {
-                    self.0.push((offset, len));
-                }
-            }
-            None => self.0.push((offset, len)),
+            Some((_, last_len)) if end == offset => *last_len += len,
+            _ => self.0.push((offset, len)),
         }
     }
     /// Returns each range as an offset and a length.

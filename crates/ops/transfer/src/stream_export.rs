@@ -3,14 +3,14 @@
 //! An existing file is only touched with `--resume`, and only if it holds the start of the same stream. Any
 //! file that a failed export leaves behind can be resumed.
 
-use crate::cluster::{Cluster, check_comparable, nbd_error, ranges_with_flag, windows};
+use crate::cluster::{Cluster, check_comparable, nbd_error, next_read, ranges_with_flag, windows};
 use crate::input::invalid_stream;
 use crate::stream::{Begin, End, Item, Reader, ResumePoint, SnapshotRef, Writer};
 use crate::{Ranges, Result};
 use api::v1::{self, SnapshotName};
 use client::control::Rpc;
 use client::nbd_client::{Client, Error};
-use nbd::client::{Command, Outcome};
+use nbd::client::Command;
 use nbd::wire::{allocation, changed};
 use proto::error::{ErrorCode, Failure};
 use proto::exit;
@@ -294,10 +294,7 @@ impl Source {
         self.data.send()?;
         let deadline = Instant::now() + READ_TIMEOUT;
         while data.len() < offsets.len() {
-            let (cookie, result) = self.data.next_completion(deadline)?.ok_or(Error::Timeout)?;
-            let Outcome::Read(bytes) = result.map_err(Error::Request)? else {
-                unreachable!("a read returns data")
-            };
+            let (cookie, bytes) = next_read(&mut self.data, deadline)?;
             data.insert(offsets[&cookie], bytes);
         }
         Ok(data)
@@ -359,8 +356,12 @@ pub fn check_creatable(path: &Path) -> std::io::Result<()> {
     if path.symlink_metadata().is_ok() {
         return Err(rustix::io::Errno::EXIST.into());
     }
-    let directory = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    Ok(rustix::fs::access(directory, rustix::fs::Access::WRITE_OK)?)
+    Ok(rustix::fs::access(directory_of(path), rustix::fs::Access::WRITE_OK)?)
+}
+
+/// Returns the directory that contains `path`, which may be a bare file name.
+pub fn directory_of(path: &Path) -> &Path {
+    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
 #[cfg(test)]

@@ -1,17 +1,15 @@
 //! The state that all handlers share, and their ways to reach the leader.
 
-use crate::auth::Caller;
 use crate::error::{Error, Result};
 use crate::monitor::{Monitor, View};
 use crate::prometheus::Targets;
 use crate::sessions::Sessions;
-use api::tokens::{ADDRESS_HEADER, Authenticator, CALLER_HEADER};
+use api::tokens::Authenticator;
 use api::v1::{ClusterSample, ListVolumesRequest, VolumeSummary};
 use client::control::{Rpc, RpcResult};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{Mutex, Semaphore};
-use tonic::metadata::MetadataValue;
 
 /// All clients share one list of the volumes for this long, because the leader builds it at real-time priority.
 const SHARED_FOR: Duration = Duration::from_millis(1500);
@@ -84,32 +82,5 @@ impl App {
         let mut volumes = self.call(ListVolumesRequest {}, Rpc::list_volumes).await?.volumes;
         volumes.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(shared.insert((Instant::now(), volumes.into())).1.clone())
-    }
-}
-
-/// A gRPC request with the name of the token for which it is made.
-#[derive(Clone)]
-pub struct Attributed<R> {
-    message: R,
-    token: String,
-    address: Option<std::net::IpAddr>,
-}
-
-impl<R> Attributed<R> {
-    pub fn new(caller: &Caller, message: R) -> Attributed<R> {
-        Attributed { message, token: caller.token.name.clone(), address: caller.client.address }
-    }
-}
-
-impl<R> tonic::IntoRequest<R> for Attributed<R> {
-    fn into_request(self) -> tonic::Request<R> {
-        let mut request = tonic::Request::new(self.message);
-        // Without the header, the request would have the rights of root. No token has the empty name.
-        let name = self.token.parse().unwrap_or(MetadataValue::from_static(""));
-        request.metadata_mut().insert(CALLER_HEADER, name);
-        if let Some(address) = self.address.and_then(|address| address.to_string().parse().ok()) {
-            request.metadata_mut().insert(ADDRESS_HEADER, address);
-        }
-        request
     }
 }

@@ -3,6 +3,7 @@
 use crate::app::App;
 use crate::error::{Error, Result};
 use crate::sessions::SessionId;
+use api::pki::Fingerprint;
 use api::tokens::{Rejection, bearer};
 use api::v1::{ApiToken, AuditRecord, CheckApiTokenRequest, CheckApiTokenResponse};
 use axum::body::Body;
@@ -13,7 +14,6 @@ use axum::http::{StatusCode, header};
 use axum::middleware::Next;
 use axum::response::Response;
 use client::control::Rpc;
-use pki::Fingerprint;
 use proto::ErrorCode;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -150,11 +150,7 @@ pub fn trust(request: &Parts) {
 /// Receives the whole body.
 async fn read_body(body: Body, action: &str) -> Result<Body> {
     let limit = if action == "POST /api/v1/apply" { APPLY_BODY_MAX } else { BODY_MAX };
-    let failure = |status, cause: &str| {
-        let mut error = Error::malformed(cause);
-        error.status = status;
-        error
-    };
+    let failure = |status, cause: &str| Error { status, ..Error::malformed(cause) };
     match tokio::time::timeout(BODY_TIMEOUT, axum::body::to_bytes(body, limit)).await {
         Ok(Ok(bytes)) => Ok(bytes.into()),
         Ok(Err(_)) => Err(failure(
@@ -180,7 +176,7 @@ pub async fn guard(
         if matches!(error.status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) {
             let metad = app.monitor.local();
             let caller = token.map(|token| format!("token/{}@{}", token.name, metad.host_name()));
-            let reason = format!("{}: {}", head.uri.path(), error.reason());
+            let reason = format!("{}: {}", head.uri.path(), error.cause);
             metad.audit(AuditRecord::new(caller, client.address, &permission.action, "").denied(&reason));
         }
     };

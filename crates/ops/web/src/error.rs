@@ -16,38 +16,27 @@ pub type Result<T> = std::result::Result<T, Error>;
 const REJECTION_MAX: usize = 4096;
 
 /// A failed request.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 pub struct Error {
     #[serde(skip)]
     pub status: StatusCode,
     /// The stable error code, such as `E1007`.
-    code: String,
+    pub code: String,
     /// The failure and the object that it concerns.
-    message: String,
+    pub message: String,
     /// The reason for the failure. May be empty.
-    cause: String,
+    pub cause: String,
     /// What to do next. May be empty.
-    remedy: String,
+    pub remedy: String,
 }
 
 impl Error {
     pub fn new(status: StatusCode, code: ErrorCode, message: impl Into<String>) -> Error {
-        Error {
-            status,
-            code: code.to_string(),
-            message: message.into(),
-            cause: String::new(),
-            remedy: String::new(),
-        }
+        Error { status, code: code.to_string(), message: message.into(), ..Error::default() }
     }
 
     pub fn cause(self, cause: impl Into<String>) -> Error {
         Error { cause: cause.into(), ..self }
-    }
-
-    /// Returns the cause, for the audit log.
-    pub fn reason(&self) -> &str {
-        &self.cause
     }
 
     pub fn remedy(self, remedy: impl Into<String>) -> Error {

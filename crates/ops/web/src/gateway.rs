@@ -1,10 +1,11 @@
 //! Serves every route of the schema: it builds the call's request from the URL and the body, makes the call for the
 //! caller, and returns the response as JSON. A new call needs no code here.
 
-use crate::app::{App, Attributed, Shared};
+use crate::app::{App, Shared};
 use crate::auth::Caller;
 use crate::error::{Error, Result};
 use crate::v1;
+use api::tokens::{ADDRESS_HEADER, CALLER_HEADER};
 use axum::body::Bytes;
 use axum::extract::{Path, Query, State};
 use axum::http::{HeaderMap, StatusCode, header};
@@ -16,7 +17,7 @@ use schema::json::{self, Object};
 use schema::reflect::{DynamicMessage, json_fields};
 use std::sync::Arc;
 use std::time::Duration;
-use tonic::IntoRequest;
+use tonic::metadata::MetadataValue;
 
 /// The field that makes it safe to repeat a request.
 const REQUEST_ID: &str = "request_id";
@@ -55,7 +56,9 @@ pub async fn serve(
 fn take_dry_run(call: &Call, query: &mut Parameters) -> Result<bool> {
     let Some(index) = query.iter().position(|(key, _)| key == "dry_run") else { return Ok(false) };
     if !call.has_dry_run() {
-        return Err(Error::malformed("this route does not take dry_run in its query"));
+        return Err(Error::malformed(
+            "this route does not take dry_run in its query; /apply takes it in its body",
+        ));
     }
     query.remove(index).1.parse().map_err(|_| Error::malformed("dry_run must be true or false"))
 }
@@ -66,9 +69,8 @@ fn parse_body(headers: &HeaderMap, body: &[u8]) -> Result<Object> {
     }
     if !headers.get(header::CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(b"application/json"))
     {
-        let mut error = Error::malformed("its Content-Type is not application/json");
-        error.status = StatusCode::UNSUPPORTED_MEDIA_TYPE;
-        return Err(error);
+        let error = Error::malformed("its Content-Type is not application/json");
+        return Err(Error { status: StatusCode::UNSUPPORTED_MEDIA_TYPE, ..error });
     }
     serde_json::from_slice(body)
         .map_err(|error| Error::malformed(format!("its body is not a JSON object: {error}")))
@@ -137,7 +139,7 @@ async fn respond(
             _ if request.has_field_by_name(REQUEST_ID) => control.with_timeout(CHANGE_TIMEOUT),
             _ => control.patient(SLOW_CHANGE_TIMEOUT),
         };
-        let mut request = Attributed::new(&caller, request).into_request();
+        let mut request = attributed(&caller, request);
         api::dry_run::mark(&mut request, dry_run.then(dry_run_id));
         let Some(mut messages) = control.call_dynamic(call, request).await? else {
             return Ok(StatusCode::NO_CONTENT.into_response());
@@ -154,4 +156,16 @@ async fn respond(
     };
     let is_empty = call.method.output().fields().len() == 0;
     Ok(if is_empty { StatusCode::NO_CONTENT.into_response() } else { Json(json).into_response() })
+}
+
+/// Builds a gRPC request with the name of the token for which it is made.
+fn attributed<R>(caller: &Caller, message: R) -> tonic::Request<R> {
+    let mut request = tonic::Request::new(message);
+    // Without the header, the request would have the rights of root. No token has the empty name.
+    let name = caller.token.name.parse().unwrap_or(MetadataValue::from_static(""));
+    request.metadata_mut().insert(CALLER_HEADER, name);
+    if let Some(address) = caller.client.address.and_then(|address| address.to_string().parse().ok()) {
+        request.metadata_mut().insert(ADDRESS_HEADER, address);
+    }
+    request
 }

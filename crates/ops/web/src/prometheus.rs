@@ -9,10 +9,11 @@ use axum::Json;
 use axum::extract::{Query, State};
 use axum::http::{StatusCode, header};
 use axum::response::IntoResponse;
+use platform::locked;
 use platform::metrics::{CONTENT_TYPE, Page};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::watch;
 
@@ -97,7 +98,7 @@ impl Targets {
 
     /// Learns the addresses in `sample`, forgets the daemons that were removed, and returns the others.
     fn update(&self, sample: &ClusterSample) -> Vec<TargetGroup> {
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = locked(&self.0);
         let (mut previous, mut groups) = (std::mem::take(&mut *known), Vec::new());
         let cluster = sample.status.as_ref().map_or("", |status| &status.name);
         let mut add = |key: (&'static str, u64), address: &str, is_up: bool, own: &[(&str, &str)]| {

@@ -90,7 +90,7 @@ mod tests {
 
     impl LocalMetad for Voter {
         fn check_token(&self, hash: &[u8]) -> Option<CheckApiTokenResponse> {
-            let found = self.0.iter().find(|(secret, _)| pki::api_token_hash(secret).unwrap().0 == hash);
+            let found = self.0.iter().find(|(secret, _)| api::pki::api_token_hash(secret).unwrap().0 == hash);
             let token = found.map(|(_, role)| ApiToken { role: role.to_string(), ..ApiToken::default() });
             Some(CheckApiTokenResponse { token })
         }
@@ -130,7 +130,7 @@ mod tests {
     #[tokio::test]
     async fn every_route_admits_exactly_its_roles() {
         let roles = ["admin", "operator", "viewer", "admin:lab", "operator:lab", "viewer:lab", "auditor"];
-        let tokens = roles.map(|role| (pki::generate_api_token(), role));
+        let tokens = roles.map(|role| (api::pki::generate_api_token(), role));
         let control = Control::new(Vec::new(), Duration::ZERO).unwrap();
         let monitor =
             Arc::new(Monitor::new(control, Arc::new(Voter(tokens.to_vec())), "/nonexistent".into()));
@@ -165,7 +165,11 @@ mod tests {
                 assert_ne!(status("").await, 401, "{action}");
                 continue;
             }
-            assert_eq!([status("").await, status(&pki::generate_api_token()).await], [401; 2], "{action}");
+            assert_eq!(
+                [status("").await, status(&api::pki::generate_api_token()).await],
+                [401; 2],
+                "{action}"
+            );
             for (token, role) in &tokens {
                 let status = status(token).await;
                 if !expected.split(' ').any(|admitted| admitted == *role) {
@@ -177,7 +181,7 @@ mod tests {
                 }
             }
         }
-        let hash = pki::api_token_hash(&tokens[0].0).unwrap();
+        let hash = api::pki::api_token_hash(&tokens[0].0).unwrap();
         let caller = crate::auth::authenticate(&app, crate::auth::Credential::Bearer(hash)).await.unwrap();
         for call in own {
             // This panics if the call has no handler.

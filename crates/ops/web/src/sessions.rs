@@ -3,9 +3,10 @@
 //! A session only stands for a token, which is checked again on every request. Sessions exist in the memory of one
 //! metad, so a restart ends them.
 
-use pki::Fingerprint;
+use api::pki::Fingerprint;
+use platform::locked;
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 /// How long a session lasts after the login.
@@ -34,15 +35,11 @@ struct Session {
 pub struct Sessions(Mutex<BTreeMap<SessionId, Session>>);
 
 impl Sessions {
-    fn all(&self) -> MutexGuard<'_, BTreeMap<SessionId, Session>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Opens a session for the token with this digest, and returns the value for its cookie.
     pub fn open(&self, token: Fingerprint, now: Instant) -> String {
         let mut secret = [0; 32];
         getrandom::fill(&mut secret).expect("the operating system provides random bytes");
-        let (cookie, mut all) = (hex::encode(secret), self.all());
+        let (cookie, mut all) = (hex::encode(secret), locked(&self.0));
         all.retain(|_, session| session.expires > now);
         let same = all.iter().filter(|(_, session)| session.token == token);
         let same: Vec<_> = same.map(|(id, session)| (session.expires, *id)).collect();
@@ -55,11 +52,11 @@ impl Sessions {
 
     /// Returns the digest of the session's token, unless the session has ended.
     pub fn token(&self, id: SessionId, now: Instant) -> Option<Fingerprint> {
-        self.all().get(&id).filter(|session| session.expires > now).map(|session| session.token)
+        locked(&self.0).get(&id).filter(|session| session.expires > now).map(|session| session.token)
     }
 
     pub fn close(&self, id: SessionId) {
-        self.all().remove(&id);
+        locked(&self.0).remove(&id);
     }
 }
 

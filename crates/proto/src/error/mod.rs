@@ -137,6 +137,47 @@ impl fmt::Display for Failure {
     }
 }
 
+/// Declares an enum of refusals, each with its fields, its [`ErrorCode`] and its three lines of text. The texts can use
+/// the fields. The `nested` variants come last, and each converts from the type that it contains.
+#[macro_export]
+macro_rules! refusals {
+    (
+        $(#[$doc:meta])*
+        pub enum $name:ident {$(
+            $(#[$variant_doc:meta])*
+            $variant:ident $({ $($(#[$field_doc:meta])* $field:ident: $type:ty),+ $(,)? })?
+                => $code:ident { message: $message:expr, cause: $cause:expr, fix: $fix:expr, }
+        )+}
+        $(nested { $($(#[$nested_doc:meta])* $nested:ident($inner:ident: $inner_type:ty) => $failure:expr,)+ })?
+    ) => {
+        $(#[$doc])*
+        #[derive(Clone, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
+        #[allow(missing_docs, reason = "the documentation of each variant covers its fields")]
+        pub enum $name {
+            $($(#[$variant_doc])* $variant $({ $($(#[$field_doc])* $field: $type),+ })?,)+
+            $($($(#[$nested_doc])* $nested($inner_type),)+)?
+        }
+
+        impl $name {
+            /// Returns the refusal as an administrator sees it.
+            #[allow(unused_variables, reason = "a text need not use every field")]
+            pub fn failure(&self) -> $crate::error::Failure {
+                match self {
+                    $(Self::$variant $({ $($field),+ })? => {
+                        $crate::error::Failure::new($crate::ErrorCode::$code, $message).cause($cause).fix($fix)
+                    })+
+                    $($(Self::$nested($inner) => $failure,)+)?
+                }
+            }
+        }
+
+        $($(impl From<$inner_type> for $name {
+            fn from($inner: $inner_type) -> $name {
+                $name::$nested($inner)
+            }
+        })+)?
+    };
+}
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -935,8 +935,7 @@ error_codes! {
     /// The job was cancelled, or the daemons that ran it died again and again. Earlier backups are not affected.
     TASK_INTERRUPTED = 2832, FAILURE, "Backup job was interrupted"
 
-    /// `blockctl job list` shows the jobs. Those of the backup daemons are forgotten a week after their end, or
-    /// earlier if a hundred later ones have ended.
+    /// Only release 0.1.0 reports this code. `blockctl job list` shows the jobs.
     UNKNOWN_TASK = 2833, NOT_FOUND, "Backup job is unknown or has ended"
 
     /// `blockctl backup policy list` shows the backup policies. `backup policy create --replace` changes one.

@@ -50,7 +50,7 @@ impl ServiceGenerator for Services {
         let mut generator = match &*service.name {
             "MonitorService" => return,
             // Only the messages of these services have changed since release 0.1.0.
-            "ClusterService" | "LocalService" => {
+            "ClusterService" | "LocalService" | "BlockdAdmin" | "BlockdDevices" => {
                 builder.codec_path("crate::codec::Codec").service_generator()
             }
             _ => builder.service_generator(),
@@ -59,6 +59,47 @@ impl ServiceGenerator for Services {
         generator.generate(service, code);
         generator.finalize(code);
     }
+}
+
+/// Replaces tonic's code for each unary call that has our codec by a call of `api::unary`, which gives the reason.
+fn share_unary_code(code: &str) -> Result<String> {
+    let within =
+        |text: &str, start, end| Some(text.split_once(start)?.1.split_once(end)?.0.trim().to_owned());
+    let client = |block: &str| {
+        let path = within(block, "\"/", "\"")?;
+        Some(format!("crate::unary::call(&mut self.inner, \"/{path}\", request.into_request()).await"))
+    };
+    let server = |block: &str| {
+        let method = within(block, "<T as ", "(")?;
+        let lines = [
+            "let inner = Arc::clone(&self.inner);",
+            "let limits = (self.max_decoding_message_size, self.max_encoding_message_size);",
+            &format!("let handler = |request| async move {{ <T as {method}(&inner, request).await }};"),
+            "crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)",
+        ];
+        Some(lines.join("\n                    "))
+    };
+    let code = replace_unary(code, "self.inner\n                .ready()", "\n        }\n", client)?;
+    let code = replace_unary(&code, "#[allow(non_camel_case_types)]", "\n                }\n", server)?;
+    Ok(code.replace("B: Body + ", "B: Body<Data = Bytes> + "))
+}
+
+/// Rewrites each block from `start` up to `end` that makes or serves a unary call with our codec.
+fn replace_unary(
+    code: &str,
+    start: &str,
+    end: &str,
+    rewrite: impl Fn(&str) -> Option<String>,
+) -> Result<String> {
+    const CHANGED: &str = "the output of tonic's generator has changed";
+    let (head, rest) = code.split_once(start).context(CHANGED)?;
+    let mut output = head.to_owned();
+    for part in rest.split(start) {
+        let (block, tail) = part.split_at(part.find(end).context(CHANGED)?);
+        let is_ours = block.contains(".unary(") && block.contains("crate::codec::Codec");
+        output += &if is_ours { rewrite(block).context(CHANGED)? + tail } else { start.to_owned() + part };
+    }
+    Ok(output)
 }
 
 /// Returns an invocation of the schema's macro that gives an enum its words.
@@ -72,7 +113,7 @@ fn the_generated_code_of_the_api_is_current() -> Result<()> {
     let services = Services::default();
     let mut config = Config::new();
     // The simulator needs a fixed order of iteration.
-    config.btree_map(["labels", "properties", "LabelSnapshotRequest.set"]);
+    config.btree_map(["labels", "properties", "LabelSnapshotRequest.set", "Marks.backups"]);
     config.enable_type_names().service_generator(Box::new(services.clone()));
     let mut messages = generate(&compiler, &mut config)?;
     let pool = compiler.descriptor_pool();
@@ -80,7 +121,7 @@ fn the_generated_code_of_the_api_is_current() -> Result<()> {
         .extend(pool.all_enums().filter(|enumeration| enumeration.package_name() == "blockd.v1").map(words));
 
     check("crates/schema/generated/blockd.v1.rs", messages)?;
-    check("crates/api/generated/blockd.v1.rs", services.0.take())?;
+    check("crates/api/generated/blockd.v1.rs", share_unary_code(&services.0.take())?)?;
     compiler.include_source_info(false).include_imports(true);
     check("crates/schema/generated/descriptors.bin", compiler.encode_file_descriptor_set())
 }

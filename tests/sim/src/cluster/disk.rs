@@ -3,9 +3,11 @@
 
 use crate::counts::Fault;
 use crate::rng::Rng;
+use medium::Medium;
 use proto::limits::{BLOCK, EXTENT};
+use proto::record::Checksum;
 use proto::{BranchId, ChunkIndex, DriveId, MountId, Payload, Span, Time};
-use store::medium::Medium;
+use store::view::BlockView;
 use store::{IoId, IoOp};
 
 /// The latency model of a drive. Reads use the mean latency of writes.
@@ -143,6 +145,25 @@ impl Disk {
             (true, _) => at.max(self.flushes_from),
             (_, true) if now < self.large_writes_stall_until => at + Span::secs(1),
             _ => at,
+        }
+    }
+}
+
+/// A replica's contents of one block. In a branch that never had a parent, absent blocks count as `Zero`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Block {
+    Data(Checksum),
+    Zero,
+    /// The block is inherited from the parent view.
+    Absent,
+}
+
+impl Block {
+    pub(crate) fn of(view: BlockView, has_parent: bool) -> Block {
+        match view {
+            BlockView::Data(sum) => Block::Data(sum),
+            BlockView::Absent if has_parent => Block::Absent,
+            BlockView::Zero | BlockView::Absent => Block::Zero,
         }
     }
 }

@@ -2,25 +2,15 @@
 //! client, and implements process crashes and power loss.
 
 use crate::cluster::host::Input;
-use crate::cluster::net::{Endpoint, HostIndex};
+use crate::cluster::net::{Endpoint, HostIndex, index_of, node_of};
 use crate::cluster::shards;
 use crate::counts::Fault;
 use crate::directed::Trigger;
-use crate::world::describe;
-use crate::world::{Scheduled, World};
+use crate::world::{Scheduled, World, describe};
 use node::{Effect, Event, LinkId};
+use proto::Span;
 use proto::control::MetaRequest;
-use proto::{NodeId, Span};
 use volume::Notice::{Outdated, Reconciled, ResyncStarted};
-
-/// Returns the index of a node's host.
-pub fn index_of(node: NodeId) -> HostIndex {
-    node.0 as usize - 1
-}
-/// Returns the ID of a host's node.
-pub fn node_of(host: HostIndex) -> NodeId {
-    NodeId(u32::try_from(host + 1).expect("the host index fits in u32"))
-}
 
 impl World {
     pub fn perform(&mut self, host: HostIndex, effect: Effect) {

@@ -2,33 +2,14 @@
 //!
 //! Queries about a drive return `None` if its process is down or it is not mounted.
 
-use crate::cluster::effects::index_of;
+use crate::cluster::disk::Block;
 use crate::cluster::metad::CLUSTER;
-use crate::cluster::net::HostIndex;
+use crate::cluster::net::{HostIndex, index_of};
 use crate::world::World;
 use proto::message::View;
 use proto::record::Checksum;
 use proto::{BlockRange, BranchId, ChunkIndex, DriveId, Epoch, Payload, ReplicaLocation, Version};
 use store::view::{BlockView, BytesAt};
-
-/// A replica's contents of one block. In a branch that never had a parent, absent blocks count as `Zero`.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Block {
-    Data(Checksum),
-    Zero,
-    /// The block is inherited from the parent view.
-    Absent,
-}
-
-impl Block {
-    fn of(view: BlockView, has_parent: bool) -> Block {
-        match view {
-            BlockView::Data(sum) => Block::Data(sum),
-            BlockView::Absent if has_parent => Block::Absent,
-            BlockView::Zero | BlockView::Absent => Block::Zero,
-        }
-    }
-}
 
 impl World {
     /// Iterates over a host's mounted stores, except those on drives that have reverted to older contents.

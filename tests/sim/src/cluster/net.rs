@@ -10,7 +10,7 @@
 
 use crate::rng::Rng;
 use node::LinkId;
-use proto::{Span, Time};
+use proto::{NodeId, Span, Time};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// The largest packet, in bytes, that passes through an MTU black hole.
@@ -366,6 +366,16 @@ impl Packet {
             Packet::Close => Transit::Close { conn, end },
         }
     }
+}
+
+/// Returns the index of a node's host.
+pub fn index_of(node: NodeId) -> HostIndex {
+    node.0 as usize - 1
+}
+
+/// Returns the ID of a host's node.
+pub fn node_of(host: HostIndex) -> NodeId {
+    NodeId(u32::try_from(host + 1).expect("the host index fits in u32"))
 }
 
 #[cfg(test)]

@@ -122,6 +122,6 @@ impl Feature {
 
 fn cache_settings(shared: bool) -> node::CacheSettings {
     let limits =
-        cache::Limits { max_bytes: 4 << 20, max_entries: 1000, ttl: Span::secs(3600), compress: false };
+        node::cache::Limits { max_bytes: 4 << 20, max_entries: 1000, ttl: Span::secs(3600), compress: false };
     node::CacheSettings { limits, read_ahead_bytes: 0, namespace: 0, shared }
 }

@@ -5,8 +5,7 @@
 //! requires the cluster to repair all remaining corruption without an operator.
 
 use crate::cluster::disk::{CorruptBlock, WriteFault};
-use crate::cluster::effects::index_of;
-use crate::cluster::net::HostIndex;
+use crate::cluster::net::{HostIndex, index_of};
 use crate::counts::{Fault, Property};
 use crate::world::World;
 use proto::limits::BLOCK;

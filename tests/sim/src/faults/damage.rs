@@ -6,8 +6,7 @@
 //! rule. The same holds if the last undamaged replica is dropped before the damage to the others is noticed,
 //! a triple fault that the design accepts. The exemption ends when a new session starts serving.
 
-use crate::cluster::effects::index_of;
-use crate::cluster::net::HostIndex;
+use crate::cluster::net::{HostIndex, index_of};
 use crate::world::World;
 use oracle::Entry;
 use proto::{BranchId, ChunkIndex, Configuration, DriveId, Epoch, Member, Span};

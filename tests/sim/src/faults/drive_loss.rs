@@ -4,15 +4,14 @@
 //! rolled-back drive and keep it from serving. In every case the operator then installs an empty drive and
 //! removes the old one from the cluster.
 
-use crate::cluster::effects::index_of;
-use crate::cluster::net::HostIndex;
+use crate::cluster::net::{HostIndex, index_of};
 use crate::counts::Fault;
 use crate::faults::FaultStep;
 use crate::world::{Phase, Scheduled, World};
 use leader::AdminRequest;
+use medium::Medium;
 use proto::{BranchId, ChunkIndex, Configuration, DriveId, ReplicaLocation, Span};
 use store::format::FormatParams;
-use store::medium::Medium;
 
 /// The interval at which the operator retries the steps of a replacement.
 const RETRY_INTERVAL: Span = Span::millis(700);

@@ -4,8 +4,8 @@
 //! `Metad::state_for`). The fault is injected only if the set of volumes and drives has not changed since the
 //! backup. The end-to-end tests cover the other cases, which need an operator.
 
-use crate::cluster::effects::index_of;
 use crate::cluster::metad::wall_ms;
+use crate::cluster::net::index_of;
 use crate::counts::Fault;
 use crate::faults::FaultStep;
 use crate::world::World;

@@ -3,7 +3,7 @@
 //!
 //! LIN and VIEWS detect the case in which a later power loss makes a copied block absent again.
 
-use crate::cluster::inspect::Block;
+use crate::cluster::disk::Block;
 use crate::counts::{Operator, Property};
 use crate::workload::layout::locate_block;
 use crate::world::World;

@@ -27,7 +27,7 @@ impl World {
                 continue;
             }
             for m in config.in_sync() {
-                let at = crate::cluster::effects::index_of(m.location.node);
+                let at = crate::cluster::net::index_of(m.location.node);
                 let Some((_, version)) = self.block_and_version(at, m.location.drive, branch, chunk, block)
                 else {
                     continue;

@@ -4,7 +4,7 @@
 //! A session's comparison would hide a violation by repairing it, so it may find only drives outdated that
 //! really lost flushed writes.
 
-use crate::cluster::inspect::Block;
+use crate::cluster::disk::Block;
 use crate::counts::Property;
 use crate::workload::layout::CHUNK_BLOCKS;
 use crate::world::World;

@@ -4,7 +4,7 @@
 //! The store computes usage from the range of generations in which each extent is visible. This module
 //! recomputes it independently by examining every block of every view.
 
-use crate::cluster::effects::index_of;
+use crate::cluster::net::index_of;
 use crate::counts::Property;
 use crate::world::World;
 use proto::limits::BLOCKS_PER_EXTENT;

@@ -5,8 +5,8 @@
 //! All retention lists are acknowledged, and no unreferenced extent or replica remains.
 
 use super::cut::Image;
-use crate::cluster::effects::index_of;
-use crate::cluster::inspect::Block;
+use crate::cluster::disk::Block;
+use crate::cluster::net::index_of;
 use crate::counts::Property;
 use crate::world::World;
 use proto::message::View;

@@ -9,8 +9,8 @@ use crate::cluster::net::HostIndex;
 use crate::counts::{Counts, Guest};
 use crate::properties::cut::Image;
 use crate::rng::Rng;
-use crate::workload::layout::locate_block;
-use crate::workload::layout::{InvalidRead, Layout};
+use crate::scenario::RequestMix;
+use crate::workload::layout::{InvalidRead, Layout, locate_block};
 use oracle::{Entry, OpId, OpKind, Outcome, VolumeNumber, ZERO};
 use proto::limits::{BLOCK, SECTOR};
 use proto::message::{BlockState, Run};
@@ -65,32 +65,6 @@ impl Client {
     pub fn alive(&self) -> bool {
         self.state != ClientState::Closed
     }
-}
-
-/// The request mix of one guest. Fields named after a request type are relative weights.
-#[derive(Clone, Debug)]
-pub struct RequestMix {
-    pub read: u64,
-    pub write: u64,
-    pub discard: u64,
-    pub zeroes: u64,
-    /// The share of zeroing requests, per mille, that keep their space allocated.
-    pub no_hole: u64,
-    pub flush: u64,
-    /// The weight of block status and changed-blocks queries.
-    pub map: u64,
-    /// The share of modifying requests, per mille, that set FUA.
-    pub fua: u64,
-    /// The share of requests, per mille, that address sectors instead of whole blocks.
-    pub sub_block: u64,
-    /// The maximum number of requests in flight.
-    pub depth: usize,
-    /// The maximum number of modifying requests in flight. Reads continue while these are blocked.
-    pub writers: usize,
-    /// The maximum request length, in blocks.
-    pub longest: u64,
-    /// The share of requests, per mille, that cover whole aligned extents.
-    pub extents: u64,
 }
 
 /// A volume and the guest that uses it.

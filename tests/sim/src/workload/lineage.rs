@@ -6,8 +6,8 @@
 //! applied late.
 
 use crate::counts::Operator;
-use crate::scenario;
-use crate::workload::guest::{ClientState, RequestMix, Volume};
+use crate::scenario::{self, RequestMix};
+use crate::workload::guest::{ClientState, Volume};
 use crate::workload::layout::{Layout, locate_block};
 use crate::world::{Scheduled, World};
 use node::Event;

@@ -4,6 +4,7 @@
 //! guests attached. `migration` moves guests between nodes. `operator`, `offline` and `pools` issue admin requests,
 //! `lineage` follows the resulting clones and rollbacks, and `readers` reads snapshots.
 
+pub mod cipher;
 pub mod driver;
 pub mod encryption;
 pub mod guest;

@@ -4,19 +4,13 @@
 //! taken effect or timed out.
 
 use crate::workload::guest::ClientState;
+use crate::workload::operator::OfflineOp;
 use crate::world::{Phase, Scheduled, World};
 use leader::AdminRequest;
-use proto::{Span, Time};
+use proto::Span;
 
 /// The longest time that a guest stays detached for an operation.
 const DETACH_TIMEOUT: Span = Span::secs(15);
-
-/// An admin request that is repeated until it takes effect or `until` passes.
-#[derive(Debug)]
-pub struct OfflineOp {
-    until: Time,
-    request: AdminRequest,
-}
 
 impl World {
     pub fn begin_offline_op(&mut self, volume: usize, request: AdminRequest) {

@@ -14,10 +14,9 @@ mod trace;
 
 use crate::cluster::cache::Caches;
 use crate::cluster::disk::{Disk, DiskLatency};
-use crate::cluster::effects::node_of;
 use crate::cluster::host::{Clock, Host, Input, Interruption};
 use crate::cluster::metad::{Metad, MetadEvent};
-use crate::cluster::net::{ConnId, HostIndex, Net, Transit};
+use crate::cluster::net::{ConnId, HostIndex, Net, Transit, node_of};
 use crate::counts::{Counts, Property};
 use crate::directed::Script;
 use crate::faults::FaultStep;
@@ -30,13 +29,13 @@ use crate::workload::operator::Snapshots;
 use crate::workload::readers::Readers;
 use crate::world::queue::Queue;
 use crate::world::trace::Trace;
+use medium::Medium;
 use node::{Event, LinkId};
 use oracle::{Checker, Entry, VolumeNumber};
 use proto::limits::BLOCKS_PER_EXTENT;
 use proto::{BranchId, DriveId, Span, Time};
 use std::collections::{BTreeMap, VecDeque};
 use store::IoId;
-use store::medium::Medium;
 
 /// An event in the simulator's queue.
 #[derive(Debug)]
@@ -421,7 +420,7 @@ impl World {
         chunk: proto::ChunkIndex,
         block: u32,
     ) -> String {
-        let Some(store) = self.store(crate::cluster::effects::index_of(location.node), location.drive) else {
+        let Some(store) = self.store(crate::cluster::net::index_of(location.node), location.drive) else {
             return String::new();
         };
         let of = |all: Vec<(u32, proto::Generation)>| {
@@ -443,7 +442,7 @@ impl World {
         let chunk = proto::ChunkIndex(chunk);
         let Some(branch) = self.branch_of(v) else { return };
         let Some(c) = self.metad.configuration(branch, chunk) else { return };
-        let Some(m) = c.members.iter().find(|m| crate::cluster::effects::index_of(m.location.node) == host)
+        let Some(m) = c.members.iter().find(|m| crate::cluster::net::index_of(m.location.node) == host)
         else {
             return;
         };

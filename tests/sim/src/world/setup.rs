@@ -1,7 +1,6 @@
 //! Creates the cluster and its volumes, and advances the run to the fault and recovery phases.
 
-use crate::cluster::effects::node_of;
-use crate::cluster::net::HostIndex;
+use crate::cluster::net::{HostIndex, node_of};
 use crate::counts::Fault;
 use crate::faults::FaultStep;
 use crate::world::{Phase, START, Scheduled, World};

@@ -4,15 +4,13 @@ use super::upkeep::apply_retention;
 use crate::repositories::{self, Repo};
 use crate::service::millis;
 use crate::transfer::{self, BackupOptions};
-use crate::{Daemon, Error, Job, Outcome, Result, hooks, volumes};
-use api::v1;
-use backup::{BackupWork, CatalogEntry, Incident, Policy, VolumeStatus, labels, volume_record_name};
-use client::records::{self, Commit};
-use proto::error::{ErrorCode, Failure};
-use proto::exit;
+use crate::{Daemon, Job, Outcome, Result, hooks, volumes};
+use api::v1::{self, EventKind, Marks};
+use backup::{BackupWork, CatalogEntry, Incident, Policy, VolumeStatus, volume_record_name};
+use client::records;
+use proto::error::Failure;
 use proto::text::format_size;
 use serde_json::json;
-use std::collections::BTreeMap;
 use std::time::Instant;
 
 /// The checkpoint with the backups that are complete.
@@ -64,10 +62,9 @@ fn outcome(work: &BackupWork, complete: &[CatalogEntry]) -> Outcome {
     let sum = |bytes: fn(&CatalogEntry) -> u64| format_size(complete.iter().map(bytes).sum());
     let (read, uploaded) = (sum(|entry| entry.read_bytes), sum(|entry| entry.uploaded_bytes));
     let message = format!("Backed up {what} (read {read}, uploaded {uploaded})");
+    let outcome = Outcome::new(message, json!({"backups": complete}));
     // Scheduled backups would crowd everything else out of the event log.
-    let commit =
-        if work.policy.is_none() { Commit::new().event("BackupCreated", &message) } else { Commit::new() };
-    Outcome::new(message, json!({"backups": complete})).with(commit)
+    if work.policy.is_none() { outcome.logged(EventKind::BackupCreated) } else { outcome }
 }
 
 /// Returns the snapshots to back up, and creates them unless an earlier attempt has.
@@ -76,19 +73,13 @@ async fn take_snapshots(job: &Job, work: &BackupWork, names: &[String]) -> Resul
     let name = work.snapshot.clone().unwrap_or_else(|| format!("backup-{tag}"));
     let mut snapshots = Vec::new();
     for volume in names {
-        match volumes::snapshot(daemon, volume, &name).await {
-            Ok(snapshot) if snapshot.sealed => snapshots.push(snapshot),
-            Ok(_) => {
-                let message = format!("snapshot {volume}@{name} is still being created");
-                return Err(Error::new(ErrorCode::TRANSFER_FAILED, message)
-                    .with_exit(exit::STATE)
-                    .temporary());
-            }
+        match volumes::sealed_snapshot(daemon, volume, &name).await {
+            Ok(snapshot) => snapshots.push(snapshot),
             Err(error) if error.is_not_found() && work.snapshot.is_none() && snapshots.is_empty() => {
                 job.step("taking the snapshot");
-                let policy = work.policy.as_deref().unwrap_or_default();
-                let labels = [(labels::MANAGED, policy), (labels::MANAGED_FOR, &work.repository)];
-                let create = volumes::create_snapshots(daemon, names, &name, &labels);
+                let policy = Some(work.policy.clone().unwrap_or_default());
+                let marks = Marks { policy, repository: Some(work.repository.clone()), ..Marks::default() };
+                let create = volumes::create_snapshots(daemon, names, &name, marks);
                 return match &work.hooks {
                     Some(hooks) => hooks::while_frozen(&daemon.options, hooks, (&tag, names), create).await,
                     None => create.await,
@@ -130,40 +121,10 @@ async fn back_up(job: &Job, repo: &Repo, work: &BackupWork, snapshot: &v1::Snaps
     Ok(entry)
 }
 
-/// Returns those of a volume's snapshots, given oldest first, that were made for `repository` and are not retained.
-/// `keep_local` gives the number that a policy retains.
-fn expired<'a>(
-    snapshots: &'a [v1::Snapshot],
-    repository: &str,
-    keep_local: impl Fn(&str) -> u32,
-) -> Vec<&'a v1::Snapshot> {
-    let key = labels::equals_backup(repository);
-    let base = snapshots.iter().rfind(|snapshot| volumes::label(snapshot, &key).is_some());
-    let mut newer: BTreeMap<&str, u32> = BTreeMap::new();
-    let mut is_expired = |snapshot: &'a v1::Snapshot| {
-        let Some(policy) = volumes::label(snapshot, labels::MANAGED) else { return false };
-        if volumes::label(snapshot, labels::MANAGED_FOR) != Some(repository) {
-            return false;
-        }
-        let count = newer.entry(policy).or_default();
-        *count += 1;
-        let is_base_elsewhere = snapshot
-            .labels
-            .keys()
-            .any(|label| label.starts_with(labels::EQUALS_BACKUP_PREFIX) && *label != key);
-        *count > keep_local(policy) && base != Some(snapshot) && !is_base_elsewhere
-    };
-    snapshots.iter().rev().filter(|snapshot| is_expired(snapshot)).collect()
-}
-
 async fn expire_snapshots(daemon: &Daemon, repository: &str, volume: &str) -> Result<()> {
     let (snapshots, records) = (volumes::snapshots(daemon, volume).await?, daemon.records());
-    // The snapshots of a policy that was deleted are left to the administrator.
-    let keep_local = |policy: &str| match policy {
-        "" => 0,
-        name => records.value::<Policy>(name).map_or(u32::MAX, |policy| policy.keep_local),
-    };
-    for snapshot in expired(&snapshots, repository, keep_local) {
+    let keep_local = |policy: &str| Some(records.value::<Policy>(policy)?.keep_local);
+    for snapshot in backup::retention::expired_snapshots(&snapshots, repository, keep_local) {
         volumes::try_delete_snapshot(daemon, snapshot).await?;
     }
     Ok(())
@@ -189,36 +150,4 @@ pub async fn clean_up(job: &Job, work: &BackupWork, failure: Option<&Failure>) -
         expire_snapshots(daemon, &work.repository, volume).await?;
     }
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_own_snapshots_expire_and_never_the_base() {
-        let snapshot =
-            |(generation, (policy, repository, backed_up_to)): (u32, (Option<&str>, &str, &str))| {
-                let mut labels = vec![(labels::MANAGED_FOR.to_owned(), repository)];
-                labels.extend(policy.map(|policy| (labels::MANAGED.to_owned(), policy)));
-                labels
-                    .extend(backed_up_to.split_whitespace().map(|name| (labels::equals_backup(name), "id")));
-                let labels = labels.into_iter().map(|(key, value)| (key, value.into())).collect();
-                v1::Snapshot { generation, labels, ..Default::default() }
-            };
-        let history = [
-            (None, "r", "r"),
-            (Some("p"), "other", "other"),
-            (Some("p"), "r", "r other"),
-            (Some("p"), "r", "r"),
-            (Some(""), "r", "r"),
-            // This is the base, and the later backups have failed.
-            (Some("p"), "r", "r"),
-            (Some("p"), "r", ""),
-            (Some("p"), "r", ""),
-        ];
-        let snapshots: Vec<_> = (0..).zip(history).map(snapshot).collect();
-        let expired = expired(&snapshots, "r", |policy| u32::from(policy == "p"));
-        assert_eq!(Vec::from_iter(expired.iter().map(|snapshot| snapshot.generation)), [6, 4, 3]);
-    }
 }

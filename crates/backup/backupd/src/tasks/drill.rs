@@ -4,23 +4,21 @@ use super::restore::{BACKUP, SOURCE, find_and_pin, unpin};
 use crate::hooks::{self, Invocation};
 use crate::repositories::{self, Repo};
 use crate::service::millis;
-use crate::transfer::{self, Contents};
+use crate::transfer;
 use crate::volumes::{self, HeldVolume, NewVolume};
 use crate::{Error, Job, Outcome, Result};
-use api::v1;
-use backup::{DrillResult, DrillWork, labels, volume_record_name};
-use client::control::{Rpc, request_id};
+use api::v1::{self, EventKind};
+use backup::tiers::Start;
+use backup::{DrillResult, DrillWork, volume_record_name};
+use client::control::Rpc;
 use client::records::{self, Commit};
 use client::uri::Uri;
 use proto::error::{ErrorCode, Failure};
-use proto::text::format_size;
+use proto::text::{abbreviate, format_size};
 use repository::Manifest;
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::time::Instant;
-
-/// The most affected backups that a failure names.
-const NAMED_MAX: usize = 10;
 
 /// No other task has the same tag, so a volume with this name is the task's own.
 fn scratch_name(job: &Job) -> String {
@@ -35,8 +33,7 @@ pub async fn run(job: &Job, work: &DrillWork) -> Result<Outcome> {
     let repo = repositories::open(daemon, &work.repository).await?;
     let manifest = find_and_pin(job, &repo, &work.backup).await?;
     let volume = create_scratch(job, &manifest).await?;
-    let applied = match transfer::apply(job, &repo, &manifest, &volume, Contents::Zeroes, work.bwlimit).await
-    {
+    let applied = match transfer::apply(job, &repo, &manifest, &volume, &Start::Zeroes, work.bwlimit).await {
         Err(error) if error.failure().code == ErrorCode::BACKUP_DAMAGED => {
             return Err(name_affected(job, &repo, &manifest, error).await);
         }
@@ -71,7 +68,7 @@ pub async fn run(job: &Job, work: &DrillWork) -> Result<Outcome> {
         work.command.iter().map(|command| format!(", and {command} succeeded")).next().unwrap_or_default(),
     );
     let commit = Commit::new().put(&volume_record_name(&repo.name, &manifest.volume), &result);
-    Ok(Outcome::new(&message, json!(result)).with(commit.event("DrillPassed", &message)))
+    Ok(Outcome::new(&message, json!(result)).with(commit.event(EventKind::DrillPassed, &message)))
 }
 
 /// The scratch volume is placed and encrypted like the original, so that the time is that of a real restore. It has
@@ -87,7 +84,7 @@ async fn create_scratch(job: &Job, manifest: &Manifest) -> Result<HeldVolume> {
         size: manifest.size,
         spec: &spec,
         overrides: &overrides,
-        kind: "drill",
+        kind: v1::HoldKind::Drill,
         reason: &reason,
     };
     volumes::create_held(job, &new).await
@@ -103,16 +100,9 @@ async fn run_command(
 ) -> Result<()> {
     let daemon = &*job.daemon;
     job.step(format!("running {name}"));
-    // The label keeps backup policies away.
-    let labels = [(labels::CREATED_BY.to_owned(), job.tag())].into();
-    let config = Some(v1::VolumeConfig { labels, ..Default::default() });
-    let request = v1::SetVolumeRequest {
-        name: volume.name.clone(),
-        request_id: request_id(),
-        config,
-        ..Default::default()
-    };
-    daemon.control.call(request, Rpc::set_volume).await?;
+    // The mark keeps backup policies away.
+    let config = v1::VolumeConfig { marks: volumes::created_by(job), ..Default::default() };
+    volumes::configure(daemon, &volume.name, config).await?;
     job.commit(Commit::new().release(volume.id)).await?;
     let environment = [
         ("BLOCKD_URI", Uri::unix(&daemon.nbd_socket, &volume.name).to_string()),
@@ -137,10 +127,7 @@ async fn name_affected(job: &Job, repo: &Repo, manifest: &Manifest, error: Error
     if let Err(error) = repo.note_damage(&job.daemon, &ids, &[]).await {
         tracing::warn!(%error, "cannot record the damaged backups");
     }
-    let more =
-        if ids.len() > NAMED_MAX { format!(" and {} more", ids.len() - NAMED_MAX) } else { String::new() };
-    ids.truncate(NAMED_MAX);
-    error.cause(format!("the affected backups of {} are {}{more}", manifest.volume, ids.join(", ")))
+    error.cause(format!("the affected backups of {} are {}", manifest.volume, abbreviate(&ids)))
 }
 
 async fn erase_scratch(job: &Job) -> Result<()> {
@@ -149,14 +136,7 @@ async fn erase_scratch(job: &Job) -> Result<()> {
         // The volume may be that of a successor.
         job.commit(Commit::new()).await?;
         let force = format!("the drill {} has ended", job.id());
-        let request = v1::DeleteVolumeRequest {
-            name,
-            force,
-            request_id: request_id(),
-            with_snapshots: true,
-            now: true,
-            despite_clones: false,
-        };
+        let request = v1::DeleteVolumeRequest { force, now: true, ..volumes::deletion(&name) };
         job.daemon.control.call(request, Rpc::delete_volume).await?;
     }
     volumes::forget_created(job);

@@ -8,6 +8,7 @@ mod upkeep;
 
 use crate::{Job, Outcome, Result, tiers};
 use ::backup::Work;
+use api::v1::{EventKind, JobKind};
 use client::records::Commit;
 use proto::error::Failure;
 
@@ -32,22 +33,26 @@ pub async fn run(job: &Job, work: &Work) -> Result<Outcome> {
 /// Cleans up after a task that has failed for good, or with `None`, that was cancelled. The returned commit is sent
 /// with the task's end.
 pub async fn clean_up(job: &Job, work: &Work, failure: Option<&Failure>) -> Result<Commit> {
-    let warn = |kind| {
-        let text = |failure: &Failure| {
-            format!("Job {} ({} {}) failed: {}", job.id(), work.kind(), work.target(), failure.summary())
-        };
-        failure.map_or_else(Commit::new, |failure| Commit::new().warning(kind, &text(failure)))
-    };
+    let mut commit = Commit::new();
     match work {
-        Work::Connect { repository, .. } => upkeep::forget_unconnected(job, repository).await,
-        Work::Backup(work) => backup::clean_up(job, work, failure).await.map(|()| warn("BackupFailed")),
-        Work::Metadata { repository, .. } => {
-            metadata::clean_up(job, repository, failure).await.map(|()| warn("BackupFailed"))
-        }
-        Work::Restore(work) => restore::clean_up(job, work).await.map(|()| warn("RestoreFailed")),
-        Work::Drill(work) => drill::clean_up(job, work, failure).await.map(|()| warn("DrillFailed")),
-        Work::Prune(_) | Work::Verify(_) => Ok(warn("TaskFailed")),
-        Work::Scan { .. } | Work::Delete { .. } => Ok(Commit::new()),
-        Work::Tier(work) => Box::pin(tiers::clean_up(job, work, failure)).await,
+        Work::Connect { repository, .. } => commit = upkeep::forget_unconnected(job, repository).await?,
+        Work::Backup(work) => backup::clean_up(job, work, failure).await?,
+        Work::Metadata { repository, .. } => metadata::clean_up(job, repository, failure).await?,
+        Work::Restore(work) => restore::clean_up(job, work).await?,
+        Work::Drill(work) => drill::clean_up(job, work, failure).await?,
+        Work::Tier(work) => commit = Box::pin(tiers::clean_up(job, work, failure)).await?,
+        Work::Prune(_) | Work::Verify(_) | Work::Scan { .. } | Work::Delete { .. } => {}
     }
+    let Some(failure) = failure else { return Ok(commit) };
+    let event = match work.kind() {
+        JobKind::Backup => EventKind::BackupFailed,
+        JobKind::Restore => EventKind::RestoreFailed,
+        JobKind::Drill => EventKind::DrillFailed,
+        JobKind::Prune | JobKind::Verify => EventKind::TaskFailed,
+        JobKind::Sync | JobKind::Promote | JobKind::Remove => EventKind::StandbyFailed,
+        JobKind::Archive | JobKind::Recall | JobKind::Lifecycle => EventKind::LifecycleFailed,
+        _ => return Ok(commit),
+    };
+    Ok(commit
+        .warning(event, &format!("Job {} ({}) failed: {}", job.id(), work.describe(), failure.summary())))
 }

@@ -1,14 +1,15 @@
 //! Restores a backup into a new volume, which is held until it is complete.
 
 use crate::repositories::{self, Repo};
-use crate::transfer::{self, Contents};
+use crate::transfer;
 use crate::volumes::{self, NewVolume};
 use crate::{Daemon, Error, Job, Outcome, Result};
-use backup::{RestoreWork, Task};
+use api::v1::EventKind;
+use backup::RestoreWork;
+use backup::tiers::Start;
 use client::records::Commit;
-use proto::ErrorCode;
-use proto::exit;
 use proto::text::format_size;
+use proto::{ErrorCode, exit};
 use repository::{Kind, Manifest};
 use serde_json::json;
 
@@ -33,12 +34,11 @@ fn pin_name(job: &Job) -> String {
 
 /// Removes the pins that restores and drills have left, for example because their cluster was lost.
 pub async fn remove_abandoned_pins(daemon: &Daemon, repo: &Repo) -> Result<()> {
-    let mut tasks = daemon.records().all::<Task>();
-    tasks.retain(|task| !task.value.state.has_ended());
+    let records = daemon.records();
     for pin in repo.pins().await? {
         if pin.name.starts_with(PIN_PREFIX)
             && pin.time.saturating_add(PIN_AGE_MAX) < daemon.now_ms() / 1000
-            && tasks.iter().all(|task| !pin.name.ends_with(&format!("-{}", task.value.id)))
+            && records.pending_tasks().all(|task| !pin.name.ends_with(&format!("-{}", task.id)))
         {
             repo.unpin(&pin.backup, &pin.name).await?;
         }
@@ -123,11 +123,11 @@ pub async fn run(job: &Job, work: &RestoreWork) -> Result<Outcome> {
         size,
         spec: &spec,
         overrides: &work.properties,
-        kind: "restoring",
+        kind: api::v1::HoldKind::Restoring,
         reason: &reason,
     };
     let volume = volumes::create_held(job, &new).await?;
-    let applied = transfer::apply(job, &repo, &manifest, &volume, Contents::Zeroes, work.bwlimit).await?;
+    let applied = transfer::apply(job, &repo, &manifest, &volume, &Start::Zeroes, work.bwlimit).await?;
     job.remember(COMPLETE, true).await?;
     unpin(job, &work.repository).await;
     let omitted = volumes::omitted_properties(job);
@@ -144,7 +144,7 @@ pub async fn run(job: &Job, work: &RestoreWork) -> Result<Outcome> {
         "backup": manifest.id, "volume": name, "size_bytes": size, "written_bytes": applied.written_bytes,
         "downloaded_bytes": applied.downloaded_bytes, "omitted_properties": omitted,
     });
-    let commit = Commit::new().release(volume.id).event("BackupRestored", &message);
+    let commit = Commit::new().release(volume.id).event(EventKind::BackupRestored, &message);
     Ok(Outcome::new(message, result).with(commit))
 }
 

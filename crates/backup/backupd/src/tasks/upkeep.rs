@@ -3,21 +3,18 @@
 use crate::repositories::{self, Repo};
 use crate::transfer::with_progress;
 use crate::{Daemon, Error, Job, Outcome, Result, volumes};
+use api::v1::EventKind;
 use backup::{PruneWork, RepositoryConfig, RepositorySecret, RepositoryStatus, Retention, VerifyWork};
 use client::records::{self, Commit};
 use proto::ErrorCode;
-use proto::text::format_size;
+use proto::text::{count, format_size};
 use repository::cluster::VOLUME_ID;
 use repository::{Manifest, PruneOptions, Repository};
 use serde_json::json;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 /// The most IDs in a task's result, which must fit into a record.
 const LISTED_MAX: usize = 1000;
-
-fn backups(count: usize) -> String {
-    format!("{count} backup{}", if count == 1 { "" } else { "s" })
-}
 
 pub async fn connect(job: &Job, name: &str, create: bool) -> Result<Outcome> {
     let daemon = &*job.daemon;
@@ -38,28 +35,24 @@ pub async fn connect(job: &Job, name: &str, create: bool) -> Result<Outcome> {
     let found = repositories::open(daemon, name).await?.refresh_catalog(daemon, None).await?.len();
     let message = match created {
         true => format!("Created repository {name} at {}", config.url),
-        false => format!("Added repository {name} at {}, which holds {}", config.url, backups(found)),
+        false => format!("Added repository {name} at {}, which holds {}", config.url, count(found, "backup")),
     };
     let commit = Commit::new().put(name, &RepositoryConfig { connected: true, ..config });
     let result = json!({"created": created, "backups": found});
-    Ok(Outcome::new(&message, result).with(commit.event("RepositoryAdded", &message)))
+    Ok(Outcome::new(&message, result).with(commit.event(EventKind::RepositoryAdded, &message)))
 }
 
 /// Undoes a `repository add` that has failed.
 pub async fn forget_unconnected(job: &Job, name: &str) -> Result<Commit> {
     let config = records::get::<RepositoryConfig>(&job.daemon.control, name).await?;
     Ok(config.filter(|config| !config.value.connected).map_or_else(Commit::new, |config| {
-        let commit = Commit::new().expect::<RepositoryConfig>(name, config.version);
-        commit
-            .delete::<RepositoryConfig>(name)
-            .delete::<RepositorySecret>(name)
-            .delete::<RepositoryStatus>(name)
+        Commit::new().remove(&config).delete::<RepositorySecret>(name).delete::<RepositoryStatus>(name)
     }))
 }
 
 pub async fn scan(job: &Job, name: &str) -> Result<Outcome> {
     let found = repositories::open(&job.daemon, name).await?.refresh_catalog(&job.daemon, None).await?.len();
-    Ok(Outcome::new(format!("Repository {name} holds {}", backups(found)), json!({"backups": found})))
+    Ok(Outcome::new(format!("Repository {name} holds {}", count(found, "backup")), json!({"backups": found})))
 }
 
 /// The task is done even if it finds damage. Its result is a [`repository::cluster::Verification`].
@@ -80,13 +73,13 @@ pub async fn verify(job: &Job, work: &VerifyWork) -> Result<Outcome> {
     };
     repo.update_status(daemon, update).await?;
     repo.note_damage(daemon, &damaged, &intact).await?;
-    let total = backups(found.intact + found.damaged_count);
+    let total = count(found.intact + found.damaged_count, "backup");
     if found.is_ok() {
         return Ok(Outcome::new(format!("Verified {total} in {}: no damage", repo.name), json!(found)));
     }
     let message = format!("Verified {total} in {}: {} damaged", repo.name, found.damaged_count);
     let event = format!("{message}: {}", [damaged, found.problems.clone()].concat().join(", "));
-    Ok(Outcome::new(message, json!(found)).with(Commit::new().warning("BackupDamaged", &event)))
+    Ok(Outcome::new(message, json!(found)).with(Commit::new().warning(EventKind::BackupDamaged, &event)))
 }
 
 /// Deletes those backups of a volume that `keep` does not retain, and returns their IDs. With a `policy`, only its
@@ -104,19 +97,15 @@ pub async fn apply_retention(
     }
     let mut backups = repo.list(Some(volume)).await?.backups;
     backups.retain(|backup| policy.is_none() || backup.policy.as_deref() == policy);
-    let retained =
-        keep.retained(&Vec::from_iter(backups.iter().map(|backup| backup.time.saturating_mul(1000))));
-    // After a failover, the newest backup need not have the latest time. The name may also have passed to a new
-    // volume, whose backups must not displace the last one of its predecessor.
+
     let origin = |backup: &Manifest| (backup.cluster.clone(), backup.properties.get(VOLUME_ID).cloned());
-    let newest =
-        BTreeMap::from_iter(backups.iter().enumerate().map(|(index, backup)| (origin(backup), index)));
-    let is_expired = |index: &usize| !retained.contains(index) && newest.values().all(|kept| kept != index);
+    let dated =
+        Vec::from_iter(backups.iter().map(|backup| (backup.time.saturating_mul(1000), origin(backup))));
     let mut deleted = Vec::new();
-    for (_, backup) in backups.into_iter().enumerate().filter(|(index, _)| is_expired(index)) {
+    for backup in backup::retention::expired_backups(&dated, keep).into_iter().map(|index| &backups[index]) {
         match repo.delete(&backup.id).await {
             Err(repository::Error::Pinned { .. } | repository::Error::NoSuchBackup { .. }) => {}
-            result => result.map(|()| deleted.push(backup.id))?,
+            result => result.map(|()| deleted.push(backup.id.clone()))?,
         }
     }
     repo.note_damage(daemon, &[], &deleted).await?;
@@ -147,7 +136,7 @@ pub async fn prune(job: &Job, work: &PruneWork) -> Result<Outcome> {
     let mut message = format!(
         "Pruned {}: deleted {}, freed {}",
         repo.name,
-        backups(deleted.len()),
+        count(deleted.len(), "backup"),
         format_size(report.freed_bytes)
     );
     if report.deferred_bytes > 0 {
@@ -156,11 +145,10 @@ pub async fn prune(job: &Job, work: &PruneWork) -> Result<Outcome> {
             format_size(report.deferred_bytes)
         );
     }
-    let commit =
-        if deleted.is_empty() { Commit::new() } else { Commit::new().event("BackupDeleted", &message) };
     deleted.truncate(LISTED_MAX);
     let result = json!({"deleted": deleted, "freed_bytes": report.freed_bytes, "deferred_bytes": report.deferred_bytes});
-    Ok(Outcome::new(message, result).with(commit))
+    let outcome = Outcome::new(message, result);
+    Ok(if deleted.is_empty() { outcome } else { outcome.logged(EventKind::BackupDeleted) })
 }
 
 pub async fn delete(job: &Job, repository: &str, ids: &[String]) -> Result<Outcome> {
@@ -183,7 +171,9 @@ pub async fn delete(job: &Job, repository: &str, ids: &[String]) -> Result<Outco
         repo.refresh_catalog(daemon, volume.as_deref()).await?;
     }
     result?;
-    let message = format!("Deleted {} from {repository}; the next prune frees the space", backups(ids.len()));
+    let message =
+        format!("Deleted {} from {repository}; the next prune frees the space", count(ids.len(), "backup"));
     let event = format!("Deleted from {repository}: {}", ids.join(", "));
-    Ok(Outcome::new(message, json!({"deleted": ids})).with(Commit::new().event("BackupDeleted", &event)))
+    Ok(Outcome::new(message, json!({"deleted": ids}))
+        .with(Commit::new().event(EventKind::BackupDeleted, &event)))
 }

@@ -6,10 +6,11 @@ use crate::repositories::{self, Repo};
 use crate::transfer::{self, BackupOptions, with_progress};
 use crate::volumes::{self, HeldVolume};
 use crate::{Daemon, Error, Job, Outcome, Result};
-use api::{dry_run, v1};
+use api::dry_run;
+use api::v1::{self, EventKind, HoldKind, Marks, Purpose};
 use backup::tiers::plan::{Inventory, Step};
-use backup::tiers::{Action, COLD_HOLD, ColdState, ColdVolume, Rule, Tier};
-use backup::{RepositoryConfig, Stored, VolumeStatus, labels, volume_record_name};
+use backup::tiers::{Action, ColdState, ColdVolume, Rule, Tier};
+use backup::{RepositoryConfig, Stored, VolumeStatus, volume_record_name};
 use client::control::{ControlError, Rpc, request_id};
 use client::records::{self, Commit};
 use proto::ErrorCode;
@@ -38,12 +39,7 @@ fn refusal(name: &str, cause: impl AsRef<str>) -> Error {
 /// Refuses a volume that is attached or published, or has clones or a protected snapshot.
 async fn check_unneeded(daemon: &Daemon, name: &str) -> Result<()> {
     // A deletion has exactly these conditions, and metad also knows the clones that no snapshot lists.
-    let request = v1::DeleteVolumeRequest {
-        name: name.into(),
-        with_snapshots: true,
-        request_id: request_id(),
-        ..Default::default()
-    };
+    let request = volumes::deletion(name);
     let run = request_id().into_iter().fold(0, |id, byte| id << 8 | u128::from(byte));
     let dry = async |rpc: &mut Rpc, request: v1::DeleteVolumeRequest| {
         dry_run::outcome(rpc.delete_volume(dry_run::request(request, Some(run))).await)
@@ -61,12 +57,10 @@ async fn is_still_due(daemon: &Daemon, rule: &str, object: &str) -> Result<bool>
     let is_enabled =
         records::get::<Rule>(&daemon.control, rule).await?.is_some_and(|rule| rule.value.enabled);
 
-    let is_due = |step: &Step| step.action == Action::Move(Tier::Cold) && step.obstacle.is_none();
-    Ok(is_enabled
-        && super::lifecycle::plan(daemon, Some(rule))
-            .await?
-            .iter()
-            .any(|step| step.object() == object && is_due(step)))
+    let is_due = |step: &Step| {
+        step.object() == object && step.action == Action::Move(Tier::Cold) && step.obstacle.is_none()
+    };
+    Ok(is_enabled && super::lifecycle::plan(daemon, Some(rule)).await?.iter().any(is_due))
 }
 
 fn skipped(rule: &str, object: &str) -> Outcome {
@@ -125,7 +119,7 @@ pub async fn volume(job: &Job, name: &str, rule: Option<&str>) -> Result<Outcome
     let commit =
         with_state(volume.id, &record, record.state).expect::<ColdVolume>(&volume.id.to_string(), version);
     let reason = format!("being moved to the cold tier; to stop that, run: blockctl job cancel {}", job.id());
-    let held = volumes::hold(job, commit, (volume.id, name), COLD_HOLD, &reason).await?;
+    let held = volumes::hold(job, commit, (volume.id, name), HoldKind::Cold, &reason).await?;
     let repo = repositories::open(daemon, &record.repository).await?;
     let copy = match ColdPins::fetch(&repo).await?.find(&record, volume.branch) {
         Some(copy) => copy,
@@ -138,7 +132,7 @@ pub async fn volume(job: &Job, name: &str, rule: Option<&str>) -> Result<Outcome
         commit = commit.delete::<VolumeStatus>(&volume_record_name(&repository.name, name));
     }
     let held =
-        volumes::hold(job, commit, (volume.id, name), COLD_HOLD, &cold_copy::hold_reason(name)).await?;
+        volumes::hold(job, commit, (volume.id, name), HoldKind::Cold, &cold_copy::hold_reason(name)).await?;
     free(job, &held, &copy).await?;
     repo.refresh_catalog(daemon, Some(name)).await?;
     let by_rule = rule.map(|rule| format!(" by rule {rule}")).unwrap_or_default();
@@ -146,20 +140,19 @@ pub async fn volume(job: &Job, name: &str, rule: Option<&str>) -> Result<Outcome
     let message = format!("Moved volume {name} to the cold tier{by_rule} ({size}, snapshots: {snapshots})");
     let result =
         json!({"volume": name, "bytes": copy.record.bytes, "snapshots": snapshots, "backup": copy.contents});
-    let commit = with_state(volume.id, &copy.record, ColdState::Cold).event("LifecycleArchived", &message);
-    Ok(Outcome::new(message, result).with(commit))
+    let commit = with_state(volume.id, &copy.record, ColdState::Cold);
+    Ok(Outcome::new(message, result).with(commit).logged(EventKind::LifecycleArchived))
 }
 
 /// Returns whether this snapshot only served to back up the contents of a volume that was going cold.
 fn is_temporary(snapshot: &v1::Snapshot) -> bool {
-    volumes::label(snapshot, labels::HELD) == Some(COLD_HOLD)
+    snapshot.marks().purpose() == Purpose::Cold
 }
 
 /// Backs a snapshot up from all its data, so that the backup depends on no label and on no map of changes.
 async fn back_up_fully(job: &Job, repo: &Repo, snapshot: &v1::Snapshot) -> Result<String> {
     let made: Option<String> = job.recall("full_backup");
-    let full =
-        made.is_none() || made.as_deref() != volumes::label(snapshot, &labels::equals_backup(&repo.name));
+    let full = made.is_none() || made.as_ref() != snapshot.marks().backups.get(&repo.name);
     let options = BackupOptions { full, is_current: is_temporary(snapshot), ..Default::default() };
     let id = transfer::back_up(job, repo, snapshot, &options).await?.id;
     job.remember("full_backup", &id).await.map(|()| id)
@@ -172,7 +165,7 @@ async fn verify(job: &Job, repo: &Repo, backups: &[(v1::Snapshot, String)]) -> R
     let report = with_progress(job, &control, repo.verify(Some(&ids), Depth::Data, &control)).await?;
     let failed = Vec::from_iter(backups.iter().filter(|(_, id)| !report.intact.contains(id)));
     for (snapshot, _) in &failed {
-        volumes::label_snapshot(&job.daemon, snapshot, &[], &[&labels::equals_backup(&repo.name)]).await?;
+        volumes::set_backup_of(&job.daemon, snapshot, &repo.name, None).await?;
     }
     let Some((_, id)) = failed.first() else { return Ok(()) };
     Err(Error::new(ErrorCode::BACKUP_DAMAGED, format!("backup {id} is damaged, so no local data was freed"))
@@ -184,7 +177,7 @@ async fn verify(job: &Job, repo: &Repo, backups: &[(v1::Snapshot, String)]) -> R
 async fn make_copy(job: &Job, repo: &Repo, volume: &HeldVolume, record: ColdVolume) -> Result<ColdCopy> {
     let (daemon, name) = (&*job.daemon, &volume.name);
     let head =
-        held::ensure_snapshot(job, volume, &format!("cold-{}", job.tag()), &[(labels::HELD, COLD_HOLD)])
+        held::ensure_snapshot(job, volume, &format!("cold-{}", job.tag()), Marks::for_purpose(Purpose::Cold))
             .await?;
     let (mut backups, mut snapshots) = (Vec::new(), Vec::new());
     for snapshot in
@@ -196,7 +189,7 @@ async fn make_copy(job: &Job, repo: &Repo, volume: &HeldVolume, record: ColdVolu
         snapshots.push(ColdSnapshot {
             name: volumes::names(&snapshot).1.into(),
             id: snapshot.id.clone(),
-            labels: snapshot.labels.clone(),
+            labels: schema::marks::encode(snapshot.labels.clone(), snapshot.marks.as_ref()),
             backup: backup.clone(),
         });
         backups.push((snapshot, backup));
@@ -248,10 +241,7 @@ pub async fn clean_up(job: &Job, name: &str) -> Result<Commit> {
         volumes::try_delete_snapshot(daemon, snapshot).await?;
     }
     // If the copy was sealed after all, the volume is put on hold again once the repository can be read.
-    Ok(Commit::new()
-        .expect::<ColdVolume>(&record.name, record.version)
-        .delete::<ColdVolume>(&record.name)
-        .release(volume.id))
+    Ok(Commit::new().remove(&record).release(volume.id))
 }
 
 pub async fn snapshot(job: &Job, volume: &str, name: &str, rule: &str) -> Result<Outcome> {
@@ -272,5 +262,5 @@ pub async fn snapshot(job: &Job, volume: &str, name: &str, rule: &str) -> Result
         return Ok(skipped(rule, &object));
     }
     let message = format!("Moved snapshot {object} to {} as backup {id} by rule {rule}", repo.name);
-    Ok(Outcome::new(&message, json!({"backup": id})).with(Commit::new().event("LifecycleArchived", &message)))
+    Ok(Outcome::new(message, json!({"backup": id})).logged(EventKind::LifecycleArchived))
 }

@@ -3,14 +3,13 @@
 //! Every daemon lists the IDs in the repository at the source's interval. A manifest never changes, so it reads each
 //! only once.
 
-use super::{TICK, is_busy, log_failure, pending};
 use crate::repositories::{self, Repo};
 use crate::service::millis;
+use crate::tiers::pending::{TICK, is_busy, log_failure, pending};
 use crate::transfer::GROUP_MEMBERS;
 use crate::{Daemon, Result, volumes};
 use backup::tiers::{Standby, StandbySource, TierWork};
 use backup::{Records, RepositoryConfig, Stored, Work};
-
 use client::records::Commit;
 use repository::{Kind, Manifest};
 use std::collections::BTreeMap;
@@ -104,14 +103,10 @@ impl Watcher {
         let ids = repo.backup_ids().await?;
         self.manifests.retain(|id, _| ids.binary_search(id).is_ok());
         for id in ids {
-            if let Entry::Vacant(entry) = self.manifests.entry(id) {
-                match repo.manifest(entry.key()).await {
-                    Err(repository::Error::NoSuchBackup { .. } | repository::Error::DamagedBackup { .. }) => {
-                    }
-                    result => {
-                        entry.insert(result?);
-                    }
-                }
+            if let Entry::Vacant(entry) = self.manifests.entry(id)
+                && let Some(manifest) = repo.usable_manifest(entry.key()).await?
+            {
+                entry.insert(manifest);
             }
         }
         let cluster = repo.cluster.clone();
@@ -172,9 +167,7 @@ impl Watcher {
             // Rewriting the records makes the same commit of another daemon fail.
             let mut commit = Commit::new().expect::<StandbySource>(&source.name, source.version);
             for name in &volumes {
-                commit = commit
-                    .expect::<Standby>(name, records.version::<Standby>(name))
-                    .put(name, &standbys[name]);
+                commit = commit.replace(name, records.version::<Standby>(name), &standbys[name]);
             }
             let work = Work::Tier(TierWork::Sync { repository: source.name.clone(), volumes });
             let submitted = commit.submit(&daemon.control, &work).await;

@@ -2,17 +2,15 @@
 
 use crate::connection::Connection;
 use crate::repositories::Repo;
-use crate::transfer::{self, Contents, wait_until_detached};
-use crate::volumes::{self, HeldVolume};
+use crate::transfer;
+use crate::volumes::{self, HeldVolume, wait_until_detached};
 use crate::{Daemon, Error, Job, Result};
-use api::v1;
-use backup::labels;
+use api::v1::{self, Marks, Purpose};
 use backup::tiers::Start;
 use client::control::{Rpc, request_id};
 use client::records::Commit;
 use nbd::wire::{allocation, changed};
-use proto::ErrorCode;
-use proto::exit;
+use proto::{ErrorCode, exit};
 use repository::Manifest;
 use std::io;
 use std::ops::Range;
@@ -124,8 +122,8 @@ pub async fn wait_for_job(daemon: &Daemon, job: Option<v1::Job>) -> Result<()> {
 
 /// Makes a refusal temporary if it is due to a passing state, such as a session that is closing.
 fn retry_if_busy(error: impl Into<Error>) -> Error {
-    let error = error.into();
-    if error.failure().exit == exit::STATE { error.temporary() } else { error }
+    let error: Error = error.into();
+    error.temporary_if(|failure| failure.exit == exit::STATE)
 }
 
 /// Gives the volume this size, and discards what lies beyond it.
@@ -145,11 +143,8 @@ pub async fn resize(job: &Job, volume: &HeldVolume, size: u64) -> Result<()> {
             relative: false,
             request_id: request_id(),
         };
-        wait_for_job(
-            daemon,
-            daemon.control.call(request, Rpc::resize_volume).await.map_err(retry_if_busy)?.job,
-        )
-        .await?;
+        let resized = daemon.control.call(request, Rpc::resize_volume).await.map_err(retry_if_busy)?;
+        wait_for_job(daemon, resized.job).await?;
     }
     volumes::wait_until_ready(daemon, &volume.name).await
 }
@@ -163,12 +158,7 @@ pub async fn write(
     start: &Start,
 ) -> Result<u64> {
     resize(job, volume, manifest.size).await?;
-    let contents = match start {
-        Start::Zeroes => Contents::Zeroes,
-        Start::Backup(id) => Contents::Backup(id),
-        Start::Unknown => Contents::Unknown,
-    };
-    Ok(transfer::apply(job, repo, manifest, volume, contents, None).await?.downloaded_bytes)
+    Ok(transfer::apply(job, repo, manifest, volume, start, None).await?.downloaded_bytes)
 }
 
 /// Returns whether the error says that a backup is gone or damaged.
@@ -181,19 +171,15 @@ pub async fn ensure_snapshot(
     job: &Job,
     volume: &HeldVolume,
     name: &str,
-    labels: &[(&str, &str)],
+    marks: Marks,
 ) -> Result<v1::Snapshot> {
     let daemon = &*job.daemon;
     job.commit(Commit::new()).await?;
-    match volumes::snapshot(daemon, &volume.name, name).await {
+    match volumes::sealed_snapshot(daemon, &volume.name, name).await {
         Err(error) if error.is_not_found() => {
             let created =
-                volumes::create_snapshots(daemon, std::slice::from_ref(&volume.name), name, labels).await?;
+                volumes::create_snapshots(daemon, std::slice::from_ref(&volume.name), name, marks).await?;
             Ok(created.into_iter().next().unwrap_or_default())
-        }
-        Ok(snapshot) if !snapshot.sealed => {
-            let message = format!("snapshot {}@{name} is still being created", volume.name);
-            Err(Error::new(ErrorCode::TRANSFER_FAILED, message).with_exit(exit::STATE).temporary())
         }
         result => result,
     }
@@ -202,7 +188,7 @@ pub async fn ensure_snapshot(
 /// Keeps the volume's contents in a snapshot that no daemon deletes, before they are overwritten.
 pub async fn preserve(job: &Job, volume: &HeldVolume, prefix: &str) -> Result<()> {
     let name = format!("{prefix}-{}", job.tag());
-    ensure_snapshot(job, volume, &name, &[(labels::HELD, labels::SAFETY)]).await?;
+    ensure_snapshot(job, volume, &name, Marks::for_purpose(Purpose::Safety)).await?;
     let (mut all, full_name) = (preserved(job), format!("{}@{name}", volume.name));
     if !all.contains(&full_name) {
         all.push(full_name);

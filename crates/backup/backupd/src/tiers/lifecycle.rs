@@ -1,8 +1,8 @@
 //! Carries out what the lifecycle rules ask for. The metad leader evaluates them.
 
-use super::pending;
-use crate::{Daemon, Job, Outcome, Result};
-use api::v1;
+use crate::tiers::pending::pending;
+use crate::{Daemon, Job, Outcome, Result, volumes};
+use api::v1::{self, EventKind};
 use backup::Work;
 use backup::tiers::plan::Step;
 use backup::tiers::{Action, AgeReset, Tier, TierConfig, TierWork};
@@ -17,14 +17,8 @@ const LISTED_MAX: usize = 500;
 /// Returns what the enabled rules ask for now, or what only `rule` does.
 pub async fn plan(daemon: &Daemon, rule: Option<&str>) -> Result<Vec<Step>> {
     let request = v1::PlanLifecycleRequest { rule: rule.map(String::from), later_ms: 0 };
-    Ok(daemon
-        .control
-        .call(request, Rpc::plan_lifecycle)
-        .await?
-        .steps
-        .into_iter()
-        .filter_map(Step::from_api)
-        .collect())
+    let steps = daemon.control.call(request, Rpc::plan_lifecycle).await?.steps;
+    Ok(steps.into_iter().filter_map(Step::from_api).collect())
 }
 
 pub async fn run(job: &Job) -> Result<Outcome> {
@@ -49,7 +43,7 @@ pub async fn run(job: &Job) -> Result<Outcome> {
         match result {
             Err(error) if !error.is_temporary() && !error.is_lost() => {
                 let line = format!("Failed to {what}: {error}");
-                job.commit(Commit::new().warning("LifecycleFailed", &line)).await?;
+                job.commit(Commit::new().warning(EventKind::LifecycleFailed, &line)).await?;
                 lines.push(line);
                 failed += 1;
             }
@@ -81,39 +75,28 @@ async fn archive(daemon: &Daemon, step: &Step) -> Result<Option<JobId>> {
 /// Takes a step that needs only a request to metad, and returns its description.
 async fn take(job: &Job, step: &Step) -> Result<String> {
     let (control, name, rule) = (&job.daemon.control, step.volume.clone(), &step.rule);
-    let (commit, kind, text) = match (step.action, step.snapshot.clone()) {
+    let mut commit = Commit::new();
+    let (kind, text) = match (step.action, step.snapshot.clone()) {
         (Action::Move(tier), _) => {
             let pool =
                 records::get::<TierConfig>(control, tier.as_str()).await?.map(|config| config.value.location);
             let pool = pool.unwrap_or_default();
             let text = format!("Moving volume {name} to the {tier} tier (pool {pool}) by rule {rule}");
-            let request =
-                v1::MoveVolumeRequest { name, pool, request_id: request_id(), ..Default::default() };
-            control.call(request, Rpc::move_volume).await?;
-            (Commit::new(), "LifecycleMoved", text)
+            volumes::start_move(&job.daemon, name, pool).await?;
+            (EventKind::LifecycleMoved, text)
         }
         (Action::Delete, Some(snapshot)) => {
             let name = Some(v1::SnapshotName { volume: name, snapshot });
             control
                 .call(v1::DeleteSnapshotRequest { name, request_id: request_id() }, Rpc::delete_snapshot)
                 .await?;
-            (Commit::new(), "LifecycleDeleted", format!("Deleted snapshot {} by rule {rule}", step.object()))
+            (EventKind::LifecycleDeleted, format!("Deleted snapshot {} by rule {rule}", step.object()))
         }
         (Action::Delete, None) => {
-            let text = format!("Moved volume {name} to the trash by rule {rule}");
-            let request = v1::DeleteVolumeRequest {
-                name,
-                with_snapshots: true,
-                request_id: request_id(),
-                ..Default::default()
-            };
-            control.call(request, Rpc::delete_volume).await?;
+            control.call(volumes::deletion(&name), Rpc::delete_volume).await?;
             // Otherwise the rule would delete the volume again as soon as it is restored.
-            (
-                Commit::new().put(&step.volume_id.to_string(), &AgeReset(job.daemon.now_ms())),
-                "LifecycleDeleted",
-                text,
-            )
+            commit = commit.put(&step.volume_id.to_string(), &AgeReset(job.daemon.now_ms()));
+            (EventKind::LifecycleDeleted, format!("Moved volume {name} to the trash by rule {rule}"))
         }
     };
     job.commit(commit.event(kind, &text)).await.map(|()| text)

@@ -18,20 +18,16 @@ mod cold_copy;
 mod follow;
 mod held;
 mod lifecycle;
+pub(crate) mod pending;
 mod recall;
 mod reconcile;
 mod standby;
 
 use crate::{Daemon, Job, Outcome, Result};
 use backup::tiers::TierWork;
-use backup::{Records, Task, Work};
 use client::records::Commit;
 use proto::error::Failure;
 use std::sync::Arc;
-use std::time::Duration;
-
-/// How often the schedulers look at the daemon's copy of the records.
-const TICK: Duration = Duration::from_secs(1);
 
 /// Runs a task. It may be stopped at any `await`, and run again.
 pub(crate) async fn run(job: &Job, work: &TierWork) -> Result<Outcome> {
@@ -57,42 +53,16 @@ pub(crate) async fn run(job: &Job, work: &TierWork) -> Result<Outcome> {
 /// Cleans up after a task that has failed for good, or with `None`, that was cancelled. The returned commit is sent
 /// with the task's end.
 pub(crate) async fn clean_up(job: &Job, work: &TierWork, failure: Option<&Failure>) -> Result<Commit> {
-    let (commit, event) = match work {
+    match work {
         TierWork::Sync { volumes, .. } | TierWork::Promote { volumes, offline: false, .. } => {
-            (standby::clean_up(job, volumes, failure).await.map(|()| Commit::new())?, "StandbyFailed")
+            standby::clean_up(job, volumes, failure).await.map(|()| Commit::new())
         }
-        TierWork::Promote { .. } | TierWork::RemoveStandbys { .. } => (Commit::new(), "StandbyFailed"),
-        TierWork::Archive { volume, .. } => (archive::clean_up(job, volume).await?, "LifecycleFailed"),
-        _ => (Commit::new(), "LifecycleFailed"),
-    };
-    let Some(failure) = failure else { return Ok(commit) };
-    Ok(commit.warning(
-        event,
-        &format!("Job {} ({} {}) failed: {}", job.id(), work.kind(), work.target(), failure.summary()),
-    ))
+        TierWork::Archive { volume, .. } => archive::clean_up(job, volume).await,
+        _ => Ok(Commit::new()),
+    }
 }
 
 /// Starts the tasks that are due, for as long as the daemon runs.
 pub(crate) async fn schedule(daemon: &Arc<Daemon>) {
     tokio::join!(follow::schedule(daemon), reconcile::schedule(daemon));
-}
-
-/// Returns the work of this module that is queued or running.
-fn pending(records: &Records) -> Vec<TierWork> {
-    let tasks = records.all::<Task>().into_iter().filter(|task| !task.value.state.has_ended());
-    tasks.filter_map(|task| if let Work::Tier(work) = task.value.work { Some(work) } else { None }).collect()
-}
-
-/// Returns whether any of `works` concerns this volume.
-fn is_busy(works: &[TierWork], volume: &str) -> bool {
-    works.iter().any(|work| work.volumes().iter().any(|name| name == volume))
-}
-
-/// Logs the failure of a scheduler. A conflict only means that another daemon was faster.
-fn log_failure(result: Result<()>, what: &str) {
-    if let Err(error) = result
-        && !error.is_conflict()
-    {
-        tracing::warn!(%error, "cannot {what}");
-    }
 }

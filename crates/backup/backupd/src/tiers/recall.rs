@@ -6,12 +6,10 @@ use super::held;
 use crate::repositories::{self, Repo};
 use crate::volumes::{self, HeldVolume};
 use crate::{Daemon, Error, Job, Outcome, Result};
-use api::v1;
-use backup::labels;
-use backup::tiers::{AgeReset, COLD_HOLD, ColdState, ColdVolume, Start, Tier};
+use api::v1::{self, EventKind, HoldKind, Marks, Purpose};
+use backup::tiers::{AgeReset, ColdState, ColdVolume, Start, Tier};
 use client::control::{Rpc, request_id};
 use client::records::Commit;
-
 use proto::ErrorCode;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -61,7 +59,7 @@ pub async fn abandon(job: &Job, name: &str) -> Result<Outcome> {
     let (volume, record) = load_cold(&job.daemon, name).await?;
     let message =
         format!("Gave up the cold copy of volume {name}; its backups remain in {}", record.repository);
-    let commit = release(&job.daemon, volume.id, &record).warning("LifecycleAbandoned", &message);
+    let commit = release(&job.daemon, volume.id, &record).warning(EventKind::LifecycleAbandoned, &message);
     Ok(Outcome::new(message, json!({"volume": name})).with(commit))
 }
 
@@ -74,7 +72,7 @@ pub async fn run(job: &Job, name: &str, tier: Option<Tier>) -> Result<Outcome> {
         .find(&record, volume.branch)
         .ok_or_else(|| missing_copy(name, &repo))?;
     let reason = cold_copy::hold_reason(name);
-    let held = volumes::hold(job, Commit::new(), (volume.id, name), COLD_HOLD, &reason).await?;
+    let held = volumes::hold(job, Commit::new(), (volume.id, name), HoldKind::Cold, &reason).await?;
     if let Some(tier) = tier {
         move_to(job, &volume, tier, record.bytes).await?;
     }
@@ -97,8 +95,8 @@ pub async fn run(job: &Job, name: &str, tier: Option<Tier>) -> Result<Outcome> {
     lines.extend(progress.skipped.iter().map(|reason| format!("Left out snapshot {reason}")));
     let commit = release(daemon, volume.id, &copy.record);
     let commit = match lines.len() {
-        1 => commit.event("LifecycleRecalled", &lines[0]),
-        _ => commit.warning("LifecycleRecalled", &lines.join(". ")),
+        1 => commit.event(EventKind::LifecycleRecalled, &lines[0]),
+        _ => commit.warning(EventKind::LifecycleRecalled, &lines.join(". ")),
     };
     let result = json!({"volume": name, "snapshots": snapshots, "skipped": progress.skipped, "safety_snapshots": preserved});
     Ok(Outcome::new(lines.join("\n"), result).with(commit))
@@ -106,19 +104,12 @@ pub async fn run(job: &Job, name: &str, tier: Option<Tier>) -> Result<Outcome> {
 
 /// Moves the volume into a tier's pool while it is empty, which copies nothing.
 async fn move_to(job: &Job, volume: &v1::VolumeSummary, tier: Tier, bytes: u64) -> Result<()> {
-    let control = &job.daemon.control;
     let pool = admit(&job.daemon, tier, bytes).await?;
     if pool == volume.pool {
         return Ok(());
     }
     job.step(format!("moving {} to pool {pool}", volume.name));
-    let request = v1::MoveVolumeRequest {
-        name: volume.name.clone(),
-        pool,
-        request_id: request_id(),
-        ..Default::default()
-    };
-    held::wait_for_job(&job.daemon, control.call(request, Rpc::move_volume).await?.job).await
+    held::wait_for_job(&job.daemon, volumes::start_move(&job.daemon, volume.name.clone(), pool).await?).await
 }
 
 async fn begin(
@@ -180,14 +171,14 @@ async fn create_snapshot(job: &Job, repo: &Repo, volume: &HeldVolume, cold: &Col
     let daemon = &*job.daemon;
     let existing =
         volumes::snapshots(daemon, &volume.name).await?.into_iter().find(|snapshot| snapshot.id == cold.id);
-    let mut all = cold.labels.clone();
-    all.insert(labels::equals_backup(&repo.name), cold.backup.clone());
-    all.insert(labels::RECALLED.into(), String::new());
-    let is_marked = all.contains_key(labels::HELD);
-    all.entry(labels::HELD.into()).or_default();
+    let mut marks = Marks { recalled: true, ..schema::marks::decode(&cold.labels).unwrap_or_default() };
+    marks.backups.insert(repo.name.clone(), cold.backup.clone());
+    let temporary = (marks.purpose() == Purpose::Unspecified).then(|| Marks::for_purpose(Purpose::Recall));
+    marks.purpose = temporary.as_ref().unwrap_or(&marks).purpose;
     let request = v1::CreateSnapshotsRequest {
         names: vec![v1::SnapshotName { volume: volume.name.clone(), snapshot: cold.name.clone() }],
-        labels: all.into_iter().collect(),
+        labels: schema::marks::labels(&cold.labels),
+        marks: Some(marks),
         ids: vec![cold.id.clone()],
         request_id: request_id(),
         protect_until_ms: 0,
@@ -198,22 +189,16 @@ async fn create_snapshot(job: &Job, repo: &Repo, volume: &HeldVolume, cold: &Col
         None => {
             let created = daemon.control.call(request, Rpc::create_snapshots).await.map_err(Error::from);
             // These codes say that the snapshot could not be sealed now.
-            let classify = |error: Error| {
-                if matches!(
-                    error.failure().code,
-                    ErrorCode::VOLUME_NOT_READY
-                        | ErrorCode::SNAPSHOT_BUSY
-                        | ErrorCode::SNAPSHOT_ABORTED
-                        | ErrorCode::GROUP_NOT_READY
-                        | ErrorCode::SNAPSHOT_NOT_READY
-                ) {
-                    error.temporary()
-                } else {
-                    error
-                }
-            };
+            let passing = [
+                ErrorCode::VOLUME_NOT_READY,
+                ErrorCode::SNAPSHOT_BUSY,
+                ErrorCode::SNAPSHOT_ABORTED,
+                ErrorCode::GROUP_NOT_READY,
+                ErrorCode::SNAPSHOT_NOT_READY,
+            ];
+            let classify = |error: Error| error.temporary_if(|failure| passing.contains(&failure.code));
             created.map_err(classify)?.snapshots.into_iter().next().unwrap_or_default()
         }
     };
-    if is_marked { Ok(()) } else { volumes::label_snapshot(daemon, &snapshot, &[], &[labels::HELD]).await }
+    if temporary.is_none() { Ok(()) } else { volumes::change_marks(daemon, &snapshot, None, temporary).await }
 }

@@ -4,11 +4,13 @@
 //! it puts the volumes whose data is in a repository on hold again.
 
 use super::cold_copy::{self, ColdCopy, ColdPins};
-use super::{TICK, archive, follow, is_busy, log_failure, pending, standby};
+use super::{archive, follow, standby};
 use crate::repositories::{self, Repo};
+use crate::tiers::pending::{TICK, is_busy, log_failure, pending};
 use crate::{Daemon, Error, Result, volumes};
-use api::v1;
-use backup::tiers::{AgeReset, COLD_HOLD, ColdState, ColdVolume, Standby};
+use api::v1::{self, EventKind, HoldKind};
+use backup::tiers::plan::is_in_use;
+use backup::tiers::{AgeReset, ColdState, ColdVolume, Standby};
 use backup::{Records, RepositoryConfig, Stored};
 use client::control::Rpc;
 use client::records::{self, Commit};
@@ -38,12 +40,8 @@ fn anchors(records: &Records) -> BTreeSet<String> {
 }
 
 fn connected(records: &Records) -> Vec<String> {
-    records
-        .all::<RepositoryConfig>()
-        .into_iter()
-        .filter(|found| found.value.connected)
-        .map(|found| found.name)
-        .collect()
+    let connected = records.named::<RepositoryConfig>().filter(|(_, config)| config.connected);
+    connected.map(|(name, _)| name.to_owned()).collect()
 }
 
 pub async fn schedule(daemon: &Daemon) {
@@ -54,10 +52,8 @@ pub async fn schedule(daemon: &Daemon) {
     loop {
         tokio::time::sleep(TICK).await;
         let records = daemon.records();
-        let (old, old_repositories) = (
-            std::mem::replace(&mut known, anchors(&records)),
-            std::mem::replace(&mut repositories, connected(&records)),
-        );
+        let old = std::mem::replace(&mut known, anchors(&records));
+        let old_repositories = std::mem::replace(&mut repositories, connected(&records));
         let mut is_due = Instant::now() >= due || !old.is_subset(&known) || old_repositories != repositories;
         let has_dependents = !known.is_empty() || !unheld.is_empty() || !records.all::<AgeReset>().is_empty();
         let interval = if unheld.is_empty() { VOLUMES_INTERVAL } else { UNHELD_INTERVAL };
@@ -95,10 +91,6 @@ async fn existing(daemon: &Daemon) -> Result<BTreeSet<String>> {
     Ok(ids)
 }
 
-fn is_in_use(volume: &v1::VolumeSummary) -> bool {
-    volume.attached_node != 0 || !volume.published_to.is_empty()
-}
-
 /// Updates the records of the volumes that are gone. Returns whether one of the branches `unheld` can now be held.
 async fn check_volumes(daemon: &Daemon, records: &Records, unheld: &BTreeSet<u64>) -> Result<bool> {
     let live = volumes::list(daemon).await?;
@@ -106,8 +98,10 @@ async fn check_volumes(daemon: &Daemon, records: &Records, unheld: &BTreeSet<u64
     for Stored { name, value, version } in records.all::<Standby>() {
         if value.volume_id != 0 && !is_live(&value.volume_id.to_string()) {
             let commit = Commit::new().expect::<Standby>(&name, version);
-            let commit = commit
-                .event("StandbyRemoved", &format!("Removed standby {name}, because its volume was deleted"));
+            let commit = commit.event(
+                EventKind::StandbyRemoved,
+                &format!("Removed standby {name}, because its volume was deleted"),
+            );
             standby::forget(daemon, commit, &value.repository, &[&name])
                 .await?
                 .try_send(&daemon.control)
@@ -123,11 +117,9 @@ async fn check_volumes(daemon: &Daemon, records: &Records, unheld: &BTreeSet<u64
         {
             let text =
                 format!("Releasing the cold copy of the erased volume {}; its backups remain", value.volume);
-            let commit = Commit::new().expect::<ColdVolume>(&name, version).event("LifecycleReleased", &text);
-            commit
-                .put(&name, &ColdVolume { state: ColdState::Recalled, ..value })
-                .try_send(&daemon.control)
-                .await?;
+            let commit =
+                Commit::new().replace(&name, version, &ColdVolume { state: ColdState::Recalled, ..value });
+            commit.event(EventKind::LifecycleReleased, &text).try_send(&daemon.control).await?;
         }
         for reset in resets.iter().filter(|reset| !existing.contains(&reset.name)) {
             Commit::new().delete::<AgeReset>(&reset.name).send(&daemon.control).await?;
@@ -163,9 +155,7 @@ async fn check_pins(daemon: &Daemon, name: &str, unheld: &mut BTreeSet<u64>) -> 
     }
     for record in cold.iter().filter(|cold| cold.value.state == ColdState::Recalled && earlier.contains(cold))
     {
-        let commit = Commit::new()
-            .expect::<ColdVolume>(&record.name, record.version)
-            .delete::<ColdVolume>(&record.name);
+        let commit = Commit::new().remove(record);
         changed.extend(commit.try_send(&daemon.control).await?.map(|_| record.value.volume.clone()));
     }
     for (pin, volume) in
@@ -208,20 +198,18 @@ async fn hold_again(daemon: &Daemon, repo: &Repo, records: &Records, copy: &Cold
         let text = format!("Volume {name} has its data in {}, and is on hold again", repo.name);
         let commit = archive::with_state(volume.id, &record, ColdState::Cold);
         commit
-            .hold(volume.id, COLD_HOLD, &cold_copy::hold_reason(name), ticket)
-            .warning("LifecycleHeld", &text)
+            .hold(volume.id, HoldKind::Cold, &cold_copy::hold_reason(name), ticket)
+            .warning(EventKind::LifecycleHeld, &text)
     } else if state != Some(ColdState::Conflict) {
         let text = format!(
             "Volume {name} is in use, but its data is in {}. Detach it, and run: blockctl tier recall {name}",
             repo.name
         );
-        archive::with_state(volume.id, &record, ColdState::Conflict).warning("LifecycleConflict", &text)
+        archive::with_state(volume.id, &record, ColdState::Conflict)
+            .warning(EventKind::LifecycleConflict, &text)
     } else {
         return Ok(());
     };
-    Ok(commit
-        .expect::<ColdVolume>(&key, records.version::<ColdVolume>(&key))
-        .send(&daemon.control)
-        .await
-        .map(drop)?)
+    commit.expect::<ColdVolume>(&key, records.version::<ColdVolume>(&key)).send(&daemon.control).await?;
+    Ok(())
 }

@@ -9,14 +9,13 @@
 //!   after a failover, and records that are outdated.
 
 use super::follow::{self, Backups};
-use super::held;
+use super::{held, pending};
 use crate::repositories::{self, Repo};
 use crate::volumes::{self, HeldVolume, NewVolume};
 use crate::{Daemon, Error, Job, Outcome, Result, transfer};
-use api::v1;
-use backup::tiers::{RecoveryPoint, STANDBY_HOLD, Standby, StandbySource, Start, Update};
-use backup::{Incident, Stored, VolumeStatus, labels, volume_record_name};
-use client::control::{Rpc, request_id};
+use api::v1::{self, EventKind, HoldKind, Marks, Purpose};
+use backup::tiers::{RecoveryPoint, Standby, StandbySource, Start, Update};
+use backup::{Incident, Stored, VolumeStatus, volume_record_name};
 use client::records::{self, Commit};
 use proto::error::{ErrorCode, Failure};
 use proto::exit;
@@ -107,20 +106,25 @@ async fn edit(
 ) -> Result<Commit> {
     let Stored { mut value, version, .. } = load(daemon, name).await?;
     change(&mut value);
-    Ok(commit.expect::<Standby>(name, version).put(name, &value))
+    Ok(commit.replace(name, version, &value))
+}
+
+/// Commits a change of a standby's record.
+async fn store(job: &Job, name: &str, change: impl FnOnce(&mut Standby)) -> Result<()> {
+    job.commit(edit(&job.daemon, Commit::new(), name, change).await?).await
 }
 
 /// Adds to `commit` the deletion of standbys of one repository, and keeps its patterns from adding them again.
 pub async fn forget(daemon: &Daemon, mut commit: Commit, repository: &str, names: &[&str]) -> Result<Commit> {
     if let Some(mut source) = records::get::<StandbySource>(&daemon.control, repository).await? {
         names.iter().for_each(|name| source.value.exclude(name));
-        commit = commit.expect::<StandbySource>(repository, source.version).put(repository, &source.value);
+        commit = commit.replace(repository, source.version, &source.value);
     }
     Ok(names.iter().fold(commit, |commit, name| commit.delete::<Standby>(name)))
 }
 
 fn is_standby(volume: &v1::VolumeSummary) -> bool {
-    volume.hold.as_ref().is_some_and(|hold| hold.kind == STANDBY_HOLD)
+    volume.hold.as_ref().is_some_and(|hold| hold.kind() == HoldKind::Standby)
 }
 
 fn hold_reason(name: &str) -> String {
@@ -128,7 +132,7 @@ fn hold_reason(name: &str) -> String {
 }
 
 fn is_update_snapshot(snapshot: &v1::Snapshot) -> bool {
-    volumes::label(snapshot, labels::HELD) == Some(STANDBY_HOLD)
+    snapshot.marks().purpose() == Purpose::Standby
 }
 
 /// Returns the [`Update::position`] of a volume.
@@ -175,13 +179,13 @@ async fn acquire(job: &Job, repo: &Repo, standby: &Standby, target: &Manifest) -
             .fix(fix))
     };
     let reason = hold_reason(name);
-    let is_unfinished =
-        |volume: &v1::VolumeSummary| standby.volume_id == 0 && volume.labels.contains_key(labels::CREATED_BY);
+    let is_unfinished = |volume: &v1::VolumeSummary| standby.volume_id == 0 && volume.creator().is_some();
     let held = match volumes::find(daemon, name).await?.filter(|volume| !is_unfinished(volume)) {
         None if standby.volume_id != 0 => return refuse("it was deleted", "add the standby again"),
         None => {
             let (size, overrides) = (target.size, &BTreeMap::new());
-            let new = NewVolume { name, size, spec: &spec, overrides, kind: STANDBY_HOLD, reason: &reason };
+            let new =
+                NewVolume { name, size, spec: &spec, overrides, kind: HoldKind::Standby, reason: &reason };
             volumes::forget_other_created(job, name).await?;
             let held = volumes::create_held(job, &new).await?;
             let mut omitted: BTreeSet<String> = job.recall("omitted").unwrap_or_default();
@@ -207,11 +211,11 @@ async fn acquire(job: &Job, repo: &Repo, standby: &Standby, target: &Manifest) -
         Some(volume) => {
             // This cluster no longer backs the volume up, so its last result must not raise an alert.
             let commit = Commit::new().delete::<VolumeStatus>(&volume_record_name(&repo.name, name));
-            volumes::hold(job, commit, (volume.id, name), STANDBY_HOLD, &reason).await?
+            volumes::hold(job, commit, (volume.id, name), HoldKind::Standby, &reason).await?
         }
     };
     if held.id != standby.volume_id {
-        job.commit(edit(daemon, Commit::new(), name, |standby| standby.volume_id = held.id).await?).await?;
+        store(job, name, |standby| standby.volume_id = held.id).await?;
     }
     Ok(held)
 }
@@ -302,33 +306,23 @@ async fn write(
     let (daemon, name) = (&*job.daemon, &volume.name);
     let update =
         Update { from: from.clone(), to: target.id.clone(), position: position(daemon, name).await? };
-    job.commit(edit(daemon, Commit::new(), name, |standby| standby.update = Some(update)).await?).await?;
+    store(job, name, |standby| standby.update = Some(update)).await?;
     let downloaded_bytes = held::write(job, repo, target, volume, &from).await?;
     // After a promotion, the backups continue from this snapshot and delete it when they have a newer base.
-    let equals = labels::equals_backup(&repo.name);
-    let labels = [
-        (labels::HELD, STANDBY_HOLD),
-        (labels::MANAGED, ""),
-        (labels::MANAGED_FOR, &repo.name),
-        (&equals, &target.id),
-    ];
+    let marks = Marks {
+        purpose: Purpose::Standby.into(),
+        policy: Some(String::new()),
+        repository: Some(repo.name.clone()),
+        ..Marks::equal_to(&repo.name, &target.id)
+    };
     let snapshot_name = format!("standby-{}-{}", job.tag(), &target.id[target.id.len().saturating_sub(6)..]);
-    let snapshot = held::ensure_snapshot(job, volume, &snapshot_name, &labels).await?;
+    let snapshot = held::ensure_snapshot(job, volume, &snapshot_name, marks).await?;
     // Policies select volumes by their labels, which may have changed in the other cluster.
-    let labels = transfer::spec_of(target).labels.into_iter().collect();
+    let labels = schema::marks::labels(&transfer::spec_of(target).labels);
     let config = v1::VolumeConfig { labels, ..Default::default() };
     let current = volumes::show(daemon, name).await?.labels;
     if config.labels.iter().any(|(key, value)| current.get(key) != Some(value)) {
-        let request = v1::SetVolumeRequest {
-            name: name.clone(),
-            config: Some(config),
-            request_id: request_id(),
-            ..Default::default()
-        };
-        super::log_failure(
-            daemon.control.call(request, Rpc::set_volume).await.map(drop).map_err(Into::into),
-            "copy labels",
-        );
+        pending::log_failure(volumes::configure(daemon, name, config).await, "copy labels");
     }
     Ok((snapshot, downloaded_bytes))
 }
@@ -467,10 +461,7 @@ async fn take_over(job: &Job, repo: &Repo, standby: &Stored<Standby>) -> Result<
             Ok(Some(owner)) if owner.cluster == repo.cluster => return Ok(false),
             // A promotion supersedes a corrupt record.
             Err(error) if error.damage().is_none() => return Err(error.into()),
-            _ => {
-                job.commit(edit(&job.daemon, Commit::new(), name, |standby| standby.promoting = true).await?)
-                    .await?
-            }
+            _ => store(job, name, |standby| standby.promoting = true).await?,
         }
     }
     Ok(repo.promote(name, &repo.cluster).await.map(|_| true)?)
@@ -536,8 +527,8 @@ async fn promote_group(job: &Job, repo: &Repo, targets: &[&Manifest]) -> Result<
     }
     let names = Vec::from_iter(volumes.iter().map(|volume| volume.name.as_str()));
     let commit = volumes.iter().fold(Commit::new(), |commit, volume| commit.release(volume.id));
-    let commit =
-        commit.event("StandbyPromoted", &format!("Promoted {} from {}", names.join(", "), repo.name));
+    let commit = commit
+        .event(EventKind::StandbyPromoted, &format!("Promoted {} from {}", names.join(", "), repo.name));
     job.commit(forget(&job.daemon, commit, &repo.name, &names).await?).await
 }
 
@@ -594,13 +585,16 @@ async fn release(job: &Job, standby: &Stored<Standby>, is_promotion: bool) -> Re
     let mut commit = Commit::new();
     if let Some(volume) = volume {
         let volume =
-            volumes::hold(job, Commit::new(), (volume.id, name), STANDBY_HOLD, &hold_reason(name)).await?;
+            volumes::hold(job, Commit::new(), (volume.id, name), HoldKind::Standby, &hold_reason(name))
+                .await?;
         undo_update(job, &standby.value, &volume).await?;
         commit = commit.release(volume.id);
     }
     commit = match is_promotion {
-        true => commit.warning("StandbyPromoted", &format!("Promoted {name} without a final update")),
-        false => commit.event("StandbyRemoved", &format!("Removed standby {name}")),
+        true => {
+            commit.warning(EventKind::StandbyPromoted, &format!("Promoted {name} without a final update"))
+        }
+        false => commit.event(EventKind::StandbyRemoved, &format!("Removed standby {name}")),
     };
     add_reports(
         job,
@@ -650,8 +644,7 @@ pub async fn clean_up(job: &Job, names: &[String], failure: Option<&Failure>) ->
             job.commit(forget(daemon, Commit::new(), &value.repository, &[&name]).await?).await?;
         } else if let Some(message) = message {
             let failure = Some(Incident { time_ms: daemon.now_ms(), message });
-            job.commit(edit(daemon, Commit::new(), &name, |standby| standby.failure = failure).await?)
-                .await?;
+            store(job, &name, |standby| standby.failure = failure).await?;
         }
     }
     Ok(())

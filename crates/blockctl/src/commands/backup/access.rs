@@ -1,20 +1,21 @@
 //! The options that select a repository, and that say how to reach one.
 
-use crate::commands::job::{self};
-use crate::context::Context;
-use crate::error::{Failure, Result};
+use crate::commands::job;
+use crate::prelude::*;
 pub use admin::values::name;
-use api::v1;
 use backup::RepositoryConfig;
-use client::control::{Control, Rpc, request_id};
 use repository::Repository;
-use std::path::{Path, PathBuf};
 
 const KEY_VARIABLE: &str = "BLOCKD_REPOSITORY_KEY";
 
 /// Parses bytes per second, such as `10MB/s` or `10MB`.
 pub fn rate(text: &str) -> Result<u64, String> {
-    proto::text::parse_size(text.strip_suffix("/s").unwrap_or(text)).map_err(|error| error.to_string())
+    parse_size(text.strip_suffix("/s").unwrap_or(text)).map_err(|error| error.to_string())
+}
+
+/// Formats a limit in bytes per second. The result is empty if there is none.
+pub fn rate_text(limit: Option<u64>) -> String {
+    limit.map(|limit| format!("{}/s", format_size(limit))).unwrap_or_default()
 }
 
 fn read(path: &Path) -> Result<String> {

@@ -1,13 +1,7 @@
 //! `backup list`, `show` and `uri`. With a cluster, they read its catalog, which the daemons keep current.
 
 use super::access::{Choice, Source};
-use crate::context::Context;
-use crate::error::{ErrorCode, Failure, Result};
-use crate::output::{Output, ago, count, details, exact_size, list, table, text_if};
-use api::v1;
-use client::control::{Control, Rpc};
-use proto::text::{format_date, format_size};
-use serde_json::json;
+use crate::prelude::*;
 
 /// Returns the repository's name, and its newest backup with this name.
 async fn find(control: &Control, choice: &Choice, name: &str) -> Result<(String, v1::VolumeBackup)> {
@@ -60,7 +54,7 @@ impl List {
         } else {
             self.source.choice.backups(&context.control()?, self.volume.as_deref()).await?
         };
-        let json = schema::json::of(&listed);
+        let json = json::of(&listed);
         let v1::Backups { backups, omitted, unreadable, .. } = listed;
         let rows = backups.iter().map(|backup| {
             let v1::VolumeBackup { id, volume, policy, .. } = backup.clone();
@@ -92,11 +86,9 @@ impl Show {
         let control = context.control()?;
         let (repository, backup) = find(&control, &self.choice, &self.backup).await?;
         let request = v1::ListByVolumeRequest { volume: Some(backup.volume.clone()) };
-        let drill = match control.call(request, Rpc::list_drills).await.map_err(Failure::from) {
-            // The caller is confined to a project.
-            Err(error) if error.exit == proto::exit::PERMISSION => None,
-            listed => listed?.drills.into_iter().find(|drill| drill.repository == repository),
-        };
+        // The caller may be confined to a project.
+        let drills = empty_if_denied(control.call(request, Rpc::list_drills).await)?.drills;
+        let drill = drills.into_iter().find(|drill| drill.repository == repository);
         let text = details(&[
             ("Backup", backup.id.clone()),
             ("Repository", repository),
@@ -111,8 +103,8 @@ impl Show {
             ("Notes", notes(&backup)),
             ("Latest drill", drill.as_ref().map(describe_drill).unwrap_or_default()),
         ]);
-        let mut json = schema::json::of(&backup);
-        json["drill"] = drill.as_ref().map(schema::json::of).into();
+        let mut json = json::of(&backup);
+        json["drill"] = drill.as_ref().map(json::of).into();
         Ok(Output::new("backup.show/2", json, text))
     }
 }

@@ -3,14 +3,8 @@
 use super::access::{Choice, Source};
 use super::{Keep, Limit, with_progress};
 use crate::commands::job::Waiting;
-use crate::context::Context;
-use crate::error::{Failure, Result};
-use crate::output::{Output, count, list, table, text_if};
-use api::v1;
-use client::control::{Rpc, request_id};
-use proto::text::format_size;
+use crate::prelude::*;
 use repository::cluster::Verification;
-use serde_json::json;
 
 /// Check that backups are complete and undamaged.
 ///

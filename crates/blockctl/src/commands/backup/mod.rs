@@ -12,17 +12,11 @@ mod restore;
 
 use super::retention::Keep;
 use crate::commands::job::{self, Waiting};
-use crate::context::Context;
-use crate::error::Result;
-use crate::output::{Output, list, text_if};
+use crate::prelude::*;
 use crate::progress::Progress;
 use access::Choice;
-use api::v1;
-use client::control::{Rpc, request_id};
-use std::time::Duration;
 
 #[derive(clap::Subcommand, Debug)]
-#[command(infer_subcommands = true)]
 pub enum Command {
     Create(Create),
     #[command(visible_alias = "ls")]
@@ -120,10 +114,7 @@ impl Create {
         );
         let taking = text_if(self.take_over, ", and refuse further backups of them from any other cluster");
         let action = format!("back up {} to {repository}{taking}", list(&objects));
-        let change = match self.take_over {
-            true => context.destructive_change(&action, &repository)?,
-            false => context.change(&action)?,
-        };
+        let change = context.risky_change(&action, &repository, self.take_over)?;
         let Create { volumes, metadata, group, full, take_over, limit: Limit { bwlimit }, .. } = self;
         let request = v1::StartBackupRequest {
             repository: Some(repository),

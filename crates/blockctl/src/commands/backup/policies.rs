@@ -6,20 +6,11 @@ use super::repositories::when;
 use super::{Keep, Limit};
 use crate::commands::job::{self, Waiting};
 use crate::commands::retention::describe_retention;
-use crate::context::Context;
-use crate::error::{ErrorCode, Failure, Result};
-use crate::output::{Output, ago, count, details, list, table, text_if};
-use crate::values;
-use api::v1;
+use crate::prelude::*;
 use backup::{PRESETS, Schedule};
 use clap::builder::PossibleValuesParser;
-use client::control::{Control, Rpc, request_id};
-use client::selector::Selector;
-use proto::text::{format_date, format_size};
-use std::time::Duration;
 
 #[derive(clap::Subcommand, Debug)]
-#[command(infer_subcommands = true)]
 pub enum Command {
     Create(Box<Create>),
     /// List the backup policies.
@@ -89,7 +80,7 @@ pub struct Create {
     #[arg(long, value_name = "PATTERN", required_unless_present = "selector")]
     volumes: Vec<String>,
     /// Select only the volumes with these labels, such as app=db,tier!=test.
-    #[arg(long, value_parser = |text: &str| text.parse::<Selector>().map(|_| text.to_owned()))]
+    #[arg(long, value_parser = admin::values::parse_selector)]
     selector: Option<String>,
     /// Snapshot all selected volumes at the same instant.
     #[arg(long)]
@@ -97,7 +88,8 @@ pub struct Create {
     /// Ready-made schedule and retention.
     #[arg(long, value_parser = PossibleValuesParser::new(PRESETS.map(|preset| preset.name)))]
     preset: Option<String>,
-    /// When to run, in UTC: hourly, daily, weekly, monthly, yearly, or five cron fields.
+    /// When to run: hourly, daily, weekly, monthly, yearly, or five cron fields. The times are UTC unless a time
+    /// zone follows, as in "daily Europe/Berlin".
     #[arg(long, required_unless_present = "preset", value_parser = Schedule::parse)]
     schedule: Option<Schedule>,
     #[command(flatten)]
@@ -190,11 +182,11 @@ async fn list_policies(control: &Control) -> Result<Output> {
         ]
     });
     let text = table(&["NAME", "REPOSITORY", "SCHEDULE", "KEEP", "VOLUMES", "LAST RUN"], rows);
-    Ok(Output::new("backup.policy.list/2", schema::json::of(&listed), text))
+    Ok(Output::new("backup.policy.list/2", json::of(&listed), text))
 }
 
 fn show(policy: v1::BackupPolicy) -> Output {
-    let (json, spec) = (schema::json::of(&policy), policy.spec.unwrap_or_default());
+    let (json, spec) = (json::of(&policy), policy.spec.unwrap_or_default());
     let head = details(&[
         ("Name", spec.name),
         ("Repository", spec.repository.unwrap_or_default()),
@@ -208,10 +200,7 @@ fn show(policy: v1::BackupPolicy) -> Output {
         ("Thaw hook", spec.thaw.unwrap_or_default()),
         ("Drills", spec.drill_schedule.unwrap_or_default()),
         ("Drill command", spec.drill_command.unwrap_or_default()),
-        (
-            "Bandwidth limit",
-            spec.bwlimit.map(|limit| format!("{}/s", format_size(limit))).unwrap_or_default(),
-        ),
+        ("Bandwidth limit", access::rate_text(spec.bwlimit)),
         ("Last run", when(policy.last_run_ms)),
         ("Next run", policy.next_run_ms.map(format_date).unwrap_or_default()),
     ]);

@@ -1,18 +1,10 @@
 //! `blockctl repository`: the places that receive backups.
 
 use super::access::{self, Access};
-use crate::commands::job::{self};
-use crate::context::Context;
-use crate::error::{ErrorCode, Failure, Result};
-use crate::output::{Output, ago, count, details, list, table, text_if};
-use api::v1;
-use client::control::{Control, Rpc, request_id};
-use proto::text::format_size;
-use serde_json::json;
-use std::path::PathBuf;
+use crate::commands::job;
+use crate::prelude::*;
 
 #[derive(clap::Subcommand, Debug)]
-#[command(infer_subcommands = true)]
 pub enum Command {
     Add(Add),
     /// List the repositories.
@@ -47,11 +39,14 @@ impl Command {
             Command::Add(args) => args.run(context).await,
             Command::List => {
                 let listed = context.control()?.call(v1::ListRequest {}, Rpc::list_repositories).await?;
-                let text = table(
-                    &["NAME", "URL", "BACKUPS", "DAMAGED", "METADATA"],
-                    listed.repositories.iter().map(row),
-                );
-                Ok(Output::new("repository.list/2", schema::json::of(&listed), text))
+                let text = columns!(for repository in &listed.repositories => {
+                    "NAME" => repository.name,
+                    "URL" => repository.url,
+                    "BACKUPS" => repository.backups,
+                    "DAMAGED" => repository.damaged.len(),
+                    "METADATA" => when(repository.metadata_ms),
+                });
+                Ok(Output::new("repository.list/2", json::of(&listed), text))
             }
             Command::Show { name } => Ok(show(fetch(&context.control()?, &name).await?)),
             Command::Set(args) => args.run(context).await,
@@ -171,23 +166,15 @@ async fn fetch(control: &Control, name: &str) -> Result<v1::Repository> {
     })
 }
 
-fn row(repository: &v1::Repository) -> [String; 5] {
-    let v1::Repository { name, url, backups, damaged, metadata_ms, .. } = repository.clone();
-    [name, url, backups.to_string(), damaged.len().to_string(), when(metadata_ms)]
-}
-
 fn show(shown: v1::Repository) -> Output {
-    let json = schema::json::of(&shown);
+    let json = json::of(&shown);
     let failure = shown.metadata_failure.map(|failure| format!("; the last attempt failed: {failure}"));
     let text = details(&[
         ("Name", shown.name + &text_if(!shown.connected, " (not connected yet)")),
         ("URL", shown.url),
         ("S3 endpoint", shown.s3_endpoint.unwrap_or_default()),
         ("S3 region", shown.s3_region.unwrap_or_default()),
-        (
-            "Bandwidth limit",
-            shown.bwlimit.map(|limit| format!("{}/s", format_size(limit))).unwrap_or_default(),
-        ),
+        ("Bandwidth limit", access::rate_text(shown.bwlimit)),
         ("Contents", format!("{} of {}", count(shown.backups, "backup"), count(shown.volumes, "volume"))),
         ("Damaged", list(&shown.damaged)),
         ("Metadata backed up", when(shown.metadata_ms) + &failure.unwrap_or_default()),

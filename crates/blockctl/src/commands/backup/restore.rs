@@ -3,16 +3,7 @@
 use super::access::{self, Choice, Source};
 use super::{Limit, with_progress};
 use crate::commands::job::Waiting;
-use crate::context::Context;
-use crate::error::{Failure, Result};
-use crate::output::{Output, text_if};
-use crate::values;
-use api::v1;
-use client::control::{Rpc, request_id};
-use proto::text::{format_date, format_size, parse_size};
-use serde_json::json;
-use std::path::{Path, PathBuf};
-use std::time::Duration;
+use crate::prelude::*;
 use transfer::check_creatable;
 
 /// Restore a backup into a new volume, or into a file.

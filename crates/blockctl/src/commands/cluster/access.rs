@@ -1,15 +1,7 @@
 //! `blockctl cluster token`, `metads`, `promote` and `rotate-ca`.
 
-use crate::change::Change;
-use crate::context::Context;
-use crate::error::{ErrorCode, Failure, Result};
-use crate::output::{Output, list, table};
-use crate::values;
-use api::v1::{self, RotationStep};
-use client::control::Rpc;
-use schema::json;
-use serde_json::json;
-use std::time::{Duration, Instant};
+use crate::prelude::*;
+use api::v1::RotationStep;
 
 /// The time that a new voter may take to receive the cluster's state.
 const PROMOTE_TIMEOUT: Duration = Duration::from_secs(90);
@@ -38,9 +30,7 @@ impl Token {
         if self.cancel_all {
             let change = context.change("cancel all unused join tokens")?;
             change.send(v1::CancelTokensRequest {}, Rpc::cancel_tokens).await?;
-            let done =
-                Output::message("cluster.token.cancel/1", "Cancelled all unused join tokens".to_owned());
-            return Ok(change.report(done));
+            return Ok(change.done("cluster.token.cancel/1", "Cancelled all unused join tokens".into()));
         }
         let change = context.change("create a join token")?;
         let request = v1::TokenRequest { ttl_ms: values::millis(self.ttl).max(1), node_only: self.node_only };
@@ -53,16 +43,14 @@ impl Token {
 }
 
 pub async fn metads(context: &Context) -> Result<Output> {
-    let metads = context.control()?.call(v1::ListMetadsRequest {}, Rpc::list_metads).await?.metads;
-    let json = json::of(&v1::Metads { metads: metads.clone() });
-    let row = |m: v1::EnrolledMetad| {
-        [m.id.to_string(), m.name, m.address, if m.voter { "voter" } else { "standby" }.into()]
-    };
-    Ok(Output::new(
-        "cluster.metads/1",
-        json,
-        table(&["ID", "HOST", "ADDRESS", "ROLE"], metads.into_iter().map(row)),
-    ))
+    let listed = context.control()?.call(v1::ListMetadsRequest {}, Rpc::list_metads).await?;
+    let text = columns!(for metad in &listed.metads => {
+        "ID" => metad.id,
+        "HOST" => metad.name,
+        "ADDRESS" => metad.address,
+        "ROLE" => if metad.voter { "voter" } else { "standby" },
+    });
+    Ok(Output::new("cluster.metads/1", json::of(&listed), text))
 }
 
 pub async fn promote(context: &Context, id: u64) -> Result<Output> {

@@ -11,20 +11,13 @@
 //! incomplete.
 
 use crate::commands::key;
-use crate::context::Context;
-use crate::error::{ErrorCode, Failure, Result, exit};
-use crate::output::{Output, ago};
-use api::v1;
+use crate::prelude::*;
 use api::v1::backup_part::Part;
-use client::control::{Control, ControlError, LocalRpc, Rpc};
-use proto::text::format_size;
+use client::control::LocalRpc;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 use std::fs::File;
 use std::io::{BufRead, BufReader, BufWriter, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use transfer::check_creatable;
@@ -88,8 +81,7 @@ impl Backup {
         let partial = path.with_added_extension("part");
         let result = download(&partial, &mut parts).await.and_then(|header| {
             std::fs::rename(&partial, path).map_err(io_error)?;
-            let parent = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
-            File::open(parent).and_then(|dir| dir.sync_all()).map_err(io_error)?;
+            File::open(transfer::directory_of(path)).and_then(|dir| dir.sync_all()).map_err(io_error)?;
             Ok(header)
         });
         let header = result.inspect_err(|_| drop(std::fs::remove_file(&partial)))?;
@@ -313,10 +305,7 @@ async fn import_keys(control: &Control, export: v1::KeyExport) -> Result<v1::Key
     let (control, start) = (key::for_rewrapping(control), Instant::now());
     loop {
         match control.call(export.clone(), Rpc::import_keys).await {
-            Err(ControlError::Refused(detail))
-                if detail.error_code() == ErrorCode::FEATURE_LEVEL_TOO_LOW
-                    && start.elapsed() < LEVEL_TIMEOUT =>
-            {
+            Err(error) if error.is(ErrorCode::FEATURE_LEVEL_TOO_LOW) && start.elapsed() < LEVEL_TIMEOUT => {
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
             result => return result,
@@ -327,7 +316,7 @@ async fn import_keys(control: &Control, export: v1::KeyExport) -> Result<v1::Key
 /// Fails unless the node on this host belongs to cluster `id`. The empty state of a recovery would fit any ID.
 fn confirm_cluster_id(context: &Context, id: &str) -> Result<()> {
     let dir = context.dev_cluster()?.map_or("/var/lib/blockd".into(), |cluster| cluster.node_state_dir(1));
-    let (cause, fix) = match pki::Credential::load(&dir.join(api::enroll::CREDENTIAL_FILE)) {
+    let (cause, fix) = match api::pki::Credential::load(&dir.join(api::enroll::CREDENTIAL_FILE)) {
         Ok(Some(credential)) => match format!("{:032x}", credential.identity().cluster.0) {
             own if own == id => return Ok(()),
             own => (format!("the node on this host belongs to {own}"), "correct --cluster"),

@@ -1,13 +1,7 @@
 //! `blockctl events`.
 
-use crate::context::Context;
-use crate::error::Result;
-use crate::output::{Format, Output, ago, table};
+use crate::prelude::*;
 use crate::watch::{self, Stream};
-use api::v1;
-use client::control::Rpc;
-use proto::text::format_date;
-use schema::json;
 
 /// Show the cluster's event log.
 #[derive(clap::Args, Debug)]
@@ -32,16 +26,13 @@ impl Events {
         let request = v1::ListEventsRequest { after: self.after, limit: self.limit };
         let log = context.control()?.call(request, Rpc::list_events).await?;
         let json = json::of(&log);
-        let row = |event: v1::Event| {
-            [
-                event.number.to_string(),
-                ago(event.time_ms),
-                event.severity().to_string(),
-                event.caller,
-                event.text,
-            ]
-        };
-        let text = table(&["NUMBER", "TIME", "SEVERITY", "CALLER", "EVENT"], log.events.into_iter().map(row));
+        let text = columns!(for event in log.events => {
+            "NUMBER" => event.number,
+            "TIME" => ago(event.time_ms),
+            "SEVERITY" => event.severity(),
+            "CALLER" => event.caller,
+            "EVENT" => event.text,
+        });
         Ok(Output::new("events/1", json, text))
     }
 

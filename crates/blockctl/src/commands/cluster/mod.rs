@@ -10,22 +10,13 @@ mod versions;
 pub use events::Events;
 
 use super::job;
-use crate::change::Change;
-use crate::context::Context;
-use crate::error::{ErrorCode, Failure, Result, exit};
 use crate::host::enroll;
-use crate::output::{Output, list, table};
-use crate::values;
-use api::v1;
-use client::control::{Rpc, request_id};
-use schema::json;
-use std::time::Duration;
+use crate::prelude::*;
 
 /// The time that the metads may take to find each other at new addresses and elect a leader.
 const SET_ADDRESS_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(clap::Subcommand, Debug)]
-#[command(infer_subcommands = true)]
 pub enum Command {
     Init(enroll::Init),
     Join(enroll::Join),
@@ -146,7 +137,6 @@ async fn set_addresses(context: &Context, metads: Vec<(u64, String)>) -> Result<
 }
 
 #[derive(clap::Subcommand, Debug)]
-#[command(infer_subcommands = true)]
 pub enum Config {
     /// Show all settings, or one.
     #[command(after_help = examples!("cluster config get", "cluster config get down_out"))]

@@ -3,13 +3,7 @@
 //! After metadata recovery, the drives may report volumes that metad has no record of. Such a *found* volume
 //! is identified by its branch ID, such as `b12`, because its name may be taken.
 
-use crate::context::Context;
-use crate::error::{Failure, Result};
-use crate::output::{Output, drive_id, lasting, table};
-use api::v1;
-use client::control::{Rpc, request_id};
-use proto::text::format_size;
-use schema::json;
+use crate::prelude::*;
 
 /// Add a volume that was found on the drives after metadata recovery.
 #[derive(clap::Args, Debug)]
@@ -91,16 +85,16 @@ fn format_orphans(drives: &[v1::Orphans], found: &[v1::FoundVolume]) -> Output {
         _ => table(&["DRIVE", "NODE", "STATE", "TO ERASE", "UNKNOWN"], rows),
     };
     if !found.is_empty() {
-        let rows = found.iter().map(|volume| {
-            let adoptable = if volume.blocked_reason.is_empty() {
-                "yes".into()
-            } else {
-                format!("no: {}", volume.blocked_reason)
-            };
-            let (id, size) = (format!("b{}", volume.branch), format_size(volume.size));
-            [id, volume.name.clone(), size, volume.replicas.to_string(), adoptable]
+        let adoptable =
+            |reason: &str| if reason.is_empty() { "yes".to_owned() } else { format!("no: {reason}") };
+        let volumes = columns!(for volume in found => {
+            "FOUND" => format!("b{}", volume.branch),
+            "NAME" => volume.name,
+            "SIZE" => format_size(volume.size),
+            "REPLICAS" => volume.replicas,
+            "ADOPTABLE" => adoptable(&volume.blocked_reason),
         });
-        text += &format!("\n\n{}", table(&["FOUND", "NAME", "SIZE", "REPLICAS", "ADOPTABLE"], rows));
+        text += &format!("\n\n{volumes}");
     }
     let json = json::of(&v1::OrphanList { drives: drives.to_vec(), found: found.to_vec() });
     Output::new("cluster.orphans/1", json, text)

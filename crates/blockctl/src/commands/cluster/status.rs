@@ -1,15 +1,8 @@
 //! `blockctl cluster status`.
 
 use crate::commands::monitoring::df::usable_text;
-use crate::context::Context;
-use crate::error::Result;
-use crate::output::{Output, approximate_duration, details, lasting, list, text_if};
+use crate::prelude::*;
 use crate::watch;
-use api::v1;
-use client::control::{Control, Rpc};
-use proto::text::format_size;
-use schema::json;
-use std::time::Duration;
 
 /// How long to wait for the usable capacity. The status is shown without it after that, or if metad is too old.
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -20,8 +13,7 @@ pub async fn run(context: &Context, watch: bool) -> Result<Output> {
 
 async fn describe(control: &Control, status: v1::ClusterStatus) -> Result<Output> {
     let capacity = tokio::time::timeout(SAMPLE_TIMEOUT, fetch_capacity(control)).await.ok().flatten();
-    let (metad, capacity) = (status.metad.clone().unwrap_or_default(), capacity.as_ref());
-    Ok(Output::new("cluster.status/2", json::of(&status), to_text(&status, &metad, capacity)))
+    Ok(Output::new("cluster.status/2", json::of(&status), to_text(&status, capacity.as_ref())))
 }
 
 /// Returns `None` for the members of a project, whose request for a sample would be a denial in the audit log.
@@ -37,25 +29,17 @@ fn health_name(health: v1::Health) -> &'static str {
     if health == v1::Health::Unspecified { "HEALTH_UNKNOWN" } else { health.as_str_name() }
 }
 
-/// Estimates the seconds until the open sessions have finished their resyncs. Returns `None` if they make no progress.
-fn resync_seconds(status: &v1::ClusterStatus) -> Option<u64> {
-    (status.resync_left > 0 && status.resync_rate > 0)
-        .then(|| status.resync_left.div_ceil(status.resync_rate))
-}
-
 fn resync_text(status: &v1::ClusterStatus) -> String {
     let (left, rate) = (format_size(status.resync_left), format_size(status.resync_rate));
-    let Some(seconds) = resync_seconds(status) else { return format!("{left} remaining, {rate}/s") };
-    let (pace, share) = (&status.rebuild_pace, status.rebuild_share_percent);
+    let resync =
+        v1::ResyncProgress { left_bytes: status.resync_left, rate: status.resync_rate, ..Default::default() };
+    let Some(seconds) = resync.seconds_left() else { return format!("{left} remaining, {rate}/s") };
+    let (pace, share) = (status.rebuild_pace(), status.rebuild_share_percent);
     let pace = text_if(share > 0, format!(" (pace {pace}: copying {share} % of the time)"));
     format!("{left} remaining, {rate}/s, about {} left{pace}", approximate_duration(seconds))
 }
 
-fn to_text(
-    status: &v1::ClusterStatus,
-    metad: &v1::MetadInfo,
-    capacity: Option<&v1::CapacitySummary>,
-) -> String {
+fn to_text(status: &v1::ClusterStatus, capacity: Option<&v1::CapacitySummary>) -> String {
     // The first line is a summary that monitoring scripts can use alone.
     let mut summary = vec![health_name(status.health())];
     for check in &status.checks {
@@ -71,9 +55,9 @@ fn to_text(
     if let Some(check) = status.checks.first() {
         text += &format!("  For details, run: blockctl explain {}\n", check.code);
     }
+    let leader = status.metad.as_ref().map_or(0, |metad| metad.leader);
     let hosts = |voter| {
-        let name =
-            |m: &v1::EnrolledMetad| format!("{}{}", m.name, text_if(m.id == metad.leader, " (leader)"));
+        let name = |m: &v1::EnrolledMetad| format!("{}{}", m.name, text_if(m.id == leader, " (leader)"));
         list(&Vec::from_iter(status.metads.iter().filter(|m| m.voter == voter).map(name)))
     };
     let (volumes, unhealthy) = (status.volumes, status.volumes_unhealthy);

@@ -1,24 +1,16 @@
 //! `blockctl cluster versions`.
 
-use crate::context::Context;
-use crate::error::Result;
-use crate::output::{Output, list, table, text_if};
-use api::v1;
-use client::control::Rpc;
-use schema::json;
+use crate::prelude::*;
 
 pub async fn run(context: &Context) -> Result<Output> {
     let versions = context.control()?.call(v1::ListVersionsRequest {}, Rpc::list_versions).await?;
     let json = json::of(&versions);
-    let row = |daemon: &v1::DaemonVersion| {
-        [
-            label(daemon),
-            if daemon.up { "up" } else { "down" }.into(),
-            daemon.version.clone(),
-            text_if(daemon.level_max > 0, format!("{}-{}", daemon.level_min, daemon.level_max)),
-        ]
-    };
-    let table = table(&["DAEMON", "STATE", "VERSION", "LEVELS"], versions.daemons.iter().map(row));
+    let table = columns!(for daemon in versions.daemons.iter() => {
+        "DAEMON" => label(daemon),
+        "STATE" => if daemon.up { "up" } else { "down" },
+        "VERSION" => daemon.version,
+        "LEVELS" => text_if(daemon.level_max > 0, format!("{}-{}", daemon.level_min, daemon.level_max)),
+    });
     Ok(Output::new("cluster.versions/1", json, format!("{}\n\n{table}", summary(&versions))))
 }
 

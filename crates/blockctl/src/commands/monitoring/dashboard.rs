@@ -1,12 +1,6 @@
 //! `blockctl dashboard`.
 
-use crate::context::Context;
-use crate::error::{ErrorCode, Failure, Result};
-use crate::output::{Output, table, text_if};
-use api::v1;
-use client::control::Rpc;
-use serde_json::json;
-use std::time::Duration;
+use crate::prelude::*;
 
 /// How long to wait for the leader's list of dashboards. The command works without it.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(3);

@@ -1,14 +1,8 @@
 //! `blockctl df`. The leader computes the figures, and `docs/guides/capacity.md` explains them.
 
 use super::rates::{percent, size};
-use crate::context::Context;
-use crate::error::Result;
-use crate::output::{Output, count, details, table, text_if};
-use api::v1::{self, CapacitySummary};
-use client::control::Rpc;
-use proto::text::format_size;
-use schema::json;
-use serde_json::Value;
+use crate::prelude::*;
+use api::v1::CapacitySummary;
 
 /// A forecast beyond this many days is shown without its number, which would suggest a precision that it lacks.
 const FORECAST_DAYS_MAX: f64 = 730.0;
@@ -28,22 +22,16 @@ impl Df {
         let nodes = Vec::from_iter(sample.nodes.into_iter().filter_map(|sample| sample.node));
         let mut json = json::of(&capacity);
         json["nodes"] = Value::from_iter(nodes.iter().map(json::of));
-        let rows = nodes.iter().map(|node| {
-            let [capacity, used, free] =
-                [node.capacity, node.used, node.capacity.saturating_sub(node.used)].map(format_size);
-            let (state, drives) = (node_state(node).into(), node.drives.len().to_string());
-            [
-                node.name.clone(),
-                node.zone.clone(),
-                state,
-                drives,
-                capacity,
-                used,
-                free,
-                percent(node.used, node.capacity),
-            ]
+        let nodes = columns!(for node in &nodes => {
+            "NODE" => node.name,
+            "ZONE" => node.zone,
+            "STATE" => node_state(node),
+            "DRIVES" => node.drives.len(),
+            "RAW" => format_size(node.capacity),
+            "USED" => format_size(node.used),
+            "FREE" => format_size(node.capacity.saturating_sub(node.used)),
+            "USE%" => percent(node.used, node.capacity),
         });
-        let nodes = table(&["NODE", "ZONE", "STATE", "DRIVES", "RAW", "USED", "FREE", "USE%"], rows);
         Ok(Output::new("df/2", json, format!("{}\n\n{nodes}", to_text(&capacity))))
     }
 }

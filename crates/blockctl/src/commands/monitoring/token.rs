@@ -1,18 +1,9 @@
 //! `blockctl token`: the tokens for the dashboard, the HTTP API and the metrics pages.
 
 use crate::commands::user::{confirm_leaving_project, describe_role, join_role};
-use crate::context::Context;
-use crate::error::Result;
-use crate::output::{Format, Output, now_ms, table, text_if};
-use crate::values;
-use api::v1;
-use client::control::{Rpc, request_id};
-use proto::text::format_date;
-use schema::json;
-use std::time::Duration;
+use crate::prelude::*;
 
 #[derive(clap::Subcommand, Debug)]
-#[command(infer_subcommands = true)]
 pub enum Command {
     Create(Create),
     /// List the API tokens, without their secrets.
@@ -82,8 +73,8 @@ impl Create {
                 confirm_leaving_project(context, &format!("token {name}"), &old.role, &role)?;
             }
         }
-        let secret = pki::generate_api_token();
-        let hash = pki::api_token_hash(&secret).expect("a generated token is well-formed").0.to_vec();
+        let secret = api::pki::generate_api_token();
+        let hash = api::pki::api_token_hash(&secret).expect("a generated token is well-formed").0.to_vec();
         let ttl_ms = ttl.map(values::millis);
         let request =
             v1::CreateApiTokenRequest { name, role, hash, ttl_ms, replace, request_id: request_id() };
@@ -101,16 +92,12 @@ impl Create {
     }
 }
 
-fn has_expired(token: &v1::ApiToken) -> bool {
-    token.expires_ms.is_some_and(|expires| expires <= now_ms())
-}
-
 async fn list(context: &Context) -> Result<Output> {
     let tokens = context.control()?.call(v1::ListApiTokensRequest {}, Rpc::list_api_tokens).await?.tokens;
     let json = json::of(&v1::ApiTokens { tokens: tokens.clone() });
     let rows = tokens.into_iter().map(|token| {
         let expires = token.expires_ms.map_or_else(|| "never".into(), format_date);
-        let expires = expires + &text_if(has_expired(&token), " (expired)");
+        let expires = expires + &text_if(token.expires_ms.is_some_and(|ms| ms <= now_ms()), " (expired)");
         [token.name, describe_role(&token.role), format_date(token.created_ms), expires]
     });
     Ok(Output::new("token.list/2", json, table(&["NAME", "ROLE", "CREATED", "EXPIRES"], rows)))

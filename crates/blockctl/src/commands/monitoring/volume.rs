@@ -5,16 +5,10 @@
 
 use super::rates::{latency, mean_latency, per_second, throughput};
 use crate::commands::volume::used_text;
-use crate::context::Context;
-use crate::error::Result;
-use crate::output::{Output, approximate_duration, count, details, exact_size, list, table, text_if};
+use crate::prelude::*;
 use crate::watch;
 use api::telemetry::REPORT_INTERVAL;
-use api::v1::{self, IoTotals, OperationTotals};
-use client::control::{Control, Rpc};
-use proto::text::format_size;
-use schema::json;
-use serde_json::{Value, json};
+use api::v1::{IoTotals, OperationTotals};
 
 const QUANTILES: [f64; 3] = [0.5, 0.99, 0.999];
 

@@ -2,15 +2,9 @@
 //!
 //! The path of such a URL is often a secret, so no output contains it.
 
-use crate::context::Context;
-use crate::error::{Failure, Result};
-use crate::output::{Output, details};
-use api::v1;
-use client::control::{Control, Rpc, request_id};
-use schema::json;
+use crate::prelude::*;
 
 #[derive(clap::Subcommand, Debug)]
-#[command(infer_subcommands = true)]
 pub enum Command {
     /// Set the URL to which changes of the cluster's health are posted.
     ///
@@ -61,11 +55,8 @@ impl Command {
     }
 }
 
-async fn set(context: &Context, mut url: String) -> Result<Output> {
-    if url == "-" {
-        url.clear();
-        std::io::stdin().read_line(&mut url).map_err(|error| Failure::io("standard input", &error))?;
-    }
+async fn set(context: &Context, url: String) -> Result<Output> {
+    let url = if url == "-" { read_line("standard input")? } else { url };
     // metad would take an empty URL, as from an unset shell variable, for a removal.
     if url.trim().is_empty() {
         let fix = "give an http or https URL, or run: blockctl webhook remove";

@@ -1,22 +1,12 @@
 //! `blockctl lifecycle`. See `docs/guides/lifecycle.md`.
 
-use crate::commands::job::{self, Waiting};
-use admin::values::{parse_age, parse_selector};
-use api::v1;
-use client::control::{Control, Rpc, request_id};
-
 use crate::commands::backup::access;
-use crate::context::Context;
-use crate::error::{Failure, Result};
-use crate::output::{Output, ago, approximate_duration, list, table};
-use crate::values;
+use crate::commands::job::{self, Waiting};
+use crate::prelude::*;
+use admin::values::{parse_age, parse_selector};
 use backup::tiers::{Action, LIFECYCLE_EVENTS, Rule, Tier};
-use proto::text::{format_size, parse_size};
-use serde_json::{Value, json};
-use std::time::Duration;
 
 #[derive(clap::Subcommand, Debug)]
-#[command(infer_subcommands = true)]
 pub enum Command {
     /// Set, list and delete the rules.
     #[command(subcommand, after_help = examples!("lifecycle rule list"))]
@@ -32,7 +22,6 @@ pub enum Command {
 }
 
 #[derive(clap::Subcommand, Debug)]
-#[command(infer_subcommands = true)]
 pub enum RuleCommand {
     Set(Set),
     /// List the rules.
@@ -139,10 +128,7 @@ impl Set {
         };
         let (name, description) = (&self.name, rule.describe());
         let action = format!("set rule {name}: {description}");
-        let change = match rule.enabled && rule.action == Action::Delete {
-            true => context.destructive_change(&action, name)?,
-            false => context.change(&action)?,
-        };
+        let change = context.risky_change(&action, name, rule.enabled && rule.action == Action::Delete)?;
         let request = v1::SetLifecycleRuleRequest { rule: Some(rule.to_api(name)), request_id: request_id() };
         job::run(&change, "lifecycle.rule.set/1", request, Rpc::set_lifecycle_rule).await
     }
@@ -167,7 +153,7 @@ async fn list_rules(control: &Control) -> Result<Output> {
         [rule.name.clone(), enabled.into(), objects.into(), conditions, action]
     };
     let text = table(&["RULE", "ENABLED", "SELECTS", "CONDITIONS", "ACTION"], listed.rules.iter().map(row));
-    Ok(Output::new("lifecycle.rule.list/2", schema::json::of(&listed), text))
+    Ok(Output::new("lifecycle.rule.list/2", json::of(&listed), text))
 }
 
 /// Apply the rules now, or with `--dry-run`, list what they select.
@@ -221,39 +207,32 @@ impl Run {
 }
 
 fn preview(steps: &[v1::LifecycleStep]) -> Output {
-    let row = |step: &v1::LifecycleStep| {
-        let (age, obstacle) =
-            (approximate_duration(step.age_ms / 1000), step.obstacle.clone().unwrap_or_default());
-        [
-            step.object.clone(),
-            step.rule.clone(),
-            step.action().to_string().replace('-', " "),
-            age,
-            format_size(step.bytes),
-            obstacle,
-        ]
-    };
-
     let taken = steps.iter().filter(|step| step.obstacle.is_none()).count();
-    let mut output = Output::dry_run(&format!("take {}", crate::output::count(taken, "step")));
+    let mut output = Output::dry_run(&format!("take {}", count(taken, "step")));
     if !steps.is_empty() {
         output.text += "\n";
-        output.text +=
-            &table(&["OBJECT", "RULE", "ACTION", "AGE", "SIZE", "SKIPPED BECAUSE"], steps.iter().map(row));
+        output.text += &columns!(for step in steps => {
+            "OBJECT" => step.object,
+            "RULE" => step.rule,
+            "ACTION" => step.action().to_string().replace('-', " "),
+            "AGE" => approximate_duration(step.age_ms / 1000),
+            "SIZE" => format_size(step.bytes),
+            "SKIPPED BECAUSE" => step.obstacle(),
+        });
     }
-    output.json.insert("steps".into(), Value::from_iter(steps.iter().map(schema::json::of)));
+    output.json.insert("steps".into(), Value::from_iter(steps.iter().map(json::of)));
     output
 }
 
 async fn events(control: &Control, limit: usize) -> Result<Output> {
     let mut events =
         control.call(v1::ListEventsRequest { after: 0, limit: u32::MAX }, Rpc::list_events).await?.events;
-    events.retain(|event| event.kind.starts_with(LIFECYCLE_EVENTS));
+    events.retain(|event| event.kind().to_string().starts_with(LIFECYCLE_EVENTS));
     let events = &events[events.len().saturating_sub(limit)..];
     let row = |event: &v1::Event| {
         [event.number.to_string(), ago(event.time_ms), event.severity().to_string(), event.text.clone()]
     };
 
     let text = table(&["NUMBER", "TIME", "SEVERITY", "EVENT"], events.iter().map(row));
-    Ok(Output::new("lifecycle.events/1", schema::json::of(&v1::Events { events: events.to_vec() }), text))
+    Ok(Output::new("lifecycle.events/1", json::of(&v1::Events { events: events.to_vec() }), text))
 }

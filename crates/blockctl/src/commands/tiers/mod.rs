@@ -4,20 +4,13 @@ pub mod lifecycle;
 pub mod standby;
 
 use crate::commands::job::{self, Waiting};
-use crate::context::Context;
-use crate::error::{ErrorCode, Failure, Result};
-use crate::output::{Output, table, text_if};
+use crate::prelude::*;
 use admin::values::parse_price;
-use api::v1;
 use backup::tiers::Tier;
-use client::control::{Control, Rpc, request_id};
 use proto::names::project_of;
-use proto::text::{format_size, parse_size};
-use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
 #[derive(clap::Subcommand, Debug)]
-#[command(infer_subcommands = true)]
 pub enum Command {
     Set(Set),
     /// Remove the settings of a tier. Its volumes stay where they are, and cold ones can still be recalled.
@@ -77,11 +70,8 @@ impl Command {
                 waiting.run(&change, "tier.move/2", request, Rpc::move_to_tier).await
             }
             Command::Recall { volume: name, abandon, waiting } => {
-                let change = match abandon {
-                    true => context
-                        .destructive_change(&format!("give up the cold copy of volume {name}"), &name)?,
-                    false => context.change(&format!("recall volume {name}"))?,
-                };
+                let verb = if abandon { "give up the cold copy of" } else { "recall" };
+                let change = context.risky_change(&format!("{verb} volume {name}"), &name, abandon)?;
                 let request = v1::RecallVolumeRequest { name, abandon, request_id: request_id() };
                 waiting.run(&change, "tier.recall/2", request, Rpc::recall_volume).await
             }
@@ -138,45 +128,32 @@ impl Set {
 
 async fn list_tiers(control: &Control) -> Result<Output> {
     let listed = control.call(v1::ListRequest {}, Rpc::list_tiers).await?;
-    let row = |tier: &v1::Tier| {
-        [
-            tier.tier().to_string(),
-            format!("{} {}", Tier::from_api(tier.tier()).map_or("", Tier::location_kind), tier.location),
-            tier.volumes.to_string(),
-            format_size(tier.used_bytes),
-            tier.max_bytes.map(format_size).unwrap_or_default(),
-            tier.cost_per_gb.to_string(),
-            format!("{:.2}", tier.cost_per_month),
-        ]
-    };
-    let text = table(
-        &["TIER", "LOCATION", "VOLUMES", "USED", "MAXIMUM", "COST/GB", "COST/MONTH"],
-        listed.tiers.iter().map(row),
-    );
-    Ok(Output::new("tier.list/2", schema::json::of(&listed), text))
+    let kind = |tier| Tier::from_api(tier).map_or("", Tier::location_kind);
+    let text = columns!(for tier in listed.tiers.iter() => {
+        "TIER" => tier.tier(),
+        "LOCATION" => format!("{} {}", kind(tier.tier()), tier.location),
+        "VOLUMES" => tier.volumes,
+        "USED" => format_size(tier.used_bytes),
+        "MAXIMUM" => tier.max_bytes.map(format_size).unwrap_or_default(),
+        "COST/GB" => tier.cost_per_gb,
+        "COST/MONTH" => format!("{:.2}", tier.cost_per_month),
+    });
+    Ok(Output::new("tier.list/2", json::of(&listed), text))
 }
 
 async fn list_volumes(control: &Control) -> Result<Output> {
     let listed = control.call(v1::ListByVolumeRequest::default(), Rpc::list_volume_tiers).await?;
-    let row = |volume: &v1::VolumeTier| {
-        let last_used = if volume.attached {
-            "now".into()
-        } else {
-            text_if(volume.last_used_ms != 0, crate::output::ago(volume.last_used_ms))
-        };
-        let is_notable = !matches!(volume.cold_state(), v1::ColdState::Unspecified | v1::ColdState::Cold);
-        [
-            volume.volume.clone(),
-            text_if(volume.tier() != v1::TierLevel::Unspecified, volume.tier().to_string()),
-            volume.pool.clone(),
-            format_size(volume.used_bytes),
-            last_used,
-            text_if(is_notable, volume.cold_state().to_string()),
-        ]
-    };
-    let text =
-        table(&["VOLUME", "TIER", "POOL", "USED", "LAST USED", "NOTE"], listed.volumes.iter().map(row));
-    Ok(Output::new("tier.volumes/1", schema::json::of(&listed), text))
+    let is_notable = |state| !matches!(state, v1::ColdState::Unspecified | v1::ColdState::Cold);
+    let last_used = |ms: u64| text_if(ms != 0, ago(ms));
+    let text = columns!(for volume in &listed.volumes => {
+        "VOLUME" => volume.volume,
+        "TIER" => text_if(volume.tier() != v1::TierLevel::Unspecified, volume.tier().to_string()),
+        "POOL" => volume.pool,
+        "USED" => format_size(volume.used_bytes),
+        "LAST USED" => if volume.attached { "now".to_owned() } else { last_used(volume.last_used_ms) },
+        "NOTE" => text_if(is_notable(volume.cold_state()), volume.cold_state().to_string()),
+    });
+    Ok(Output::new("tier.volumes/1", json::of(&listed), text))
 }
 
 /// Report the monthly cost of each project's volumes.

@@ -2,21 +2,12 @@
 
 use crate::commands::backup::access::Choice;
 use crate::commands::job::{self, Waiting};
-use api::v1;
-use client::control::{Control, Rpc, request_id};
-
 use crate::commands::volume::select::describe;
-use crate::context::Context;
-use crate::error::{ErrorCode, Failure, Result};
-use crate::output::{Output, ago, approximate_duration, list, table, text_if};
-use crate::values;
+use crate::prelude::*;
 use backup::matches_pattern;
 use backup::tiers::is_pattern;
-use proto::text::format_date;
-use std::time::Duration;
 
 #[derive(clap::Subcommand, Debug)]
-#[command(infer_subcommands = true)]
 pub enum Command {
     Add(Add),
     /// List the standbys with their lag.
@@ -186,21 +177,15 @@ async fn remove(context: &Context, names: &[String]) -> Result<Output> {
 
 async fn list_standbys(control: &Control) -> Result<Output> {
     let listed = control.call(v1::ListRequest {}, Rpc::list_standbys).await?;
-    let row = |standby: &v1::Standby| {
-        [
-            standby.volume.clone(),
-            standby.repository.clone(),
-            standby.state().to_string(),
-            text_if(standby.backup.is_some(), approximate_duration(standby.lag_ms / 1000)),
-            standby.taken_ms.map(format_date).unwrap_or_default(),
-            standby.cluster().into(),
-            standby.synced_ms.map(ago).unwrap_or_default(),
-        ]
-    };
-    let mut text = table(
-        &["VOLUME", "REPOSITORY", "STATE", "LAG", "DATA FROM", "CLUSTER", "UPDATED"],
-        listed.standbys.iter().map(row),
-    );
+    let mut text = columns!(for standby in listed.standbys.iter() => {
+        "VOLUME" => standby.volume,
+        "REPOSITORY" => standby.repository,
+        "STATE" => standby.state(),
+        "LAG" => text_if(standby.backup.is_some(), approximate_duration(standby.lag_ms / 1000)),
+        "DATA FROM" => standby.taken_ms.map(format_date).unwrap_or_default(),
+        "CLUSTER" => standby.cluster(),
+        "UPDATED" => standby.synced_ms.map(ago).unwrap_or_default(),
+    });
     for v1::Standby { volume, failure, .. } in &listed.standbys {
         text.extend(failure.iter().map(|failure| format!("\n{volume}: {failure}")));
     }
@@ -211,5 +196,5 @@ async fn list_standbys(control: &Control) -> Result<Output> {
         text +=
             &format!("\nNew volumes in {repository} get a standby if they match {}{except}", list(patterns));
     }
-    Ok(Output::new("standby.list/2", schema::json::of(&listed), text))
+    Ok(Output::new("standby.list/2", json::of(&listed), text))
 }

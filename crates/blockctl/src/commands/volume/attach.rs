@@ -1,12 +1,8 @@
 //! `blockctl volume attach` and `detach`, which manage the vhost-user-blk sockets of this host.
 
-use crate::context::Context;
-use crate::error::Result;
 use crate::local::{self, LocalNode};
-use crate::output::{Output, table, text_if};
+use crate::prelude::*;
 use api::v1::blockd_devices_client::BlockdDevicesClient;
-use api::{dry_run, v1};
-use serde_json::{Value, json};
 
 /// Create a vhost-user-blk socket for a volume on this host, and print how to use it.
 ///
@@ -52,27 +48,23 @@ impl Attach {
             serial: self.serial.unwrap_or_default(),
             read_only: self.read_only,
         };
-        let response =
-            blockd.attach_vhost_user(dry_run::request(request, context.dry_run.then_some(0))).await;
-        Ok(dry_run::outcome(response)
-            .map_err(local::failure)?
-            .get_ref()
-            .as_ref()
-            .map_or_else(|| Output::dry_run(&action), format_usage))
+        let export = local::outcome(blockd.attach_vhost_user(local::request(context, request)).await)?;
+        Ok(export.as_ref().map_or_else(|| Output::dry_run(&action), format_usage))
     }
 }
 
 fn to_json(export: &v1::VhostUserExport) -> Value {
     json!({
         "name": export.volume, "socket": export.socket, "serial": export.serial, "read_only": export.read_only,
-        "state": export.state, "last_error": Some(&export.last_error).filter(|error| !error.is_empty()),
+        "state": export.state().to_string(), "last_error": Some(&export.last_error).filter(|error| !error.is_empty()),
     })
 }
 
 fn format_list(exports: &[v1::VhostUserExport]) -> Output {
     let rows = exports.iter().map(|export| {
         let access = if export.read_only { "read-only" } else { "read-write" };
-        [&export.volume, &export.state, access, &export.serial, &export.socket].map(String::from)
+        [&export.volume, &export.state().to_string(), access, &export.serial, &export.socket]
+            .map(String::from)
     });
     let errors = exports.iter().filter(|export| !export.last_error.is_empty());
     let errors: String = errors.map(|export| format!("\n{}: {}", export.volume, export.last_error)).collect();
@@ -122,13 +114,11 @@ Proxmox VE, in /etc/pve/qemu-server/VMID.conf. Proxmox cannot back up, snapshot 
         libvirt.replace('\n', "\n  ")
     );
     let mut json = to_json(export);
-    let lines = [
-        ("qemu", &*qemu),
-        ("qemu_memory", memory),
-        ("libvirt", &libvirt),
-        ("libvirt_memory", libvirt_memory),
-    ];
-    lines.into_iter().chain([("proxmox", &*proxmox)]).for_each(|(key, line)| json[key] = line.into());
+    json["qemu"] = qemu.into();
+    json["qemu_memory"] = memory.into();
+    json["libvirt"] = libvirt.into();
+    json["libvirt_memory"] = libvirt_memory.into();
+    json["proxmox"] = proxmox.into();
     Output::new("volume.attach/1", json, text)
 }
 
@@ -151,11 +141,10 @@ impl Detach {
     pub async fn run(self, context: &Context) -> Result<Output> {
         let Detach { volume, force, node } = self;
         let object = format!("the vhost-user-blk socket of volume {volume}");
-        let request =
-            dry_run::request(v1::DetachVhostUserRequest { volume, force }, context.dry_run.then_some(0));
+        let request = local::request(context, v1::DetachVhostUserRequest { volume, force });
         let response =
             BlockdDevicesClient::new(node.connect(context).await?).detach_vhost_user(request).await;
-        Ok(match dry_run::outcome(response).map_err(local::failure)?.into_inner() {
+        Ok(match local::outcome(response)? {
             Some(_) => Output::message("volume.detach/1", format!("Removed {object}")),
             None => Output::dry_run(&format!("remove {object}")),
         })

@@ -3,14 +3,8 @@
 use super::wait::wait_until_ready;
 use crate::commands::key::export_reminder;
 use crate::commands::snapshot::SEAL_TIMEOUT;
-use crate::context::Context;
-use crate::error::Result;
-use crate::output::{Output, count, exact_size, text_if};
+use crate::prelude::*;
 use crate::values::{self, SnapshotName};
-use api::v1;
-use client::control::{Control, Rpc, request_id};
-use proto::text::parse_size;
-use serde_json::json;
 
 /// The class, properties and labels of a new volume.
 #[derive(clap::Args, Debug, Default)]
@@ -36,7 +30,7 @@ impl ConfigOptions {
         let properties = class.into_iter().chain(encryption).chain(self.set.clone());
         let properties = values::unique_keys(&Vec::from_iter(properties))?;
         let labels = self.label.iter().cloned().collect();
-        Ok(Some(v1::VolumeConfig { properties, labels, remove_labels: Vec::new() }))
+        Ok(Some(v1::VolumeConfig { properties, labels, remove_labels: Vec::new(), ..Default::default() }))
     }
 }
 
@@ -114,8 +108,8 @@ impl Create {
             copies: copies.unwrap_or(0),
             chunk_bytes: chunk_size.unwrap_or(0),
             min_in_sync: options.min_in_sync.unwrap_or(0),
-            write_through: options.write_through,
-            fail_when_degraded: options.fail_when_degraded,
+            write_through: options.write_through.then_some(true),
+            fail_when_degraded: options.fail_when_degraded.then_some(true),
             near: options.near_node(change.control()).await?,
             config: options.config.to_api()?,
             request_id: request_id(),
@@ -184,8 +178,8 @@ impl CloneVolume {
             size: size.unwrap_or(0),
             copies: copies.unwrap_or(0),
             min_in_sync: options.min_in_sync.unwrap_or(0),
-            write_through: options.write_through,
-            fail_when_degraded: options.fail_when_degraded,
+            write_through: options.write_through.then_some(true),
+            fail_when_degraded: options.fail_when_degraded.then_some(true),
             near: options.near_node(change.control()).await?,
             config: options.config.to_api()?,
             request_id: request_id(),
@@ -230,14 +224,9 @@ impl Rollback {
     pub async fn run(self, context: &Context) -> Result<Output> {
         let Rollback { snapshot, no_safety_snapshot } = self;
         let volume = &snapshot.volume;
-        let action = format!("roll volume {volume} back to {snapshot}");
-        let change = match no_safety_snapshot {
-            true => {
-                context.destructive_change(&format!("{action} and discard its current contents"), volume)?
-            }
-            false => context.change(&action)?,
-        }
-        .with_timeout(SEAL_TIMEOUT);
+        let loss = text_if(no_safety_snapshot, " and discard its current contents");
+        let action = format!("roll volume {volume} back to {snapshot}{loss}");
+        let change = context.risky_change(&action, volume, no_safety_snapshot)?.with_timeout(SEAL_TIMEOUT);
         let name = Some(snapshot.clone());
         let request = v1::RollbackVolumeRequest { name, no_safety_snapshot, request_id: request_id() };
         if change.send(request, Rpc::rollback_volume).await?.is_none() {

@@ -1,10 +1,6 @@
 //! `blockctl volume grant` and `revoke`.
 
-use crate::context::Context;
-use crate::error::Result;
-use crate::output::{Output, text_if};
-use api::v1;
-use client::control::{Rpc, request_id};
+use crate::prelude::*;
 
 /// Allow a user to open a volume and its snapshots with NBD over TCP.
 ///

@@ -1,16 +1,10 @@
 //! `blockctl volume map` and `unmap`, and the part of `volume resize` that concerns mapped devices.
 
-use crate::context::Context;
-use crate::error::{ErrorCode, Failure, Result};
 use crate::local::{self, LocalNode};
-use crate::output::{Output, exact_size, table, text_if};
+use crate::prelude::*;
 use crate::runtime::runtime;
-use api::v1::{self, ErrorDetail};
-use client::control::Rpc;
+use api::v1::ErrorDetail;
 use kernel_devices::{Error, Mapping, Method, Options, Problem, Status};
-use serde_json::{Value, json};
-use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 /// Replaces `/dev/blockd`, so that tests and several nodes on one host do not share links.
 const LINK_DIR_VARIABLE: &str = "BLOCKD_LINK_DIR";
@@ -144,31 +138,20 @@ fn to_json(status: &Status) -> Value {
 
 fn list(socket: &Path) -> Result<Output> {
     let mappings = kernel_devices::list(socket).map_err(|error| convert(error, "list", "the mappings"))?;
-    let row = |status: &Status| {
-        let Status { name, persistent, record } = status;
-        let problem = record.problem.as_ref().map(|problem| format!(": {problem}")).unwrap_or_default();
-        [
-            name.clone(),
-            device(status).unwrap_or_default().display().to_string(),
-            method(status).unwrap_or_default(),
-            text_if(record.size > 0, exact_size(record.size)),
-            if record.read_only { "ro" } else { "rw" }.into(),
-            if *persistent { "yes" } else { "no" }.into(),
-            format!("{}{problem}", record.phase),
-        ]
-    };
-    let text = match mappings.is_empty() {
-        true => "No volume is mapped on this host".into(),
-        false => table(
-            &["NAME", "DEVICE", "METHOD", "SIZE", "MODE", "PERSISTENT", "STATE"],
-            mappings.iter().map(row),
-        ),
-    };
-    Ok(Output::new(
-        "volume.map.list/1",
-        json!({"mappings": mappings.iter().map(to_json).collect::<Vec<_>>()}),
-        text,
-    ))
+    let problem =
+        |record: &kernel_devices::Record| record.problem.as_ref().map(|problem| format!(": {problem}"));
+    let text = columns!(for status in &mappings => {
+        "NAME" => status.name,
+        "DEVICE" => device(status).unwrap_or_default().display(),
+        "METHOD" => method(status).unwrap_or_default(),
+        "SIZE" => text_if(status.record.size > 0, exact_size(status.record.size)),
+        "MODE" => if status.record.read_only { "ro" } else { "rw" },
+        "PERSISTENT" => if status.persistent { "yes" } else { "no" },
+        "STATE" => format!("{}{}", status.record.phase, problem(&status.record).unwrap_or_default()),
+    });
+    let text = if mappings.is_empty() { "No volume is mapped on this host" } else { &text };
+    let json = json!({"mappings": Value::from_iter(mappings.iter().map(to_json))});
+    Ok(Output::new("volume.map.list/1", json, text))
 }
 
 /// Remove the block device of a volume or snapshot from this host.

@@ -20,15 +20,10 @@ pub use create::ConfigOptions;
 pub use show::used_text;
 pub use wait::{wait_for, wait_until_ready};
 
-use crate::context::Context;
-use crate::error::Result;
-use crate::output::Output;
+use crate::prelude::*;
 use crate::runtime::block_on;
-use api::v1;
-use client::control::{Rpc, request_id};
 
 #[derive(clap::Subcommand, Debug)]
-#[command(infer_subcommands = true)]
 pub enum Command {
     #[command(alias = "c")]
     Create(create::Create),

@@ -6,18 +6,11 @@
 use super::show::fault_text;
 use super::verify::Verify;
 use super::wait_until_ready;
-use crate::change::Change;
-use crate::commands::job::{self};
+use crate::commands::job;
 use crate::commands::snapshot::{SEAL_TIMEOUT, time_suffix};
-use crate::context::Context;
-use crate::error::{ErrorCode, Failure, Result, exit};
-use crate::output::{Format, Output, ago, count, list, table, text_if};
+use crate::prelude::*;
 use crate::values::SnapshotName;
-use api::v1;
-use client::control::{Control, Rpc, request_id};
-use proto::text::format_date;
 use serde::Serialize;
-use serde_json::json;
 use std::io::IsTerminal;
 
 /// The number of recovery points in the text output.
@@ -97,10 +90,8 @@ fn is_unreadable(volume: &v1::Volume) -> bool {
 }
 
 fn guest_node(volume: &v1::Volume) -> Option<&str> {
-    let is_live = |session: &&v1::Session| {
-        session.kind() == v1::SessionKind::Guest && session.state() != v1::SessionState::Closing
-    };
-    volume.session.as_ref().filter(is_live).map(|session| session.node_name.as_str())
+    let session = volume.guest().filter(|session| session.state() != v1::SessionState::Closing)?;
+    Some(&session.node_name)
 }
 
 async fn diagnose_missing(control: &Control, name: &str) -> Result<Vec<String>> {
@@ -114,13 +105,9 @@ async fn diagnose_missing(control: &Control, name: &str) -> Result<Vec<String>> 
 /// Returns the usable snapshots and backups of a volume, newest first.
 async fn points(control: &Control, name: &str, volume: Option<&v1::Volume>) -> Result<Vec<Point>> {
     let mut points = Vec::new();
-    let repositories =
-        match control.call(v1::ListRequest {}, Rpc::list_repositories).await.map_err(Failure::from) {
-            // The caller is confined to a project.
-            Err(error) if error.exit == exit::PERMISSION => Vec::new(),
-            listed => listed?.repositories,
-        };
-    for repository in repositories {
+    // The caller may be confined to a project.
+    let listed = empty_if_denied(control.call(v1::ListRequest {}, Rpc::list_repositories).await)?;
+    for repository in listed.repositories {
         let request = v1::ListBackupsRequest { repository: Some(repository.name), name: Some(name.into()) };
         let catalog = control.call(request, Rpc::list_backups).await?;
         // The catalog is ordered by the age of the contents, which for a recalled snapshot exceeds that of the snapshot.
@@ -192,10 +179,7 @@ impl Recover {
             Some(from) => from.clone(),
             None if can_ask => {
                 eprint!("{text}\n\nNumber or name of the point to restore, or nothing to stop: ");
-                let mut typed = String::new();
-                std::io::stdin()
-                    .read_line(&mut typed)
-                    .map_err(|error| Failure::io("the terminal", &error))?;
+                let typed = read_line("the terminal")?;
                 if typed.trim().is_empty() {
                     return Ok(Output::message("volume.recover/1", "Nothing was changed".into()));
                 }

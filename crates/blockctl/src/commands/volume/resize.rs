@@ -3,16 +3,9 @@
 use super::map::LocalDevices;
 use super::wait::wait_until_ready;
 use crate::commands::job;
-use crate::context::Context;
-use crate::error::{ErrorCode, Failure, Result};
-use crate::output::{Output, exact_size};
-use crate::values;
-use api::v1;
+use crate::prelude::*;
 use client::READY_TIMEOUT;
-use client::control::{Control, Rpc, request_id};
-use proto::text::{ParseError, parse_size};
-use serde_json::json;
-use std::time::{Duration, Instant};
+use proto::text::ParseError;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -87,11 +80,8 @@ impl Resize {
         let outcome = format!("volume {volume} {} {}", if relative { "by" } else { "to" }, exact_size(size));
         let devices = LocalDevices::find(context, &volume)?;
         devices.check_resizable(|current| if relative { current.saturating_add(size) } else { size })?;
-        let change = match discard {
-            true => context
-                .destructive_change(&format!("resize {outcome} and destroy any data beyond that"), &volume)?,
-            false => context.change(&format!("resize {outcome}"))?,
-        };
+        let loss = text_if(discard, " and destroy any data beyond that");
+        let change = context.risky_change(&format!("resize {outcome}{loss}"), &volume, discard)?;
         let control = change.control();
         let name = volume.clone();
         let request = v1::ResizeVolumeRequest {

@@ -1,12 +1,7 @@
 //! `blockctl volume salvage`: runs `blockd salvage` and formats its JSON report.
 
-use crate::context::Context;
-use crate::error::{ErrorCode, Failure, Result, exit};
-use crate::output::{Format, Output, table};
+use crate::prelude::*;
 use dev_cluster::sibling_program;
-use proto::text::{format_size, parse_size};
-use serde_json::Value;
-use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 /// The number of damaged ranges of each kind in the text output. The JSON output has all of them.
@@ -98,23 +93,17 @@ impl Salvage {
 
 fn format_listing(volumes: &[Value]) -> String {
     let has_keys = volumes.iter().any(|volume| volume["key"].is_string());
-    let rows = volumes.iter().map(|volume| {
-        let text = |key: &str| volume[key].as_str().unwrap_or_default().to_owned();
-        [
-            text("branch"),
-            text("name"),
-            format_size(volume["size"].as_u64().unwrap_or(0)),
-            if volume["is_volume"] == true { "yes" } else { "no" }.into(),
-            text("parent"),
-            text("retained_generations"),
-            format!("{} of {}", volume["chunks_found"], volume["chunks"]),
-        ]
-        .into_iter()
-        .chain(has_keys.then(|| text("key")))
-    });
-    let mut header = vec!["BRANCH", "NAME", "SIZE", "IS VOLUME", "PARENT", "GENERATIONS", "CHUNKS FOUND"];
-    header.extend(has_keys.then_some("KEY"));
-    table(&header, rows)
+    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+    columns!(for volume in volumes => {
+        "BRANCH" => text(&volume["branch"]),
+        "NAME" => text(&volume["name"]),
+        "SIZE" => format_size(volume["size"].as_u64().unwrap_or(0)),
+        "IS VOLUME" => if volume["is_volume"] == true { "yes" } else { "no" },
+        "PARENT" => text(&volume["parent"]),
+        "GENERATIONS" => text(&volume["retained_generations"]),
+        "CHUNKS FOUND" => format!("{} of {}", volume["chunks_found"], volume["chunks"]),
+        "KEY" if has_keys => text(&volume["key"]),
+    })
 }
 
 fn format_copy(report: &Value, file: &Path) -> String {

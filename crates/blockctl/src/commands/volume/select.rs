@@ -1,10 +1,7 @@
 //! The options with which a command selects several volumes.
 
 use crate::commands::definition::Kind;
-use crate::context::Context;
-use crate::error::{ErrorCode, Failure, Result};
-use api::v1;
-use client::control::Rpc;
+use crate::prelude::*;
 use client::selector::Selector;
 use proto::names::project_of;
 

@@ -1,14 +1,7 @@
 //! `blockctl volume get`, `set` and `label`. metad parses the values of the properties.
 
 use super::select::{Selection, describe};
-use crate::context::Context;
-use crate::error::{ErrorCode, Failure, Result};
-use crate::output::{Output, count, table};
-use crate::values;
-use api::v1;
-use client::control::{Rpc, request_id};
-use schema::json;
-use serde_json::json;
+use crate::prelude::*;
 
 /// Show the properties of a volume, and where each value comes from.
 ///
@@ -109,11 +102,7 @@ fn set_request(words: &[String]) -> Result<v1::SetVolumeRequest> {
 }
 
 /// Sends `request` for each volume in turn.
-async fn send(
-    change: &crate::change::Change,
-    names: &[String],
-    request: &v1::SetVolumeRequest,
-) -> Result<()> {
+async fn send(change: &Change, names: &[String], request: &v1::SetVolumeRequest) -> Result<()> {
     for (index, name) in names.iter().enumerate() {
         let request =
             v1::SetVolumeRequest { name: name.clone(), request_id: request_id(), ..request.clone() };
@@ -138,11 +127,9 @@ impl Set {
                 || request.min_in_sync.is_some_and(|n| n < old.min_in_sync)
         };
         let outcome = format!("{} on {object}", words.join(" "));
-        let change = match before.iter().any(lowers) {
-            true => context
-                .destructive_change(&format!("set {outcome} and reduce its redundancy"), &confirmation)?,
-            false => context.change(&format!("set {outcome}"))?,
-        };
+        let reduces = before.iter().any(lowers);
+        let loss = text_if(reduces, " and reduce its redundancy");
+        let change = context.risky_change(&format!("set {outcome}{loss}"), &confirmation, reduces)?;
         send(&change, &names, &request).await?;
         match &before[..] {
             _ if context.dry_run => Ok(change.preview()),

@@ -4,13 +4,7 @@ use super::grant::grant_text;
 use super::select::Selection;
 use super::trash;
 use crate::commands::pool;
-use crate::context::Context;
-use crate::error::{Result, exit};
-use crate::output::{Output, count, details, drive_id, exact_size, lasting, list, table, text_if};
-use api::v1;
-use client::control::{Control, ControlError, Rpc};
-use proto::text::{format_date, format_size};
-use schema::json;
+use crate::prelude::*;
 use std::collections::BTreeMap;
 
 /// The number of snapshot names in the text output.
@@ -43,36 +37,20 @@ impl List {
         let has_classes = volumes.iter().any(|volume| !volume.class.is_empty());
         let has_encrypted = volumes.iter().any(|volume| volume.encrypted);
         let has_holds = volumes.iter().any(|volume| volume.hold.is_some());
-        let json = json::of(&v1::Volumes { volumes: volumes.clone() });
-        let mut rows = Vec::new();
-        for volume in volumes {
-            let state = volume.state().to_string();
-            let (size, copies) = (format_size(volume.size), volume.copies.to_string());
-            let used = volume.used.map(format_size).unwrap_or_default();
-            let optional = [
-                has_holds.then(|| volume.hold.map(|hold| hold.kind).unwrap_or_default()),
-                has_encrypted.then(|| if volume.encrypted { "yes" } else { "no" }.into()),
-                has_classes.then_some(volume.class),
-                self.labels.then(|| labels_text(&volume.labels)),
-            ];
-            let row = [volume.name, size, used, copies, state, volume.attached];
-            rows.push(row.into_iter().chain(optional.into_iter().flatten()));
-        }
-        let mut header = vec!["NAME", "SIZE", "USED", "COPIES", "STATE", "ATTACHED"];
-        let optional = [
-            (has_holds, "HOLD"),
-            (has_encrypted, "ENCRYPTED"),
-            (has_classes, "CLASS"),
-            (self.labels, "LABELS"),
-        ];
-        header.extend(optional.into_iter().filter_map(|(is_shown, title)| is_shown.then_some(title)));
-        let text = table(&header, rows);
-        Ok(Output::new("volume.list/1", json, text))
+        let text = columns!(for volume in &volumes => {
+            "NAME" => volume.name,
+            "SIZE" => format_size(volume.size),
+            "USED" => volume.used.map(format_size).unwrap_or_default(),
+            "COPIES" => volume.copies,
+            "STATE" => volume.state(),
+            "ATTACHED" => volume.attached,
+            "HOLD" if has_holds => volume.hold.as_ref().map_or(String::new(), |hold| hold.kind().to_string()),
+            "ENCRYPTED" if has_encrypted => if volume.encrypted { "yes" } else { "no" },
+            "CLASS" if has_classes => volume.class,
+            "LABELS" if self.labels => labels_text(&volume.labels),
+        });
+        Ok(Output::new("volume.list/1", json::of(&v1::Volumes { volumes }), text))
     }
-}
-
-fn labels_text(labels: &BTreeMap<String, String>) -> String {
-    list(&Vec::from_iter(labels.iter().map(|(key, value)| format!("{key}={value}"))))
 }
 
 /// Show a volume's health, attachment, replicas and snapshots.
@@ -109,13 +87,8 @@ pub struct NodeNames(BTreeMap<u32, String>);
 
 impl NodeNames {
     pub async fn fetch(control: &Control) -> Result<NodeNames> {
-        let nodes = match control.call(v1::ListNodesRequest {}, Rpc::list_nodes).await {
-            // A provisioner may list its volumes, but not the nodes.
-            Err(ControlError::Refused(detail)) if detail.exit_code == u32::from(exit::PERMISSION) => {
-                Vec::new()
-            }
-            response => response?.nodes,
-        };
+        // A provisioner may list its volumes, but not the nodes.
+        let nodes = empty_if_denied(control.call(v1::ListNodesRequest {}, Rpc::list_nodes).await)?.nodes;
         Ok(NodeNames(nodes.into_iter().map(|node| (node.id, node.name)).collect()))
     }
 

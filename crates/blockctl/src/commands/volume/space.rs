@@ -3,16 +3,8 @@
 //! Space is measured on demand. The nodes count their extents and metad adds up the results, while the
 //! command repeats the same request until metad reports that the measurement is finished.
 
-use crate::context::Context;
-use crate::error::{ErrorCode, Failure, Result};
-use crate::output::{Output, count, details, list, table, text_if};
-use crate::values;
-use api::v1;
-use client::control::{Control, Rpc, request_id};
-use proto::text::{format_duration, format_size};
-use schema::json;
+use crate::prelude::*;
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Small volumes are measured almost at once, so polling is faster during [`FAST_POLL_PERIOD`].

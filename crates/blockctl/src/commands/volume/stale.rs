@@ -1,13 +1,6 @@
 //! `blockctl volume accept-stale`.
 
-use crate::context::Context;
-use crate::error::Result;
-use crate::output::{Format, Output, count, list, table, text_if};
-use api::v1;
-use client::control::{Rpc, request_id};
-use proto::text::{format_date, format_size};
-use schema::json;
-use serde_json::Value;
+use crate::prelude::*;
 use std::io::IsTerminal;
 
 /// Continue with outdated replicas after all in-sync replicas of a volume are lost for good.

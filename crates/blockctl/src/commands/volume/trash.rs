@@ -1,14 +1,7 @@
 //! `blockctl volume delete`, `restore`, `purge` and `list --trash`.
 
 use super::select::{Selection, describe};
-use crate::context::Context;
-use crate::error::Result;
-use crate::output::{Output, ago, list, table, text_if};
-use api::v1;
-use client::control::{Rpc, request_id};
-use proto::text::{format_date, format_size};
-use schema::json;
-use serde_json::{Value, json};
+use crate::prelude::*;
 
 /// Delete a volume, or all volumes that options select.
 ///
@@ -127,18 +120,15 @@ pub async fn list_trash(context: &Context) -> Result<Output> {
 }
 
 fn format_trash(volumes: &[v1::TrashedVolume]) -> Output {
-    let rows = volumes.iter().map(|volume| {
-        [
-            format!("v{}", volume.id),
-            volume.name.clone(),
-            format_size(volume.size),
-            volume.snapshots.to_string(),
-            ago(volume.trashed_ms),
-            format_date(volume.until_ms),
-            list(&volume.clones),
-        ]
+    let text = columns!(for volume in volumes.iter() => {
+        "ID" => format!("v{}", volume.id),
+        "NAME" => volume.name,
+        "SIZE" => format_size(volume.size),
+        "SNAPSHOTS" => volume.snapshots,
+        "DELETED" => ago(volume.trashed_ms),
+        "RETAINED UNTIL" => format_date(volume.until_ms),
+        "REQUIRED BY" => list(&volume.clones),
     });
-    let text = table(&["ID", "NAME", "SIZE", "SNAPSHOTS", "DELETED", "RETAINED UNTIL", "REQUIRED BY"], rows);
     Output::new("volume.trash/1", json::of(&v1::Trash { volumes: volumes.to_vec() }), text)
 }
 

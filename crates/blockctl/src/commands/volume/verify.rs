@@ -3,16 +3,8 @@
 //! The volume's session performs the verification. The command polls metad with one request ID. metad opens a
 //! maintenance session if there is none, and relays between the command and the session's node.
 
-use crate::context::Context;
-use crate::error::{ErrorCode, Failure, Result};
-use crate::output::{Output, count, drive_id};
+use crate::prelude::*;
 use crate::progress::Progress;
-use crate::values;
-use api::v1;
-use client::control::{Control, Rpc, request_id};
-use proto::text::{format_duration, format_size};
-use schema::json;
-use std::time::{Duration, Instant};
 
 /// The time allowed for a session to open and accept the request.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(30);

@@ -1,15 +1,8 @@
 //! `blockctl volume wait`, which other commands also use to wait for a new volume.
 
-use crate::context::Context;
-use crate::error::Result;
-use crate::output::Output;
+use crate::prelude::*;
 use crate::progress::{Progress, REDRAW_INTERVAL};
-use crate::values;
-use api::v1;
 use client::READY_TIMEOUT;
-use client::control::Control;
-use serde_json::json;
-use std::time::{Duration, Instant};
 
 /// Wait until a volume reaches a state.
 #[derive(clap::Args, Debug)]

@@ -1,7 +1,6 @@
 //! Test fixtures: a fake node for the shard to drive, and a blocking NBD client.
 #![allow(dead_code, clippy::unwrap_used, reason = "shared by several tests, each of which uses a part")]
 
-use blockd::shard::machine::StateMachine;
 use blockd::tools::format::{FormatOptions, Tool};
 use nbd::client::{Client, Command, Event as ClientEvent, Goal, Options, Outcome};
 use nbd::memory::{MemoryDisk, Reply};
@@ -12,6 +11,7 @@ use node::{
 };
 use proto::control::WatchUpdate;
 use proto::{BranchId, ClusterId, DriveId, ExportId, Geometry, NodeId, Ticket, Time};
+use shard::machine::StateMachine;
 use std::collections::VecDeque;
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;

@@ -81,14 +81,8 @@ impl Records {
 
     /// Returns the tiers that have been set up, from hot to cold. `volumes` is not read if there are none.
     pub fn tier_usage(&self, volumes: impl Iterator<Item = Occupant>) -> Vec<TierUsage> {
-        let empty = |tier: Tier| {
-            Some(TierUsage {
-                tier,
-                config: self.find::<TierConfig>(tier.as_str())?.clone(),
-                volumes: 0,
-                bytes: 0,
-            })
-        };
+        let empty =
+            |tier: Tier| Some(TierUsage { tier, config: self.value(tier.as_str())?, volumes: 0, bytes: 0 });
         let mut tiers = Vec::from_iter(Tier::ALL.into_iter().filter_map(empty));
         if tiers.is_empty() {
             return tiers;

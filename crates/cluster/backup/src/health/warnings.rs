@@ -7,9 +7,8 @@ use super::{Overdue, Records, TierUsage};
 use crate::tiers::{ColdState, ColdVolume, Standby};
 use crate::{DrillResult, RepositoryStatus, Task, TaskState};
 use proto::health_codes;
-use proto::text::{format_date, format_duration, format_size};
+use proto::text::{format_date, format_ms, format_size};
 use schedule::calendar::MINUTE;
-use std::time::Duration;
 
 /// A daemon rewrites a running task every few seconds, and claims a queued one at once.
 const STALLED_AFTER_MS: u64 = 2 * MINUTE;
@@ -46,16 +45,12 @@ impl Warning {
     }
 }
 
-/// Describes the earliest of `cases`, and adds the number of the others.
-fn summarize<T>(
-    cases: impl IntoIterator<Item = T>,
-    time: impl Fn(&T) -> u64,
-    describe: impl Fn(&T) -> Warning,
-) -> Option<Warning> {
-    let cases = Vec::from_iter(cases);
-    let mut warning = describe(cases.iter().min_by_key(|case| time(case))?);
-    if cases.len() > 1 {
-        warning.text = format!("{} (and {} more)", warning.text, cases.len() - 1);
+/// Returns the earliest of `cases`, with the number of the others added to its text.
+fn summarize(cases: impl Iterator<Item = Warning>) -> Option<Warning> {
+    let mut count = 0;
+    let mut warning = cases.inspect(|_| count += 1).min_by_key(|case| case.since_ms)?;
+    if count > 1 {
+        warning.text = format!("{} (and {} more)", warning.text, count - 1);
     }
     Some(warning)
 }
@@ -74,8 +69,8 @@ impl Records {
     /// Returns the current warnings. `tiers` is the result of [`Records::tier_usage`].
     #[must_use]
     pub fn warnings(&self, tiers: &[TierUsage], progress: &mut Progress, now_ms: u64) -> Vec<Warning> {
-        let overdue = |code, noun, cases| {
-            summarize(cases, |case: &Overdue| case.due_ms, |case| describe_overdue(code, noun, case))
+        let overdue = |code, noun, cases: Vec<Overdue>| {
+            summarize(cases.iter().map(|case| describe_overdue(code, noun, case)))
         };
         let all = [
             self.check_readable()
@@ -103,22 +98,17 @@ impl Records {
         let is_pausing =
             self.pending_tasks().any(|task| task.state == TaskState::Queued && task.failures > 0);
         let limit = if is_pausing { RETRY_STALLED_AFTER_MS } else { STALLED_AFTER_MS };
-        let since = |task: &&crate::Task| task.created_ms.max(progress.seen_ms);
+        let since = |task: &Task| task.created_ms.max(progress.seen_ms);
         let stalled = self.pending_tasks().filter(|task| now_ms.saturating_sub(since(task)) > limit);
-        summarize(stalled, since, |task| {
+        summarize(stalled.map(|task| {
             let text = format!(
-                "No backup daemon is working on job {} ({} {})",
+                "No backup daemon is working on job {} ({})",
                 self.job_id(task.id),
-                task.work.kind(),
-                task.work.target()
+                task.work.describe()
             );
-            Warning::new(
-                health_codes::BACKUP_TASKS_STALLED,
-                text,
-                "on each node: systemctl start blockd-backup",
-            )
-            .since(since(task))
-        })
+            let action = "on each node: systemctl start blockd-backup";
+            Warning::new(health_codes::BACKUP_TASKS_STALLED, text, action).since(since(task))
+        }))
     }
 
     fn backup_failures(&self) -> Option<Warning> {
@@ -128,98 +118,69 @@ impl Records {
         let metadata = self
             .named::<RepositoryStatus>()
             .filter_map(|(name, status)| Some((None, name, status.metadata_failure.as_ref()?)));
-        summarize(
-            volumes.chain(metadata),
-            |(.., incident)| incident.time_ms,
-            |(volume, repository, incident)| {
-                let subject =
-                    volume.map_or_else(|| "the metadata".into(), |volume| format!("volume {volume}"));
-                let text = format!("The backup of {subject} to {repository} failed: {}", incident.message);
-                let argument = volume.unwrap_or("--metadata");
-                let action = format!(
-                    "remove the cause, and run blockctl backup create {argument} --repository {repository}"
-                );
-                Warning::new(health_codes::BACKUP_FAILED, text, action).since(incident.time_ms)
-            },
-        )
+        summarize(volumes.chain(metadata).map(|(volume, repository, incident)| {
+            let subject = volume.map_or_else(|| "the metadata".into(), |volume| format!("volume {volume}"));
+            let text = format!("The backup of {subject} to {repository} failed: {}", incident.message);
+            let argument = volume.unwrap_or("--metadata");
+            let action = format!(
+                "remove the cause, and run blockctl backup create {argument} --repository {repository}"
+            );
+            Warning::new(health_codes::BACKUP_FAILED, text, action).since(incident.time_ms)
+        }))
     }
 
     fn damage(&self) -> Option<Warning> {
         let damaged = self
             .named::<RepositoryStatus>()
             .flat_map(|(name, status)| status.damaged.iter().map(move |id| (name, id)));
-        summarize(
-            damaged,
-            |_| 0,
-            |(repository, id)| {
-                let action =
-                    format!("make new backups, and run blockctl backup verify --repository {repository}");
-                Warning::new(
-                    health_codes::BACKUP_DAMAGED,
-                    format!("Backup {id} in {repository} is damaged"),
-                    action,
-                )
-            },
-        )
+        summarize(damaged.map(|(repository, id)| {
+            let action =
+                format!("make new backups, and run blockctl backup verify --repository {repository}");
+            let text = format!("Backup {id} in {repository} is damaged");
+            Warning::new(health_codes::BACKUP_DAMAGED, text, action)
+        }))
     }
 
     fn drill_failures(&self) -> Option<Warning> {
         let failed = self.values::<DrillResult>().filter_map(|drill| Some((drill, drill.failure.as_ref()?)));
-        summarize(
-            failed,
-            |(drill, _)| drill.finished_ms,
-            |(drill, failure)| {
-                let (volume, repository) = (&drill.volume, &drill.repository);
-                let text =
-                    format!("The restore drill of volume {volume} from {repository} failed: {failure}");
-                let command =
-                    drill.command.as_ref().map(|name| format!(" --command {name}")).unwrap_or_default();
-                let action = format!(
-                    "remove the cause, and run blockctl backup drill {volume} --repository {repository}{command}"
-                );
-                Warning::new(health_codes::DRILL_FAILED, text, action).since(drill.finished_ms)
-            },
-        )
+        summarize(failed.map(|(drill, failure)| {
+            let (volume, repository) = (&drill.volume, &drill.repository);
+            let text = format!("The restore drill of volume {volume} from {repository} failed: {failure}");
+            let command = drill.command.as_ref().map(|name| format!(" --command {name}")).unwrap_or_default();
+            let action = format!(
+                "remove the cause, and run blockctl backup drill {volume} --repository {repository}{command}"
+            );
+            Warning::new(health_codes::DRILL_FAILED, text, action).since(drill.finished_ms)
+        }))
     }
 
     fn lag(&self, now_ms: u64) -> Option<Warning> {
         let lagging = self.named::<Standby>().filter(|(_, standby)| standby.is_lagging(now_ms));
-        let since = |standby: &crate::tiers::Standby| now_ms - (standby.lag_ms(now_ms) - standby.max_lag_ms);
-        summarize(
-            lagging,
-            |(_, standby)| since(standby),
-            |(name, standby)| {
-                let limit = format_duration(Duration::from_millis(standby.max_lag_ms));
-                let (cause, action) = match &standby.failure {
-                    Some(failure) => {
-                        (format!(": {}", failure.message), "remove the cause; the update is retried".into())
-                    }
-                    None => (
-                        String::new(),
-                        format!("check that the other cluster still backs it up to {}", standby.repository),
-                    ),
-                };
-                let text = format!("Standby {name} is more than {limit} behind{cause}");
-                Warning::new(health_codes::STANDBY_LAGGING, text, action).since(since(standby))
-            },
-        )
+        summarize(lagging.map(|(name, standby)| {
+            let since = now_ms - (standby.lag_ms(now_ms) - standby.max_lag_ms);
+            let limit = format_ms(standby.max_lag_ms);
+            let (cause, action) = match &standby.failure {
+                Some(failure) => {
+                    (format!(": {}", failure.message), "remove the cause; the update is retried".into())
+                }
+                None => (
+                    String::new(),
+                    format!("check that the other cluster still backs it up to {}", standby.repository),
+                ),
+            };
+            let text = format!("Standby {name} is more than {limit} behind{cause}");
+            Warning::new(health_codes::STANDBY_LAGGING, text, action).since(since)
+        }))
     }
 
     fn cold_conflicts(&self) -> Option<Warning> {
-        let conflicts = self.values::<ColdVolume>().filter(|cold| cold.state == ColdState::Conflict);
-        summarize(
-            conflicts,
-            |cold| cold.since_ms,
-            |cold| {
-                let text =
-                    format!("Volume {} has been used although its data is in the cold tier", cold.volume);
-                Warning::new(
-                    health_codes::TIER_CONFLICT,
-                    text,
-                    "stop its guest, and see blockctl explain TIER_CONFLICT",
-                )
-            },
-        )
+        let mut cold = Vec::from_iter(self.values::<ColdVolume>());
+        cold.sort_by_key(|cold| cold.since_ms);
+        summarize(cold.iter().filter(|cold| cold.state == ColdState::Conflict).map(|cold| {
+            let text = format!("Volume {} has been used although its data is in the cold tier", cold.volume);
+            let action = "stop its guest, and see blockctl explain TIER_CONFLICT";
+            Warning::new(health_codes::TIER_CONFLICT, text, action)
+        }))
     }
 }
 

@@ -1,10 +1,10 @@
 //! Lifecycle rules. [`super::plan`] evaluates them.
 
 use super::Tier;
-use proto::text::{format_duration, format_size};
+use proto::text::{format_ms, format_size};
+use schema::selector::Selector;
 use serde::{Deserialize, Serialize};
 use std::fmt;
-use std::time::Duration;
 
 /// The action of a rule. If several rules select an object, the greatest action wins.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -60,11 +60,7 @@ impl Rule {
         let is_pool_move = matches!(self.action, Action::Move(Tier::Hot | Tier::Warm));
         if self.conditions().is_empty() {
             Err("a rule needs at least one condition")
-        } else if self
-            .selector
-            .as_ref()
-            .is_some_and(|text| text.parse::<schema::selector::Selector>().is_err())
-        {
+        } else if self.selector.as_ref().is_some_and(|text| text.parse::<Selector>().is_err()) {
             Err("a selector consists of KEY=VALUE, KEY!=VALUE, KEY or !KEY, with commas between them")
         } else if !is_pool_move && self.min_age_ms.is_none_or(|age| age == 0) {
             Err("a rule that archives or deletes needs an age")
@@ -96,7 +92,7 @@ impl Rule {
             self.pattern.as_ref().map(|pattern| format!("name {pattern}")),
             self.selector.as_ref().map(|selector| format!("labels {selector}")),
             self.from.map(|tier| format!("tier {tier}")),
-            self.min_age_ms.map(|age| format!("age >= {}", format_duration(Duration::from_millis(age)))),
+            self.min_age_ms.map(|age| format!("age >= {}", format_ms(age))),
             self.min_bytes.map(|bytes| format!("size >= {}", format_size(bytes))),
             self.max_accesses_per_day.map(|rate| format!("accesses < {rate}/day")),
         ];

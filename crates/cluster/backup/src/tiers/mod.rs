@@ -13,10 +13,6 @@ use crate::volume_lock;
 use schema::v1::JobKind;
 use serde::{Deserialize, Serialize};
 
-/// The kind of the hold of a standby.
-pub const STANDBY_HOLD: &str = "standby";
-/// The kind of the hold of a volume that is cold, or on its way there or back.
-pub const COLD_HOLD: &str = "cold";
 /// The kinds of the events about tiers and lifecycle rules begin with this.
 pub const LIFECYCLE_EVENTS: &str = "Lifecycle";
 

@@ -1,7 +1,7 @@
 //! Which tier each volume is in, and what the lifecycle rules ask for. See `docs/guides/lifecycle.md`.
 
 use super::{Action, AgeReset, ColdVolume, Rule, Tier, TierConfig};
-use crate::{Records, Stored, labels, matches_pattern};
+use crate::{Records, Stored, matches_pattern};
 use proto::text::format_size;
 use schema::selector::Selector;
 use schema::v1;
@@ -64,16 +64,8 @@ impl Step {
         let action = Action::from_api(step.action())?;
         let v1::LifecycleStep { object, volume_id, rule, age_ms, bytes, obstacle, .. } = step;
         let mut names = object.split('@').map(String::from);
-        Some(Step {
-            rule,
-            volume: names.next()?,
-            volume_id,
-            snapshot: names.next(),
-            action,
-            age_ms,
-            bytes,
-            obstacle,
-        })
+        let (volume, snapshot) = (names.next()?, names.next());
+        Some(Step { rule, volume, volume_id, snapshot, action, age_ms, bytes, obstacle })
     }
 
     /// Returns `VOLUME` or `VOLUME@SNAPSHOT`.
@@ -184,7 +176,7 @@ impl Inventory {
             return None;
         }
         let obstacle = match &volume.hold {
-            Some(hold) if !is_cold => Some(format!("it is on hold ({})", hold.kind)),
+            Some(hold) if !is_cold => Some(format!("it is on hold ({})", hold.kind())),
             _ if snapshots.iter().any(|snapshot| snapshot.protect_until_ms > now_ms) => {
                 Some("it has a protected snapshot".into())
             }
@@ -212,7 +204,9 @@ impl Inventory {
     }
 }
 
-fn is_in_use(volume: &v1::VolumeSummary) -> bool {
+/// Returns whether a volume is attached or published.
+#[must_use]
+pub fn is_in_use(volume: &v1::VolumeSummary) -> bool {
     volume.attached_node != 0 || !volume.published_to.is_empty()
 }
 
@@ -248,10 +242,11 @@ fn snapshot_step(
     now_ms: u64,
 ) -> Option<Step> {
     let name = snapshot.name.as_ref()?.snapshot.clone();
-    let labels = snapshot.labels.clone();
+    // A rule from release 0.1.0 may spare snapshots by their marks, which were labels there.
+    let labels = schema::marks::encode(snapshot.labels.clone(), snapshot.marks.as_ref());
     let object = v1::VolumeSummary { name: format!("{}@{name}", volume.name), labels, ..Default::default() };
     // Snapshot policies and backup policies have their own retention.
-    if !snapshot.sealed || !snapshot.policy.is_empty() || object.labels.contains_key(labels::MANAGED) {
+    if !snapshot.sealed || !snapshot.policy.is_empty() || snapshot.marks().policy.is_some() {
         return None;
     }
     let age_ms = now_ms.saturating_sub(snapshot.created_ms);

@@ -5,6 +5,7 @@ use super::plan::Plan;
 use backup::cache::{Secret, Settings};
 use proto::error::{ErrorCode, Failure};
 use schema::v1;
+use schema::v1::EventKind;
 
 fn current(cx: &Context) -> Settings {
     cx.records.value("").unwrap_or_default()
@@ -35,7 +36,7 @@ pub fn set_cache<'a>(cx: &'a Context, request: v1::SetCacheRequest) -> Result<Pl
     }
     let plan = Plan::new(cx)
         .put("", &new)
-        .report("CacheConfigured", "Changed the settings of the read caches".into());
+        .report(EventKind::CacheConfigured, "Changed the settings of the read caches".into());
     if new.redis_hosts.is_empty() {
         return Ok(plan.delete::<Secret>(""));
     }
@@ -48,5 +49,5 @@ pub fn clear_cache<'a>(cx: &'a Context, _: v1::ActionRequest) -> Result<Plan<'a>
     settings.clear();
     Ok(Plan::new(cx)
         .put("", &settings)
-        .report("CacheCleared", "The read caches will be empty in a few seconds".into()))
+        .report(EventKind::CacheCleared, "The read caches will be empty in a few seconds".into()))
 }

@@ -1,5 +1,6 @@
 //! The inputs of every decision about backups, and the checks that several calls share.
 
+use crate::backups::calls::Inputs;
 use crate::scope::Scope;
 use crate::service::Service;
 use crate::status::volume_line;
@@ -9,21 +10,9 @@ use meta::{AdminRefusal, MetaState};
 use proto::error::{ErrorCode, Failure};
 use proto::{VolumeId, exit};
 use schema::v1;
-use std::collections::{BTreeMap, BTreeSet};
 use tenancy::roles::privileges::Privilege;
 
 pub type Result<T> = std::result::Result<T, AdminRefusal>;
-
-/// The values that only the I/O layer can supply.
-#[derive(Clone, PartialEq, Eq, Default)]
-pub struct Inputs {
-    /// The bytes that one copy of each volume occupies. Only the calls about tiers need them.
-    pub used: BTreeMap<VolumeId, u64>,
-    /// The snapshots that are being read, as `VOLUME@SNAPSHOT`. Only `PlanLifecycle` needs them.
-    pub being_read: BTreeSet<String>,
-    /// Bytes from a cryptographic random number generator.
-    pub random: [u8; 32],
-}
 
 pub struct Context<'a> {
     pub service: &'a Service,

@@ -3,16 +3,16 @@
 use super::context::{Context, Result, check_name, invalid};
 use super::plan::Plan;
 use crate::admin::SnapshotName;
-use crate::requests::{find_snapshot, find_volume};
+use crate::lookup::{find_snapshot, find_volume};
 use backup::{BackupWork, CatalogEntry, DrillWork, PruneWork, RestoreWork, Retention, VerifyWork, Work};
 use meta::records::RecordRefusal;
 use meta::refusal::{AdminRefusal, ObjectKind};
 use proto::error::{ErrorCode, Failure};
-use proto::exit;
 use proto::names::project_of;
-use proto::{JobId, VolumeId};
+use proto::{JobId, VolumeId, exit};
 use schedule::calendar::HOUR;
 use schema::v1;
+use schema::v1::EventKind;
 use std::collections::BTreeSet;
 use tenancy::properties::{Owner, Property};
 use tenancy::roles::privileges::{CANCEL_CLUSTER_JOB, COPY_OUT, DIRECT_BACKUPS};
@@ -219,6 +219,6 @@ pub fn discard_record<'a>(cx: &'a Context, request: v1::NameRequest) -> Result<P
             .into());
     }
     Ok(Plan::new(cx)
-        .report("RecordDiscarded", format!("Discarded the unreadable record {key}"))
+        .report(EventKind::RecordDiscarded, format!("Discarded the unreadable record {key}"))
         .write(key, None))
 }

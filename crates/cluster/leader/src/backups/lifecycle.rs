@@ -10,6 +10,7 @@ use proto::VolumeId;
 use proto::error::{ErrorCode, Failure};
 use schedule::calendar::HOUR;
 use schema::v1;
+use schema::v1::EventKind;
 
 fn find(cx: &Context, name: &str) -> Result<Stored<Rule>> {
     let missing = || {
@@ -45,7 +46,8 @@ pub fn set_lifecycle_rule<'a>(cx: &'a Context, request: v1::SetLifecycleRuleRequ
     let rule = Rule::from_api(&message).ok_or_else(|| refusal("its action or its tier is unknown"))?;
     // This must precede the encoding, which would drop a condition that is not a number.
     rule.validate().map_err(refusal)?;
-    let plan = Plan::new(cx).report("LifecycleRuleSet", format!("Set rule {name}: {}", rule.describe()));
+    let plan =
+        Plan::new(cx).report(EventKind::LifecycleRuleSet, format!("Set rule {name}: {}", rule.describe()));
     Ok(plan.put(name, &Rule { changed_ms: cx.now_ms, ..rule }))
 }
 
@@ -56,12 +58,14 @@ pub fn enable_lifecycle_rule<'a>(
     let v1::EnableLifecycleRuleRequest { name, enabled, .. } = request;
     let rule = Rule { enabled, changed_ms: cx.now_ms, ..find(cx, &name)?.value };
     let verb = if enabled { "Enabled" } else { "Disabled" };
-    Ok(Plan::new(cx).put(&name, &rule).report("LifecycleRuleSet", format!("{verb} rule {name}")))
+    Ok(Plan::new(cx).put(&name, &rule).report(EventKind::LifecycleRuleSet, format!("{verb} rule {name}")))
 }
 
 pub fn delete_lifecycle_rule<'a>(cx: &'a Context, request: v1::NameRequest) -> Result<Plan<'a>> {
     let name = find(cx, &request.name)?.name;
-    Ok(Plan::new(cx).delete::<Rule>(&name).report("LifecycleRuleSet", format!("Deleted rule {name}")))
+    Ok(Plan::new(cx)
+        .delete::<Rule>(&name)
+        .report(EventKind::LifecycleRuleDeleted, format!("Deleted rule {name}")))
 }
 
 /// Returns why a step must not be taken now.
@@ -79,7 +83,7 @@ fn obstacle(cx: &Context, step: &Step) -> Option<String> {
         Action::Delete if cx.state.settings().trash_ms == 0 => {
             Some("the cluster has no trash (trash=0)".into())
         }
-        _ => cx.check_unneeded(VolumeId(step.volume_id)).err().map(|refusal| refusal.message()),
+        _ => cx.check_unneeded(VolumeId(step.volume_id)).err().map(|refusal| refusal.failure().message),
     }
 }
 

@@ -56,9 +56,9 @@ impl<'a> Plan<'a> {
     }
 
     /// Sets the sentence of the response, and adds it to the event log.
-    pub fn report(mut self, kind: &str, message: String) -> Self {
+    pub fn report(mut self, kind: schema::v1::EventKind, message: String) -> Self {
         let text = message[..message.floor_char_boundary(EVENT_MAX)].replace(char::is_control, " ");
-        self.commit.event = Some(RecordEvent { kind: kind.into(), text, is_warning: false });
+        self.commit.event = Some(RecordEvent { kind: kind.to_string(), text, is_warning: false });
         self.respond(message)
     }
 

@@ -6,11 +6,13 @@ use backup::{
     BackupWork, DrillResult, DrillWork, Drills, Hooks, Policy, PolicyStatus, Record, RepositoryConfig,
     Schedule, Task, VolumeStatus, Work, volume_record_name,
 };
+use proto::compat::FeatureLevel;
 use proto::error::{ErrorCode, Failure};
 use proto::exit;
 use proto::text::{count, format_date};
 use schedule::calendar::{HOUR, MINUTE};
 use schema::v1;
+use schema::v1::EventKind;
 
 /// The most backups or drills that one plan starts, which keeps its commit below the limit of 1 MiB.
 const TASKS_MAX: usize = 800;
@@ -75,7 +77,13 @@ pub fn list_backup_policies(cx: &Context, _: v1::ListRequest) -> Result<v1::Back
 
 fn parse(cx: &Context, spec: v1::BackupPolicySpec) -> Result<Policy> {
     let schedule = |text: &str| {
-        Schedule::parse(text).map_err(|error| invalid(error.to_string(), "correct the schedule"))
+        let schedule =
+            Schedule::parse(text).map_err(|error| invalid(error.to_string(), "correct the schedule"))?;
+        let level = cx.state.level();
+        if schedule.has_zone() && level < FeatureLevel::PROPERTIES {
+            return Err(meta::AdminRefusal::LevelTooLow { needed: FeatureLevel::PROPERTIES, level });
+        }
+        Ok(schedule)
     };
     if spec.volumes.is_empty() && spec.selector.is_none() {
         return Err(invalid(
@@ -128,7 +136,7 @@ pub fn set_backup_policy<'a>(cx: &'a Context, request: v1::SetBackupPolicyReques
     Ok(Plan::new(cx)
         .depend_on(RepositoryConfig::key(&policy.repository))
         .put(&name, &policy)
-        .report("BackupPolicyCreated", message))
+        .report(EventKind::BackupPolicyCreated, message))
 }
 
 pub fn delete_backup_policy<'a>(cx: &'a Context, request: v1::NameRequest) -> Result<Plan<'a>> {
@@ -138,7 +146,7 @@ pub fn delete_backup_policy<'a>(cx: &'a Context, request: v1::NameRequest) -> Re
     Ok(Plan::new(cx)
         .delete::<Policy>(name)
         .delete::<PolicyStatus>(name)
-        .report("BackupPolicyDeleted", message))
+        .report(EventKind::BackupPolicyDeleted, message))
 }
 
 /// Every backup gets a task that the caller can follow, even if an equal one is queued.

@@ -10,6 +10,7 @@ use backup::{
 use proto::error::{ErrorCode, Failure};
 use proto::exit;
 use schema::v1;
+use schema::v1::EventKind;
 
 pub fn list_repositories(cx: &Context, _: v1::ListRequest) -> Result<v1::Repositories> {
     let describe = |(name, config): (&str, &RepositoryConfig)| {
@@ -92,7 +93,7 @@ pub fn set_repository<'a>(cx: &'a Context, request: v1::SetRepositoryRequest) ->
     Ok(Plan::new(cx)
         .put(name, &config)
         .put(name, &secret)
-        .report("RepositoryChanged", format!("Changed repository {name}")))
+        .report(EventKind::RepositoryChanged, format!("Changed repository {name}")))
 }
 
 /// Describes everything that still needs the repository `name`.
@@ -132,7 +133,10 @@ pub fn remove_repository<'a>(cx: &'a Context, request: v1::NameRequest) -> Resul
     let plan = cx
         .catalogs(name)
         .fold(plan, |plan, catalog| plan.delete::<Catalog>(&volume_record_name(name, &catalog.volume)));
-    Ok(plan.report("RepositoryRemoved", format!("Removed repository {name}; its backups remain at {url}")))
+    Ok(plan.report(
+        EventKind::RepositoryRemoved,
+        format!("Removed repository {name}; its backups remain at {url}"),
+    ))
 }
 
 pub fn scan_repository<'a>(cx: &'a Context, request: v1::NameRequest) -> Result<Plan<'a>> {

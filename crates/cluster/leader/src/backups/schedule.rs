@@ -1,17 +1,19 @@
 //! Starts the work that is due, and removes outdated records. As for snapshot policies, nothing is due while the
 //! leader's clock differs from those of the nodes.
 
-use super::context::{Context, Inputs};
+use super::context::Context;
 use super::plan::Plan;
 use super::{lifecycle, policies};
-use crate::service::{ProposalKey, Service};
+use crate::backups::calls::Inputs;
+use crate::ids::ProposalKey;
+use crate::service::Service;
 use backup::{
     DaemonStatus, DrillResult, PolicyStatus, PruneWork, Receipt, Record, RepositoryConfig, RepositoryStatus,
     Stored, Task, VolumeStatus, Work,
 };
 use meta::MetaState;
 use meta::command::Op;
-use proto::{Span, Time};
+use proto::Span;
 use schedule::calendar::{DAY, HOUR, MINUTE};
 
 const CHECK_INTERVAL: Span = Span::secs(1);
@@ -27,19 +29,6 @@ const TASK_AGE_MIN_MS: u64 = 10 * MINUTE;
 const TASK_AGE_MAX_MS: u64 = 7 * DAY;
 /// The number of ended tasks that are retained between those ages.
 const TASKS_RETAINED: usize = 100;
-
-#[derive(Debug, Default)]
-pub struct BackupScheduler {
-    /// `None` while the cluster has no records.
-    next_check: Option<Time>,
-    next_cleanup: Time,
-}
-
-impl BackupScheduler {
-    pub fn next_wake(&self) -> Time {
-        self.next_check.unwrap_or(Time::NEVER)
-    }
-}
 
 impl Service {
     pub(crate) fn maintain_backups(&mut self, state: &MetaState) {

@@ -2,11 +2,12 @@
 
 use super::context::{Context, Result, invalid};
 use super::plan::Plan;
-use crate::requests::find_volume;
+use crate::lookup::find_volume;
 use backup::tiers::{Standby, StandbySource, TierWork, is_pattern};
 use backup::{Record, Records, RepositoryConfig, Stored, Task, Work, matches_pattern};
 use proto::error::{ErrorCode, Failure};
 use schema::v1;
+use schema::v1::EventKind;
 use std::collections::{BTreeMap, BTreeSet};
 
 pub fn list_standbys(cx: &Context, _: v1::ListRequest) -> Result<v1::Standbys> {
@@ -99,8 +100,10 @@ pub fn add_standbys<'a>(cx: &'a Context, request: v1::AddStandbysRequest) -> Res
         plan = plan
             .put(name, &Standby { max_lag_ms: request.max_lag_ms.unwrap_or(standby.max_lag_ms), ..standby });
     }
-    let plan = plan
-        .report("StandbyAdded", format!("Keeping {} current from {repository}", request.names.join(", ")));
+    let plan = plan.report(
+        EventKind::StandbyAdded,
+        format!("Keeping {} current from {repository}", request.names.join(", ")),
+    );
     Ok(match names.is_empty() {
         true => plan.respond("No backup matches yet. The standbys will appear by themselves".into()),
         false => plan

@@ -2,13 +2,14 @@
 
 use super::context::{Context, Result, invalid};
 use super::plan::Plan;
-use crate::requests::find_volume;
+use crate::lookup::find_volume;
 use backup::tiers::{AgeReset, ColdState, ColdVolume, Tier, TierConfig, TierWork};
 use backup::{Record, RepositoryConfig, Work};
 use meta::pools::PoolRequest;
 use proto::VolumeId;
 use proto::error::{ErrorCode, Failure};
 use schema::v1;
+use schema::v1::EventKind;
 
 fn tier_of(level: v1::TierLevel) -> Result<Tier> {
     Tier::from_api(level).ok_or_else(|| invalid("the request names no tier", "choose hot, warm or cold"))
@@ -89,14 +90,17 @@ pub fn set_tier<'a>(cx: &'a Context, request: v1::SetTierRequest) -> Result<Plan
         TierConfig::key(other.as_str())
     };
     let message = format!("Set the {tier} tier to {kind} {location}");
-    Ok(Plan::new(cx).depend_on(dependency).put(tier.as_str(), &config).report("LifecycleTierSet", message))
+    Ok(Plan::new(cx)
+        .depend_on(dependency)
+        .put(tier.as_str(), &config)
+        .report(EventKind::LifecycleTierSet, message))
 }
 
 pub fn unset_tier<'a>(cx: &'a Context, request: v1::UnsetTierRequest) -> Result<Plan<'a>> {
     let tier = tier_of(request.tier())?;
     Ok(Plan::new(cx)
         .delete::<TierConfig>(tier.as_str())
-        .report("LifecycleTierSet", format!("Unset the {tier} tier")))
+        .report(EventKind::LifecycleTierSet, format!("Unset the {tier} tier")))
 }
 
 fn needs_recall(cx: &Context, volume: VolumeId) -> bool {
@@ -120,7 +124,7 @@ pub fn move_to_tier<'a>(cx: &'a Context, request: v1::MoveToTierRequest) -> Resu
         let fix = "detach the volume, flatten or delete its clones, and wait until none of its snapshots is protected";
         let failure =
             Failure::new(ErrorCode::CANNOT_GO_COLD, format!("volume {name} cannot go cold")).fix(fix);
-        cx.check_unneeded(id).map_err(|refusal| failure.cause(refusal.message()))?;
+        cx.check_unneeded(id).map_err(|refusal| failure.cause(refusal.failure().message))?;
         return Ok(plan.start([Work::Tier(TierWork::Archive { volume: name, rule: None })]));
     } else if needs_recall(cx, id) {
         return Ok(plan.start([Work::Tier(TierWork::Recall {
@@ -136,7 +140,7 @@ pub fn move_to_tier<'a>(cx: &'a Context, request: v1::MoveToTierRequest) -> Resu
         PoolRequest::Move { name, pool: Some(pool), domain: None, zones: None, used },
     )?;
     // Otherwise a rule could move the volume back within the hour.
-    Ok(plan.put(&id.0.to_string(), &AgeReset(cx.now_ms)).report("LifecycleMoved", message))
+    Ok(plan.put(&id.0.to_string(), &AgeReset(cx.now_ms)).report(EventKind::LifecycleMoved, message))
 }
 
 pub fn recall_volume<'a>(cx: &'a Context, request: v1::RecallVolumeRequest) -> Result<Plan<'a>> {

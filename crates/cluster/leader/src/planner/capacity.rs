@@ -3,9 +3,9 @@
 //! Status output uses this so that it does not announce a rebuild that cannot happen. It applies the same
 //! test as the planner, but once for all chunks with the same layout and placement.
 
+use crate::lookup::nodes_and_zones;
 use crate::planner::relocate::{Placers, Relocation};
 use crate::planner::{ChunkAssessment, DriveConditions};
-use crate::requests::nodes_and_zones;
 use crate::service::Service;
 use meta::MetaState;
 use meta::chunks::is_healthy;

@@ -11,6 +11,7 @@
 //!
 //! A replica moves between the slices of one drive only for space, and only off a slice that is filling up.
 
+use crate::planner::balance::ReplicaMove;
 use crate::planner::placement::Candidate;
 use crate::planner::relocate::placer_in;
 use crate::service::Service;
@@ -31,14 +32,6 @@ const START_FILL: u64 = 40 * PERCENT;
 /// The margin of the move that justifies an automatic job. It exceeds `MARGIN`, so that the next job does not
 /// start as soon as one has ended.
 const START_MARGIN: u64 = 10 * PERCENT;
-
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) struct ReplicaMove {
-    pub branch: BranchId,
-    pub chunk: ChunkIndex,
-    pub from: DriveId,
-    pub to: DriveId,
-}
 
 /// A drive in service, including the effect of the moves chosen so far.
 #[derive(Clone, Copy)]

@@ -4,10 +4,11 @@
 //! before the session removes the old one, and ordinary healing completes or undoes a move that has started. A
 //! replica that has to move anyway is not waited for if its drive is down. It is rebuilt at its destination.
 
+use crate::ids::ProposalKey;
+use crate::lookup::nodes_and_zones;
 use crate::planner::placement::{Candidate, Placer};
 use crate::planner::{DriveConditions, ITEMS_MAX, RESYNCING_MAX};
-use crate::requests::nodes_and_zones;
-use crate::service::{ProposalKey, Service};
+use crate::service::Service;
 use meta::MetaState;
 use meta::chunks::{Chunks, is_healthy};
 use meta::command::{Op, PlaceItem};

@@ -2,25 +2,18 @@
 //!
 //! A daemon that is down prevents the raise, whatever it last ran. It may be in the middle of a downgrade.
 
-use crate::service::{ProposalKey, Service};
+use crate::ids::ProposalKey;
+use crate::planner::MixedVersions;
+use crate::service::Service;
 use meta::MetaState;
 use meta::command::Op;
 use proto::compat::Build;
-use proto::health_codes;
-use proto::{Span, Time};
+use proto::{Span, health_codes};
 use schema::v1::{self, DaemonKind, Health, HealthCheck};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 /// Mixed versions cause a warning after this long, which is enough for a rolling upgrade of most clusters.
 const MIXED_WARN_AFTER: Span = Span::secs(3600);
-
-/// The releases in the latest survey.
-#[derive(Debug, Default)]
-pub(super) struct MixedVersions {
-    versions: BTreeSet<String>,
-    /// Since when this leader has seen more than one.
-    since: Option<Time>,
-}
 
 impl Service {
     /// Describes all daemons, and proposes to raise the level if they are up and support a higher one.
@@ -100,7 +93,7 @@ mod tests {
                 &meta::Command { at_ms: 0, uptime_ms: 0, request: None, caller: None, op },
             );
         }
-        service.handle(Time::ZERO, 0, &state, ServiceEvent::Wake);
+        service.handle(proto::Time::ZERO, 0, &state, ServiceEvent::Wake);
         service.propose_for_admin(Token(1), None, op.clone());
         let effect = service.poll();
         let proposed = matches!(effect, Some(ServiceEffect::Propose { .. }));

@@ -1,103 +1,17 @@
 //! The demands of a request: the objects that it names, and the rights that its options need.
 
 use crate::admin::{AdminRequest, ShrinkOptions};
-use crate::backups::Call;
 use meta::MetaState;
-use meta::catalog::encryption::is_required;
-use meta::catalog::{CatalogRequest, Edits, Owner, Property, WriteMode};
+use meta::catalog::is_required;
+use meta::catalog::{CatalogRequest, Edits, Property, WriteMode};
 use meta::model::{Job, JobKind};
-use meta::pools::PoolRequest;
-use meta::records::RESERVED_LABELS;
+
+use proto::VolumeId;
 use proto::names::project_of;
-use proto::{JobId, VolumeId};
 use tenancy::roles::privileges::{
-    CANCEL_CLUSTER_JOB, CHANGE_PROJECT, COPY_OUT, ERASE, FORCE, PROTECT, Privilege, SET_LIMITS,
-    SET_RESERVED_LABELS, SHRINK,
+    CANCEL_CLUSTER_JOB, CHANGE_MARKS, CHANGE_PROJECT, COPY_OUT, ERASE, FORCE, PROTECT, Privilege, SET_LIMITS,
+    SHRINK,
 };
-
-/// Something that a request names.
-pub(super) enum Object<'a> {
-    /// An existing volume.
-    Volume(&'a str),
-    /// The name that a volume is going to have.
-    NewName(&'a str),
-    /// A volume in the trash, by name or ID.
-    Trashed(&'a str),
-    Job(JobId),
-    Project(&'a str),
-}
-
-/// Returns the objects that a request names, or `None` if it concerns the whole cluster.
-pub(super) fn objects(request: &AdminRequest) -> Option<Vec<Object<'_>>> {
-    use Object::{NewName, Trashed, Volume};
-    Some(match request {
-        // `Scope::redact` filters the responses.
-        AdminRequest::ClusterStatus
-        | AdminRequest::SettingsGet
-        | AdminRequest::NodeList
-        | AdminRequest::NodeShow { .. }
-        | AdminRequest::DriveList
-        | AdminRequest::Pools(PoolRequest::List)
-        | AdminRequest::Catalog(CatalogRequest::List { .. })
-        | AdminRequest::VolumeList
-        | AdminRequest::TrashList
-        | AdminRequest::JobList
-        | AdminRequest::PolicyList { .. }
-        | AdminRequest::SnapshotList { volume: None } => Vec::new(),
-        AdminRequest::VolumeShow { name }
-        | AdminRequest::VolumeWait { name, .. }
-        | AdminRequest::VolumeResize { name, .. }
-        | AdminRequest::VolumeGrow { name, .. }
-        | AdminRequest::VolumeReconnect { name }
-        | AdminRequest::VolumeMigrate { name, .. }
-        | AdminRequest::VolumeSet { name, .. }
-        | AdminRequest::VolumeDelete { name, .. }
-        | AdminRequest::VolumeAcceptLoss { name, .. }
-        | AdminRequest::VolumeStalePlan { name }
-        | AdminRequest::VolumeAcceptStale { name, .. }
-        | AdminRequest::VolumeVerify { name, .. }
-        | AdminRequest::VolumeSpace { name, .. }
-        | AdminRequest::VolumeFlatten { name }
-        | AdminRequest::VolumeQuota { name, .. }
-        | AdminRequest::Provision { name, .. }
-        | AdminRequest::Pools(PoolRequest::Move { name, .. })
-        | AdminRequest::Catalog(
-            CatalogRequest::Configure { name, .. } | CatalogRequest::Properties { name },
-        )
-        | AdminRequest::PolicyAttach { volume: name, .. }
-        | AdminRequest::PolicyDetach { volume: name, .. }
-        | AdminRequest::SnapshotList { volume: Some(name) } => vec![Volume(name)],
-        AdminRequest::VolumeRollback { name, .. }
-        | AdminRequest::SnapshotShow { name }
-        | AdminRequest::SnapshotDelete { name }
-        | AdminRequest::SnapshotRename { name, .. }
-        | AdminRequest::SnapshotProtect { name, .. }
-        | AdminRequest::SnapshotLabel { name, .. } => vec![Volume(&name.volume)],
-        AdminRequest::SnapshotCreate { items, .. } => {
-            items.iter().map(|item| Volume(&item.name.volume)).collect()
-        }
-        AdminRequest::VolumeCreate { name, .. } => vec![NewName(name)],
-        AdminRequest::VolumeRename { name, to } => vec![Volume(name), NewName(to)],
-        AdminRequest::VolumeClone { source, name, .. } => vec![Volume(source), NewName(name)],
-        AdminRequest::VolumeRestore { name, to: Some(to) } => vec![Trashed(name), NewName(to)],
-        AdminRequest::VolumeRestore { name, to: None } | AdminRequest::VolumePurge { name } => {
-            vec![Trashed(name)]
-        }
-        AdminRequest::JobShow { job } | AdminRequest::JobCancel { job } => vec![Object::Job(*job)],
-        AdminRequest::Catalog(CatalogRequest::Define { owner: Owner::Project, name, .. }) => {
-            vec![Object::Project(name)]
-        }
-        AdminRequest::Backups(request) => match &request.call {
-            // The handler filters the response.
-            Call::ListBackups(_) => Vec::new(),
-            Call::StartBackup(request) => request.volumes.iter().map(|name| Volume(name)).collect(),
-            Call::StartRestore(request) => vec![NewName(&request.name)],
-            Call::CancelJob(request) => vec![Object::Job(JobId(request.id))],
-            _ => return None,
-        },
-        _ => return None,
-    })
-}
 
 /// Returns the actions that the request's options amount to, beyond the call itself.
 pub(super) fn privileges(state: &MetaState, request: &AdminRequest) -> impl Iterator<Item = Privilege> {
@@ -128,21 +42,22 @@ pub(super) fn privileges(state: &MetaState, request: &AdminRequest) -> impl Iter
     };
     let copies_out = matches!(request, AdminRequest::VolumeClone { source, name, .. }
         if project_of(source).is_some_and(|project| project_of(name) != Some(project)));
-    let reserved = sets_reserved_label(request).then_some(SET_RESERVED_LABELS);
-    [uses_force.then_some(FORCE), other, copies_out.then_some(COPY_OUT), reserved].into_iter().flatten()
+    let marks = changes_marks(request).then_some(CHANGE_MARKS);
+    [uses_force.then_some(FORCE), other, copies_out.then_some(COPY_OUT), marks].into_iter().flatten()
 }
 
-fn sets_reserved_label(request: &AdminRequest) -> bool {
-    let labels = match request {
-        AdminRequest::SnapshotCreate { labels, .. } | AdminRequest::SnapshotLabel { set: labels, .. } => {
-            labels
-        }
+fn changes_marks(request: &AdminRequest) -> bool {
+    let (set, removed) = match request {
+        AdminRequest::SnapshotCreate { labels, .. } => (labels, None),
+        AdminRequest::SnapshotLabel { set, remove, .. } => (set, Some(remove)),
         AdminRequest::VolumeCreate { config, .. }
         | AdminRequest::VolumeClone { config, .. }
-        | AdminRequest::Catalog(CatalogRequest::Configure { config, .. }) => &config.labels,
+        | AdminRequest::Catalog(CatalogRequest::Configure { config, .. }) => {
+            (&config.labels, Some(&config.remove_labels))
+        }
         _ => return false,
     };
-    labels.keys().any(|key| RESERVED_LABELS.iter().any(|prefix| key.starts_with(prefix)))
+    set.keys().chain(removed.into_iter().flatten()).any(|key| schema::marks::is_mark(key))
 }
 
 /// Returns false for a `SetVolume` call, unless it changes only the I/O limits of a volume that the caller `owns`.

@@ -1,7 +1,6 @@
 //! Describes requests for the audit log.
 
-use super::demands::{Object, objects};
-use crate::admin::{AdminRequest, SnapshotName};
+use crate::admin::{AdminRequest, Object, SnapshotName, objects};
 use meta::access::web::WebOp;
 use meta::access::{AccessOp, Applicant};
 use meta::catalog::{CatalogRequest, Config, property};

@@ -7,10 +7,10 @@
 mod demands;
 mod describe;
 
-use crate::admin::AdminRequest;
-use crate::service::Caller;
+use crate::admin::{AdminRequest, Object, objects};
+use crate::ids::Caller;
 use backup::Work;
-use demands::{Object, is_provisioning, objects, privileges, trashed_name, volume_of};
+use demands::{is_provisioning, privileges, trashed_name, volume_of};
 use meta::access::AccessRefusal;
 use meta::catalog::Owner;
 use meta::refusal::{AdminRefusal, ObjectKind};
@@ -91,7 +91,7 @@ impl<'a> Scope<'a> {
             ),
             Object::Job(job) => (self.has_job(state, job), format!("use job {job}")),
             Object::Project(name) => {
-                (self.rights.project.as_deref() == Some(name), format!("change project {name:.200}"))
+                (self.rights.project.as_deref() == Some(name), format!("use project {name:.200}"))
             }
         };
         if is_inside { Ok(()) } else { Err(self.forbid(&action)) }
@@ -113,7 +113,14 @@ impl<'a> Scope<'a> {
     fn has_job(&self, state: &MetaState, job: JobId) -> bool {
         match state.backups().task(job).map(|task| &task.work) {
             Some(Work::Backup(work)) => return work.volumes.iter().all(|name| self.contains(name)),
-            Some(Work::Restore(work)) => return self.contains(&work.volume),
+            Some(Work::Restore(work)) => {
+                // An administrator may restore another project's backup, and the job's texts name its volume.
+                let mut backups =
+                    state.backups().values::<backup::Catalog>().flat_map(|catalog| &catalog.backups);
+                let is_own =
+                    |entry: &backup::CatalogEntry| entry.id == work.backup && self.contains(&entry.volume);
+                return self.contains(&work.volume) && (self.contains(&work.backup) || backups.any(is_own));
+            }
             _ => {}
         }
         state.jobs().get(&job).is_some_and(|job| {

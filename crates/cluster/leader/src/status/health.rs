@@ -93,7 +93,7 @@ impl Service {
             provisioned: totals.provisioned,
             resync_left: totals.left,
             resync_rate: totals.rate,
-            rebuild_pace: state.settings().rebuild_pace().as_str().to_owned(),
+            rebuild_pace: v1::RebuildPace::from(state.settings().rebuild_pace()).into(),
             rebuild_share_percent: self.rebuild_share_percent(state).unwrap_or(0).into(),
             // metad adds the state of the Raft group.
             ..Default::default()

@@ -13,9 +13,9 @@ pub(super) mod resyncs;
 mod slices;
 
 use crate::admin::AdminRequest;
+use crate::lookup::{find_node, find_snapshot, find_volume};
 use crate::planner::capacity::Branches;
 use crate::policy::{policy_label, policy_names};
-use crate::requests::{find_node, find_snapshot, find_volume};
 use crate::service::Service;
 use meta::chunks::Chunks;
 use meta::model::{Branch, Job, JobKind, JobState, Phase, SnapshotState};
@@ -26,6 +26,7 @@ use meta::state::survey::{Fault, Survey};
 use meta::{AdminResponse, MetaState, total};
 use proto::control::{JobBlocker, SessionKind, SessionState, SessionStatus};
 use proto::{BranchId, DriveId, Generation, JobId, NodeId, Span, VolumeId};
+use schema::marks;
 use schema::v1::{self, DriveState, VolumeState, WaitFor};
 
 impl Service {
@@ -168,7 +169,7 @@ impl Service {
             bad_blocks: self.bad_blocks_on(state, id).iter().map(|d| u64::from(d.blocks)).sum(),
             scrub_percent: self.liveness.drive(drive.node, id).map(|s| s.scrub_percent.into()),
             pool: state.pool_of(id).to_owned(),
-            media: state.media_of(id).map(|media| media.to_string()).unwrap_or_default(),
+            media: state.media_of(id).map(v1::Media::from).unwrap_or_default().into(),
             slices: Vec::new(),
         }
     }
@@ -303,7 +304,8 @@ impl Service {
             publication: state.publication(id).map(publication),
             retired_name: state.retired_name(id).unwrap_or_default().into(),
             class: state.class_of(id).unwrap_or_default().into(),
-            labels: state.catalog_entry(id).map(|entry| entry.labels.clone()).unwrap_or_default(),
+            labels: state.catalog_entry(id).map(|entry| marks::labels(&entry.labels)).unwrap_or_default(),
+            marks: state.catalog_entry(id).and_then(|entry| marks::decode(&entry.labels)),
             // metad adds this from the nodes' reports.
             used: None,
             bad_blocks: self.bad_block_count(state, volume.branch),
@@ -407,7 +409,8 @@ pub(crate) fn snapshot_view(state: &MetaState, key: (BranchId, Generation)) -> O
         sealed: s.state == SnapshotState::Sealed,
         created_ms: s.created_ms,
         group: s.group.map_or(0, |g| g.0),
-        labels: s.labels.clone(),
+        labels: marks::labels(&s.labels),
+        marks: marks::decode(&s.labels),
         protect_until_ms: s
             .protected_until(state.header().clock.wall_ms(), state.uptime_ms())
             .unwrap_or(s.protect_until_ms),
@@ -517,7 +520,8 @@ pub(crate) fn volume_line(state: &MetaState, id: VolumeId) -> v1::VolumeSummary 
             attaches_ms: activity.attaches_ms,
         }),
         class: state.class_of(id).unwrap_or_default().into(),
-        labels: state.catalog_entry(id).map(|entry| entry.labels.clone()).unwrap_or_default(),
+        labels: state.catalog_entry(id).map(|entry| marks::labels(&entry.labels)).unwrap_or_default(),
+        marks: state.catalog_entry(id).and_then(|entry| marks::decode(&entry.labels)),
         published_to: state.publication(id).into_iter().flat_map(|publication| publication.hosts).collect(),
         retired_name: state.retired_name(id).unwrap_or_default().into(),
     }
@@ -533,7 +537,7 @@ fn events(state: &MetaState, after: u64, limit: usize) -> Vec<v1::Event> {
             number: *number,
             time_ms: e.at_ms,
             severity: e.kind.severity().into(),
-            kind: e.kind.name().to_owned(),
+            kind: v1::EventKind::from(&e.kind).into(),
             text: e.kind.to_string(),
             caller: e.caller.clone().unwrap_or_default(),
         })
@@ -613,7 +617,10 @@ pub(crate) fn job_message(id: JobId, job: &Job) -> v1::Job {
 
 /// Returns a volume's hold without its ticket.
 fn hold(state: &MetaState, volume: VolumeId) -> Option<v1::Hold> {
-    state.hold(volume).map(|hold| v1::Hold { kind: hold.kind.clone(), reason: hold.reason.clone() })
+    state.hold(volume).map(|hold| v1::Hold {
+        kind: hold.kind.parse::<v1::HoldKind>().unwrap_or_default().into(),
+        reason: hold.reason.clone(),
+    })
 }
 
 fn publication(Publication { hosts, read_only, round, claim }: Publication) -> v1::Publication {

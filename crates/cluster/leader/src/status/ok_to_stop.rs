@@ -4,7 +4,7 @@
 //! is not in doubt after a power failure. `ok-to-stop` errs on the side of "no": without a current report, a
 //! replica on another node counts as lost, and one on the node to be stopped counts as needed.
 
-use crate::requests::find_volume;
+use crate::lookup::find_volume;
 use crate::service::Service;
 use meta::MetaState;
 use meta::command::Op;

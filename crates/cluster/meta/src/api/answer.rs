@@ -1,9 +1,9 @@
 //! The result of applying a command.
 
-use crate::api::refusal::AdminRefusal;
 use crate::state::rows::KeyChange;
 use proto::control::MetaResponse;
 use proto::{BranchId, ClusterId, Generation, JobId, NodeId, VolumeId};
+use schema::refusal::AdminRefusal;
 use schema::v1;
 use serde::{Deserialize, Serialize};
 

@@ -8,7 +8,7 @@
 //! get their level in [`Op::level`]. See `docs/internals/compatibility.md`.
 
 use crate::state::access::{AccessEvent, AccessOp, User, UserRole};
-use crate::state::model::{Class, ClassChange, DownCause, Fill, PolicyId, Quota};
+use crate::state::model::{Class, ClassChange, PolicyId, Quota};
 use crate::state::settings::Setting;
 use proto::compat::{Build, FeatureLevel, SUPPORTED};
 use proto::control::{ChunkChange, Corruption, SessionKind, StoredReplica, VolumeRef};
@@ -18,6 +18,7 @@ use proto::{
     MountId, NodeId, ProcessNumber, RequestId, VolumeId,
 };
 use schedule::{Retention, Schedule};
+use schema::event::{DownCause, Fill};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -461,6 +462,9 @@ impl Op {
             Op::SettingSet { setting: Setting::RebuildPace(_) } => FeatureLevel::SHARDS,
             Op::Provision { .. } | Op::Pools(_) => FeatureLevel::PROVISIONING,
             Op::Catalog(op) => op.level(),
+            Op::PolicyCreate { schedules, .. } if schedules.iter().any(Schedule::has_zone) => {
+                FeatureLevel::PROPERTIES
+            }
             Op::Keys(_) | Op::Records(_) => FeatureLevel::PROVISIONING,
             Op::Inventory { branches, .. } if branches.iter().any(|branch| branch.label.key.is_some()) => {
                 FeatureLevel::PROVISIONING

@@ -1,15 +1,12 @@
 //! The types that cross the crate's boundary.
 //!
-//! Applying a [`command::Command`] yields an [`answer::Response`], which may be a [`refusal::AdminRefusal`]. The
+//! Applying a [`command::Command`] yields an [`answer::Response`], which may be a [`schema::refusal::AdminRefusal`]. The
 //! messages exchanged with nodes are defined in [`proto::control`].
 
 pub mod answer;
 pub mod command;
-pub mod refusal;
-pub mod refusal_text;
-pub mod validate;
 
-pub(crate) use proto::text::count as counted;
+pub mod validate;
 
 /// Sums byte counts with saturation, because values reported by nodes must not cause an overflow.
 pub fn total(bytes: impl Iterator<Item = u64>) -> u64 {

@@ -10,21 +10,11 @@ use crate::state::MetaState;
 use crate::state::rows::Key;
 use proto::control::VolumeRef;
 use std::borrow::Cow;
-use std::collections::BTreeMap;
 use std::sync::Arc;
-use tenancy::audit::{Entry, Head, Record};
+use tenancy::audit::{AuditLog, Entry};
 
 /// The number of records that are retained. It is part of the effect of commands, so it must not change.
 pub const RECORDS_MAX: u64 = 50_000;
-
-/// The audit log. Loading does not verify it, so that a damaged log cannot stop the cluster.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct AuditLog {
-    /// The extent of the log and the hash of its last record.
-    pub head: Head,
-    /// The retained records by number. They are shared, because each dry run copies the state.
-    pub records: BTreeMap<u64, Arc<Record>>,
-}
 
 impl Command {
     /// Returns the command without its [`Op::Audited`] wrapper, if it has one.

@@ -3,7 +3,6 @@
 //! The change log lives beside the replicated state. It is neither stored nor compared. A reader that has
 //! fallen too far behind rescans the full state instead.
 
-use crate::state::MetaState;
 use proto::{BranchId, ChunkIndex, DriveId, Epoch, LogIndex, NodeId};
 use std::collections::VecDeque;
 
@@ -46,16 +45,16 @@ pub enum Change {
 /// The most recent changes, in order.
 #[derive(Clone, Debug, Default)]
 pub struct ChangeLog {
-    ring: VecDeque<(LogIndex, Change)>,
+    pub(crate) ring: VecDeque<(LogIndex, Change)>,
     /// The ring contains every change after this index.
-    complete_after: LogIndex,
+    pub(crate) complete_after: LogIndex,
 }
 
 impl ChangeLog {
     pub(crate) fn starting_at(index: LogIndex) -> ChangeLog {
         ChangeLog { ring: VecDeque::new(), complete_after: index }
     }
-    fn push(&mut self, index: LogIndex, record_change: Change) {
+    pub(crate) fn push(&mut self, index: LogIndex, record_change: Change) {
         if self.ring.len() == CHANGES_MAX
             && let Some((dropped, _)) = self.ring.pop_front()
         {
@@ -65,16 +64,9 @@ impl ChangeLog {
     }
 }
 
-impl MetaState {
-    pub(crate) fn record_change(&mut self, record_change: Change) {
-        let index = self.header.applied;
-        self.changelog.push(index, record_change);
-    }
-
-    /// Returns the changes after index `seen`, or `None` if some of them have been evicted.
-    pub fn changes_after(&self, seen: LogIndex) -> Option<impl Iterator<Item = &Change>> {
-        let complete = seen >= self.changelog.complete_after;
-        let first = self.changelog.ring.partition_point(|(index, _)| *index <= seen);
-        complete.then(|| self.changelog.ring.range(first..).map(|(_, change)| change))
+/// All change logs are equal, because they are not part of the replicated state.
+impl PartialEq for ChangeLog {
+    fn eq(&self, _: &ChangeLog) -> bool {
+        true
     }
 }

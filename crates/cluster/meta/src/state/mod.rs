@@ -40,19 +40,17 @@ mod versions;
 
 use crate::api::answer::Outcome;
 use crate::api::command::Command;
-use crate::state::apply::garbage::{GarbageKey, GarbagePage};
-use crate::state::changelog::ChangeLog;
+use crate::state::changelog::{Change, ChangeLog};
 use crate::state::chunks::Chunks;
 use crate::state::dedup::CachedResponse;
-use crate::state::event::EventRecord;
 use crate::state::index::Index;
 use crate::state::model::{
-    Branch, Drive, Header, Job, Node, Policy, PolicyBinding, PolicyId, Quota, Snapshot, Trashed, Volume,
+    Branch, Drive, EventRecord, GarbageKey, GarbagePage, Header, Job, Node, Policy, PolicyBinding, PolicyId,
+    Quota, Snapshot, StalenessPage, Trashed, Volume,
 };
 use crate::state::recovery::Recovery;
 use crate::state::rows::{Key, KeyChange};
 use crate::state::settings::Settings;
-use crate::state::stale::StalenessPage;
 use proto::inventory::BranchInventory;
 use proto::{
     BranchId, ChunkIndex, CommitIndex, Configuration, DriveId, Generation, JobId, LogIndex, NodeId,
@@ -61,7 +59,7 @@ use proto::{
 use std::collections::{BTreeMap, BTreeSet};
 
 /// All cluster metadata, as of one Raft log index.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, PartialEq, Debug, Default)]
 pub struct MetaState {
     pub(crate) header: Header,
     pub(crate) settings: Settings,
@@ -96,7 +94,7 @@ pub struct MetaState {
     pub(crate) removed: BTreeMap<DriveId, u64>,
     access: access::Access,
     web: access::web::Web,
-    audit: audit::AuditLog,
+    audit: tenancy::audit::AuditLog,
     catalog: catalog::Catalog,
     usages: BTreeMap<VolumeId, provisioning::Usage>,
     pools: pools::Pools,
@@ -106,43 +104,6 @@ pub struct MetaState {
     /// The rows changed by the command being applied.
     dirty: BTreeSet<Key>,
     pub(crate) changelog: ChangeLog,
-}
-
-/// Compares the rows and the index. The change log is not part of the replicated state.
-impl PartialEq for MetaState {
-    fn eq(&self, other: &MetaState) -> bool {
-        self.header == other.header
-            && self.settings == other.settings
-            && self.nodes == other.nodes
-            && self.drives == other.drives
-            && self.volumes == other.volumes
-            && self.trash == other.trash
-            && self.policies == other.policies
-            && self.policy_bindings == other.policy_bindings
-            && self.quotas == other.quotas
-            && self.branches == other.branches
-            && self.chunks == other.chunks
-            && self.staleness == other.staleness
-            && self.garbage == other.garbage
-            && self.responses == other.responses
-            && self.events == other.events
-            && self.snapshots == other.snapshots
-            && self.pending_lists == other.pending_lists
-            && self.jobs == other.jobs
-            && self.recovery == other.recovery
-            && self.frozen == other.frozen
-            && self.found == other.found
-            && self.removed == other.removed
-            && self.access == other.access
-            && self.web == other.web
-            && self.audit == other.audit
-            && self.catalog == other.catalog
-            && self.usages == other.usages
-            && self.pools == other.pools
-            && self.keys == other.keys
-            && self.records == other.records
-            && self.index == other.index
-    }
 }
 
 impl MetaState {
@@ -311,5 +272,19 @@ impl MetaState {
     /// Returns the node's name for messages, or its ID if the node is unknown.
     pub fn node_name(&self, node: NodeId) -> String {
         self.nodes.get(&node).map_or_else(|| node.to_string(), |n| n.name.clone())
+    }
+}
+
+impl MetaState {
+    pub(crate) fn record_change(&mut self, record_change: Change) {
+        let index = self.header.applied;
+        self.changelog.push(index, record_change);
+    }
+
+    /// Returns the changes after index `seen`, or `None` if some of them have been evicted.
+    pub fn changes_after(&self, seen: LogIndex) -> Option<impl Iterator<Item = &Change>> {
+        let complete = seen >= self.changelog.complete_after;
+        let first = self.changelog.ring.partition_point(|(index, _)| *index <= seen);
+        complete.then(|| self.changelog.ring.range(first..).map(|(_, change)| change))
     }
 }

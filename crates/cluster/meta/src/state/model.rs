@@ -4,18 +4,21 @@
 //! All fields that end in `_ms` and denote a point in time are Unix milliseconds, except that those ending
 //! in `uptime_ms` are values of [`MetaState::uptime_ms`](crate::MetaState::uptime_ms).
 
+pub use schema::event::{DownCause, Fill};
+
 use crate::state::clock::ClusterClock;
 use proto::compat::{Build, FeatureLevel};
 use proto::control::{SessionKind, SessionSettings};
 use proto::limits::{COPIES_DEFAULT, min_in_sync_default};
 use proto::{
-    BranchId, ClusterId, DriveId, Epoch, Generation, Geometry, Level, LogIndex, MountId, NodeId,
-    ProcessNumber, VolumeId,
+    BranchId, ChunkIndex, ClusterId, ConfigNumber, DriveId, Epoch, Generation, Geometry, Incarnation, Level,
+    LogIndex, MountId, NodeId, ProcessNumber, VolumeId,
 };
 use schedule::{Retention, Schedule};
+use schema::event::EventKind;
 use schema::v1;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The cluster identity and all ID counters. This single row is rewritten by every command.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -62,17 +65,6 @@ pub struct Cluster {
     pub name: String,
     /// When the cluster was initialized.
     pub created_ms: u64,
-}
-
-/// The reason why a node was marked down.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
-pub enum DownCause {
-    /// The leader received no heartbeat for the whole `node_dead` timeout.
-    NoHeartbeat,
-    /// The node reaches fewer than half of its peers over the data network.
-    Isolated,
-    /// blockd was shut down cleanly.
-    Stopped,
 }
 
 /// A machine that runs blockd.
@@ -148,17 +140,6 @@ pub struct Drive {
     pub fill: Option<(Fill, u64)>,
     /// When the drive was added.
     pub added_ms: u64,
-}
-
-/// The usage level of a drive, relative to the thresholds in [`Settings`](crate::Settings).
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
-pub enum Fill {
-    /// At or above `warn_percent`.
-    Warn,
-    /// At or above `critical_percent`.
-    Critical,
-    /// At or above `full_percent`. Guest writes cannot allocate space on the drive.
-    Full,
 }
 
 /// The replication settings of a volume.
@@ -675,4 +656,36 @@ pub struct DriveLocation {
     pub node: NodeId,
     /// The drive's cluster-wide ID.
     pub drive: DriveId,
+}
+
+/// A drive, a branch and a chunk page. Grouping by page keeps the rows small.
+pub(crate) type GarbageKey = (DriveId, BranchId, u32);
+
+pub(crate) type GarbagePage = BTreeSet<(ChunkIndex, Incarnation)>;
+
+/// The state of a branch at the moment when one of its replicas left the in-sync set.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct Staleness {
+    /// The last configuration in which the replica is known to have been in-sync. It orders a chunk's stale replicas.
+    pub(crate) configuration: ConfigNumber,
+    /// The time in Unix milliseconds, if known.
+    pub(crate) since_ms: Option<u64>,
+    /// The replica holds all generations below this one completely.
+    pub(crate) unsealed: Generation,
+    /// Whether the branch still read its absent blocks from a parent.
+    pub(crate) parent_linked: bool,
+}
+
+/// The records of one page of chunks.
+pub(crate) type StalenessPage = BTreeMap<(ChunkIndex, Incarnation), Staleness>;
+
+/// One entry of the event log.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct EventRecord {
+    /// When the event happened, in Unix milliseconds.
+    pub at_ms: u64,
+    /// The event and its details.
+    pub kind: EventKind,
+    /// Who requested the change, or `None` if the cluster acted by itself.
+    pub caller: Option<String>,
 }

@@ -1,14 +1,14 @@
 //! Cluster-wide settings. They are replicated through Raft and changed with `blockctl cluster config set`.
 
-use crate::api::refusal::AdminRefusal;
-use crate::state::model::Fill;
 use proto::Span;
 use proto::limits::{
     DOWN_OUT_DEFAULT, FULL_PERCENT_DEFAULT, HEARTBEAT_INTERVAL, NODE_DEAD_TIMEOUT, SCRUB_DEFAULT,
 };
-use proto::text::{format_duration, parse_duration};
+use proto::text::{format_ms, parse_duration};
+use schema::event::Fill;
+use schema::refusal::AdminRefusal;
+use schema::v1;
 use serde::{Deserialize, Serialize};
-use std::time::Duration;
 
 /// The current values of all settings.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -72,13 +72,14 @@ pub enum RebuildPace {
 impl RebuildPace {
     /// All paces, from the slowest to the fastest.
     pub const ALL: [RebuildPace; 3] = [RebuildPace::Gentle, RebuildPace::Balanced, RebuildPace::Urgent];
+}
 
-    /// Returns the word under which administrators know the pace.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            RebuildPace::Gentle => "gentle",
-            RebuildPace::Balanced => "balanced",
-            RebuildPace::Urgent => "urgent",
+impl From<RebuildPace> for v1::RebuildPace {
+    fn from(pace: RebuildPace) -> Self {
+        match pace {
+            RebuildPace::Gentle => Self::Gentle,
+            RebuildPace::Balanced => Self::Balanced,
+            RebuildPace::Urgent => Self::Urgent,
         }
     }
 }
@@ -143,7 +144,8 @@ impl Setting {
     pub fn parse(key: &str, value: &str) -> Result<Setting, AdminRefusal> {
         let bad_word = || AdminRefusal::BadSwitch { key: key.to_owned(), value: value.to_owned() };
         if key == REBUILD_PACE {
-            let pace = RebuildPace::ALL.into_iter().find(|pace| pace.as_str() == value);
+            let pace =
+                RebuildPace::ALL.into_iter().find(|pace| v1::RebuildPace::from(*pace).to_string() == value);
             return pace.map(Setting::RebuildPace).ok_or_else(bad_word);
         }
         if [AUTO_BALANCE, AUTO_VOTERS, HOLD_LEVEL].contains(&key) {
@@ -214,7 +216,7 @@ impl Setting {
             Setting::AutoBalance(on) | Setting::AutoVoters(on) | Setting::HoldLevel(on) => {
                 if on { "on" } else { "off" }.to_owned()
             }
-            Setting::RebuildPace(pace) => pace.as_str().to_owned(),
+            Setting::RebuildPace(pace) => v1::RebuildPace::from(pace).to_string(),
         }
     }
 }
@@ -290,19 +292,9 @@ impl Settings {
     }
 }
 
-/// Returns the words that a setting accepts, as a phrase, and one of them as an example.
-pub(crate) fn choices(key: &str) -> (&'static str, &'static str) {
-    if key == REBUILD_PACE { ("gentle, balanced or urgent", "balanced") } else { ("on or off", "on") }
-}
-
 /// Parses a duration into milliseconds. Returns `None` if it is malformed or overflows.
 fn parse_ms(text: &str) -> Option<u64> {
     parse_duration(text).ok()?.as_millis().try_into().ok()
-}
-
-/// Formats a duration given in milliseconds.
-pub(crate) fn format_ms(ms: u64) -> String {
-    format_duration(Duration::from_millis(ms))
 }
 
 #[cfg(test)]
@@ -327,7 +319,7 @@ mod tests {
         for setting in RebuildPace::ALL.map(Setting::RebuildPace) {
             assert_eq!(Setting::parse(setting.key(), &setting.format_value()), Ok(setting));
         }
-        let remedy = Setting::parse("rebuild_pace", "on").unwrap_err().remedy();
+        let remedy = Setting::parse("rebuild_pace", "on").unwrap_err().failure().fix;
         assert_eq!(remedy, "blockctl cluster config set rebuild_pace=balanced");
     }
 

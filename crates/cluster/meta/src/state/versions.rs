@@ -4,14 +4,14 @@
 //! both commands, so a node that is downgraded during a raise either prevents the raise or is refused.
 
 use crate::api::answer::AdminResponse;
-use crate::api::refusal::{AdminRefusal, ObjectKind};
 use crate::state::MetaState;
 use crate::state::apply::Decision;
 use crate::state::changelog::Change;
-use crate::state::event::EventKind;
 use crate::state::rows::Key;
 use proto::NodeId;
 use proto::compat::{Build, FeatureLevel};
+use schema::event::EventKind;
+use schema::refusal::{AdminRefusal, ObjectKind};
 
 impl MetaState {
     /// Returns the feature level up to which formats may be used.

@@ -633,7 +633,7 @@ fn random_histories_cover_the_important_events() {
     for _ in 0..300 {
         let steps = prop::collection::vec(step(), 60..80).new_tree(&mut runner).expect("a history").current();
         for e in run_history(steps).state.events().values() {
-            *counts.entry(e.kind.name().to_owned()).or_default() += 1;
+            *counts.entry(schema::v1::EventKind::from(&e.kind).to_string()).or_default() += 1;
         }
     }
     let wanted = [

@@ -13,8 +13,10 @@ pub use verify::{Defect, Verifier};
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
+use std::sync::Arc;
 
 /// The result of an action that has succeeded.
 pub const OK: &str = "ok";
@@ -138,6 +140,15 @@ impl FromStr for Head {
         };
         parse().ok_or("expected FIRST-LAST:HASH, as `audit export` and `audit verify` print it")
     }
+}
+
+/// The audit log. Loading does not verify it, so that a damaged log cannot stop the cluster.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct AuditLog {
+    /// The extent of the log and the hash of its last record.
+    pub head: Head,
+    /// The retained records by number. They are shared, because each dry run copies the state.
+    pub records: BTreeMap<u64, Arc<Record>>,
 }
 
 #[cfg(test)]

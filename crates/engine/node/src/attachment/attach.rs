@@ -8,8 +8,9 @@
 //! between.
 
 use super::remote::{Departure, Remote};
-use super::{Attachment, AttachmentId, Attachments, Context, Phase};
+use super::{Attachment, Attachments, Context, Phase};
 use crate::event::ExportError;
+use crate::ids::AttachmentId;
 use crate::metad::{Purpose, RESEND_INTERVAL, RETRY_INTERVAL};
 use crate::status::{PendingAttachment, describe_refusal};
 use proto::bugs::Bug;

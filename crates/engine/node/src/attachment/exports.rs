@@ -6,8 +6,9 @@
 //! A client that reconnects *resumes*: its export waits like a new one, but is checked and broken like an open one.
 
 use super::requests::{PendingRequest, Requester};
-use super::{Attachment, AttachmentId, Attachments, Context, Phase, remote};
+use super::{Attachment, Attachments, Context, Phase, remote};
 use crate::event::{Effect, ExportError, ExportInfo, ResumePoint};
+use crate::ids::AttachmentId;
 use crate::outbox::Outbox;
 use proto::control::{SessionKind, VolumeRef};
 use proto::limits::EXPORT_OPEN_TIMEOUT;

@@ -3,25 +3,9 @@
 //! Each of them numbers its requests from 1. The instance's tag is added to every token on the wire (see
 //! [`crate::token`]), so that a late reply to a closed session cannot reach the next session of the same branch.
 
-use super::AttachmentId;
-use crate::token::{INSTANCE_SHIFT, INSTANCE_TAG_MAX};
+use crate::ids::{AttachmentId, Instance};
+use crate::token::INSTANCE_SHIFT;
 use proto::Map;
-
-/// Identifies one session or snapshot reader within this process.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub(crate) struct Instance(u32);
-
-impl Instance {
-    fn tag(self) -> u64 {
-        u64::from(self.0) & INSTANCE_TAG_MAX
-    }
-
-    /// Converts the instance's own token to a wire token. Token 0 expects no reply and stays 0.
-    pub fn wire_token(self, token: u64) -> u64 {
-        assert!(token >> INSTANCE_SHIFT == 0, "a session sends fewer than 2^48 requests");
-        if token == 0 { 0 } else { self.tag() << INSTANCE_SHIFT | token }
-    }
-}
 
 /// The running instances.
 #[derive(Default)]

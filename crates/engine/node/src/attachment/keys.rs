@@ -6,8 +6,9 @@
 //!
 //! A maintenance session starts without keys, and gets them only if a job has to read or write the volume's data.
 
-use super::{Attachment, AttachmentId, Attachments, Context, Phase};
+use super::{Attachment, Attachments, Context, Phase};
 use crate::event::ExportError;
+use crate::ids::AttachmentId;
 use crate::metad::{Purpose, RETRY_INTERVAL};
 use proto::control::{MetaRefusal, MetaRequest, MetaResponse};
 use proto::keys::BranchKeys;

@@ -41,12 +41,13 @@ mod session;
 mod stalls;
 mod verify;
 
+pub(crate) use crate::ids::Instance;
 pub(crate) use context::Context;
-pub(crate) use instances::Instance;
 pub(crate) use verify::Verifications;
 
 use crate::deadline::EarliestDeadline;
 use crate::event::ExportError;
+use crate::ids::AttachmentId;
 use crate::outbox::Outbox;
 use crate::status::PendingAttachment;
 use assignments::Assignments;
@@ -71,10 +72,6 @@ const COALESCE_TIMERS_FROM: usize = 16;
 /// How late timers may then run: this much per attachment, up to half of a session's tick.
 const SLACK_PER_ATTACHMENT: Span = Span::micros(200);
 const SLACK_MAX: Span = Span::millis(25);
-
-/// Identifies an attachment. Ids are not reused.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub(crate) struct AttachmentId(u32);
 
 /// How an attachment is currently served.
 #[expect(clippy::large_enum_variant, reason = "nearly all attachments are in the largest variant")]

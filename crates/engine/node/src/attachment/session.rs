@@ -7,8 +7,9 @@
 use super::attach::Attaching;
 use super::exports::{self, Export};
 use super::requests::PendingRequest;
-use super::{Attachment, AttachmentId, Attachments, Context, Instance, Phase, Verifications};
+use super::{Attachment, Attachments, Context, Instance, Phase, Verifications};
 use crate::event::{ExportInfo, Notice, ResumePoint};
+use crate::ids::AttachmentId;
 use crate::metad::Purpose;
 use crate::outbox::{Outbox, Task};
 use crate::peer::{Endpoint, Leases};

@@ -13,8 +13,9 @@ mod peers;
 mod serve;
 mod shutdown;
 
-use crate::attachment::{AttachmentId, Attachments, Context, Instance, Verifications};
+use crate::attachment::{Attachments, Context, Instance, Verifications};
 use crate::event::{Effect, Event, NodeParams};
+use crate::ids::AttachmentId;
 use crate::metad::MetadClient;
 use crate::outbox::{Outbox, Task};
 use crate::peer::{Endpoints, FairShare, Leases, Links, Origin};

@@ -3,8 +3,9 @@
 //! A store knows the sender of a request only as an opaque [`Source`]. Sources are never reused, so a reply for
 //! a connection or session that has closed is dropped instead of reaching its successor.
 
-use crate::attachment::{AttachmentId, Instance};
+use crate::attachment::Instance;
 use crate::event::LinkId;
+use crate::ids::AttachmentId;
 use proto::Map;
 use store::Source;
 

@@ -8,6 +8,7 @@
 
 use super::drive::Drive;
 use crate::event::{DriveParams, Effect, NodeParams};
+use crate::ids::DriveIndex;
 use crate::metad::MetadClient;
 use crate::outbox::Outbox;
 use crate::peer::Leases;
@@ -20,10 +21,6 @@ use proto::{BranchId, DriveId, LogIndex, Map, NodeId, Refusal, RetentionList, Sp
 use std::collections::{BTreeMap, BTreeSet};
 use store::event::{Failure, MountInfo};
 use store::{MountParams, Source, Store};
-
-/// The position of a drive in [`Drives`]. It stays valid for the life of the process.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) struct DriveIndex(usize);
 
 /// All drives that have been added, including failed and closed ones.
 pub(crate) struct Drives {

@@ -6,7 +6,8 @@ mod drives;
 mod resync;
 mod usage;
 
+pub(crate) use crate::ids::DriveIndex;
 pub(crate) use corruption::CorruptionReporter;
-pub(crate) use drives::{DriveIndex, Drives};
+pub(crate) use drives::Drives;
 pub(crate) use resync::{Output as ResyncOutput, Resyncs};
 pub(crate) use usage::UsageScans;

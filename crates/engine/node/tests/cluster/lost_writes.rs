@@ -2,10 +2,10 @@
 
 use super::*;
 use leader::AdminRequest;
+use medium::Medium;
 use meta::AdminResponse;
 use proto::RequestId;
 use schema::v1::Health;
-use store::medium::Medium;
 
 const EXTENT: u64 = 65_536;
 const NODES: [u32; 3] = [1, 2, 3];

@@ -15,12 +15,12 @@ use crate::ids::{PhysicalExtent, ReplicaIndex};
 use crate::journal::overlay::Content;
 use crate::read::ResolvedBlock;
 use crate::space::table::TableEntry;
-use crate::state::Disk;
+use crate::state::{BlockAddress, Disk};
 use proto::control::BadBlockCount;
 use proto::message::{BadBlock, BlockState, Reply, ReplyFrame, View};
 use proto::record::Checksum;
 use proto::{BranchId, Span, Time};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 /// Maximum bad blocks tracked. Later reads or scrub passes find any others again.
 const MAX_TRACKED: usize = 16_384;
@@ -31,37 +31,6 @@ const INITIAL_BACKOFF: Span = Span::secs(10);
 const MAX_BACKOFF: Span = Span::secs(3600);
 /// The delay before a block is reported again after its repair collided with a write to the same extent.
 const REPAIR_RETRY_DELAY: Span = Span::millis(50);
-
-/// A physical extent, and the index of a block within it.
-type BlockAddress = (PhysicalExtent, u32);
-
-/// The blocks that are known to be corrupt. Code that overwrites or frees a block must remove it here.
-#[derive(Default)]
-pub(crate) struct BadBlocks {
-    blocks: BTreeSet<BlockAddress>,
-}
-
-impl BadBlocks {
-    pub fn len(&self) -> usize {
-        self.blocks.len()
-    }
-
-    pub fn iter(&self) -> impl Iterator<Item = BlockAddress> {
-        self.blocks.iter().copied()
-    }
-
-    pub fn remove(&mut self, physical: PhysicalExtent, block: u32) {
-        if !self.blocks.is_empty() {
-            self.blocks.remove(&(physical, block));
-        }
-    }
-
-    pub fn remove_extent(&mut self, physical: PhysicalExtent) {
-        if !self.blocks.is_empty() {
-            self.blocks.retain(|(extent, _)| *extent != physical);
-        }
-    }
-}
 
 /// The schedule for repeating the report about one branch.
 #[derive(Clone, Copy)]

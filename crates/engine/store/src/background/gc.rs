@@ -19,9 +19,9 @@ use crate::context::{Context, Phase};
 use crate::format::entry::DROP_EXTENTS;
 use crate::ids::{PhysicalExtent, ReplicaIndex};
 use crate::read::{Purpose, ReadJob, Reader};
-use crate::replica::records::{Records, Replica};
+use crate::replica::records::{GcSchedule, Records, Replica};
 use crate::space::allocator::Allocator;
-use crate::space::table::{Allocation, ExtentIndex};
+use crate::space::table::Allocation;
 use crate::state::Disk;
 use crate::write::op::Completion;
 use proto::bugs::Bug;
@@ -45,54 +45,6 @@ const MAX_MERGES: usize = 8;
 const MAX_MERGES_UNDER_LOAD: usize = 1;
 /// Guests count as active for this long after their last read or write.
 const GUEST_ACTIVITY: Span = Span::millis(10);
-
-/// The logical extents of one replica that the collector has yet to examine.
-#[derive(Default, Clone, Debug)]
-pub struct GcSchedule {
-    /// All extents from this one on are scheduled.
-    scan_from: Option<u32>,
-    /// A bitmap of individually scheduled extents.
-    words: Vec<u64>,
-    /// True if the replica is in the collector's queue.
-    queued: bool,
-}
-
-impl GcSchedule {
-    fn insert(&mut self, extent: u32) {
-        let word = (extent / 64) as usize;
-        if word >= self.words.len() {
-            self.words.resize(word + 1, 0);
-        }
-        self.words[word] |= 1 << (extent % 64);
-    }
-
-    fn is_empty(&self) -> bool {
-        self.scan_from.is_none() && self.words.is_empty()
-    }
-
-    /// Removes and returns up to `limit` extents, the individually scheduled ones first.
-    fn take(&mut self, index: &ExtentIndex, limit: usize) -> Vec<u32> {
-        let mut taken = Vec::new();
-        while taken.len() < limit
-            && let Some(word) = self.words.last_mut()
-        {
-            if *word == 0 {
-                self.words.pop();
-                continue;
-            }
-            let bit = word.trailing_zeros();
-            *word &= *word - 1;
-            taken.push(u32::try_from(self.words.len() - 1).expect("within a chunk") * 64 + bit);
-        }
-        if taken.len() < limit
-            && let Some(from) = self.scan_from
-        {
-            taken.extend(index.range(from, u32::MAX).map(|(extent, _)| extent).take(limit - taken.len()));
-            self.scan_from = taken.last().filter(|_| taken.len() == limit).map(|extent| extent + 1);
-        }
-        taken
-    }
-}
 
 /// The other parts of the store that a merge needs.
 pub(crate) struct MergeDeps<'a> {

@@ -18,12 +18,12 @@
 use crate::context::Context;
 use crate::event::Source;
 use crate::format::entry::{self, FetchMasks};
-use crate::ids::{PhysicalExtent, ReplicaIndex};
+use crate::ids::{LockId, PhysicalExtent, ReplicaIndex};
 use crate::read::{Purpose, ReadJob, ResolvedBlock};
 use crate::space::allocator::Allocator;
 use crate::space::table::Allocation;
 use crate::state::Disk;
-use crate::write::intake::{ExtentRange, LockId};
+use crate::write::intake::ExtentRange;
 use crate::write::op::{Completion, Op};
 use proto::limits::BLOCKS_PER_EXTENT;
 use proto::message::BlockState;

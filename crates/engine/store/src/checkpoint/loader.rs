@@ -5,12 +5,11 @@
 //! reported for repair instead of being copied to the data zone.
 
 use crate::background::bad_blocks::BadBlockReporter;
-use crate::context::{Context, Job};
+use crate::context::{Context, Job, PendingLoad};
 use crate::event::{Failure, IoOp, IoResult};
 use crate::ids::BlockRef;
-use crate::journal::overlay::{Block, Content};
+use crate::journal::overlay::Content;
 use crate::read::MEDIA_ERRORS;
-use crate::state::Disk;
 use proto::Payload;
 use proto::record::Checksum;
 use std::collections::{BTreeMap, VecDeque};
@@ -21,22 +20,6 @@ const MAX_READ_PAGES: u64 = 256;
 const QUEUE_DEPTH: usize = 2;
 /// How often an unreadable block is retried before it counts as bad.
 const MAX_RETRIES: u8 = 3;
-
-/// A block that has yet to be read.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct PendingLoad {
-    position: u64,
-    at: BlockRef,
-    /// Failed reads so far. After the first failure the block is read on its own.
-    failures: u8,
-}
-
-impl PendingLoad {
-    /// Returns the block, unless it has been overwritten or marked as bad since it was queued.
-    fn block<'a>(&self, disk: &'a Disk) -> Option<&'a Block> {
-        disk.current_block(self.at).filter(|block| block.content == Content::Data)
-    }
-}
 
 /// Loads and holds one slice of the journal.
 #[derive(Default)]

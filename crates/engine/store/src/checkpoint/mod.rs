@@ -23,6 +23,7 @@ use crate::format::page::{
     PageHeader, RECORDS_PER_PAGE, RECORDS_PER_PAGE_U32, RawExtent, TABLE_PER_PAGE, TABLE_PER_PAGE_U32, Zone,
     put_extent, put_slot, seal_page,
 };
+use crate::format::superblock::Superblock;
 use crate::ids::{BlockRef, PhysicalExtent, SlotIndex};
 use crate::space::table::Allocation;
 use crate::state::Disk;
@@ -327,6 +328,46 @@ fn fill_table_page(disk: &Disk, page: u32, buffer: &mut PageBuf) {
                 ..zerocopy::FromZeros::new_zeroed()
             };
             put_extent(buffer, index, &raw);
+        }
+    }
+}
+
+impl Context {
+    /// Submits a superblock update, consisting of `change` and the current values of all progress fields.
+    pub fn write_superblock(&mut self, scrub_position: u32, change: impl FnOnce(&mut Superblock)) {
+        let Disk { superblock: state, journal, table_pages, record_pages, .. } = self.disk_mut();
+        assert!(!state.is_writing(), "a superblock update is already in progress");
+        let mut next = state.current.clone();
+        change(&mut next);
+        next.sequence += 1;
+        next.flushed = next.flushed.max(journal.flushed());
+        next.scrub_position = scrub_position;
+        next.page_writes = table_pages.writes() + record_pages.writes();
+        (next.record_end, next.table_end) = (record_pages.end(), table_pages.end());
+        if std::mem::take(&mut state.confirmation_pending) {
+            next.trusted = true;
+            next.confirmed = *next.mounts.last().expect("the history contains this mount");
+        }
+        state.update = Some((next, None));
+        let op = state.write_op();
+        self.submit(Job::Superblock, op);
+    }
+
+    /// Installs the update if the flush with this `mark` covered it, and releases the ring behind its tail.
+    pub fn on_superblock_flushed(&mut self, mark: u64) {
+        let disk = self.disk_mut();
+        if !matches!(disk.superblock.update, Some((_, Some(stamp))) if stamp <= mark) {
+            return;
+        }
+        let old_tail_seq = disk.superblock.current.tail_seq;
+        disk.superblock.install();
+        let Superblock { tail, tail_seq, tail_chunk, .. } = disk.superblock.current;
+        if tail_seq > old_tail_seq {
+            disk.journal.advance_tail(tail_seq, tail);
+            disk.index.advance_tail(tail_chunk, tail_seq);
+            disk.table.on_tail_moved(tail_seq);
+            let nearly_full = disk.journal.is_nearly_full();
+            self.intake.on_tail_moved(self.now, nearly_full);
         }
     }
 }

@@ -3,7 +3,7 @@
 //! A page pins the journal's tail at the oldest batch whose effect is missing from its flushed copy. Each
 //! page has two copies on the drive, and a write never goes to the newest flushed one.
 
-use crate::recovery::FoundPage;
+use crate::format::page::PageHeader;
 use std::collections::BTreeSet;
 
 /// The state of one page.
@@ -127,6 +127,14 @@ impl Pages {
             .min()
             .unwrap_or(CLEAN)
     }
+}
+
+/// The newest copy of a metadata page. The default describes a page that was never written.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct FoundPage {
+    /// Which copy (0 or 1) is the newest.
+    pub copy: u8,
+    pub header: PageHeader,
 }
 
 #[cfg(test)]

@@ -3,21 +3,19 @@
 //! One update is in progress at a time, and it goes to the copy that is not current. It takes effect in
 //! memory only when it is flushed, because until then a crash would fall back to the previous copy.
 
-use crate::context::{Context, Job};
 use crate::event::IoOp;
 use crate::format::layout::Layout;
 use crate::format::superblock::Superblock;
-use crate::state::Disk;
 
 /// The current superblock and the update in progress.
 pub(crate) struct SuperblockState {
-    current: Superblock,
+    pub(crate) current: Superblock,
     /// The copy (0 or 1) that holds `current`.
     copy: u8,
     /// The next superblock, with its write stamp once the write has completed.
-    update: Option<(Superblock, Option<u64>)>,
+    pub(crate) update: Option<(Superblock, Option<u64>)>,
     /// True if metad has confirmed this mount and no update has recorded that yet.
-    confirmation_pending: bool,
+    pub(crate) confirmation_pending: bool,
 }
 
 impl SuperblockState {
@@ -64,45 +62,5 @@ impl SuperblockState {
     pub fn install(&mut self) {
         (self.current, _) = self.update.take().expect("an update is in progress");
         self.copy = 1 - self.copy;
-    }
-}
-
-impl Context {
-    /// Submits a superblock update, consisting of `change` and the current values of all progress fields.
-    pub fn write_superblock(&mut self, scrub_position: u32, change: impl FnOnce(&mut Superblock)) {
-        let Disk { superblock: state, journal, table_pages, record_pages, .. } = self.disk_mut();
-        assert!(!state.is_writing(), "a superblock update is already in progress");
-        let mut next = state.current.clone();
-        change(&mut next);
-        next.sequence += 1;
-        next.flushed = next.flushed.max(journal.flushed());
-        next.scrub_position = scrub_position;
-        next.page_writes = table_pages.writes() + record_pages.writes();
-        (next.record_end, next.table_end) = (record_pages.end(), table_pages.end());
-        if std::mem::take(&mut state.confirmation_pending) {
-            next.trusted = true;
-            next.confirmed = *next.mounts.last().expect("the history contains this mount");
-        }
-        state.update = Some((next, None));
-        let op = state.write_op();
-        self.submit(Job::Superblock, op);
-    }
-
-    /// Installs the update if the flush with this `mark` covered it, and releases the ring behind its tail.
-    pub fn on_superblock_flushed(&mut self, mark: u64) {
-        let disk = self.disk_mut();
-        if !matches!(disk.superblock.update, Some((_, Some(stamp))) if stamp <= mark) {
-            return;
-        }
-        let old_tail_seq = disk.superblock.current.tail_seq;
-        disk.superblock.install();
-        let Superblock { tail, tail_seq, tail_chunk, .. } = disk.superblock.current;
-        if tail_seq > old_tail_seq {
-            disk.journal.advance_tail(tail_seq, tail);
-            disk.index.advance_tail(tail_chunk, tail_seq);
-            disk.table.on_tail_moved(tail_seq);
-            let nearly_full = disk.journal.is_nearly_full();
-            self.intake.on_tail_moved(self.now, nearly_full);
-        }
     }
 }

@@ -148,22 +148,6 @@ fn first_superblock(params: &FormatParams, layout: Layout) -> Superblock {
     }
 }
 
-impl crate::medium::Medium {
-    /// Formats this medium, which must contain only zeroes.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the medium is too small or too large.
-    pub fn format(&mut self, params: &FormatParams) -> Result<(), LayoutError> {
-        for step in format(params)? {
-            if let FormatStep::Write { offset, bytes } = step {
-                self.put(offset, &bytes);
-            }
-        }
-        Ok(())
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

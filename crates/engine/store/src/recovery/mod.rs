@@ -18,23 +18,23 @@ pub mod decide;
 mod ranges;
 pub mod replay;
 
+use crate::checkpoint::pages::FoundPage;
 use crate::checkpoint::superblock::SuperblockState;
 use crate::context::{Context, Job, Phase};
 use crate::event::{Effect, Failure, IoOp, IoResult, MountInfo, Notice};
 use crate::format::entry::Entry;
 use crate::format::layout::SUPERBLOCK_PAGES;
 use crate::format::page::{
-    PageHeader, RECORDS_PER_PAGE, Slot, Zone, newest_slot, record_page_of, slot_at, table_page_of,
+    RECORDS_PER_PAGE, Slot, Zone, newest_slot, record_page_of, slot_at, table_page_of,
 };
 use crate::format::superblock::{self, Superblock};
 use crate::recovery::chain::{Step, Walk};
 use crate::recovery::decide::{DOUBT, decide};
 use crate::recovery::replay::Replay;
 use crate::state::Disk;
-use crate::store::MountParams;
-use proto::Payload;
 use proto::bugs::Bug;
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT};
+use proto::{ClusterId, MountId, NodeId, Payload, Time};
 
 /// Maximum pages per read of the record or table zone, counting both copies.
 const MAX_ZONE_READ_PAGES: u64 = 512;
@@ -52,14 +52,6 @@ impl OnLoss {
     pub fn report(self, failure: Failure) -> Result<(), Failure> {
         if self == OnLoss::Skip { Ok(()) } else { Err(failure) }
     }
-}
-
-/// The newest copy of a metadata page. The default describes a page that was never written.
-#[derive(Clone, Copy, Default)]
-pub(crate) struct FoundPage {
-    /// Which copy (0 or 1) is the newest.
-    pub copy: u8,
-    pub header: PageHeader,
 }
 
 /// The state of a mount after an I/O has completed.
@@ -441,4 +433,23 @@ impl Recovery {
         }
         cx.emit(Effect::Mounted(Box::new(info)));
     }
+}
+
+/// The parameters for mounting a drive.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct MountParams {
+    /// The current size of the drive in bytes.
+    pub size: u64,
+    /// The kernel's boot id. A change since the last mount means that the drive's cache may have been lost.
+    pub boot_id: [u8; 16],
+    /// The cluster that the drive must belong to.
+    pub cluster: ClusterId,
+    /// The node that the drive must belong to.
+    pub node: NodeId,
+    /// The id of this mount, chosen at random by the caller.
+    pub mount_id: MountId,
+    /// False for a block device that reports no volatile write cache, where completed writes are durable.
+    pub volatile_cache: bool,
+    /// The current time.
+    pub now: Time,
 }

@@ -7,8 +7,7 @@
 //! The mount calls [`Replay::new`], [`Replay::load_table`], [`Replay::select_large_checks`],
 //! [`Replay::verify_large`], [`Replay::run`] and [`Replay::finish`], in that order.
 
-use crate::background::bad_blocks::BadBlocks;
-use crate::checkpoint::pages::Pages;
+use crate::checkpoint::pages::{FoundPage, Pages};
 use crate::checkpoint::superblock::SuperblockState;
 use crate::event::Failure;
 use crate::format::entry::{Entry, ExtentKey, dropped_extents};
@@ -21,13 +20,13 @@ use crate::ids::{BlockRef, PhysicalExtent, ReplicaIndex, SlotIndex, blocks_in};
 use crate::journal::index::Index;
 use crate::journal::overlay::{Block, Content, Overlay};
 use crate::journal::{Batch, Journal};
+use crate::recovery::OnLoss;
 use crate::recovery::chain::{ChainEnd, Link, Walk, block_checksums};
 use crate::recovery::decide::{LARGE, LargeVerdict, decide};
 use crate::recovery::ranges::Ranges;
-use crate::recovery::{FoundPage, OnLoss};
 use crate::replica::records::Records;
 use crate::space::table::{Allocation, Table};
-use crate::state::Disk;
+use crate::state::{BadBlocks, Disk};
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT};
 use proto::record::Checksum;
 use proto::{Generation, Map, Payload, Set, Version};

@@ -5,7 +5,7 @@
 //! queued at the same time. The response is sent once that entry is flushed, except for a configuration
 //! update, which is confirmed when it is written.
 
-use crate::context::{Context, Phase, ReplyTo};
+use crate::context::{Context, Phase};
 use crate::event::{Effect, Source};
 use crate::format::page::{BranchRecord, ReplicaRecord, RetentionRecord};
 use crate::ids::ReplicaIndex;
@@ -14,7 +14,7 @@ use crate::space::table::TableEntry;
 use crate::state::Disk;
 use crate::store::Store;
 use crate::write::intake::BlockedRequest;
-use crate::write::op::{Completion, Deferred, Op};
+use crate::write::op::{Completion, Deferred, Op, ReplyTo};
 use proto::bugs::Bug;
 use proto::control::StoredReplica;
 use proto::limits::{CHUNK_SHIFT_MAX, CHUNK_SHIFT_MIN, NAME_MAX, REPORT_RUNS_MAX};

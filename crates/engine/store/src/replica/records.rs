@@ -4,7 +4,6 @@
 //! at the same time. A second copy of each slot holds the *flushed* state, which is the only state that
 //! record pages may show. Callers decide whether a change is permitted; this module does not.
 
-use crate::background::gc::GcSchedule;
 use crate::event::Source;
 use crate::format::page::{
     BranchRecord, EXTENTS_PER_WINDOW, GENERATIONS_PER_WINDOW, RECORD_SLOT, ReplicaRecord, RetentionWindow,
@@ -717,5 +716,53 @@ impl Records {
         }
         records.free = empty.into_iter().chain(orphans.iter().copied()).rev().collect();
         (records, orphans)
+    }
+}
+
+/// The logical extents of one replica that the collector has yet to examine.
+#[derive(Default, Clone, Debug)]
+pub struct GcSchedule {
+    /// All extents from this one on are scheduled.
+    pub(crate) scan_from: Option<u32>,
+    /// A bitmap of individually scheduled extents.
+    pub(crate) words: Vec<u64>,
+    /// True if the replica is in the collector's queue.
+    pub(crate) queued: bool,
+}
+
+impl GcSchedule {
+    pub(crate) fn insert(&mut self, extent: u32) {
+        let word = (extent / 64) as usize;
+        if word >= self.words.len() {
+            self.words.resize(word + 1, 0);
+        }
+        self.words[word] |= 1 << (extent % 64);
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.scan_from.is_none() && self.words.is_empty()
+    }
+
+    /// Removes and returns up to `limit` extents, the individually scheduled ones first.
+    pub(crate) fn take(&mut self, index: &ExtentIndex, limit: usize) -> Vec<u32> {
+        let mut taken = Vec::new();
+        while taken.len() < limit
+            && let Some(word) = self.words.last_mut()
+        {
+            if *word == 0 {
+                self.words.pop();
+                continue;
+            }
+            let bit = word.trailing_zeros();
+            *word &= *word - 1;
+            taken.push(u32::try_from(self.words.len() - 1).expect("within a chunk") * 64 + bit);
+        }
+        if taken.len() < limit
+            && let Some(from) = self.scan_from
+        {
+            taken.extend(index.range(from, u32::MAX).map(|(extent, _)| extent).take(limit - taken.len()));
+            self.scan_from = taken.last().filter(|_| taken.len() == limit).map(|extent| extent + 1);
+        }
+        taken
     }
 }

@@ -15,12 +15,13 @@
 //!
 //! See `docs/internals/consistency.md#full-drives`.
 
-use crate::context::{Context, ReplyTo};
+use crate::context::Context;
 use crate::event::{Notice, Source};
 use crate::ids::{PhysicalExtent, ReplicaIndex};
 use crate::replica::records::Branch;
 use crate::space::markers::ZeroPlan;
 use crate::state::Disk;
+use crate::write::op::ReplyTo;
 use proto::bugs::Bug;
 use proto::limits::BLOCKS_PER_EXTENT;
 use proto::message::{Reply, Scope, SpaceProbe};

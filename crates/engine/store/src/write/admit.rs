@@ -4,7 +4,7 @@
 //! journal order: a write admitted before a fence precedes the fence in the journal, and so appears in the
 //! fence's report. Large writes and blocked requests have no journal position yet, so a fence cancels them.
 
-use crate::context::{Context, Phase, ReplyTo};
+use crate::context::{Context, Phase};
 use crate::event::Source;
 use crate::ids::{PhysicalExtent, ReplicaIndex};
 use crate::read::ReadJob;
@@ -12,21 +12,12 @@ use crate::space::allocator::{Budget, CreditRequest};
 use crate::space::markers::ZeroPlan;
 use crate::store::Store;
 use crate::write::intake::{BlockedRequest, ExtentRange};
-use crate::write::op::{Completion, Op};
+use crate::write::op::{Completion, Op, ReplyTo, reply_address};
 use proto::bugs::Bug;
 use proto::limits::BLOCKS_PER_EXTENT;
 use proto::message::{Request, RequestFrame, Scope};
 use proto::record::RawRecord;
 use proto::{Generation, Payload, Record, RecordKind, Refusal, Version};
-
-/// Returns the address for the response to a request, and the version that identifies it if it is a write.
-pub(crate) fn reply_address(source: Source, frame: &RequestFrame) -> (ReplyTo, Version) {
-    let version = match &frame.request {
-        Request::Write { record, .. } => record.version,
-        _ => Version::ZERO,
-    };
-    (ReplyTo { source, token: frame.token, branch: frame.scope.branch }, version)
-}
 
 /// Validates a write, discard or repair, and returns the extents that it affects.
 fn check_write(

@@ -16,7 +16,7 @@
 //! may be lost in a power failure until the drive has been flushed. A write-through drive is the exception, and
 //! marks its acknowledgements as durable.
 
-use crate::context::{Context, Job, Phase, ReplyTo};
+use crate::context::{Context, Job, Phase};
 use crate::event::{Effect, IoOp, Notice, Source};
 use crate::format::entry::{self, ExtentKey, KIND_WATERMARKS, version_of};
 use crate::format::header::{Header, UNITS_MAX, header_pages};
@@ -25,7 +25,7 @@ use crate::journal::Batch;
 use crate::replica::admin;
 use crate::state::Disk;
 use crate::store::Store;
-use crate::write::op::{Completion, Deferred, Op};
+use crate::write::op::{Completion, Deferred, Op, ReplyTo};
 use proto::BranchId;
 use proto::bugs::Bug;
 use proto::limits::{BLOCK, EXTENT};

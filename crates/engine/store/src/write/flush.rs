@@ -5,13 +5,11 @@
 //! exceeded [`SELF_FLUSH_BYTES`] or [`SELF_FLUSH_AFTER`]. A session's request needs no flush if the journal is
 //! [durable already](super::durability).
 
-use crate::context::ReplyTo;
 use crate::event::Source;
-use crate::ids::BlockRef;
+use crate::ids::{BlockRef, PhysicalExtent};
 use crate::journal::overlay::{Content, Writeback};
-use crate::space::reclaim::Reclaimer;
 use crate::state::Disk;
-use crate::write::op::Deferred;
+use crate::write::op::{Deferred, ReplyTo};
 use proto::Time;
 use proto::limits::{SELF_FLUSH_AFTER, SELF_FLUSH_BYTES};
 use std::collections::VecDeque;
@@ -183,7 +181,7 @@ impl Flusher {
 
     /// Moves the blocks that the last flush made durable from the overlay into the table. Blocks that were
     /// overwritten in the meantime are skipped.
-    pub fn commit_blocks(&mut self, disk: &mut Disk, reclaimer: &mut Reclaimer) {
+    pub fn commit_blocks(&mut self, disk: &mut Disk, mut reclaim: impl FnMut(PhysicalExtent)) {
         self.written_back.retain(|&(stamp, at)| {
             let durable = stamp <= self.durable_mark;
             if durable && disk.current_block(at).is_some_and(|b| b.writeback == Writeback::Written(stamp)) {
@@ -195,7 +193,7 @@ impl Flusher {
             if disk.current_block(at).is_some_and(|block| block.content != Content::Data) {
                 disk.commit_block(at.physical, at.block);
                 if disk.holds_no_data(at.physical) {
-                    reclaimer.add(at.physical);
+                    reclaim(at.physical);
                 }
             }
         }

@@ -13,12 +13,10 @@
 //! - The entry of a large write is queued only after its data has been written.
 //! - An operation never overtakes a lock holder, or an earlier blocked request, on the same extent.
 
-use crate::context::ReplyTo;
 use crate::event::{FetchedExtent, Source};
 use crate::format::entry::version_of;
-use crate::ids::{PhysicalExtent, ReplicaIndex};
-use crate::write::admit::reply_address;
-use crate::write::op::{Completion, Op};
+use crate::ids::{LockId, PhysicalExtent, ReplicaIndex};
+use crate::write::op::{Completion, Op, ReplyTo, reply_address};
 use crate::write::throttle::Throttle;
 use proto::message::RequestFrame;
 use proto::{Epoch, Generation, Map, Time, Version};
@@ -61,10 +59,6 @@ impl ExtentRange {
         self.replica == other.replica && self.first < other.end && other.first < self.end && !independent
     }
 }
-
-/// Identifies an extent lock.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) struct LockId(u64);
 
 /// A request that will be admitted again once its extents are unlocked.
 #[expect(clippy::large_enum_variant, reason = "requests are rarely blocked, so their size does not matter")]

@@ -1,12 +1,11 @@
 //! An admitted operation: a journal entry, together with the action to take once it has been applied.
 
-use crate::context::ReplyTo;
 use crate::event::Source;
 use crate::format::entry::{self, FLAG_LARGE, FetchMasks, KIND_FETCH, SLOT_UNITS};
 use crate::format::page::{RECORD_SLOT, ZeroBits};
-use crate::ids::{PhysicalExtent, ReplicaIndex};
-use crate::write::intake::LockId;
+use crate::ids::{LockId, PhysicalExtent, ReplicaIndex};
 use proto::control::StoredReplica;
+use proto::message::{Request, RequestFrame};
 use proto::record::{KIND_WRITE, KIND_ZERO, RawRecord};
 use proto::{BranchId, Generation, Payload, Time, Version};
 
@@ -149,4 +148,21 @@ impl Op {
     pub fn is_data(&self) -> bool {
         matches!(self.raw.kind, KIND_WRITE | KIND_ZERO | KIND_FETCH)
     }
+}
+
+/// The address of a response.
+#[derive(Clone, Copy)]
+pub(crate) struct ReplyTo {
+    pub source: Source,
+    pub token: u64,
+    pub branch: BranchId,
+}
+
+/// Returns the address for the response to a request, and the version that identifies it if it is a write.
+pub(crate) fn reply_address(source: Source, frame: &RequestFrame) -> (ReplyTo, Version) {
+    let version = match &frame.request {
+        Request::Write { record, .. } => record.version,
+        _ => Version::ZERO,
+    };
+    (ReplyTo { source, token: frame.token, branch: frame.scope.branch }, version)
 }

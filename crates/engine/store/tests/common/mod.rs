@@ -3,11 +3,11 @@
 //! The values describe one replica in its first session. Callers override fields with struct update syntax.
 #![allow(dead_code, reason = "each test binary uses only some of the builders")]
 
+use medium::Medium;
 use proto::message::{BranchInfo, ChunkRecord, Request, ResyncAttempt, Run, Scope, View};
 use proto::record::Checksum;
 use proto::*;
 use store::event::FetchedExtent;
-use store::medium::Medium;
 use store::{FormatParams, MountParams, Source};
 
 pub const CLUSTER: ClusterId = ClusterId(1);

@@ -6,10 +6,10 @@
 pub mod common;
 
 pub use common::{BRANCH, scope};
+use medium::Medium;
 use proto::message::{BlockState, Reply, Request, RequestFrame, Scope, View};
 use proto::*;
 use store::event::{Failure, MountInfo};
-use store::medium::Medium;
 use store::{Effect, Event, IoId, MountParams, Store};
 
 pub const SIZE: u64 = 16 << 20;

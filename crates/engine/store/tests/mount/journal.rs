@@ -3,11 +3,11 @@
 
 use crate::bench::common::{formatted, read};
 use crate::bench::{Bench, SIZE, params, refusal, scope};
+use medium::Medium;
 use proto::message::{BlockState, Reply, Request, View};
 use proto::*;
 use store::event::Failure;
 use store::layout::Layout;
-use store::medium::Medium;
 use store::{Effect, Event, IoId, IoOp, IoResult, MountParams, inspect};
 
 /// Writes and flushes eight batches of fifteen blocks. The header of one more batch records that flush.

@@ -8,12 +8,12 @@ mod large;
 
 use bench::common::{attempt, fetched};
 use bench::{BRANCH, Bench, SIZE, medium, params, refusal, scope, write_record};
+use medium::Medium;
 use proto::control::StoredReplica;
 use proto::message::{BlockState, DriveOwner, Reply, Request, RequestFrame, Run, Scope, SpaceProbe};
 use proto::*;
 use store::event::{Failure, FetchedExtent};
 use store::format::page::{Zone, newest_slot};
-use store::medium::Medium;
 use store::{Effect, Event, MountParams, Source, Store, inspect};
 
 #[test]

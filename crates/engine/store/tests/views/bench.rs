@@ -3,11 +3,11 @@
 
 use crate::common::{self, formatted, mount_params, pages};
 pub use crate::common::{BRANCH, CHUNK, INCARNATION, SESSION, page, read, record, scope};
+use medium::Medium;
 use proto::message::*;
 use proto::record::Checksum;
 use proto::*;
 use store::event::FetchedExtent;
-use store::medium::Medium;
 use store::view::BlockView;
 use store::{Effect, Event, MountParams, Store};
 

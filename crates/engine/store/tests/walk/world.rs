@@ -3,6 +3,7 @@
 pub use crate::common::BRANCH;
 use crate::common::{self, DRIVE, formatted, mount_params, pages};
 use crate::model::{ABSENT, Model};
+use medium::Medium;
 use proto::message::{BlockState, Reply, ReplyFrame, Request, RequestFrame, Run, Scope, View};
 use proto::*;
 use rand::{Rng, SeedableRng};
@@ -10,7 +11,6 @@ use rand_xoshiro::Xoshiro256PlusPlus;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use store::event::FetchedExtent;
 use store::event::{DeviceSettings, DiscardPolicy};
-use store::medium::Medium;
 use store::view::BlockView;
 use store::{Effect, Event, IoId, MountParams, Source, Store};
 

@@ -4,11 +4,11 @@
 //! therefore survives a restart of blockd, but not one of the mapper. The file system is detached from the directory
 //! tree as soon as the loop device has the file open, so that no mount can be left behind.
 
-use super::{Context, Driver};
+use super::Driver;
 use crate::blockd::Connector;
-use crate::links;
-use crate::program;
+use crate::context::Context;
 use crate::record::{Device, Method};
+use crate::{links, program};
 use anyhow::{Context as _, Result, bail};
 use client::nbd_client::{self, Client, Settings};
 use fuser::{
@@ -22,12 +22,13 @@ use std::fs::{self, File};
 use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+const MOUNT_POINT: &str = "fuse";
 const FILE: INodeNo = INodeNo(2);
 /// The kernel must not cache attributes, because the size changes.
 const TTL: Duration = Duration::ZERO;
@@ -45,10 +46,6 @@ pub struct FuseLoop {
     /// The file, if this process serves it. It is opened with `O_PATH`, because closing any other descriptor sends a
     /// request, which a process that is exiting could not answer.
     file: Option<File>,
-}
-
-fn mount_point(context: &Context) -> PathBuf {
-    context.directory.path.join("fuse")
 }
 
 fn detach_mount(path: &Path) {
@@ -90,7 +87,7 @@ impl Driver for FuseLoop {
         self.size.store(context.record.size, Ordering::Relaxed);
         let client = Mutex::new(Some(context.connector.connect(settings())?));
         let disk = Disk { size: self.size.clone(), connector: context.connector.clone(), client };
-        let (directory, mut config) = (mount_point(context), Config::default());
+        let (directory, mut config) = (context.directory.path.join(MOUNT_POINT), Config::default());
         config.mount_options = vec![MountOption::FSName("blockd".into())];
         // A predecessor may have died while the file system was mounted.
         detach_mount(&directory);
@@ -105,7 +102,7 @@ impl Driver for FuseLoop {
 
     fn owns(&mut self, context: &Context, device: Device) -> Result<bool> {
         if self.file.is_none() {
-            detach_mount(&mount_point(context));
+            detach_mount(&context.directory.path.join(MOUNT_POINT));
         }
         let backing_file = fs::read_to_string(device.sysfs().join("loop/backing_file"));
         Ok(backing_file.is_ok_and(|path| path.contains(&context.record.label())))

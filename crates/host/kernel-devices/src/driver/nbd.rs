@@ -7,7 +7,8 @@
 //! mapper therefore offers its latest socket at every check. That socket is either the one in use, or a standby for
 //! one that an earlier mapper provided.
 
-use super::{Context, Driver, with_module};
+use super::{Driver, with_module};
+use crate::context::Context;
 use crate::links;
 use crate::program::wait_until;
 use crate::record::{Device, Method};

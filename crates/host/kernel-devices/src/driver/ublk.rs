@@ -3,7 +3,8 @@
 //! When blockd exits, the kernel holds the device's requests, including those that were in flight. The mapper then
 //! recovers the device for the next blockd.
 
-use super::{Context, Driver, with_module};
+use super::{Driver, with_module};
+use crate::context::Context;
 use crate::program;
 use crate::record::{Device, Method};
 use anyhow::{Context as _, Result, ensure};

@@ -34,8 +34,7 @@ impl Client {
     pub fn set_credential(&self, dir: &Path) -> Result<(), Error> {
         let read = |name: &str| -> Result<_, Error> {
             let path = dir.join(name);
-            let unreadable =
-                |error| Error::new(ErrorKind::Other, format!("cannot read {}: {error}", path.display()));
+            let unreadable = |error| Error::other(format!("cannot read {}: {error}", path.display()));
             Ok((name.to_owned(), std::fs::read_to_string(&path).map_err(unreadable)?))
         };
         let files = CREDENTIAL_FILES.into_iter().chain([CONFIG_FILE]).map(read).collect::<Result<_, _>>()?;
@@ -91,10 +90,7 @@ impl Client {
             Error::new(ErrorKind::Unavailable, message)
         })?;
         serde_json::from_str(&response).map_err(|error| {
-            Error::new(
-                ErrorKind::Other,
-                format!("invalid response from the mapping service at {socket}: {error}"),
-            )
+            Error::other(format!("invalid response from the mapping service at {socket}: {error}"))
         })?
     }
 

@@ -86,6 +86,10 @@ impl Error {
     fn new(kind: ErrorKind, message: impl Into<String>) -> Error {
         Error { kind, message: message.into() }
     }
+
+    fn other(message: String) -> Error {
+        Error::new(ErrorKind::Other, message)
+    }
 }
 
 /// The line that a client sends. The response is the JSON of a `Result` with an [`Error`].

@@ -2,7 +2,7 @@
 
 use super::{Call, Device, Error, ErrorKind, Info, MapRequest, State};
 use crate::commands::{self, Mapping, Status};
-use crate::directory::{ignore_missing, is_valid_name};
+use crate::directory::is_valid_name;
 use crate::program::wait_until;
 use crate::published::{self, Claimant, Store};
 use crate::record::{Options, Problem, Published, Snapshot};
@@ -12,14 +12,12 @@ use api::v1::blockd_admin_client::BlockdAdminClient;
 use client::control::DEFAULT_TIMEOUT;
 use proto::ErrorCode;
 use serde_json::{Value, json};
-use std::fs::{self, Permissions};
+use std::fs;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::fd::FromRawFd;
-use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use tonic::transport::Endpoint;
 
 /// The longest request in bytes. A credential has a few thousand.
 const REQUEST_MAX: u64 = 1 << 20;
@@ -31,7 +29,7 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 const FENCE_GRACE: Duration = Duration::from_secs(2);
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-type Result<T> = std::result::Result<T, Error>;
+type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// The mapping service. All its paths must be absolute.
 #[derive(Clone, Debug)]
@@ -47,12 +45,7 @@ pub struct Server {
 fn bind(path: &Path) -> anyhow::Result<UnixListener> {
     ensure!(UnixStream::connect(path).is_err(), "another process is listening there");
     fs::create_dir_all(path.parent().unwrap_or(path))?;
-    if path.symlink_metadata().is_ok_and(|file| file.file_type().is_socket()) {
-        ignore_missing(fs::remove_file(path))?;
-    }
-    let listener = UnixListener::bind(path)?;
-    fs::set_permissions(path, Permissions::from_mode(0o600))?;
-    Ok(listener)
+    Ok(platform::files::listen(path, 0o600)?)
 }
 
 fn inherit() -> anyhow::Result<UnixListener> {
@@ -62,9 +55,7 @@ fn inherit() -> anyhow::Result<UnixListener> {
     Ok(unsafe { UnixListener::from_raw_fd(descriptor) })
 }
 
-fn block_on<T>(
-    future: impl Future<Output = std::result::Result<T, Problem>>,
-) -> std::result::Result<T, Problem> {
+fn block_on<T>(future: impl Future<Output = Result<T, Problem>>) -> Result<T, Problem> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.map_err(anyhow::Error::from)?.block_on(future)
 }
@@ -101,7 +92,7 @@ impl Server {
         }
         let call = serde_json::from_str(&line).map_err(|error| {
             let message = format!("the mapping service does not understand the call: {error}");
-            Error::new(ErrorKind::Other, message + "; upgrade the blockd package on this host")
+            Error::other(message + "; upgrade the blockd package on this host")
         });
         let result = call.and_then(|call| self.execute(call));
         if let Err(error) = &result {
@@ -117,11 +108,7 @@ impl Server {
         };
         Ok(match call {
             Call::SetCredential { files } => {
-                json!(
-                    self.store()
-                        .save(&files)
-                        .map_err(|error| Error::new(ErrorKind::Other, format!("{error:#}")))?
-                )
+                json!(self.store().save(&files).map_err(|error| Error::other(format!("{error:#}")))?)
             }
             Call::Info => json!(self.info()?),
             Call::Map(request) => json!(self.map(&request).map_err(failed("map", &request.volume))?),
@@ -150,11 +137,9 @@ impl Server {
             return Ok(Info { version, node: None });
         }
         let status = async {
-            let channel =
-                Endpoint::from_shared(format!("unix://{}", self.admin_socket.display()))?.connect().await?;
-            anyhow::Ok(
-                BlockdAdminClient::new(channel).status(BlockdStatusRequest::default()).await?.into_inner(),
-            )
+            let mut blockd =
+                BlockdAdminClient::connect(format!("unix://{}", self.admin_socket.display())).await?;
+            anyhow::Ok(blockd.status(BlockdStatusRequest::default()).await?.into_inner())
         };
         let status = block_on(async {
             let status =
@@ -252,7 +237,7 @@ impl Server {
 fn check_name(name: &str, forbidden: &[char]) -> Result<()> {
     match is_valid_name(name) && !name.contains(forbidden) && name.len() <= proto::limits::NAME_MAX {
         true => Ok(()),
-        false => Err(Error::new(ErrorKind::Other, format!("{name:?} is not a valid name"))),
+        false => Err(Error::other(format!("{name:?} is not a valid name"))),
     }
 }
 
@@ -322,7 +307,7 @@ impl From<commands::Error> for Error {
             InUse { .. } => Error::new(ErrorKind::InUse, message),
             NotFlushed { .. } => Error::new(ErrorKind::Unavailable, message),
             Unfinished { log, .. } => Error::new(ErrorKind::Unavailable, format!("{message}; see {log}")),
-            _ => Error::new(ErrorKind::Other, message),
+            _ => Error::other(message),
         }
     }
 }

@@ -5,6 +5,7 @@ use crate::record::{Phase, Problem, Published, Record};
 use api::v1::{self, StorageNode};
 use client::control::{ControlError, Rpc, request_id};
 use proto::ErrorCode;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::time::Duration;
 
 impl From<ControlError> for Problem {
@@ -72,14 +73,8 @@ impl Claimant {
 
     /// Returns whether the device must fail all requests for good after this response of metad.
     pub fn is_fenced_by(&self, problem: &Problem) -> bool {
-        self.resume
-            && matches!(
-                problem,
-                Problem::Refused {
-                    code: ErrorCode::NOT_FOUND | ErrorCode::NOT_PUBLISHED | ErrorCode::CLAIM_LOST,
-                    ..
-                }
-            )
+        let fencing = [ErrorCode::NOT_FOUND, ErrorCode::NOT_PUBLISHED, ErrorCode::CLAIM_LOST];
+        self.resume && matches!(problem, Problem::Refused { code, .. } if fencing.contains(code))
     }
 
     async fn show(&self, metad: &Metad) -> Result<v1::Volume, Problem> {
@@ -161,14 +156,8 @@ fn best_node(
     nodes.retain(|node| !node.nbd_address.is_empty());
     nodes.into_iter().min_by_key(|node| {
         let has_replica = shares.iter().any(|share| share.node == node.id);
-        let mut hasher = std::hash::DefaultHasher::new();
-        std::hash::Hash::hash(&(seed, node.id), &mut hasher);
-        (
-            !node.up,
-            failed.iter().position(|id| *id == node.id),
-            !has_replica,
-            std::hash::Hasher::finish(&hasher),
-        )
+        let spread = BuildHasherDefault::<DefaultHasher>::new().hash_one((seed, node.id));
+        (!node.up, failed.iter().position(|id| *id == node.id), !has_replica, spread)
     })
 }
 

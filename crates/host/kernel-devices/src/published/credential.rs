@@ -1,10 +1,10 @@
 //! The orchestrator's credential, which the mapping service stores for the mappers.
 
 use anyhow::{Context, Result};
+use api::pki::{Credential, Tls};
 use api::v1::MetadRequest;
 use client::control::{self, Control, Rpc};
 use client::discovery::{CONFIG_FILE, CREDENTIAL_FILES, Config};
-use pki::{Credential, Tls};
 use platform::files;
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, Permissions};
@@ -82,8 +82,10 @@ impl Store {
         let path = self.0.join(METADS);
         if !text.is_empty() && !fs::read_to_string(&path).is_ok_and(|known| known == text) {
             // All mappers write this file. It is only a hint, so a failure does not matter.
-            let temporary = path.with_extension(std::process::id().to_string());
-            let _ = fs::write(&temporary, text).and_then(|()| fs::rename(&temporary, path));
+            let _ = tempfile::NamedTempFile::new_in(&self.0).and_then(|file| {
+                fs::write(&file, text)?;
+                Ok(file.persist(path)?)
+            });
         }
     }
 }

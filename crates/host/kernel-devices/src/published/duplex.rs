@@ -22,10 +22,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Duplex<S> {
         Duplex { stream, incoming: vec![0; RECEIVE_BUFFER], unread: 0..0, outgoing: Vec::new(), sent: 0 }
     }
 
-    pub fn stream(&self) -> &S {
-        &self.stream
-    }
-
     pub fn into_stream(self) -> S {
         self.stream
     }

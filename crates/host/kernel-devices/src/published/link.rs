@@ -4,10 +4,10 @@ use super::claim::Claimant;
 use super::duplex::Duplex;
 use crate::record::Problem;
 use anyhow::{Context, Result, bail, ensure};
+use api::pki::{Subject, Tls};
 use api::v1::StorageNode;
 use client::control::DEFAULT_TIMEOUT;
-use nbd::client::{Client, Command, Event, Goal, Options};
-use pki::{Subject, Tls};
+use nbd::client::{Client, Event, Goal, Options};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
@@ -30,7 +30,7 @@ pub struct Link {
     /// The size in bytes at the time of the handshake.
     pub size: u64,
     socket: Duplex<TlsStream<TcpStream>>,
-    protocol: Client,
+    pub protocol: Client,
 }
 
 /// Sends and receives once. Returns whether any bytes have arrived.
@@ -110,12 +110,11 @@ impl Link {
         let (mut plain, mut protocol) = (Duplex::new(tcp), Client::with_tls(options));
         ensure!(negotiate(&mut plain, &mut protocol).await? == Event::StartTls, "it has not started TLS");
         let stream =
-            TlsConnector::from(tls.client()).connect(pki::server_name(), plain.into_stream()).await?;
-        let socket = Duplex::new(stream);
-        let certificate = pki::peer(socket.stream().get_ref().1);
+            TlsConnector::from(tls.client()).connect(api::pki::server_name(), plain.into_stream()).await?;
+        let certificate = api::pki::peer(stream.get_ref().1);
         let subject = certificate.and_then(|peer| peer.identity().map(|identity| identity.subject.clone()));
         ensure!(matches!(subject, Some(Subject::Node(_))), "its certificate is not that of a storage node");
-        Ok(Link { node, ticket, size: 0, socket, protocol })
+        Ok(Link { node, ticket, size: 0, socket: Duplex::new(stream), protocol })
     }
 
     async fn open(&mut self) -> Result<()> {
@@ -126,18 +125,9 @@ impl Link {
         Ok(())
     }
 
-    /// Queues a request, and returns its cookie.
-    pub fn submit(&mut self, command: Command<'_>) -> u64 {
-        self.protocol.submit(command)
-    }
-
     /// Sends and receives once, and returns whether any bytes have arrived. The future may be dropped.
     pub async fn exchange(&mut self) -> Result<bool> {
         exchange(&mut self.socket, &mut self.protocol).await
-    }
-
-    pub fn poll(&mut self) -> Option<Event> {
-        self.protocol.poll()
     }
 
     /// Closes the export deliberately, so that the node forgets this client.

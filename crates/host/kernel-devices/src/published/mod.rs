@@ -15,7 +15,7 @@ pub use credential::Store;
 pub use relay::{Relay, Status, next_state};
 
 use crate::blockd::Changes;
-use crate::driver::Context;
+use crate::context::Context;
 use crate::record::{Phase, Problem, Published, Record};
 use api::v1::MappingState;
 use client::control::DEFAULT_TIMEOUT;
@@ -36,7 +36,7 @@ pub fn open(context: &Context) -> Result<(MappingState, Changes), Problem> {
     match &record.options.published {
         Some(published @ Published { remote: true, .. }) => {
             let claimant = Claimant::new(&directory.name, record, published);
-            let mut status = connector.relay_or(|| Relay::start(claimant, record))?.status();
+            let mut status = connector.relay_or(|| Relay::start(claimant, record))?.status;
             status.mark_changed();
             Ok((blockd.wait(next_state(&mut status))?, Changes::Relay(status)))
         }

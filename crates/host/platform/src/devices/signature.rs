@@ -13,47 +13,37 @@ const TAIL_BYTES: usize = 128 << 10;
 /// Any nonzero byte within this many bytes of the start counts as data, even without a known signature.
 const UNKNOWN_DATA_BYTES: usize = 64 << 10;
 
-/// A signature: `bytes` at byte offset `at` identify the format `name`.
-struct Magic {
-    name: &'static str,
-    at: usize,
-    bytes: &'static [u8],
-}
-
-const fn magic(name: &'static str, at: usize, bytes: &'static [u8]) -> Magic {
-    Magic { name, at, bytes }
-}
-
-/// Known signatures. The MBR signature comes last because several other formats also contain it.
-const MAGICS: &[Magic] = &[
-    magic("an ext2, ext3 or ext4 file system", 1080, &[0x53, 0xef]),
-    magic("an xfs file system", 0, b"XFSB"),
-    magic("a btrfs file system", 0x1_0040, b"_BHRfS_M"),
-    magic("an f2fs file system", 1024, &[0x10, 0x20, 0xf5, 0xf2]),
-    magic("a squashfs file system", 0, b"hsqs"),
-    magic("an ISO 9660 file system", 32_769, b"CD001"),
-    magic("an NTFS file system", 3, b"NTFS    "),
-    magic("an exFAT file system", 3, b"EXFAT   "),
-    magic("a FAT file system", 54, b"FAT1"),
-    magic("a FAT file system", 82, b"FAT32"),
-    magic("swap space", 4086, b"SWAPSPACE2"),
-    magic("a blockd drive", 0, b"BLOCKDSB"),
-    magic("a blockd drive", 16 * BLOCK, b"BLOCKDSB"),
-    magic("an LVM physical volume", 0, b"LABELONE"),
-    magic("an LVM physical volume", 512, b"LABELONE"),
-    magic("an LVM physical volume", 1024, b"LABELONE"),
-    magic("an LVM physical volume", 1536, b"LABELONE"),
-    magic("a LUKS container", 0, b"LUKS\xba\xbe"),
-    magic("a LUKS container", 16_384, b"SKUL\xba\xbe"),
-    magic("a Linux RAID member", 4096, &[0xfc, 0x4e, 0x2b, 0xa9]),
-    magic("a Linux RAID member", 0, &[0xfc, 0x4e, 0x2b, 0xa9]),
-    magic("a bcache or bcachefs device", 4096 + 24, &[0xc6, 0x85, 0x73, 0xf6, 0x4e, 0x1a, 0x45, 0xca]),
-    magic("a ZFS member", 128 << 10, &[0x0c, 0xb1, 0xba, 0]),
-    magic("a Ceph BlueStore device", 0, b"bluestore block device"),
-    magic("a qcow2 image", 0, b"QFI\xfb"),
-    magic("a GPT partition table", 512, b"EFI PART"),
-    magic("a GPT partition table", 4096, b"EFI PART"),
-    magic("an MBR partition table or boot sector", 510, &[0x55, 0xaa]),
+/// Known signatures: the name of a format, a byte offset, and the bytes there that identify it.
+/// The MBR signature comes last because several other formats also contain it.
+const MAGICS: &[(&str, usize, &[u8])] = &[
+    ("an ext2, ext3 or ext4 file system", 1080, &[0x53, 0xef]),
+    ("an xfs file system", 0, b"XFSB"),
+    ("a btrfs file system", 0x1_0040, b"_BHRfS_M"),
+    ("an f2fs file system", 1024, &[0x10, 0x20, 0xf5, 0xf2]),
+    ("a squashfs file system", 0, b"hsqs"),
+    ("an ISO 9660 file system", 32_769, b"CD001"),
+    ("an NTFS file system", 3, b"NTFS    "),
+    ("an exFAT file system", 3, b"EXFAT   "),
+    ("a FAT file system", 54, b"FAT1"),
+    ("a FAT file system", 82, b"FAT32"),
+    ("swap space", 4086, b"SWAPSPACE2"),
+    ("a blockd drive", 0, b"BLOCKDSB"),
+    ("a blockd drive", 16 * BLOCK, b"BLOCKDSB"),
+    ("an LVM physical volume", 0, b"LABELONE"),
+    ("an LVM physical volume", 512, b"LABELONE"),
+    ("an LVM physical volume", 1024, b"LABELONE"),
+    ("an LVM physical volume", 1536, b"LABELONE"),
+    ("a LUKS container", 0, b"LUKS\xba\xbe"),
+    ("a LUKS container", 16_384, b"SKUL\xba\xbe"),
+    ("a Linux RAID member", 4096, &[0xfc, 0x4e, 0x2b, 0xa9]),
+    ("a Linux RAID member", 0, &[0xfc, 0x4e, 0x2b, 0xa9]),
+    ("a bcache or bcachefs device", 4096 + 24, &[0xc6, 0x85, 0x73, 0xf6, 0x4e, 0x1a, 0x45, 0xca]),
+    ("a ZFS member", 128 << 10, &[0x0c, 0xb1, 0xba, 0]),
+    ("a Ceph BlueStore device", 0, b"bluestore block device"),
+    ("a qcow2 image", 0, b"QFI\xfb"),
+    ("a GPT partition table", 512, b"EFI PART"),
+    ("a GPT partition table", 4096, b"EFI PART"),
+    ("an MBR partition table or boot sector", 510, &[0x55, 0xaa]),
 ];
 
 /// Describes the data on the drive, or returns `None` if it looks empty. `size` is in bytes and must be a
@@ -85,10 +75,10 @@ fn in_tail(tail: &[u8]) -> Option<&'static str> {
 }
 
 fn in_head(head: &[u8]) -> Option<&'static str> {
-    let known = MAGICS.iter().find(|m| head.get(m.at..m.at + m.bytes.len()) == Some(m.bytes));
+    let known = MAGICS.iter().find(|(_, at, bytes)| head.get(*at..at + bytes.len()) == Some(*bytes));
     let unknown =
         || head[..UNKNOWN_DATA_BYTES.min(head.len())].iter().any(|b| *b != 0).then_some("unrecognized data");
-    known.map(|m| m.name).or_else(unknown)
+    known.map(|(name, ..)| *name).or_else(unknown)
 }
 
 #[cfg(test)]
@@ -97,10 +87,10 @@ mod tests {
 
     #[test]
     fn every_known_signature_is_detected() {
-        for m in MAGICS {
+        for &(name, at, bytes) in MAGICS {
             let mut head = vec![0; HEAD_BYTES];
-            head[m.at..m.at + m.bytes.len()].copy_from_slice(m.bytes);
-            assert_eq!(in_head(&head), Some(m.name));
+            head[at..at + bytes.len()].copy_from_slice(bytes);
+            assert_eq!(in_head(&head), Some(name));
         }
         assert_eq!(in_head(&vec![0; HEAD_BYTES]), None);
         assert_eq!(in_head(&[0, 0, 7]), Some("unrecognized data"));

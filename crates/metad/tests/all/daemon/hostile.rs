@@ -64,9 +64,9 @@ async fn idle_and_half_open_connections_cost_little_and_block_no_client() {
     local.init(InitRequest { name: "t".into(), host_name: "m1".into() }).await.unwrap();
     let read = |file| std::fs::read_to_string(dir.path().join("state").join(file)).unwrap();
     let (port, metrics) = (read("metad.addr").trim().to_owned(), read("metrics.addr").trim().to_owned());
-    let credential = pki::Credential::from_pem(&read("credential.pem")).unwrap();
+    let credential = api::pki::Credential::from_pem(&read("credential.pem")).unwrap();
     let anonymous = Security::Joining(credential.authorities()[0].fingerprint());
-    let member = Security::AnyMetad(pki::Tls::new(credential).unwrap());
+    let member = Security::AnyMetad(api::pki::Tls::new(credential).unwrap());
     let status = async || {
         let channel = api::tls::channel(&port, member.clone(), Duration::from_secs(20)).unwrap();
         ClusterServiceClient::new(channel).status(StatusRequest {}).await

@@ -1,9 +1,9 @@
 //! What each kind of client may do on metad's port.
 
 use super::*;
+use api::pki::{Authority, Identity, Subject};
 use api::v1::enrollment_service_client::EnrollmentServiceClient;
 use api::v1::local_service_client::LocalServiceClient;
-use pki::{Authority, Identity, Subject};
 use proto::control::MetaRequest;
 use proto::{NodeId, ProcessNumber};
 
@@ -120,7 +120,7 @@ async fn a_token_enrolls_one_daemon_until_it_expires() {
     assert_eq!(code(try_enroll(&token, &other, "c").await), 1003);
     assert_eq!(code(try_enroll(&m1.token(1, true).await, &other, "c").await), 1003);
     assert_eq!(
-        code(try_enroll(&Token { secret: pki::Secret::generate(), ..token.clone() }, &other, "c").await),
+        code(try_enroll(&Token { secret: api::pki::Secret::generate(), ..token.clone() }, &other, "c").await),
         1003
     );
     assert_eq!(code(try_enroll(&m1.token(0, true).await, &other, "a").await), 1107, "the name is taken");
@@ -189,7 +189,7 @@ async fn a_standby_forwards_in_its_callers_name_and_holds_no_metadata() {
     create_user(&m2, "ann", "admin").await;
     let events = m2.local().list_events(v1::ListEventsRequest { after: 0, limit: 1 }).await.unwrap();
     let event = &events.get_ref().events[0];
-    assert!(event.kind == "UserCreated" && event.caller.ends_with("@m2"), "{event:?}");
+    assert!(event.kind() == api::v1::EventKind::UserCreated && event.caller.ends_with("@m2"), "{event:?}");
     let metads = m2.local().list_metads(v1::ListMetadsRequest {}).await.unwrap().into_inner().metads;
     assert_eq!(Vec::from_iter(metads.iter().map(|m| (&*m.name, m.voter))), [("m1", true), ("m2", false)]);
     assert_eq!(m2.raft().metrics().borrow().last_log_index, None);

@@ -9,8 +9,7 @@ use super::volumes::is_encrypting;
 use api::v1;
 use proto::limits::{CHUNK_SHIFT_DEFAULT, min_in_sync_default};
 use proto::names::project_of;
-use proto::text::{drive_id, format_duration, parse_date};
-use std::time::Duration;
+use proto::text::{drive_id, format_ms, parse_date};
 
 const DAY_MS: u64 = 86_400_000;
 
@@ -45,10 +44,9 @@ fn pool(state: &State, name: &str) -> Pool {
 
 fn policy(policy: &v1::Policy) -> Policy {
     let v1::Retention { last, hourly, daily, weekly, monthly, yearly } = policy.retention.unwrap_or_default();
-    let jitter = format_duration(Duration::from_millis(policy.jitter_ms));
     Policy {
         schedules: policy.schedules.clone(),
-        jitter: (policy.jitter_ms > 0).then(|| Text::new(jitter)),
+        jitter: (policy.jitter_ms > 0).then(|| Text::new(format_ms(policy.jitter_ms))),
         keep: Keep { last, hourly, daily, weekly, monthly, yearly },
     }
 }
@@ -72,16 +70,17 @@ fn volume(state: &State, old: &VolumeState, now_ms: u64) -> Volume {
         class => Some(class),
     };
     let lists_policies = !info.policies.is_empty() || inherited(state, info, "snapshot_policy").is_some();
+    let flag = |key, is_on: bool| (is_on || old.own(key).is_some()).then_some(is_on);
     Volume {
         size: Text::new(size_text(info.size)),
         class: class.map(Text::new),
         properties: Some(properties(state, old, now_ms)).filter(|properties| !properties.0.is_empty()),
         labels: (!info.labels.is_empty()).then(|| info.labels.clone().into_iter().collect()),
         policies: lists_policies.then(|| info.policies.iter().map(Text::new).collect()),
-        chunk_size: (info.chunk_bytes != 1 << CHUNK_SHIFT_DEFAULT)
+        chunk_size: (info.chunk_bytes != 1 << CHUNK_SHIFT_DEFAULT || old.own("chunk_size").is_some())
             .then(|| Text::new(size_text(info.chunk_bytes))),
-        write_through: info.write_through.then_some(true),
-        fail_when_degraded: (!info.wait_when_degraded).then_some(true),
+        write_through: flag("write_through", info.write_through),
+        fail_when_degraded: flag("fail_when_degraded", !info.wait_when_degraded),
     }
 }
 
@@ -99,8 +98,8 @@ fn properties(state: &State, old: &VolumeState, now_ms: u64) -> Properties {
     if inherited("encryption").and_then(is_encrypting).unwrap_or(false) != is_encrypted {
         properties.set("encryption", if is_encrypted { "on" } else { "off" });
     }
-    let has_minimum =
-        u8::try_from(info.copies).is_ok_and(|n| info.min_in_sync != u32::from(min_in_sync_default(n)));
+    let has_minimum = old.own("min_in_sync").is_some()
+        || u8::try_from(info.copies).is_ok_and(|n| info.min_in_sync != u32::from(min_in_sync_default(n)));
     let is_automatic = old.properties.iter().any(|p| p.key == "copies" && p.source == "default");
     if has_minimum || inherited("copies").map_or(!is_automatic, |copies| copies != old.value("copies")) {
         properties.set("copies", info.copies.to_string());

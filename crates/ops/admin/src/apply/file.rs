@@ -163,16 +163,9 @@ impl Serialize for Properties {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_map(self.0.iter().map(|(key, text)| {
             let number = text.parse::<u64>().ok().filter(|number| number.to_string() == **text);
-            (key, number.map_or(Scalar::Text(text), Scalar::Number))
+            (key, number.map_or(serde_json::Value::from(&**text), serde_json::Value::from))
         }))
     }
-}
-
-#[derive(Serialize)]
-#[serde(untagged)]
-enum Scalar<'a> {
-    Number(u64),
-    Text(&'a str),
 }
 
 /// Returns whether two values of the property `key` mean the same, like `1G` and `1024MiB`. A value that this

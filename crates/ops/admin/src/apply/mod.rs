@@ -194,5 +194,9 @@ async fn send(control: &Control, run: Option<u128>, request: &Request) -> Result
     Ok(None)
 }
 
+/// Returns whether metad can parse the text as a file. The fuzz tests call this.
+pub fn is_well_formed(text: &str) -> bool {
+    File::parse_untrusted(text).is_ok()
+}
 #[cfg(test)]
 mod tests;

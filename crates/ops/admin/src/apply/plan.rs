@@ -135,12 +135,12 @@ pub struct Planner<'a> {
 }
 
 impl Planner<'_> {
-    /// Appends a step. `is_dependent` says whether it refers to an object that has changed.
-    pub fn push(&mut self, step: Step, is_dependent: bool) {
+    /// Appends a step. Its `is_dependent` says whether it refers to an object that has changed.
+    pub fn push(&mut self, step: Step) {
         // A pool that gets drives takes them from another, which can affect any placement.
         let has_new_layout = self.steps.first().is_some_and(|first| first.kind == Kind::Pool);
         let is_repeat = !self.changed.insert((step.kind, step.name.to_string()));
-        self.steps.push(Step { is_dependent: is_dependent || is_repeat || has_new_layout, ..step });
+        self.steps.push(Step { is_dependent: step.is_dependent || is_repeat || has_new_layout, ..step });
     }
 
     pub fn has_changed(&self, kind: Kind, name: &str) -> bool {
@@ -197,10 +197,7 @@ impl Planner<'_> {
         let request =
             v1::AssignDrivesRequest { pool: name.to_string(), drives, create: is_new, ..Default::default() };
         let consent = if replicas > 0 { Consent::Move } else { Consent::None };
-        self.push(
-            Step { is_new, consent, ..Step::new(Kind::Pool, name, details, Request::Assign(request)) },
-            false,
-        );
+        self.push(Step { is_new, consent, ..Step::new(Kind::Pool, name, details, Request::Assign(request)) });
         Ok(())
     }
 
@@ -231,10 +228,7 @@ impl Planner<'_> {
             retention,
             ..Default::default()
         };
-        self.push(
-            Step { is_new: true, ..Step::new(Kind::Policy, name, details, Request::Policy(request)) },
-            false,
-        );
+        self.push(Step { is_new: true, ..Step::new(Kind::Policy, name, details, Request::Policy(request)) });
         Ok(())
     }
 
@@ -271,10 +265,8 @@ impl Planner<'_> {
             old_value("encryption") == Some("required") && changed.iter().any(|key| *key == "encryption");
         let consent = if lifts_requirement { Consent::Confirmation } else { Consent::None };
         let keys = properties.0.keys().cloned().collect();
-        self.push(
-            Step { is_new: old.is_none(), keys, consent, ..Step::new(kind, name, details, request) },
-            is_dependent,
-        );
+        let step = Step::new(kind, name, details, request);
+        self.push(Step { is_new: old.is_none(), keys, consent, is_dependent, ..step });
         Ok(())
     }
 }

@@ -10,11 +10,10 @@ use crate::values::{self, parse_age, parse_price, parse_selector};
 use api::v1::{self, ConfigKind as Kind};
 use backup::cache::Settings;
 use backup::tiers::{Action, Rule, Tier};
-use proto::text::format_duration;
+use proto::text::format_ms;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 /// Defines a map with optional keys. Those under `explained` can have any value, which has no effect.
 macro_rules! section {
@@ -219,7 +218,7 @@ pub fn plan(planner: &mut Planner<'_>, file: &File) -> Result<(), Problem> {
             let request =
                 v1::SetLifecycleRuleRequest { rule: Some(rule.to_api(name)), request_id: Vec::new() };
             let step = Step::new(Kind::Rule, name, vec![rule.describe()], Request::Rule(request));
-            planner.push(Step { consent, is_new: old.is_none(), ..step }, false);
+            planner.push(Step { consent, is_new: old.is_none(), ..step });
         }
     }
     Ok(())
@@ -251,10 +250,10 @@ fn plan_tier(planner: &mut Planner<'_>, name: &Text, tier: Tier, entry: &TierEnt
         request_id: Vec::new(),
     };
     if !details.is_empty() {
-        planner.push(
-            Step { is_new: old.is_none(), ..Step::new(Kind::Tier, name, details, Request::Tier(request)) },
-            false,
-        );
+        planner.push(Step {
+            is_new: old.is_none(),
+            ..Step::new(Kind::Tier, name, details, Request::Tier(request))
+        });
     }
     Ok(())
 }
@@ -291,14 +290,9 @@ fn plan_cache(planner: &mut Planner<'_>, cache: &Cache) -> Result<(), Problem> {
     new.validate().map_err(|problem| name.invalid(format!("cache: {problem}")))?;
     let details = differences(Some(&Cache::of(&old)), &Cache::of(&new));
     if !details.is_empty() {
-        let step = Step::new(Kind::Cache, &name, details, Request::Cache(new.to_api().into()));
-        planner.push(Step { is_new: false, ..step }, false);
+        planner.push(Step::new(Kind::Cache, &name, details, Request::Cache(new.to_api().into())));
     }
     Ok(())
-}
-
-fn duration_text(ms: u64) -> Text {
-    Text::new(format_duration(Duration::from_millis(ms)))
 }
 
 /// Formats a size exactly, in a decimal unit if it is a whole number of those.
@@ -327,7 +321,7 @@ impl Cache {
         Cache {
             size: Some(amount_text(settings.max_bytes)),
             max_entries: Some(Text::new(settings.max_entries.to_string())),
-            ttl: Some(duration_text(settings.ttl_ms)),
+            ttl: Some(Text::new(format_ms(settings.ttl_ms))),
             compression: Some(if settings.compress { "lz4" } else { "none" }.into()),
             read_ahead: Some(amount_text(settings.read_ahead_bytes)),
             redis: (!settings.redis_hosts.is_empty()).then(|| Redis { hosts, ..Redis::default() }),
@@ -372,7 +366,7 @@ impl RuleEntry {
             pattern: rule.pattern.map(Text::new),
             selector: rule.selector.map(Text::new),
             from: rule.from.map(|tier| Text::new(tier.as_str())),
-            age: rule.min_age_ms.map(duration_text),
+            age: rule.min_age_ms.map(format_ms).map(Text::new),
             size: rule.min_bytes.map(amount_text),
             accesses_per_day: rule.max_accesses_per_day.map(|rate| Text::new(rate.to_string())),
             action: Some(Text::new(if tier.is_some() { "move" } else { "delete" })),

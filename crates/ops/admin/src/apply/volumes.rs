@@ -39,7 +39,7 @@ impl Planner<'_> {
             None => creation(name, new)?,
         };
         let keys = Arc::<[Text]>::from_iter(new.properties.iter().flat_map(|all| all.0.keys().cloned()));
-        steps.into_iter().for_each(|step| self.push(Step { keys: keys.clone(), ..step }, is_dependent));
+        steps.into_iter().for_each(|step| self.push(Step { keys: keys.clone(), is_dependent, ..step }));
         Ok(())
     }
 }
@@ -77,24 +77,16 @@ fn creation(name: &Text, new: &Volume) -> Result<Vec<Step>, Problem> {
         .chain(labels.iter().map(|(key, value)| format!("label {key}={value}")))
         .collect();
     properties.retain(|key, _| !REPLICATION.contains(&key.as_str()));
-    // The fields of the request cannot override a class that switches these on.
-    for (key, flag) in [("write_through", new.write_through), ("fail_when_degraded", new.fail_when_degraded)]
-    {
-        properties.extend((flag == Some(false)).then(|| (key.into(), "off".into())));
-    }
+
     let request = v1::CreateVolumeRequest {
         name: name.to_string(),
         size,
         copies: new.count("copies")?.unwrap_or(0),
         min_in_sync: new.count("min_in_sync")?.unwrap_or(0),
         chunk_bytes: new.chunk_size.as_ref().map_or(Ok(0), Text::size)?,
-        write_through: new.write_through.unwrap_or(false),
-        fail_when_degraded: new.fail_when_degraded.unwrap_or(false),
-        config: Some(v1::VolumeConfig {
-            properties,
-            labels: labels.into_iter().collect(),
-            ..Default::default()
-        }),
+        write_through: new.write_through,
+        fail_when_degraded: new.fail_when_degraded,
+        config: Some(v1::VolumeConfig { properties, labels, ..Default::default() }),
         ..Default::default()
     };
     let create = Step { is_new: true, ..Step::new(Kind::Volume, name, details, Request::Create(request)) };
@@ -111,7 +103,7 @@ struct Difference<'a> {
 impl Difference<'_> {
     fn steps(&self) -> Result<Vec<Step>, Problem> {
         self.check_fixed()?;
-        let mut steps = [self.settings()?, self.relocation()];
+        let mut steps = [self.settings()?, self.relocation()?];
         // More copies may fit only into the new pool, and the new pool may hold only fewer.
         if self.new.count("copies")?.is_some_and(|copies| copies > self.old.info.copies) {
             steps.reverse();
@@ -174,13 +166,18 @@ impl Difference<'_> {
         Err(unchangeable(self.new.size.line, message, fix))
     }
 
-    fn relocation(&self) -> Option<Step> {
+    fn relocation(&self) -> Result<Option<Step>, Problem> {
         let changed =
             |key| self.new.property(key).filter(|new| !is_same_value(key, self.old.value(key), new));
         let describe = |key| Some(transition(key, Some(self.old.value(key)), Some(changed(key)?)));
         let details = Vec::from_iter(PLACEMENT.into_iter().filter_map(describe));
-        let [pool, failure_domain, zones] =
-            PLACEMENT.map(|key| changed(key).map(Text::to_string).unwrap_or_default());
+        let [pool, zones] =
+            ["pool", "zones"].map(|key| changed(key).map(Text::to_string).unwrap_or_default());
+        let parse = |text: &Text| {
+            text.parse::<v1::FailureDomain>()
+                .map_err(|problem| text.invalid(format!("failure_domain: {problem}")))
+        };
+        let failure_domain = changed("failure_domain").map(parse).transpose()?.unwrap_or_default().into();
         let all_zones = zones == "none";
         let zones =
             zones.split_terminator(',').filter(|_| !all_zones).map(|zone| zone.trim().into()).collect();
@@ -188,7 +185,7 @@ impl Difference<'_> {
         let request =
             v1::MoveVolumeRequest { name, pool, failure_domain, zones, all_zones, request_id: Vec::new() };
         let step = Step::new(Kind::Volume, self.name, details, Request::Move(request));
-        (!step.details.is_empty()).then_some(Step { consent: Consent::Move, ..step })
+        Ok((!step.details.is_empty()).then_some(Step { consent: Consent::Move, ..step }))
     }
 
     /// Returns the properties to send, each with its old and its new value.
@@ -249,7 +246,6 @@ impl Difference<'_> {
             }
             config.remove_labels =
                 old.labels.keys().filter(|key| !labels.contains_key(*key)).cloned().collect();
-            config.remove_labels.sort();
             details.extend(config.remove_labels.iter().map(|key| format!("remove label {key}")));
         }
         // Both numbers are sent together, because the minimum would otherwise follow the copies.

@@ -3,9 +3,9 @@
 use super::evidence::{Evidence, Metad};
 use crate::Result;
 use api::error::root_cause;
+use api::pki::{Subject, Tls};
 use api::v1::{self, ClusterSample};
 use client::control::{Control, ControlError, Rpc, connect};
-use pki::{Subject, Tls};
 use platform::wall_ms;
 use proto::error::{ErrorCode, Failure};
 use std::collections::BTreeMap;
@@ -49,14 +49,10 @@ pub async fn gather(control: &Control, mut survey: Survey, evidence: &mut Eviden
     Ok(())
 }
 
-fn is_unknown_call(error: &ControlError) -> bool {
-    matches!(error, ControlError::Refused(detail) if detail.error_code() == ErrorCode::UNSUPPORTED_REQUEST)
-}
-
 /// Takes a sample. A leader of an older release has no such call, but provides everything except the measurements.
 async fn sample(control: &Control) -> Result<ClusterSample, ControlError> {
     match control.call(v1::SampleRequest {}, Rpc::sample).await {
-        Err(error) if is_unknown_call(&error) => {}
+        Err(error) if error.is(ErrorCode::UNSUPPORTED_REQUEST) => {}
         result => return result,
     }
     let (status, nodes, drives) = tokio::try_join!(
@@ -115,8 +111,8 @@ async fn ask_leader(control: &Control, logs: bool, evidence: &mut Evidence) -> R
 
 /// Returns the response, or else records the `consequence` of its absence.
 fn or_gap<T>(result: Result<T, ControlError>, consequence: &str, gaps: &mut Vec<String>) -> Option<T> {
-    let record = |error| {
-        let is_old = is_unknown_call(&error);
+    let record = |error: ControlError| {
+        let is_old = error.is(ErrorCode::UNSUPPORTED_REQUEST);
         let reason =
             if is_old { "the leader runs an older release".into() } else { Failure::from(error).message };
         gaps.push(format!("{consequence}: {reason}"));

@@ -29,14 +29,8 @@ pub enum Kind {
     End = 4,
 }
 impl Kind {
-    pub const fn from_code(code: u16) -> Option<Kind> {
-        match code {
-            1 => Some(Kind::Begin),
-            2 => Some(Kind::Data),
-            3 => Some(Kind::Zero),
-            4 => Some(Kind::End),
-            _ => None,
-        }
+    pub fn from_code(code: u16) -> Option<Kind> {
+        [Kind::Begin, Kind::Data, Kind::Zero, Kind::End].into_iter().find(|kind| *kind as u16 == code)
     }
 }
 

@@ -75,8 +75,9 @@ pub struct ResumePoint {
     pub(crate) totals: End,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 enum State {
+    #[default]
     Magic,
     Header,
     Payload(RawHeader, Kind),
@@ -85,7 +86,7 @@ enum State {
 }
 
 /// Decodes and verifies one stream.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Reader {
     state: State,
     /// The bytes received so far of the current magic, header or payload.
@@ -95,22 +96,11 @@ pub struct Reader {
     verified: ResumePoint,
 }
 
-impl Default for Reader {
-    fn default() -> Reader {
-        Reader::new()
-    }
-}
-
 impl Reader {
     /// Returns a reader that expects the start of a stream.
     #[must_use]
     pub fn new() -> Reader {
-        Reader {
-            state: State::Magic,
-            buffer: Vec::new(),
-            volume_size: None,
-            verified: ResumePoint::default(),
-        }
+        Reader::default()
     }
     /// Returns the end of the prefix that has been verified so far.
     #[must_use]
@@ -125,11 +115,7 @@ impl Reader {
     /// Fails if the input is not a stream, is corrupt, or has an unsupported format. Every later call returns
     /// the same error.
     pub fn next(&mut self, input: &mut &[u8]) -> Result<Option<Item>, StreamError> {
-        let result = self.advance(input);
-        if let Err(e) = &result {
-            self.state = State::Failed(e.clone());
-        }
-        result
+        self.advance(input).inspect_err(|error| self.state = State::Failed(error.clone()))
     }
     /// Checks that the stream is complete. Call it at the end of the input.
     ///

@@ -62,93 +62,75 @@ fn timestamp(unix_ms: u64) -> Option<Value> {
 fn add_backups(page: &mut Page, state: &Records) {
     let failed: BTreeSet<_> =
         state.failed_backups().map(|status| (&status.repository, &status.volume)).collect();
-    let mut add = |name, help, value: &dyn Fn(&VolumeStatus) -> Option<Value>| {
-        let series = state
-            .values::<VolumeStatus>()
-            .filter_map(|status| Some((labels(&status.repository, &status.volume), value(status)?)));
-        page.add_family(name, help, series);
-    };
-    add("blockd_backup_timestamp_seconds", "When the data of the newest backup was current", &|status| {
+    let mut each = page.group(state.values::<VolumeStatus>().map(|s| (labels(&s.repository, &s.volume), s)));
+    each.add("blockd_backup_timestamp_seconds", "When the data of the newest backup was current", |status| {
         timestamp(status.last.as_ref()?.taken_ms)
     });
-    add("blockd_backup_duration_seconds", "How long the newest backup took", &|status| {
+    each.add("blockd_backup_duration_seconds", "How long the newest backup took", |status| {
         status.last.as_ref().map(|_| seconds(status.duration_ms))
     });
-    add("blockd_backup_uploaded_bytes", "Data that the newest backup added", &|status| {
+    each.add("blockd_backup_uploaded_bytes", "Data that the newest backup added", |status| {
         Some(amount(status.last.as_ref()?.uploaded_bytes))
     });
-    add("blockd_backup_failed", "1 if the latest backup failed", &|status| {
-        Some(Gauge(failed.contains(&(&status.repository, &status.volume)).into()))
+    each.gauge("blockd_backup_failed", "1 if the latest backup failed", |status| {
+        u64::from(failed.contains(&(&status.repository, &status.volume)))
     });
 }
 
 fn add_drills(page: &mut Page, state: &Records) {
-    let mut add = |name, help, value: fn(&DrillResult) -> Option<Value>| {
-        let series = state
-            .values::<DrillResult>()
-            .filter_map(|drill| Some((labels(&drill.repository, &drill.volume), value(drill)?)));
-        page.add_family(name, help, series);
-    };
-    add("blockd_drill_failed", "1 if the latest drill failed", |drill| {
-        Some(Gauge(drill.failure.is_some().into()))
+    let mut each = page.group(state.values::<DrillResult>().map(|d| (labels(&d.repository, &d.volume), d)));
+    each.gauge("blockd_drill_failed", "1 if the latest drill failed", |drill| {
+        u64::from(drill.failure.is_some())
     });
-    add("blockd_drill_passed_timestamp_seconds", "When a drill last passed", |drill| {
+    each.add("blockd_drill_passed_timestamp_seconds", "When a drill last passed", |drill| {
         timestamp(drill.passed_ms)
     });
-    add("blockd_drill_restore_duration_seconds", "How long the restore of the latest drill took", |drill| {
-        drill.failure.is_none().then(|| seconds(drill.restore_ms))
-    });
-}
-
-fn add_overdue(page: &mut Page, name: &str, help: &str, state: &Records, overdue: &[Overdue]) {
-    let count = |policy| Gauge(overdue.iter().filter(|case| case.policy == policy).count() as u64);
-    page.add_family(
-        name,
-        help,
-        state.named::<Policy>().map(|(policy, _)| (vec![("policy", policy.into())], count(policy))),
+    each.add(
+        "blockd_drill_restore_duration_seconds",
+        "How long the restore of the latest drill took",
+        |drill| drill.failure.is_none().then(|| seconds(drill.restore_ms)),
     );
 }
 
+fn add_overdue(page: &mut Page, name: &str, help: &str, state: &Records, overdue: &[Overdue]) {
+    let mut each =
+        page.group(state.named::<Policy>().map(|(policy, _)| (vec![("policy", policy.into())], policy)));
+    each.gauge(name, help, |policy| overdue.iter().filter(|case| case.policy == policy).count() as u64);
+}
+
 fn add_repositories(page: &mut Page, state: &Records) {
-    let mut add = |name, help, value: fn(&RepositoryStatus) -> Option<Value>| {
-        let series = state
-            .named::<RepositoryStatus>()
-            .filter_map(|(name, status)| Some((vec![("repository", name.into())], value(status)?)));
-        page.add_family(name, help, series);
-    };
-    add("blockd_repository_damaged_backups", "Backups that are known to be damaged", |status| {
-        Some(Gauge(status.damaged.len() as u64))
+    let statuses = state.named::<RepositoryStatus>();
+    let mut each = page.group(statuses.map(|(name, status)| (vec![("repository", name.into())], status)));
+    each.gauge("blockd_repository_damaged_backups", "Backups that are known to be damaged", |status| {
+        status.damaged.len() as u64
     });
-    add("blockd_repository_metadata_timestamp_seconds", "When the metadata was last backed up", |status| {
-        timestamp(status.metadata_ms)
-    });
-    add("blockd_repository_metadata_failed", "1 if the latest backup of the metadata failed", |status| {
-        Some(Gauge(status.metadata_failure.is_some().into()))
-    });
+    each.add(
+        "blockd_repository_metadata_timestamp_seconds",
+        "When the metadata was last backed up",
+        |status| timestamp(status.metadata_ms),
+    );
+    each.gauge(
+        "blockd_repository_metadata_failed",
+        "1 if the latest backup of the metadata failed",
+        |status| u64::from(status.metadata_failure.is_some()),
+    );
 }
 
 fn add_standbys(page: &mut Page, state: &Records, now_ms: u64) {
-    let mut add = |name, help, value: &dyn Fn(&Standby) -> u64| {
-        let series = state
-            .named::<Standby>()
-            .map(|(volume, standby)| (labels(&standby.repository, volume), seconds(value(standby))));
-        page.add_family(name, help, series);
-    };
-    add("blockd_standby_lag_seconds", "Age of the standby's data", &|standby| standby.lag_ms(now_ms));
-    add("blockd_standby_max_lag_seconds", "The lag above which the cluster warns", &|standby| {
-        standby.max_lag_ms
+    let mut each = page.group(state.named::<Standby>().map(|(volume, s)| (labels(&s.repository, volume), s)));
+    each.add("blockd_standby_lag_seconds", "Age of the standby's data", |standby| {
+        seconds(standby.lag_ms(now_ms))
+    });
+    each.add("blockd_standby_max_lag_seconds", "The lag above which the cluster warns", |standby| {
+        seconds(standby.max_lag_ms)
     });
 }
 
 fn add_tiers(page: &mut Page, tiers: &[TierUsage]) {
-    let mut add = |name, help, value: fn(&TierUsage) -> Option<Value>| {
-        let series =
-            tiers.iter().filter_map(|usage| Some((vec![("tier", usage.tier.to_string())], value(usage)?)));
-        page.add_family(name, help, series);
-    };
-    add("blockd_tier_volumes", "Volumes in the tier", |usage| Some(Gauge(usage.volumes)));
-    add("blockd_tier_used_bytes", "Their data, counting one copy", |usage| Some(amount(usage.bytes)));
-    add("blockd_tier_max_bytes", "The tier's maximum size", |usage| usage.config.max_bytes.map(amount));
+    let mut each = page.group(tiers.iter().map(|usage| (vec![("tier", usage.tier.to_string())], usage)));
+    each.gauge("blockd_tier_volumes", "Volumes in the tier", |usage| usage.volumes);
+    each.add("blockd_tier_used_bytes", "Their data, counting one copy", |usage| amount(usage.bytes));
+    each.add("blockd_tier_max_bytes", "The tier's maximum size", |usage| usage.config.max_bytes.map(amount));
 }
 
 #[cfg(test)]

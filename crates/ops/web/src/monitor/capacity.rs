@@ -96,10 +96,7 @@ pub fn summarize(nodes: &[Node], drives: &[Drive], totals: Totals) -> CapacitySu
         free_after_node_loss: worst.as_ref().map(|(free, _)| *free),
         critical_node: worst.map(|(_, node)| node).unwrap_or_default(),
         growth_per_day: totals.growth_per_day,
-        days_until_full: totals
-            .growth_per_day
-            .filter(|rate| *rate > 0.0)
-            .map(|rate| usable_free as f64 / rate),
+        days_until_full: days_until_full(usable_free, totals.growth_per_day),
     }
 }
 
@@ -122,12 +119,13 @@ pub fn limit_to_pools(cluster: CapacitySummary, pools: &[Pool]) -> CapacitySumma
         free_after_node_loss: worst
             .map(|(free, _)| if free < 0 { free } else { after_loss().map(|p| p.0).sum() }),
         critical_node: worst.map(|(_, node)| node.clone()).unwrap_or_default(),
-        days_until_full: cluster
-            .growth_per_day
-            .filter(|rate| *rate > 0.0)
-            .map(|rate| usable_free as f64 / rate),
+        days_until_full: days_until_full(usable_free, cluster.growth_per_day),
         ..cluster
     }
+}
+
+fn days_until_full(free: u64, growth_per_day: Option<f64>) -> Option<f64> {
+    growth_per_day.filter(|rate| *rate > 0.0).map(|rate| free as f64 / rate)
 }
 
 #[cfg(test)]

@@ -5,10 +5,11 @@ use super::webhook::Notifier;
 use api::telemetry::REPORT_INTERVAL;
 use api::v1::{CheckApiTokenResponse, ClusterSample, Health, HealthCheck, SampleRequest};
 use client::control::{Control, ControlError, Rpc};
+use platform::locked;
 use platform::metrics::Page;
 use proto::health_codes;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, watch};
 
@@ -84,7 +85,7 @@ impl Monitor {
 
     /// Locks the history.
     pub fn history(&self) -> MutexGuard<'_, History> {
-        self.history.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.history)
     }
 
     /// Makes the next poll happen now, because the caller has changed the cluster.
@@ -134,16 +135,13 @@ impl Monitor {
             }
             Err(error) => {
                 let since_ms = old.outage.and_then(|outage| outage.since_ms).or(Some(platform::wall_ms()));
-                View {
-                    sample: old.sample,
-                    outage: Some(HealthCheck { since_ms, ..self.describe_outage(&error) }),
-                }
+                View { sample: old.sample, outage: Some(self.describe_outage(&error, since_ms)) }
             }
         };
         self.view.send_replace(view);
     }
 
-    fn describe_outage(&self, error: &ControlError) -> HealthCheck {
+    fn describe_outage(&self, error: &ControlError, since_ms: Option<u64>) -> HealthCheck {
         let host = self.local.host_name();
         let (text, action) = match error {
             ControlError::Refused(detail) => {
@@ -156,12 +154,7 @@ impl Monitor {
                     .to_owned(),
             ),
         };
-        HealthCheck {
-            health: Health::Err.into(),
-            code: health_codes::METAD_NO_QUORUM.into(),
-            text,
-            since_ms: None,
-            action,
-        }
+        let code = health_codes::METAD_NO_QUORUM.into();
+        HealthCheck { health: Health::Err.into(), code, text, since_ms, action }
     }
 }

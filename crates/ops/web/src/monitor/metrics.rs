@@ -62,43 +62,34 @@ impl Cluster {
     }
 
     fn add_pools(&self, page: &mut Page) {
-        let mut add = |name, help, value: fn(&v1::CapacitySummary) -> u64| {
-            let series =
-                self.sample.pools.iter().filter_map(|pool| {
-                    Some((label("pool", &pool.name), Gauge(value(pool.capacity.as_ref()?))))
-                });
-            page.add_family(name, help, series);
-        };
-        add("blockd_pool_raw_bytes", "Capacity of the pool's drives", |pool| pool.raw);
-        add("blockd_pool_raw_used_bytes", "Allocated space, counting every copy", |pool| pool.raw_used);
-        add("blockd_pool_stored_bytes", "Stored data, counting one copy", |pool| pool.stored);
-        add("blockd_pool_usable_free_bytes", "Data that can still be written", |pool| pool.usable_free);
-        add("blockd_pool_usable_bytes", "Stored data plus usable free space", |pool| pool.usable);
-        add("blockd_pool_provisioned_bytes", "Sum of the sizes of the volumes", |pool| pool.provisioned);
+        let pools = self.sample.pools.iter();
+        let mut each = page.group(pools.filter_map(|p| Some((label("pool", &p.name), p.capacity.as_ref()?))));
+        each.gauge("blockd_pool_raw_bytes", "Capacity of the pool's drives", |pool| pool.raw);
+        each.gauge("blockd_pool_raw_used_bytes", "Allocated space, counting every copy", |pool| {
+            pool.raw_used
+        });
+        each.gauge("blockd_pool_stored_bytes", "Stored data, counting one copy", |pool| pool.stored);
+        each.gauge("blockd_pool_usable_free_bytes", "Data that can still be written", |pool| {
+            pool.usable_free
+        });
+        each.gauge("blockd_pool_usable_bytes", "Stored data plus usable free space", |pool| pool.usable);
+        each.gauge("blockd_pool_provisioned_bytes", "Sum of the sizes of the volumes", |pool| {
+            pool.provisioned
+        });
     }
 
     fn add_members(&self, page: &mut Page) {
-        let mut add = |name, help, value: fn(&v1::Node) -> bool| {
-            page.add_family(
-                name,
-                help,
-                self.nodes().map(|n| (label("node", &n.name), Gauge(value(n).into()))),
-            );
-        };
-        add("blockd_node_up", "1 if the node is up", |node| node.up);
-        add("blockd_node_maintenance", "1 if the node is in maintenance", |node| {
-            node.maintenance_since_ms.is_some()
+        let mut each = page.group(self.nodes().map(|node| (label("node", &node.name), node)));
+        each.gauge("blockd_node_up", "1 if the node is up", |node| u64::from(node.up));
+        each.gauge("blockd_node_maintenance", "1 if the node is in maintenance", |node| {
+            u64::from(node.maintenance_since_ms.is_some())
         });
-        let offsets = self.sample.nodes.iter().filter(|sample| sample.reporting).filter_map(|sample| {
-            Some((
-                label("node", &sample.node.as_ref()?.name),
-                FloatGauge(sample.clock_offset_ms as f64 / 1000.0),
-            ))
-        });
-        page.add_family(
+        let reporting = self.sample.nodes.iter().filter(|sample| sample.reporting);
+        let mut each = page.group(reporting.filter_map(|s| Some((label("node", &s.node.as_ref()?.name), s))));
+        each.add(
             "blockd_node_clock_offset_seconds",
             "Lead of the node's clock over the leader's",
-            offsets,
+            |sample| FloatGauge(sample.clock_offset_ms as f64 / 1000.0),
         );
         let drives = self.sample.drives.iter().filter_map(|sample| sample.drive.as_ref()).map(|drive| {
             let (node, id, path) =
@@ -114,15 +105,13 @@ impl Cluster {
     }
 
     fn add_volumes(&self, page: &mut Page) {
-        let mut add = |name, help, value: fn(&v1::VolumeSummary) -> Option<u64>| {
-            let series =
-                self.volumes.iter().filter_map(|v| Some((label("volume", &v.name), Gauge(value(v)?))));
-            page.add_family(name, help, series);
-        };
-        add("blockd_volume_size_bytes", "Size of the volume", |volume| Some(volume.size));
-        add("blockd_volume_used_bytes", "Space that one copy occupies, with snapshots", |volume| volume.used);
-        add("blockd_volume_degraded", "1 if the volume has reduced redundancy", |volume| {
-            Some((volume.state() == v1::VolumeState::Degraded).into())
+        let mut each = page.group(self.volumes.iter().map(|volume| (label("volume", &volume.name), volume)));
+        each.gauge("blockd_volume_size_bytes", "Size of the volume", |volume| volume.size);
+        each.gauge("blockd_volume_used_bytes", "Space that one copy occupies, with snapshots", |volume| {
+            volume.used
+        });
+        each.gauge("blockd_volume_degraded", "1 if the volume has reduced redundancy", |volume| {
+            u64::from(volume.state() == v1::VolumeState::Degraded)
         });
         let names: BTreeMap<u32, &String> = self.nodes().map(|node| (node.id, &node.name)).collect();
         let attached = self.volumes.iter().filter_map(|volume| {

@@ -2,8 +2,8 @@
 
 use api::telemetry::RateSum;
 use api::v1::{
-    ClusterSample, DeviceHealth, Drive, DriveActivity, DriveSample, Health, HealthCheck, IoTotals, Node,
-    NodeReport, NodeSample, ReportResponse, SpaceReport, VolumeSample,
+    ClusterSample, DeviceHealth, Drive, DriveActivity, DriveSample, HealthCheck, IoTotals, Node, NodeReport,
+    NodeSample, ReportResponse, SpaceReport, VolumeSample,
 };
 use proto::DriveId;
 use proto::health_codes;
@@ -161,12 +161,9 @@ impl Telemetry {
         for (node, name) in names {
             let Some(Received { report, .. }) = self.current(node, now) else { continue };
             for drive in &report.drives {
+                let Some(health) = &drive.health else { continue };
                 let subject = format!("Drive {} on node {name}", DriveId(drive.drive));
-                checks.extend(
-                    drive.health.as_ref().and_then(|health| {
-                        device_check(&subject, DriveId(drive.drive), health, report.wall_ms)
-                    }),
-                );
+                checks.extend(device_check(&subject, DriveId(drive.drive), health, report.wall_ms));
             }
             checks.extend(certificate_check(name, report.certificate_expires_ms, lifetime, wall_ms));
         }
@@ -174,32 +171,24 @@ impl Telemetry {
     }
 }
 
-fn check(health: Health, code: &str, text: String, action: String) -> HealthCheck {
-    HealthCheck { health: health.into(), code: code.into(), text, since_ms: None, action }
-}
-
 /// Returns the most serious problem in a device's health data.
 fn device_check(subject: &str, drive: DriveId, health: &DeviceHealth, wall_ms: u64) -> Option<HealthCheck> {
     let replace = format!("add a replacement with blockctl drive add, then run blockctl drive drain {drive}");
     let is_new = |rose_ms: &u64| wall_ms.saturating_sub(*rose_ms) < MEDIA_ERROR_WARNING_MS;
     if health.passed == Some(false) {
-        Some(check(
-            Health::Warn,
-            health_codes::DRIVE_FAILING,
-            format!("{subject} fails its SMART self-assessment"),
-            replace,
-        ))
+        let text = format!("{subject} fails its SMART self-assessment");
+        Some(HealthCheck::warning(health_codes::DRIVE_FAILING, text, replace))
     } else if let Some(since_ms) = health.media_errors_rose_ms.filter(is_new) {
         let text = format!("{subject} has new media errors ({} in total)", health.media_errors());
         let action = format!("if the number keeps rising, {replace}");
         Some(HealthCheck {
             since_ms: Some(since_ms),
-            ..check(Health::Warn, health_codes::DRIVE_MEDIA_ERRORS, text, action)
+            ..HealthCheck::warning(health_codes::DRIVE_MEDIA_ERRORS, text, action)
         })
     } else {
         let wear = health.wear_ratio.filter(|wear| *wear >= WEAR_WARNING)?;
         let text = format!("{subject} has used {:.0}% of its rated endurance", wear * 100.0);
-        Some(check(Health::Warn, health_codes::DRIVE_WEARING_OUT, text, replace))
+        Some(HealthCheck::warning(health_codes::DRIVE_WEARING_OUT, text, replace))
     }
 }
 
@@ -210,7 +199,7 @@ fn certificate_check(node: &str, expires_ms: u64, lifetime: Duration, wall_ms: u
     (lead >= CERTIFICATE_WARNING_MIN && remaining < lead).then(|| {
         let text = format!("The certificate of node {node} expires at {}", format_date(expires_ms));
         let action = "blockd has not been able to renew it; its log gives the reason".to_owned();
-        check(Health::Warn, health_codes::CERTIFICATE_EXPIRING, text, action)
+        HealthCheck::warning(health_codes::CERTIFICATE_EXPIRING, text, action)
     })
 }
 

@@ -48,7 +48,9 @@ pub fn post(url: &str, message: &Value) -> Result<(), String> {
     let roots: Vec<_> = roots.iter().map(|der| Certificate::from_der(der).to_owned()).collect();
     let tls = TlsConfig::builder()
         .root_certs(RootCerts::new_with_certs(&roots))
-        .unversioned_rustls_crypto_provider(Arc::new(pki::rustls::crypto::aws_lc_rs::default_provider()));
+        .unversioned_rustls_crypto_provider(
+            Arc::new(api::pki::rustls::crypto::aws_lc_rs::default_provider()),
+        );
     let config = ureq::Agent::config_builder()
         .tls_config(tls.build())
         .timeout_global(Some(TIMEOUT))

@@ -50,14 +50,11 @@ pub fn relay(app: Arc<App>, caller: Caller, mut messages: Streaming<DynamicMessa
                 Ok(message) => message?,
                 Err(status) => {
                     let error = sse::Event::default().event("error").json_data(Error::from(status));
-                    return sender.send_timeout(error, SEND_TIMEOUT).await.ok();
+                    return send(&sender, error).await;
                 }
             };
             renew(&app, &caller).await?;
-            sender
-                .send_timeout(sse::Event::default().json_data(json::write(&message)), SEND_TIMEOUT)
-                .await
-                .ok()?;
+            send(&sender, sse::Event::default().json_data(json::write(&message))).await?;
         }
     })
 }
@@ -116,18 +113,19 @@ async fn feed(
         {
             for event in &log.events {
                 let message = sse::Event::default().event("event").id(event.number.to_string());
-                sender.send_timeout(message.json_data(json::of(event)), SEND_TIMEOUT).await.ok()?;
+                send(sender, message.json_data(json::of(event))).await?;
                 after = Some(event.number);
             }
         }
         // With an id here, a client can resume even if it has not received any event yet.
         let message =
             after.iter().fold(sse::Event::default().event("overview"), |m, id| m.id(id.to_string()));
-        sender
-            .send_timeout(message.json_data(json::of(&overview::of(app, &view, false))), SEND_TIMEOUT)
-            .await
-            .ok()?;
+        send(sender, message.json_data(json::of(&overview::of(app, &view, false)))).await?;
         views.changed().await.ok()?;
         renew(app, caller).await?;
     }
+}
+
+async fn send(sender: &mpsc::Sender<Message>, message: Message) -> Option<()> {
+    sender.send_timeout(message, SEND_TIMEOUT).await.ok()
 }

@@ -96,6 +96,7 @@ fn an_operator_backs_up_and_restores_only_the_volumes_of_its_project() -> Result
     ] {
         run(user, command)?.exit_code(proto::exit::PERMISSION.into())?;
     }
+    cluster.ctl("backup restore secret --as lab/gift")?;
     ensure!(!json("job list")?.to_string().contains("secret"));
     cluster.destroy()
 }

@@ -88,7 +88,7 @@ fn check_commands(cluster: &Cluster) -> Result<()> {
 fn check_boundaries(cluster: &Cluster) -> Result<()> {
     cluster.ctl("user create op --role operator --output op")?;
     as_user(cluster, "op", "volume clone secret/base@s lab/leak")?.error_code("E2101")?;
-    as_user(cluster, "op", "snapshot label lab/db@s blockd.backup.r=forged")?.error_code("E2101")?;
+    as_user(cluster, "op", "snapshot label lab/db@s blockd.backup.r=forged")?.error_code("E1411")?;
     cluster.refused("user create bob --role admin --output bob --replace", "E1921")?;
     cluster.refused("token create ci --role operator --replace", "E1921")?;
 

@@ -113,14 +113,14 @@ fn check_refusals(admin: &Https, reader: &Https) -> Result<()> {
     ensure!(anonymous.get("/ca.pem")?.expect(200)?.body.starts_with("-----BEGIN CERTIFICATE-----"));
     ensure!(read(&anonymous, "/session")? == json!({"name": null, "role": null, "may_change": false}));
     refused(anonymous.get("/metrics")?, 401, "E2610")?;
-    refused(admin.with_token(Some(&pki::generate_api_token())).get("/api/v1/volumes")?, 401, "E2610")?;
+    refused(admin.with_token(Some(&api::pki::generate_api_token())).get("/api/v1/volumes")?, 401, "E2610")?;
     refused(post(reader, "/volumes", json!({"name": "v", "size_bytes": MIB}))?, 403, "E2611")?;
     ensure!(reader.get("/api/v1/volumes")?.expect(200)?.header("cache-control")? == "no-store");
 
     // An option that is ignored could make a script act on the wrong volumes.
     refused(admin.get("/api/v1/volumes?selector=a")?, 400, "E2613")?;
     refused(admin.send("DELETE", "/api/v1/volumes/v", &[], Some(&json!({"now": true})))?, 400, "E2613")?;
-    refused(post(admin, "/balance?dry_run=true", json!({}))?, 400, "E2613")?;
+    refused(post(admin, "/balance?pretend=true", json!({}))?, 400, "E2613")?;
     refused(admin.get("/api/v1/nothing")?, 404, "E2614")?;
     refused(admin.get("/api/v1/jobs/j1/cancel")?, 405, "E2614")?;
     refused(admin.get("/api/v1/search/volumes?sort=colour")?, 400, "E2613")?;

@@ -51,10 +51,12 @@ fn apply_export_and_doctor_work_over_http_with_the_rights_of_the_caller() -> Res
     refused(apply(&viewer, FILE)?, 403, "E2611")?;
     refused(post(&operator, "/doctor", json!({}))?, 403, "E2611")?;
     check_rights(&cluster, &operator)?;
+    check_marks(&cluster, &admin, &operator)?;
     check_hostile_files(&operator)?;
     check_doctor(&cluster, &admin, &viewer)?;
     check_dry_runs(&admin)?;
     check_disconnect(&cluster)?;
+    check_overrides(&cluster, &admin)?;
     cluster.destroy()
 }
 
@@ -146,4 +148,40 @@ fn check_disconnect(cluster: &Cluster) -> Result<()> {
         anyhow::Ok(())
     })?;
     eventually(120, || cluster.show("part7")).map(drop)
+}
+
+/// A forged mark could make a backup daemon skip data, or delete a snapshot.
+fn check_marks(cluster: &Cluster, admin: &Https, operator: &Https) -> Result<()> {
+    cluster.json("snapshot create lab/db@marked")?;
+    let change = |client: &Https, body: Value| {
+        client.send("PATCH", "/api/v1/volumes/lab%2Fdb/snapshots/marked/labels", &[], Some(&body))
+    };
+    let mark = json!({"backups": {"r": "b1"}});
+    change(admin, json!({"marks": mark}))?.expect(204)?;
+    refused(change(operator, json!({"marks": mark}))?, 403, "E2101")?;
+    refused(change(operator, json!({"unmark": mark}))?, 403, "E2101")?;
+    refused(change(admin, json!({"remove": ["blockd.backup.r"]}))?, 400, "E1411")?;
+    let snapshot = cluster.json("snapshot show lab/db@marked")?;
+    assert_eq!((&snapshot["labels"], &snapshot["marks"]["backups"]), (&json!({}), &mark["backups"]));
+    cluster.json("snapshot delete lab/db@marked --yes").map(drop)
+}
+
+/// A volume can choose the built-in default against its class, and the export keeps that choice.
+fn check_overrides(cluster: &Cluster, admin: &Https) -> Result<()> {
+    cluster.json("class create strict write_through=on fail_when_degraded=on chunk_size=16M")?;
+    let properties = json!({"class": "strict", "chunk_size": "256M"});
+    post(
+        admin,
+        "/volumes",
+        json!({"name": "lax", "size_bytes": 4 << 20, "fail_when_degraded": false, "properties": properties}),
+    )?
+    .expect(200)?;
+    let volume = &cluster.json("config export")?["config"]["volumes"]["lax"];
+    ensure!(
+        volume["write_through"] == true
+            && volume["fail_when_degraded"] == false
+            && volume["chunk_size"].is_string(),
+        "{volume:#}"
+    );
+    Ok(())
 }

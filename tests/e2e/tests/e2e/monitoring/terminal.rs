@@ -105,14 +105,14 @@ fn set_up_webhook(cluster: &Cluster) -> Result<Receiver<Value>> {
     assert_eq!(messages.try_iter().filter(|message| message["kind"] == "test").count(), 1);
     let shown = cluster.json("webhook show")?;
     assert_eq!((shown.string("origin")?, &shown["last_error"]), (&*origin, &Value::Null));
-    assert_eq!(shown.string("url_sha256")?, pki::Fingerprint::of(url.as_bytes()).to_string());
+    assert_eq!(shown.string("url_sha256")?, api::pki::Fingerprint::of(url.as_bytes()).to_string());
     assert!(!printed.contains(SECRET_PATH), "{printed}");
     Ok(messages)
 }
 
 fn check_tokens(cluster: &Cluster) -> Result<()> {
     let secret = cluster.ctl("token create scraper")?;
-    assert!(secret.lines().count() == 1 && pki::api_token_hash(&secret).is_some(), "{secret}");
+    assert!(secret.lines().count() == 1 && api::pki::api_token_hash(&secret).is_some(), "{secret}");
     cluster.refused("token create scraper", "E1008")?;
     cluster.ctl("--dry-run token revoke scraper")?;
     let listed = cluster.json("token list")?;

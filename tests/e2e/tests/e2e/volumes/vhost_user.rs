@@ -7,13 +7,13 @@ use client::nbd_client;
 use e2e::vhost_user::Client;
 use e2e::{Cluster, Host, Json, eventually, wait_until};
 use serde_json::Value;
+use shard::virtio::driver::{Driver, NEXT, WRITE};
+use shard::virtio::{Memory, Region};
 use std::fs::File;
 use std::os::fd::AsRawFd;
 use vhost::vhost_user::message::{VhostUserHeaderFlag, VhostUserInflight};
 use vhost::vhost_user::{Frontend, VhostUserFrontend};
 use vhost::{VhostBackend, VhostUserMemoryRegionInfo, VringConfigData};
-use virtio::driver::{Driver, NEXT, WRITE};
-use virtio::{Memory, Region};
 use vmm_sys_util::eventfd::{EFD_NONBLOCK, EventFd};
 
 fn nbd(cluster: &Cluster, node: &str) -> Result<nbd_client::Client> {

@@ -10,12 +10,9 @@ mod layout;
 mod overview;
 mod screen;
 
-use crate::context::Context;
-use crate::error::{Failure, Result};
-use crate::output::{Format, Output};
+use crate::prelude::*;
 use crate::watch;
 use clap::ValueEnum;
-use client::control::Control;
 use crossterm::event::{Event, KeyCode, KeyEvent, KeyModifiers};
 use overview::{Overview, Source};
 use screen::Screen;

@@ -3,17 +3,12 @@
 use super::{Sort, View};
 use crate::commands::monitoring::df::node_state;
 use crate::commands::monitoring::rates::{latency, mean_latency, per_second, percent, throughput};
-use crate::error::Result;
-use crate::output::{drive_id, list, text_if};
-use api::v1::{self, IoRates};
-use client::control::{Control, Rpc};
+use crate::prelude::*;
+use api::v1::IoRates;
 use client::follow::Follower;
 use proto::control::health::STALL_AFTER;
-use proto::text::format_size;
-use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::rc::Rc;
-use std::time::{Duration, Instant};
 
 /// The list of volumes is fetched again after an event, or else after this time. It can be far larger than a sample.
 const VOLUMES_LIFETIME: Duration = Duration::from_secs(6);
@@ -203,10 +198,10 @@ impl Overview {
         let array = |rows: Vec<(Row, Value)>| Value::from_iter(rows.into_iter().map(|(_, json)| json));
         json!({
             "time_ms": sample.time_ms, "health": status.health().as_str_name(),
-            "io": sample.io.as_ref().map(schema::json::of), "capacity": sample.capacity.as_ref().map(schema::json::of),
+            "io": sample.io.as_ref().map(json::of), "capacity": sample.capacity.as_ref().map(json::of),
             "volumes": array(sorted(&self.volumes(), sort, volume_row, volume_json)),
-            "nodes": array(sorted(&sample.nodes, sort, node_row, schema::json::of)),
-            "drives": array(sorted(&sample.drives, sort, drive_row, schema::json::of)),
+            "nodes": array(sorted(&sample.nodes, sort, node_row, json::of)),
+            "drives": array(sorted(&sample.drives, sort, drive_row, json::of)),
         })
     }
 }
@@ -247,7 +242,7 @@ fn volume_json(Volume { name, summary, sample }: &Volume) -> Value {
     json!({
         "name": name, "nodes": sample.nodes, "state": summary.map(|summary| summary.state().to_string()),
         "size_bytes": summary.map(|summary| summary.size), "used_bytes": summary.and_then(|summary| summary.used),
-        "io": sample.io.as_ref().map(schema::json::of), "in_flight": sample.in_flight,
+        "io": sample.io.as_ref().map(json::of), "in_flight": sample.in_flight,
         "oldest_request_ms": sample.oldest_request_ms,
     })
 }

@@ -1,24 +1,21 @@
 //! The handlers of [`AccessOp`], and the attribution of events to their callers.
 
-use super::web::WebOp;
+use super::web::{ApiToken, Web, WebEvent, WebOp};
 use super::{
-    Access, AccessEvent, AccessOp, AccessRefusal, Applicant, Enrolled, EnrolledMetad, JoinToken, REVOKED_KEY,
-    RotationStep, StoredAuthority, TokenHash, User, UserRole,
+    Access, AccessEvent, AccessOp, AccessRefusal, Applicant, Enrolled, EnrolledMetad, REVOKED_KEY,
+    StoredAuthority, TokenHash,
 };
 use crate::api::answer::{AdminResponse, Response};
 use crate::api::command::{Command, Op};
-use crate::api::refusal::{AdminRefusal, ObjectKind};
 use crate::api::validate::check_name;
 use crate::state::MetaState;
 use crate::state::apply::Decision;
 use crate::state::catalog::{CatalogRefusal, Owner};
-use crate::state::event::EventKind;
 use crate::state::rows::Key;
 use proto::NodeId;
+use schema::event::EventKind;
+use schema::refusal::{AdminRefusal, ObjectKind};
 use tenancy::roles::Rights;
-
-/// The number of tokens that are kept. Beyond it, the one that expires first is dropped.
-const TOKENS_MAX: usize = 1000;
 
 impl MetaState {
     /// Returns the cluster's authorities and the holders of its certificates.
@@ -29,14 +26,7 @@ impl MetaState {
     /// Makes `metad` the only metad of a new or restored state, and revokes all others and all tokens.
     /// `authority` is used only if the state has none. The caller must store all rows.
     pub fn found(&mut self, id: u64, metad: EnrolledMetad, authority: StoredAuthority) {
-        let access = &mut self.access;
-        if access.authorities.is_empty() {
-            access.authorities.push(authority);
-        }
-        access.tokens.clear();
-        access.removed_metads.extend(std::mem::take(&mut access.metads).into_values().map(|old| old.key));
-        access.metads.insert(id, metad);
-        access.last_metad = access.last_metad.max(id);
+        self.access.found(id, metad, authority);
     }
 
     /// Returns whether an unknown node may have been added after the backup that was restored.
@@ -45,7 +35,7 @@ impl MetaState {
     }
 
     pub(crate) fn revoke_node(&mut self, node: NodeId) {
-        self.access.removed_nodes.insert(node);
+        self.access.remove_node(node);
         self.mark_dirty(Key::Access);
     }
 
@@ -56,22 +46,16 @@ impl MetaState {
             }
             AccessOp::Web(op) => return self.apply_web(at, op),
             AccessOp::TokenCreate { hash, ttl_ms, node_only } => {
-                Some(self.apply_token_create(at, *hash, *ttl_ms, *node_only))
+                Some(self.access.create_token(at, self.uptime_ms(), *hash, *ttl_ms, *node_only))
             }
-            AccessOp::MetadMove { id, address } => {
-                let metad = self.access.metads.get_mut(id).ok_or(AccessRefusal::NoMetad { id: *id })?;
-                address.clone_into(&mut metad.address);
-                Some(AccessEvent::MetadMoved { id: *id, address: address.clone() })
-            }
-            AccessOp::MetadRemove { id } => {
-                let metad = self.access.metads.remove(id).ok_or(AccessRefusal::NoMetad { id: *id })?;
-                self.access.removed_metads.insert(metad.key);
-                Some(AccessEvent::MetadRemoved { id: *id, name: metad.name })
-            }
+            AccessOp::MetadMove { id, address } => Some(self.access.move_metad(*id, address)?),
+            AccessOp::MetadRemove { id } => Some(self.access.remove_metad(*id)?),
             AccessOp::UserCreate { name, user, replace } => {
-                Some(self.apply_user_create(name, user, *replace)?)
+                check_name(name)?;
+                self.check_rights(&user.role.rights())?;
+                Some(self.access.create_user(name, user, *replace)?)
             }
-            AccessOp::UserDelete { name } => Some(self.apply_user_delete(name)?),
+            AccessOp::UserDelete { name } => Some(self.access.delete_user(name)?),
             AccessOp::Grant { volume, user, read_only } => {
                 self.apply_grant(volume, user, Some(*read_only))?
             }
@@ -91,20 +75,6 @@ impl MetaState {
         Ok(AdminResponse::Done)
     }
 
-    fn apply_token_create(&mut self, at: u64, hash: TokenHash, ttl_ms: u64, node_only: bool) -> AccessEvent {
-        let uptime_ms = self.uptime_ms();
-        let tokens = &mut self.access.tokens;
-        tokens.retain(|_, token| token.is_current(at, uptime_ms));
-        if tokens.len() >= TOKENS_MAX
-            && let Some((&first, _)) = tokens.iter().min_by_key(|(_, token)| token.expires_uptime_ms)
-        {
-            tokens.remove(&first);
-        }
-        let (expires_ms, expires_uptime_ms) = (at.saturating_add(ttl_ms), uptime_ms.saturating_add(ttl_ms));
-        tokens.entry(hash).or_insert(JoinToken { expires_ms, expires_uptime_ms, node_only, used: None });
-        AccessEvent::TokenCreated { ttl_ms, node_only }
-    }
-
     fn apply_enroll(
         &mut self,
         at: u64,
@@ -112,17 +82,14 @@ impl MetaState {
         key: u128,
         applicant: &Applicant,
     ) -> Result<Enrolled, AdminRefusal> {
-        if !self.access.accepts_token(hash, key, at, self.uptime_ms()) {
-            return Err(AdminRefusal::BadToken);
-        }
-        let token = self.access.tokens[hash].clone();
+        let token = self.access.token(hash, key, at, self.uptime_ms()).ok_or(AdminRefusal::BadToken)?.clone();
         let enrolled = match (token.used, applicant) {
             // A retry changes nothing, so that one token cannot add several daemons with one key.
             (Some((_, enrolled @ Enrolled::Node(id))), Applicant::Node { .. }) if self.has_key(id, key) => {
                 return Ok(enrolled);
             }
             (Some((_, enrolled @ Enrolled::Metad(id))), Applicant::Metad { .. })
-                if self.access.metads.get(&id).is_some_and(|metad| metad.key == key) =>
+                if self.access.metads().get(&id).is_some_and(|metad| metad.key == key) =>
             {
                 return Ok(enrolled);
             }
@@ -131,15 +98,15 @@ impl MetaState {
             (None, Applicant::Metad { .. }) if token.node_only => return Err(AccessRefusal::NodeOnly.into()),
             (None, Applicant::Metad { id, name, address, returning }) => {
                 let metad = EnrolledMetad { name: name.clone(), address: address.clone(), key };
-                Enrolled::Metad(self.access.enroll_metad(*id, metad, *returning)?)
+                Enrolled::Metad(self.access.enroll_metad(*id, metad, *returning, check_name)?)
             }
         };
-        self.access.tokens.insert(*hash, JoinToken { used: Some((key, enrolled)), ..token });
+        self.access.use_token(hash, key, enrolled);
         self.mark_dirty(Key::Access);
         let event = match enrolled {
             Enrolled::Node(id) => AccessEvent::NodeEnrolled { name: self.node_name(id) },
             Enrolled::Metad(id) => {
-                AccessEvent::MetadEnrolled { id, name: self.access.metads[&id].name.clone() }
+                AccessEvent::MetadEnrolled { id, name: self.access.metads()[&id].name.clone() }
             }
         };
         self.log_event(at, EventKind::Access(event));
@@ -176,35 +143,6 @@ impl MetaState {
         }
     }
 
-    fn apply_user_create(
-        &mut self,
-        name: &str,
-        user: &User,
-        replace: bool,
-    ) -> Result<AccessEvent, AdminRefusal> {
-        check_name(name)?;
-        self.check_rights(&user.role.rights())?;
-        let replaced = self.access.users.contains_key(name);
-        if replaced && !replace {
-            return Err(AccessRefusal::UserExists { name: name.into() }.into());
-        }
-        if self.access.users.insert(name.into(), user.clone()).is_some_and(|old| old.role == UserRole::Admin)
-        {
-            self.access.cancel_tokens();
-        }
-        Ok(AccessEvent::UserCreated { name: name.into(), role: user.role.clone(), replaced })
-    }
-
-    fn apply_user_delete(&mut self, name: &str) -> Result<AccessEvent, AdminRefusal> {
-        let user =
-            self.access.users.remove(name).ok_or_else(|| AccessRefusal::NoUser { name: name.into() })?;
-        self.access.grants.remove(name);
-        if user.role == UserRole::Admin {
-            self.access.cancel_tokens();
-        }
-        Ok(AccessEvent::UserDeleted { name: name.into() })
-    }
-
     /// Refuses rights in a project that does not exist, because a later project of that name would inherit them.
     pub(super) fn check_rights(&self, rights: &Rights) -> Result<(), AdminRefusal> {
         match rights.project.clone().filter(|project| self.project(project).is_none()) {
@@ -216,7 +154,7 @@ impl MetaState {
     /// Deletes the users and the API tokens of a project that is being deleted.
     pub(crate) fn revoke_project_members(&mut self, at: u64, project: &str) {
         let is_member = |rights: &Rights| rights.project.as_deref() == Some(project);
-        let users = self.access.users.iter().filter(|(_, user)| is_member(&user.role.rights()));
+        let users = self.access.users().iter().filter(|(_, user)| is_member(&user.role.rights()));
         let users = users.map(|(name, _)| AccessOp::UserDelete { name: name.clone() });
         let tokens = self.web.tokens.iter().filter(|(_, token)| is_member(&token.rights));
         let tokens = tokens.map(|(name, _)| AccessOp::Web(WebOp::TokenRevoke { name: name.clone() }));
@@ -289,57 +227,39 @@ impl MetaState {
     }
 }
 
-impl Access {
-    /// Used tokens stay, so that an enrollment whose response was lost can still be retried.
-    fn cancel_tokens(&mut self) {
-        self.tokens.retain(|_, token| token.used.is_some());
+impl MetaState {
+    /// Returns the API tokens and the webhook.
+    pub fn web(&self) -> &Web {
+        &self.web
     }
 
-    fn enroll_metad(
-        &mut self,
-        id: Option<u64>,
-        metad: EnrolledMetad,
-        returning: bool,
-    ) -> Result<u64, AdminRefusal> {
-        if let Some((id, _)) = self.metads.iter().find(|(_, known)| known.key == metad.key) {
-            return Ok(*id);
-        }
-        if returning || self.is_removed_metad(metad.key) {
-            return Err(AccessRefusal::MetadWasRemoved.into());
-        }
-        check_name(&metad.name)?;
-        let id = id.unwrap_or(self.next_metad_id());
-        let conflicts = |(other, known): &(&u64, &EnrolledMetad)| {
-            **other == id || known.name == metad.name || known.address == metad.address
+    pub(super) fn apply_web(&mut self, at: u64, op: &WebOp) -> Decision {
+        let event = match op.clone() {
+            WebOp::TokenCreate { name, hash, rights, ttl_ms, replace } => {
+                check_name(&name)?;
+                self.check_rights(&rights)?;
+                if !replace && self.web.tokens.contains_key(&name) {
+                    return Err(AccessRefusal::ApiTokenExists { name }.into());
+                }
+                let expires_ms = ttl_ms.map(|ttl_ms| at.saturating_add(ttl_ms));
+                self.web.tokens.insert(
+                    name.clone(),
+                    ApiToken { hash, rights: rights.clone(), created_ms: at, expires_ms },
+                );
+                WebEvent::TokenCreated { name, rights }
+            }
+            WebOp::TokenRevoke { name } => match self.web.tokens.remove(&name) {
+                Some(_) => WebEvent::TokenRevoked { name },
+                None => return Err(AccessRefusal::NoApiToken { name }.into()),
+            },
+            WebOp::WebhookSet { url } if url == self.web.webhook => return Ok(AdminResponse::Done),
+            WebOp::WebhookSet { url } => {
+                self.web.webhook = url;
+                if self.web.webhook.is_some() { WebEvent::WebhookSet } else { WebEvent::WebhookRemoved }
+            }
         };
-        if let Some((id, known)) = self.metads.iter().find(conflicts) {
-            let (name, address) = (known.name.clone(), known.address.clone());
-            return Err(AccessRefusal::MetadExists { id: *id, name, address }.into());
-        }
-        self.metads.insert(id, metad);
-        self.last_metad = self.last_metad.max(id);
-        Ok(id)
-    }
-
-    /// Returns `None` if the step is not the next one, as with a retry.
-    fn rotate(&mut self, step: &RotationStep) -> Option<AccessEvent> {
-        match (step, self.authorities.len(), self.signing) {
-            (RotationStep::Trust(authority), 1, _) => {
-                self.authorities.push(authority.clone());
-                Some(AccessEvent::AuthorityAdded)
-            }
-            (RotationStep::Sign, 2, 0) => {
-                self.signing = 1;
-                // Their holders would accept only the old authority.
-                self.tokens.clear();
-                Some(AccessEvent::AuthoritySwitched)
-            }
-            (RotationStep::Retire, 2, 1) => {
-                self.authorities.remove(0);
-                self.signing = 0;
-                Some(AccessEvent::AuthorityRetired)
-            }
-            _ => None,
-        }
+        self.mark_dirty(Key::Web);
+        self.log_event(at, EventKind::Access(AccessEvent::Web(event)));
+        Ok(AdminResponse::Done)
     }
 }

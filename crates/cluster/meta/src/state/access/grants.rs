@@ -1,14 +1,14 @@
 //! The volumes that users may open with NBD over TCP. The nodes enforce the grants.
 
-use super::{AccessEvent, AccessRefusal, User};
+use super::{AccessEvent, User};
 use crate::api::answer::{AdminResponse, Response};
 use crate::api::command::Command;
-use crate::api::refusal::{AdminRefusal, ObjectKind};
 use crate::state::MetaState;
 use crate::state::rows::Key;
 use proto::VolumeId;
 use proto::access::{AccessList, Grant, UserAccess};
 use proto::names::project_of;
+use schema::refusal::{AdminRefusal, ObjectKind};
 use std::collections::BTreeMap;
 use tenancy::roles::Role;
 use tenancy::roles::privileges::OPEN_WITHOUT_GRANT;
@@ -25,36 +25,26 @@ impl MetaState {
         let Some((id, _)) = self.volume_named(&volume) else {
             return Err(AdminRefusal::NotFound { noun: ObjectKind::Volume, name: volume });
         };
-        if !self.access.users.contains_key(&user) {
-            return Err(AccessRefusal::NoUser { name: user }.into());
-        }
-        let grants = &mut self.access.grants;
-        Ok(match read_only {
-            Some(read_only) => {
-                let before = grants.entry(user.clone()).or_default().insert(id, read_only);
-                (before != Some(read_only)).then_some(AccessEvent::Granted { volume, user, read_only })
-            }
-            None => {
-                let before = grants.get_mut(&user).and_then(|grants| grants.remove(&id));
-                before.map(|_| AccessEvent::Revoked { volume, user })
-            }
-        })
+        Ok(self.access.set_grant(user.clone(), id, read_only)?.then_some(match read_only {
+            Some(read_only) => AccessEvent::Granted { volume, user, read_only },
+            None => AccessEvent::Revoked { volume, user },
+        }))
     }
 
     /// Grants a new volume to the provisioner that has created it.
     pub(crate) fn grant_to_creator(&mut self, command: &Command, response: &Response) {
         if let Response::Admin(Ok(AdminResponse::VolumeCreated { volume })) = response
             && let Some(name) = command.caller.as_deref().and_then(|caller| caller.strip_prefix("user/"))
-            && self.access.users.get(name).is_some_and(|user| user.role.rights().role == Role::Provisioner)
+            && self.access.users().get(name).is_some_and(|user| user.role.rights().role == Role::Provisioner)
         {
-            self.access.grants.entry(name.into()).or_default().insert(*volume, false);
+            self.access.set_grant(name.into(), *volume, Some(false)).expect("the user exists");
             self.mark_dirty(Key::Access);
         }
     }
 
     /// Removes the grants for an erased volume.
     pub(crate) fn forget_grants(&mut self, volume: VolumeId) {
-        if self.access.grants.values_mut().filter_map(|grants| grants.remove(&volume)).count() > 0 {
+        if self.access.forget_volume(volume) {
             self.mark_dirty(Key::Access);
         }
     }
@@ -62,7 +52,7 @@ impl MetaState {
     /// Returns the users that have a grant for the volume, each with whether it is read-only.
     pub fn grants_for(&self, volume: VolumeId) -> Vec<(String, bool)> {
         self.access
-            .grants
+            .grants()
             .iter()
             .filter_map(|(user, grants)| Some((user.clone(), *grants.get(&volume)?)))
             .collect()
@@ -71,7 +61,7 @@ impl MetaState {
     /// Returns the volumes that a user may open, each with whether it may only read.
     fn effective_grants(&self, name: &str, user: &User) -> BTreeMap<VolumeId, bool> {
         let (mut grants, rights) =
-            (self.access.grants.get(name).cloned().unwrap_or_default(), user.role.rights());
+            (self.access.grants().get(name).cloned().unwrap_or_default(), user.role.rights());
         if let Some(project) = rights.project.as_deref().filter(|_| rights.role == Role::Provisioner) {
             // It received most of its grants by creating the volumes, so an administrator would not think of revoking them.
             let project_of = |volume: &VolumeId| project_of(&self.volumes.get(volume)?.name);
@@ -94,8 +84,8 @@ impl MetaState {
         };
         AccessList {
             nodes: self.nodes.iter().map(|(id, node)| (*id, node.identity)).collect(),
-            removed: self.access.removed_nodes.clone(),
-            users: self.access.users.iter().map(user).collect(),
+            removed: self.access.removed_nodes().clone(),
+            users: self.access.users().iter().map(user).collect(),
         }
     }
 }

@@ -13,20 +13,20 @@
 //! - `min_in_force` never exceeds the class's `min_in_sync`, and rises only while every chunk meets it.
 
 use crate::api::answer::AdminResponse;
-use crate::api::refusal::AdminRefusal;
 use crate::api::validate::check_copies;
 use crate::state::MetaState;
 use crate::state::apply::Decision;
 use crate::state::changelog::Change;
-use crate::state::event::EventKind;
 use crate::state::model::{Class, ClassChange, Drive, Phase};
 use crate::state::rows::Key;
 use proto::limits::COPIES_DEFAULT;
 use proto::{BranchId, ChunkIndex, Configuration, NodeId, VolumeId};
+use schema::event::EventKind;
+use schema::refusal::AdminRefusal;
 use std::collections::BTreeSet;
 
 impl MetaState {
-    pub(super) fn apply_volume_set(&mut self, at: u64, id: VolumeId, change: ClassChange) -> Decision {
+    pub(crate) fn apply_volume_set(&mut self, at: u64, id: VolumeId, change: ClassChange) -> Decision {
         let volume = self.live_volume(id)?;
         let (name, row) = (volume.name.clone(), &self.branches[&volume.branch]);
         let (old, class) = (row.class, row.class.with(change));

@@ -12,16 +12,16 @@
 //! See `docs/internals/consistency.md#clones`.
 
 use crate::api::answer::AdminResponse;
-use crate::api::command::{Op, Plan, SnapshotItem};
-use crate::api::refusal::{AdminRefusal, ObjectKind};
+use crate::api::command::{Plan, SnapshotItem};
 use crate::api::validate::{check_copies, check_name, check_size};
 use crate::state::MetaState;
 use crate::state::apply::Decision;
 use crate::state::apply::seal::{SNAPSHOTS_MAX, SnapshotOwner};
-use crate::state::event::EventKind;
 use crate::state::model::{Class, JobState, Phase, Snapshot, SnapshotState};
 use crate::state::rows::Key;
 use proto::{BranchId, Generation, Geometry, Level, VolumeId};
+use schema::event::EventKind;
+use schema::refusal::{AdminRefusal, ObjectKind};
 use std::collections::BTreeMap;
 
 type Point = (BranchId, Generation);
@@ -32,23 +32,7 @@ pub fn hidden_name(id: u128) -> String {
 }
 
 impl MetaState {
-    pub(crate) fn dispatch_clone(&mut self, at: u64, op: &Op) -> Decision {
-        match op {
-            Op::ForkPoint { volume, branch, generation, id, name } => {
-                self.apply_fork_point(at, *volume, (*branch, *generation), *id, name.as_ref())
-            }
-            Op::CloneCreate { branch, generation, name, size, class, plan } => {
-                self.apply_clone_create(at, (*branch, *generation), name, *size, *class, plan)
-            }
-            Op::Rollback { volume, current_branch, branch, generation, plan, safety } => {
-                self.check_safety(*volume, *current_branch, *safety)?;
-                self.apply_rollback(at, *volume, *current_branch, (*branch, *generation), plan)
-            }
-            _ => unreachable!("the caller matched the variant"),
-        }
-    }
-
-    fn apply_fork_point(
+    pub(crate) fn apply_fork_point(
         &mut self,
         at: u64,
         volume: VolumeId,
@@ -82,7 +66,7 @@ impl MetaState {
         Ok(row)
     }
 
-    fn apply_clone_create(
+    pub(crate) fn apply_clone_create(
         &mut self,
         at: u64,
         point: Point,
@@ -169,7 +153,7 @@ impl MetaState {
 
     /// Checks that the safety snapshot, if any, still equals the volume: no session was opened since it was
     /// sealed.
-    fn check_safety(
+    pub(crate) fn check_safety(
         &self,
         volume: VolumeId,
         expected: BranchId,
@@ -184,7 +168,7 @@ impl MetaState {
         Err(AdminRefusal::Changed { name: self.live_name(volume)? })
     }
 
-    fn apply_rollback(
+    pub(crate) fn apply_rollback(
         &mut self,
         at: u64,
         volume: VolumeId,

@@ -6,14 +6,11 @@
 
 use crate::state::MetaState;
 use crate::state::changelog::Change;
+use crate::state::model::GarbageKey;
 use crate::state::rows::{Key, page_of};
 use proto::control::StoredReplica;
-use proto::{BranchId, ChunkIndex, DriveId, Incarnation, LogIndex, ReplicaLocation};
+use proto::{BranchId, ChunkIndex, DriveId, LogIndex, ReplicaLocation};
 use std::collections::BTreeSet;
-
-/// A drive, a branch and a chunk page. Grouping by page keeps the rows small.
-pub(crate) type GarbageKey = (DriveId, BranchId, u32);
-pub(crate) type GarbagePage = BTreeSet<(ChunkIndex, Incarnation)>;
 
 impl MetaState {
     /// Queues a replica for deletion, unless its drive has been removed.

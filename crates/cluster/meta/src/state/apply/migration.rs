@@ -14,13 +14,13 @@
 //! See `docs/internals/consistency.md#live-migration`.
 
 use crate::api::answer::AdminResponse;
-use crate::api::refusal::{AdminRefusal, ObjectKind};
 use crate::state::MetaState;
-use crate::state::event::EventKind;
 use crate::state::model::{MigrationPermit, Phase};
 use crate::state::rows::Key;
 use proto::control::{MetaRefusal, MetaResponse, RemoteSession};
 use proto::{BranchId, Epoch, NodeId, VolumeId};
+use schema::event::EventKind;
+use schema::refusal::{AdminRefusal, ObjectKind};
 
 /// How long a migration permit is valid.
 pub(crate) const PERMIT_VALID_MS: u64 = 10 * 60 * 1000;

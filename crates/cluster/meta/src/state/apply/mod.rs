@@ -27,8 +27,9 @@ pub mod volume;
 
 use crate::api::answer::{AdminResponse, Response};
 use crate::api::command::Op;
-use crate::api::refusal::AdminRefusal;
 use crate::state::MetaState;
+use crate::state::model::JobKind;
+use schema::refusal::AdminRefusal;
 
 /// The result of an administrative command.
 pub(super) type Decision = Result<AdminResponse, AdminRefusal>;
@@ -37,61 +38,99 @@ impl MetaState {
     /// Routes a command to the handler for its topic.
     #[expect(clippy::too_many_lines, reason = "a routing table that lists every operation")]
     pub(super) fn dispatch_op(&mut self, at: u64, op: &Op) -> Response {
+        use Response::{Admin, Internal, Node};
         if let Err(refusal) = self.check_catalog(op) {
-            return Response::Admin(Err(refusal));
+            return Admin(Err(refusal));
         }
         match op {
-            Op::Catalog(op) => Response::Admin(self.dispatch_catalog(at, op)),
-            Op::ClusterInit { cluster, name } => Response::Admin(self.apply_cluster_init(at, *cluster, name)),
-            Op::SettingSet { setting } => Response::Admin(self.apply_setting(at, *setting)),
-            Op::Access(op) => Response::Admin(self.dispatch_access(at, op)),
-            Op::Provision { volume, action } => {
-                Response::Admin(self.dispatch_provisioning(at, *volume, action))
-            }
-            Op::Pools(op) => Response::Admin(self.dispatch_pools(at, op)),
-            Op::Keys(op) => Response::Admin(self.dispatch_keys(at, op)),
-            Op::Records(commit) => Response::Admin(self.apply_commit(at, commit)),
+            Op::Catalog(op) => Admin(self.dispatch_catalog(at, op)),
+            Op::ClusterInit { cluster, name } => Admin(self.apply_cluster_init(at, *cluster, name)),
+            Op::SettingSet { setting } => Admin(self.apply_setting(at, *setting)),
+            Op::Access(op) => Admin(self.dispatch_access(at, op)),
+            Op::Provision { volume, action } => Admin(self.dispatch_provisioning(at, *volume, action)),
+            Op::Pools(op) => Admin(self.dispatch_pools(at, op)),
+            Op::Keys(op) => Admin(self.dispatch_keys(at, op)),
+            Op::Records(commit) => Admin(self.apply_commit(at, commit)),
             Op::Audited { op, .. } => self.dispatch_op(at, op),
             Op::AuditAppend(entry) => {
                 self.append_audit(tenancy::audit::Entry::clone(entry));
-                Response::Admin(Ok(AdminResponse::Done))
+                Admin(Ok(AdminResponse::Done))
             }
-            Op::Tick => Response::Internal(true),
-            Op::NodeBuild { node, build } => Response::Admin(self.apply_node_build(*node, build)),
-            Op::LevelRaise { to } => Response::Internal(self.apply_level_raise(at, *to)),
-            Op::NodeAdd { .. }
-            | Op::NodeRegister { .. }
-            | Op::NodeDrain { .. }
-            | Op::NodeRemove { .. }
-            | Op::NodeReadmit { .. }
-            | Op::NodeMaintenance { .. }
-            | Op::NodeStopped { .. }
-            | Op::NodeDown { .. }
-            | Op::NodeUp { .. } => self.dispatch_node(at, op),
-            Op::DriveAdd { .. }
-            | Op::DriveMounted { .. }
-            | Op::DriveDown { .. }
-            | Op::DriveUp { .. }
-            | Op::DriveRetire { .. }
-            | Op::DriveFill { .. }
-            | Op::DriveRemove { .. } => self.dispatch_drive(at, op),
-            Op::VolumeCreate { .. }
-            | Op::VolumeDelete { .. }
-            | Op::VolumeRename { .. }
-            | Op::VolumeResize { .. }
-            | Op::LossAccept { .. }
-            | Op::StaleAccept { .. }
-            | Op::Migrate { .. }
-            | Op::VolumeSet { .. } => Response::Admin(self.dispatch_volume(at, op)),
-            Op::VolumeTrash { .. } | Op::VolumeRestore { .. } | Op::VolumePurge { .. } => {
-                Response::Admin(self.dispatch_trash(at, op))
+            Op::Tick => Internal(true),
+            Op::NodeBuild { node, build } => Admin(self.apply_node_build(*node, build)),
+            Op::LevelRaise { to } => Internal(self.apply_level_raise(at, *to)),
+
+            Op::NodeAdd { name, zone, address, identity } => {
+                Admin(self.apply_node_add(at, name, zone, address, *identity))
             }
-            Op::PolicyCreate { .. }
-            | Op::PolicyDelete { .. }
-            | Op::PolicyAttach { .. }
-            | Op::PolicyDetach { .. }
-            | Op::QuotaSet { .. }
-            | Op::PolicyRun { .. } => Response::Admin(self.dispatch_policy(at, op)),
+            Op::NodeRegister { node, zone, address, identity, process } => {
+                Admin(self.apply_node_register(*node, zone, address, *identity, *process))
+            }
+            Op::NodeDrain { node, drain } => Admin(self.apply_node_drain(at, *node, *drain)),
+            Op::NodeReadmit { node } => Admin(self.apply_node_readmit(at, *node)),
+            Op::NodeMaintenance { node, on } => Admin(self.apply_node_maintenance(at, *node, *on)),
+            Op::NodeRemove { node } => Admin(self.apply_node_remove(at, *node)),
+            Op::NodeStopped { node, process } => Internal(self.apply_node_stopped(*node, *process)),
+            Op::NodeDown { node, expected_changes, cause } => {
+                Internal(self.apply_node_down(at, *node, *expected_changes, *cause))
+            }
+            Op::NodeUp { node, expected_changes, process } => {
+                Internal(self.apply_node_up(at, *node, *expected_changes, *process))
+            }
+
+            Op::DriveAdd { node, drive, capacity, path } => {
+                Admin(self.apply_drive_add(at, *node, *drive, *capacity, path))
+            }
+            Op::DriveMounted { .. } => Node(self.apply_drive_mounted(at, op)),
+            Op::DriveDown { drive, expected_changes } => {
+                Internal(self.apply_drive_down(at, *drive, *expected_changes))
+            }
+            Op::DriveUp { drive, expected_changes } => {
+                Internal(self.apply_drive_up(at, *drive, *expected_changes))
+            }
+            Op::DriveRetire { drive, retire } => Admin(self.apply_drive_retire(at, *drive, *retire)),
+            Op::DriveRemove { drive } => Admin(self.apply_drive_remove(at, *drive)),
+            Op::DriveFill { drive, expected_changes, fill, percent } => {
+                Internal(self.apply_drive_fill(at, *drive, *expected_changes, *fill, *percent))
+            }
+
+            Op::VolumeCreate { name, geometry, class, plan } => {
+                Admin(self.apply_volume_create(at, name, *geometry, *class, plan))
+            }
+            Op::VolumeDelete { volume, force, with_snapshots } => {
+                Admin(self.apply_volume_delete(at, *volume, force.as_ref(), *with_snapshots))
+            }
+            Op::VolumeRename { volume, from, to } => Admin(self.apply_volume_rename(at, *volume, from, to)),
+            Op::VolumeResize { volume, from, to, plan } => {
+                Admin(self.apply_volume_resize(at, *volume, *from, *to, plan))
+            }
+            Op::VolumeSet { volume, change } => Admin(self.apply_volume_set(at, *volume, *change)),
+            Op::Migrate { volume, to, force } => {
+                Admin(self.apply_migrate(at, *volume, *to, force.as_deref()))
+            }
+            Op::StaleAccept { volume, fingerprint, reason } => {
+                Admin(self.apply_stale_accept(at, *volume, *fingerprint, reason))
+            }
+            Op::LossAccept { volume, reason, branches } => {
+                Admin(self.apply_loss_accept(at, *volume, reason, branches))
+            }
+
+            Op::VolumeTrash { volume, force, with_snapshots, allow_clones } => {
+                Admin(self.apply_volume_trash(at, *volume, force.as_ref(), *with_snapshots, *allow_clones))
+            }
+            Op::VolumeRestore { volume, name } => Admin(self.apply_volume_restore(at, *volume, name)),
+            Op::VolumePurge { volume, early } => Admin(self.apply_volume_purge(at, *volume, *early)),
+
+            Op::PolicyCreate { name, schedules, jitter_ms, retention, max_snapshots } => {
+                Admin(self.apply_policy_create(at, name, schedules, *jitter_ms, *retention, *max_snapshots))
+            }
+            Op::PolicyDelete { policy } => Admin(self.apply_policy_delete(at, *policy)),
+            Op::PolicyAttach { policy, volume } => Admin(self.apply_policy_attach(at, *policy, *volume)),
+            Op::PolicyDetach { policy, volume } => Admin(self.apply_policy_detach(at, *policy, *volume)),
+            Op::QuotaSet { volume, quota } => Admin(self.apply_quota(at, *volume, *quota)),
+            Op::PolicyRun { policy, item, slot_ms } => {
+                Admin(self.apply_policy_run(at, *policy, item, *slot_ms))
+            }
             Op::Attach { .. }
             | Op::Detach { .. }
             | Op::HandOver { .. }
@@ -100,63 +139,83 @@ impl MetaState {
             | Op::Created { .. }
             | Op::UnflushedLost { .. }
             | Op::LossAcceptanceExpired { .. } => self.dispatch_session(at, op),
-            Op::Assign { .. } | Op::Place { .. } | Op::Prune { .. } | Op::CopiesRaise { .. } => {
-                Response::Internal(self.dispatch_planned(at, op))
+
+            Op::Assign { branch, epoch, node } => Internal(self.apply_assign(*branch, *epoch, *node)),
+            Op::Place { branch, epoch, items } => Internal(self.apply_place(at, *branch, *epoch, items)),
+            Op::Prune { branch, epoch, items } => Internal(self.apply_prune(at, *branch, *epoch, items)),
+            Op::CopiesRaise { branch } => Internal(self.apply_copies_raise(at, *branch)),
+            Op::ReplicasDeleted { drive, replicas } => Internal(self.apply_deleted(*drive, replicas)),
+
+            Op::SnapshotCreate { items, labels, protect_until_ms } => {
+                Admin(self.apply_snapshot_create(at, items, labels, *protect_until_ms))
             }
-            Op::ReplicasDeleted { drive, replicas } => {
-                Response::Internal(self.apply_deleted(*drive, replicas))
+            Op::SnapshotDelete { branch, generation, name } => {
+                Admin(self.apply_snapshot_delete(at, (*branch, *generation), name, false))
             }
-            Op::SnapshotCreate { .. }
-            | Op::SnapshotDelete { .. }
-            | Op::SnapshotRename { .. }
-            | Op::SnapshotProtect { .. }
-            | Op::SnapshotLabel { .. } => Response::Admin(self.dispatch_snapshot(at, op)),
-            Op::Sealed { .. }
-            | Op::AbortedSealFlushed { .. }
-            | Op::SealAbort { .. }
-            | Op::ForkPointDrop { .. } => self.dispatch_seal(at, op),
-            Op::CloneCreate { .. } | Op::Rollback { .. } | Op::ForkPoint { .. } => {
-                Response::Admin(self.dispatch_clone(at, op))
+            Op::SnapshotRename { branch, generation, from, to } => {
+                Admin(self.apply_snapshot_rename(at, (*branch, *generation), from, to))
             }
+            Op::SnapshotProtect { branch, generation, name, until_ms, force } => Admin(
+                self.apply_snapshot_protect(at, (*branch, *generation), name, *until_ms, force.as_ref()),
+            ),
+            Op::SnapshotLabel { branch, generation, name, set, remove } => {
+                Admin(self.apply_snapshot_label((*branch, *generation), name, set, remove))
+            }
+
+            Op::Sealed { branch, epoch, generation } => {
+                Node(self.apply_sealed(at, *branch, *epoch, *generation))
+            }
+            Op::AbortedSealFlushed { branch, epoch, generation } => {
+                Node(self.apply_aborted_seal_flushed(*branch, *epoch, *generation))
+            }
+            Op::SealAbort { branch, generation } => Internal(self.apply_seal_abort(at, *branch, *generation)),
+            Op::ForkPointDrop { branch, generation } => {
+                Internal(self.apply_fork_point_drop(*branch, *generation))
+            }
+
+            Op::ForkPoint { volume, branch, generation, id, name } => {
+                Admin(self.apply_fork_point(at, *volume, (*branch, *generation), *id, name.as_ref()))
+            }
+            Op::CloneCreate { branch, generation, name, size, class, plan } => {
+                Admin(self.apply_clone_create(at, (*branch, *generation), name, *size, *class, plan))
+            }
+            Op::Rollback { volume, current_branch, branch, generation, plan, safety } => {
+                Admin(self.check_safety(*volume, *current_branch, *safety).and_then(|()| {
+                    self.apply_rollback(at, *volume, *current_branch, (*branch, *generation), plan)
+                }))
+            }
+
             Op::RetentionListAcked { drive, branch, index } => {
-                Response::Internal(self.apply_list_acked(*drive, *branch, *index))
+                Internal(self.apply_list_acked(*drive, *branch, *index))
             }
-            Op::Flatten { .. }
-            | Op::Consolidate { .. }
-            | Op::JobCancel { .. }
-            | Op::DetachParent { .. }
-            | Op::Balance
-            | Op::MoveFinished { .. } => self.dispatch_job(at, op),
-            Op::VolumeShrink { .. } | Op::Shrunk { .. } => self.dispatch_job(at, op),
-            Op::Verified { branch, differing } => {
-                Response::Internal(self.apply_verified(at, *branch, differing))
+
+            Op::Flatten { volume, branch } => Admin(self.apply_flatten(at, *volume, *branch)),
+            Op::Consolidate { branch } => Internal(self.apply_consolidate(at, *branch)),
+            Op::JobCancel { job } => Admin(self.apply_job_cancel(at, *job)),
+            Op::DetachParent { branch, epoch, job } => {
+                Node(self.apply_detach_parent(at, *branch, *epoch, *job))
             }
+            Op::VolumeShrink { volume, branch, from, to, discard } => {
+                Admin(self.apply_volume_shrink(at, *volume, *branch, (*from, *to), *discard))
+            }
+            Op::Shrunk { branch, epoch, job, written } => {
+                Node(self.apply_shrunk(at, *branch, *epoch, *job, *written))
+            }
+            Op::Balance => {
+                let job = self.start_move(at, "all drives".to_owned(), JobKind::Balance);
+                Admin(Ok(AdminResponse::JobStarted { job }))
+            }
+            Op::MoveFinished { job } => Internal(self.apply_move_finished(at, *job)),
+
+            Op::Verified { branch, differing } => Internal(self.apply_verified(at, *branch, differing)),
             Op::CorruptionReported { branch, report } => {
-                Response::Node(self.apply_corruption_report(at, *branch, *report))
+                Node(self.apply_corruption_report(at, *branch, *report))
             }
             Op::Inventory { .. }
             | Op::Adopt { .. }
             | Op::Discard { .. }
             | Op::DriveLost { .. }
             | Op::NodeRejoin { .. } => self.dispatch_recovery(at, op),
-        }
-    }
-
-    fn dispatch_seal(&mut self, at: u64, op: &Op) -> Response {
-        match op {
-            Op::Sealed { branch, epoch, generation } => {
-                Response::Node(self.apply_sealed(at, *branch, *epoch, *generation))
-            }
-            Op::AbortedSealFlushed { branch, epoch, generation } => {
-                Response::Node(self.apply_aborted_seal_flushed(*branch, *epoch, *generation))
-            }
-            Op::SealAbort { branch, generation } => {
-                Response::Internal(self.apply_seal_abort(at, *branch, *generation))
-            }
-            Op::ForkPointDrop { branch, generation } => {
-                Response::Internal(self.apply_fork_point_drop(*branch, *generation))
-            }
-            _ => unreachable!("the caller matched the variant"),
         }
     }
 }

@@ -4,19 +4,19 @@
 //! no effect if the counter has moved on, so a delayed command cannot undo a newer one. These handlers return
 //! whether they changed anything.
 
-use crate::api::answer::{AdminResponse, Response};
+use crate::api::answer::AdminResponse;
 use crate::api::command::Op;
-use crate::api::refusal::{AdminRefusal, ObjectKind};
 use crate::api::validate::check_name;
 use crate::state::MetaState;
 use crate::state::apply::Decision;
 use crate::state::changelog::Change;
-use crate::state::event::EventKind;
-use crate::state::model::{Cluster, DownCause, Drive, Fill, JobKind, JobState, Node};
+use crate::state::model::{Cluster, Drive, JobKind, JobState, Node};
 use crate::state::rows::Key;
 use crate::state::settings::Setting;
 use proto::control::{ChangeCause, MetaRefusal, MetaResponse, StoredReplica};
 use proto::{ChunkIndex, ClusterId, Configuration, DriveId, MemberState, MountId, NodeId, ProcessNumber};
+use schema::event::{DownCause, EventKind, Fill};
+use schema::refusal::{AdminRefusal, ObjectKind};
 use std::collections::BTreeMap;
 
 /// The number of mounts remembered per drive, to recognize delayed messages from earlier mounts.
@@ -49,53 +49,14 @@ impl MetaState {
         Ok(AdminResponse::Done)
     }
 
-    pub(crate) fn dispatch_node(&mut self, at: u64, op: &Op) -> Response {
-        match op {
-            Op::NodeAdd { name, zone, address, identity } => {
-                Response::Admin(self.apply_node_add(at, name, zone, address, *identity))
-            }
-            Op::NodeRegister { node, zone, address, identity, process } => {
-                Response::Admin(self.apply_node_register(*node, zone, address, *identity, *process))
-            }
-            Op::NodeDrain { node, drain } => Response::Admin(self.apply_node_drain(at, *node, *drain)),
-            Op::NodeReadmit { node } => Response::Admin(self.apply_node_readmit(at, *node)),
-            Op::NodeMaintenance { node, on } => Response::Admin(self.apply_node_maintenance(at, *node, *on)),
-            Op::NodeRemove { node } => Response::Admin(self.apply_node_remove(at, *node)),
-            Op::NodeStopped { node, process } => Response::Internal(self.apply_node_stopped(*node, *process)),
-            Op::NodeDown { node, expected_changes, cause } => {
-                Response::Internal(self.apply_node_down(at, *node, *expected_changes, *cause))
-            }
-            Op::NodeUp { node, expected_changes, process } => {
-                Response::Internal(self.apply_node_up(at, *node, *expected_changes, *process))
-            }
-            _ => unreachable!("the caller matched the variant"),
-        }
-    }
-
-    pub(crate) fn dispatch_drive(&mut self, at: u64, op: &Op) -> Response {
-        match op {
-            Op::DriveAdd { node, drive, capacity, path } => {
-                Response::Admin(self.apply_drive_add(at, *node, *drive, *capacity, path))
-            }
-            Op::DriveMounted { .. } => Response::Node(self.apply_drive_mounted(at, op)),
-            Op::DriveDown { drive, expected_changes } => {
-                Response::Internal(self.apply_drive_down(at, *drive, *expected_changes))
-            }
-            Op::DriveUp { drive, expected_changes } => {
-                Response::Internal(self.apply_drive_up(at, *drive, *expected_changes))
-            }
-            Op::DriveRetire { drive, retire } => {
-                Response::Admin(self.apply_drive_retire(at, *drive, *retire))
-            }
-            Op::DriveRemove { drive } => Response::Admin(self.apply_drive_remove(at, *drive)),
-            Op::DriveFill { drive, expected_changes, fill, percent } => {
-                Response::Internal(self.apply_drive_fill(at, *drive, *expected_changes, *fill, *percent))
-            }
-            _ => unreachable!("the caller matched the variant"),
-        }
-    }
-
-    fn apply_node_add(&mut self, at: u64, name: &str, zone: &str, address: &str, identity: u128) -> Decision {
+    pub(crate) fn apply_node_add(
+        &mut self,
+        at: u64,
+        name: &str,
+        zone: &str,
+        address: &str,
+        identity: u128,
+    ) -> Decision {
         let cluster = self.header.cluster.as_ref().ok_or(AdminRefusal::NoCluster)?;
         let cluster_id = cluster.id;
         check_name(name)?;
@@ -139,7 +100,7 @@ impl MetaState {
 
     /// Registers a blockd process. The first process to register binds the node to the key in its state
     /// directory. Other machines that are configured with the same node ID are then refused.
-    fn apply_node_register(
+    pub(crate) fn apply_node_register(
         &mut self,
         id: NodeId,
         zone: &str,
@@ -176,7 +137,7 @@ impl MetaState {
 
     /// Lets the next new state directory claim the node. Raising the process number shuts out the old host,
     /// which may still be running behind a partition.
-    fn apply_node_readmit(&mut self, at: u64, id: NodeId) -> Decision {
+    pub(crate) fn apply_node_readmit(&mut self, at: u64, id: NodeId) -> Decision {
         let node = self.nodes.get_mut(&id).ok_or_else(|| no_node(id))?;
         let name = node.name.clone();
         if node.down.is_none() {
@@ -208,7 +169,7 @@ impl MetaState {
         Ok(AdminResponse::Done)
     }
 
-    fn apply_node_maintenance(&mut self, at: u64, id: NodeId, on: bool) -> Decision {
+    pub(crate) fn apply_node_maintenance(&mut self, at: u64, id: NodeId, on: bool) -> Decision {
         let uptime_ms = self.uptime_ms();
         let node = self.nodes.get_mut(&id).ok_or_else(|| no_node(id))?;
         if node.maintenance_ms.is_some() == on {
@@ -231,7 +192,7 @@ impl MetaState {
         Ok(AdminResponse::Done)
     }
 
-    fn apply_node_remove(&mut self, at: u64, id: NodeId) -> Decision {
+    pub(crate) fn apply_node_remove(&mut self, at: u64, id: NodeId) -> Decision {
         let was_mass_failure = self.is_mass_failure();
         let node = self.nodes.get(&id).ok_or_else(|| no_node(id))?;
         let name = node.name.clone();
@@ -267,7 +228,7 @@ impl MetaState {
 
     /// Records a clean shutdown. The node is marked down only after `node_dead`, like any other, so that a quick
     /// restart neither counts as a flap nor changes any assignment.
-    fn apply_node_stopped(&mut self, id: NodeId, process: ProcessNumber) -> bool {
+    pub(crate) fn apply_node_stopped(&mut self, id: NodeId, process: ProcessNumber) -> bool {
         let Some(node) = self.nodes.get_mut(&id).filter(|node| node.stopped < Some(process)) else {
             return false;
         };
@@ -276,7 +237,7 @@ impl MetaState {
         true
     }
 
-    fn apply_node_down(&mut self, at: u64, id: NodeId, seen: u64, cause: DownCause) -> bool {
+    pub(crate) fn apply_node_down(&mut self, at: u64, id: NodeId, seen: u64, cause: DownCause) -> bool {
         let uptime_ms = self.uptime_ms();
         let Some(node) = self.nodes.get_mut(&id) else { return false };
         if node.changes != seen || node.down.is_some() {
@@ -292,7 +253,7 @@ impl MetaState {
         true
     }
 
-    fn apply_node_up(&mut self, at: u64, id: NodeId, seen: u64, process: ProcessNumber) -> bool {
+    pub(crate) fn apply_node_up(&mut self, at: u64, id: NodeId, seen: u64, process: ProcessNumber) -> bool {
         let Some(node) = self.nodes.get_mut(&id) else { return false };
         if node.changes != seen || process < node.process {
             return false;
@@ -372,7 +333,7 @@ impl MetaState {
     /// Confirms a mount. The drive's mount history must contain the last confirmed mount; otherwise the drive
     /// was restored from an image or copied. If its newest mount is already confirmed, the message is a
     /// duplicate and gets the same response.
-    fn apply_drive_mounted(&mut self, at: u64, op: &Op) -> MetaResponse {
+    pub(crate) fn apply_drive_mounted(&mut self, at: u64, op: &Op) -> MetaResponse {
         let Op::DriveMounted { node, drive: id, mounts, capacity, path, orphans, unknown } = op else {
             unreachable!("the caller matched the variant")
         };
@@ -479,7 +440,7 @@ impl MetaState {
         self.log_event(at, EventKind::DriveRolledBack { drive: id, node: self.node_name(node), stale, last });
     }
 
-    fn apply_drive_down(&mut self, at: u64, id: DriveId, seen: u64) -> bool {
+    pub(crate) fn apply_drive_down(&mut self, at: u64, id: DriveId, seen: u64) -> bool {
         let uptime_ms = self.uptime_ms();
         let Some(drive) = self.drives.get_mut(&id) else { return false };
         if drive.changes != seen || drive.down.is_some() {
@@ -505,7 +466,7 @@ impl MetaState {
         }
     }
 
-    fn apply_drive_up(&mut self, at: u64, id: DriveId, seen: u64) -> bool {
+    pub(crate) fn apply_drive_up(&mut self, at: u64, id: DriveId, seen: u64) -> bool {
         let Some(drive) = self.drives.get_mut(&id) else { return false };
         if drive.changes != seen || drive.rolled_back {
             return false;
@@ -518,7 +479,14 @@ impl MetaState {
         true
     }
 
-    fn apply_drive_fill(&mut self, at: u64, id: DriveId, seen: u64, fill: Option<Fill>, percent: u8) -> bool {
+    pub(crate) fn apply_drive_fill(
+        &mut self,
+        at: u64,
+        id: DriveId,
+        seen: u64,
+        fill: Option<Fill>,
+        percent: u8,
+    ) -> bool {
         let Some(drive) = self.drives.get_mut(&id) else { return false };
         if drive.changes != seen || drive.fill.map(|(f, _)| f) == fill {
             return false;
@@ -549,7 +517,7 @@ impl MetaState {
         Ok(AdminResponse::Done)
     }
 
-    fn apply_drive_remove(&mut self, at: u64, id: DriveId) -> Decision {
+    pub(crate) fn apply_drive_remove(&mut self, at: u64, id: DriveId) -> Decision {
         let (id, slices) = (self.whole_drive(id), self.known_slices(id)?);
         let name = id.to_string();
         let replicas = slices.iter().map(|slice| self.replicas_on(*slice)).sum();

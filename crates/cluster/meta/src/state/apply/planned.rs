@@ -4,25 +4,15 @@
 //! skipped. None of these commands adds a member to an in-sync set; only a session can do that, after a
 //! resync. The handlers return whether they changed anything.
 
-use crate::api::command::{Op, PlaceItem, PruneItem};
+use crate::api::command::{PlaceItem, PruneItem};
 use crate::state::MetaState;
 use crate::state::changelog::Change;
-use crate::state::event::EventKind;
 use proto::limits::MEMBERS_MAX;
 use proto::{BranchId, ChunkIndex, ConfigNumber, Configuration, Epoch, Member, MemberState, NodeId};
+use schema::event::EventKind;
 use std::collections::BTreeMap;
 
 impl MetaState {
-    pub(crate) fn dispatch_planned(&mut self, at: u64, op: &Op) -> bool {
-        match op {
-            Op::Assign { branch, epoch, node } => self.apply_assign(*branch, *epoch, *node),
-            Op::Place { branch, epoch, items } => self.apply_place(at, *branch, *epoch, items),
-            Op::Prune { branch, epoch, items } => self.apply_prune(at, *branch, *epoch, items),
-            Op::CopiesRaise { branch } => self.apply_copies_raise(at, *branch),
-            _ => unreachable!("the caller matched the variant"),
-        }
-    }
-
     pub(crate) fn apply_assign(&mut self, branch: BranchId, epoch: Epoch, node: Option<NodeId>) -> bool {
         let Some(row) = self.branches.get(&branch) else { return false };
         let known = node.is_none_or(|n| self.nodes.contains_key(&n));
@@ -40,7 +30,13 @@ impl MetaState {
     /// - It has a stale member: the in-sync member that it replaces becomes `Leaving`.
     /// - It has a `Leaving` member: that member becomes `InSync` again. This is safe because it has all
     ///   writes.
-    fn apply_place(&mut self, at: u64, branch: BranchId, epoch: Epoch, items: &[PlaceItem]) -> bool {
+    pub(crate) fn apply_place(
+        &mut self,
+        at: u64,
+        branch: BranchId,
+        epoch: Epoch,
+        items: &[PlaceItem],
+    ) -> bool {
         let Some(copies) = self.copies_if_current(branch, epoch) else { return false };
         let mut new: BTreeMap<ChunkIndex, Configuration> = BTreeMap::new();
         let placement = self.branch_placement(branch);
@@ -104,7 +100,13 @@ impl MetaState {
     ///
     /// An `InSync` member only becomes `Leaving`. The session removes it, because only the session knows
     /// whether the other replicas still respond and have all the data.
-    fn apply_prune(&mut self, at: u64, branch: BranchId, epoch: Epoch, items: &[PruneItem]) -> bool {
+    pub(crate) fn apply_prune(
+        &mut self,
+        at: u64,
+        branch: BranchId,
+        epoch: Epoch,
+        items: &[PruneItem],
+    ) -> bool {
         let Some(copies) = self.copies_if_current(branch, epoch) else { return false };
         let mut new: BTreeMap<ChunkIndex, Configuration> = BTreeMap::new();
         for item in items {

@@ -1,4 +1,4 @@
-//! Snapshot policies and snapshot quotas. The leader decides when a policy is due (`leader/policy.rs`).
+//! Snapshot policies and snapshot quotas. The leader decides when a policy is due (`leader/policy/`).
 //!
 //! Each run names its *slot*, the scheduled time. Only a slot later than the last one is run, so a duplicate
 //! or delayed run has no effect. Expired snapshots are deleted by the command that seals the newer one. A
@@ -12,20 +12,20 @@
 //! reservation. A scheduled run therefore never fails because of a quota.
 
 use crate::api::answer::AdminResponse;
-use crate::api::command::{Op, SnapshotItem};
-use crate::api::refusal::{AdminRefusal, ObjectKind};
+use crate::api::command::SnapshotItem;
 use crate::api::validate::check_name;
 use crate::state::MetaState;
 use crate::state::apply::Decision;
 use crate::state::apply::seal::SnapshotOwner;
 use crate::state::changelog::Change;
 use crate::state::clock::is_in_future;
-use crate::state::event::EventKind;
 use crate::state::model::{Policy, PolicyBinding, PolicyId, PolicyOrigin, Quota, Snapshot, SnapshotState};
 use crate::state::rows::Key;
 use proto::limits::NAME_MAX;
 use proto::{BranchId, Generation, VolumeId};
 use schedule::{Moment, Retention, Schedule};
+use schema::event::EventKind;
+use schema::refusal::{AdminRefusal, ObjectKind};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The maximum number of schedules in one policy.
@@ -45,21 +45,7 @@ impl PolicyBinding {
 }
 
 impl MetaState {
-    pub(crate) fn dispatch_policy(&mut self, at: u64, op: &Op) -> Decision {
-        match op {
-            Op::PolicyCreate { name, schedules, jitter_ms, retention, max_snapshots } => {
-                self.apply_policy_create(at, name, schedules, *jitter_ms, *retention, *max_snapshots)
-            }
-            Op::PolicyDelete { policy } => self.apply_policy_delete(at, *policy),
-            Op::PolicyAttach { policy, volume } => self.apply_policy_attach(at, *policy, *volume),
-            Op::PolicyDetach { policy, volume } => self.apply_policy_detach(at, *policy, *volume),
-            Op::QuotaSet { volume, quota } => self.apply_quota(at, *volume, *quota),
-            Op::PolicyRun { policy, item, slot_ms } => self.apply_policy_run(at, *policy, item, *slot_ms),
-            _ => unreachable!("the caller matched the variant"),
-        }
-    }
-
-    fn apply_policy_create(
+    pub(crate) fn apply_policy_create(
         &mut self,
         at: u64,
         name: &str,
@@ -83,7 +69,7 @@ impl MetaState {
         Ok(AdminResponse::Done)
     }
 
-    fn apply_policy_delete(&mut self, at: u64, id: PolicyId) -> Decision {
+    pub(crate) fn apply_policy_delete(&mut self, at: u64, id: PolicyId) -> Decision {
         let name = self.policies.get(&id).ok_or_else(|| no_policy(id))?.name.clone();
         let live = self.policy_volumes(id).filter_map(|v| Some(self.volumes.get(&v)?.name.clone()));
         let volumes: Vec<String> = live.take(NAMES_SHOWN_MAX).collect();
@@ -101,7 +87,7 @@ impl MetaState {
         Ok(AdminResponse::Done)
     }
 
-    fn apply_policy_attach(&mut self, at: u64, id: PolicyId, volume: VolumeId) -> Decision {
+    pub(crate) fn apply_policy_attach(&mut self, at: u64, id: PolicyId, volume: VolumeId) -> Decision {
         let policy = self.policies.get(&id).ok_or_else(|| no_policy(id))?;
         let name = self.live_name(volume)?;
         if self.policy_bindings.contains_key(&(volume, id)) {
@@ -129,7 +115,7 @@ impl MetaState {
         Ok(AdminResponse::Done)
     }
 
-    fn apply_policy_detach(&mut self, at: u64, id: PolicyId, volume: VolumeId) -> Decision {
+    pub(crate) fn apply_policy_detach(&mut self, at: u64, id: PolicyId, volume: VolumeId) -> Decision {
         let policy = self.policies.get(&id).ok_or_else(|| no_policy(id))?.name.clone();
         let name = self.live_name(volume)?;
         if self.policy_bindings.remove(&(volume, id)).is_none() {
@@ -141,7 +127,7 @@ impl MetaState {
         Ok(AdminResponse::Done)
     }
 
-    fn apply_quota(&mut self, at: u64, volume: VolumeId, quota: Option<Quota>) -> Decision {
+    pub(crate) fn apply_quota(&mut self, at: u64, volume: VolumeId, quota: Option<Quota>) -> Decision {
         let name = self.live_name(volume)?;
         if let Some(q) = quota.filter(|q| !q.manual_only) {
             let (needs, mut uses) = (self.quota_demand(volume, None), self.policies_of(volume));
@@ -199,7 +185,13 @@ impl MetaState {
     }
 
     /// Starts the snapshot for a slot. It is sealed like any other snapshot.
-    fn apply_policy_run(&mut self, at: u64, id: PolicyId, item: &SnapshotItem, slot_ms: u64) -> Decision {
+    pub(crate) fn apply_policy_run(
+        &mut self,
+        at: u64,
+        id: PolicyId,
+        item: &SnapshotItem,
+        slot_ms: u64,
+    ) -> Decision {
         if !self.policies.contains_key(&id) {
             return Err(no_policy(id));
         }

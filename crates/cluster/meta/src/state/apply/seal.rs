@@ -10,16 +10,16 @@
 
 use crate::api::answer::AdminResponse;
 use crate::api::command::SnapshotItem;
-use crate::api::refusal::{AdminRefusal, ObjectKind};
 use crate::api::validate::{check_labels, check_name};
 use crate::state::MetaState;
 use crate::state::apply::snapshot::check_protection;
 use crate::state::changelog::Change;
-use crate::state::event::EventKind;
 use crate::state::model::{Phase, PolicyOrigin, Seal, Snapshot, SnapshotState};
 use crate::state::rows::Key;
 use proto::control::{MetaRefusal, MetaResponse};
 use proto::{BranchId, Epoch, Generation};
+use schema::event::EventKind;
+use schema::refusal::{AdminRefusal, ObjectKind};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The maximum number of snapshots of one volume.
@@ -70,7 +70,7 @@ impl MetaState {
         // Validate every item first, so that a refusal changes nothing.
         for item in items {
             self.check_item(item)?;
-            if !labels.contains_key(crate::records::HELD_LABEL) {
+            if !labels.contains_key(schema::marks::PURPOSE) {
                 self.check_not_held(item.volume)?;
             }
         }

@@ -13,7 +13,6 @@ use crate::state::MetaState;
 use crate::state::apply::jobs::shrink::NO_NODE;
 use crate::state::apply::volume::uncreated;
 use crate::state::changelog::Change;
-use crate::state::event::EventKind;
 use crate::state::model::{Phase, Session};
 use crate::state::rows::Key;
 use proto::bugs::Bug;
@@ -25,6 +24,7 @@ use proto::{
     BranchId, ChunkIndex, ConfigNumber, Configuration, DriveId, Epoch, MemberState, NodeId, ProcessNumber,
     ReplicaLocation,
 };
+use schema::event::EventKind;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The fields of `Op::Attach`.

@@ -5,17 +5,15 @@
 //! space later; the command never waits for them.
 
 use crate::api::answer::AdminResponse;
-use crate::api::command::Op;
-use crate::api::refusal::{AdminRefusal, ObjectKind};
 use crate::api::validate::{check_labels, check_name};
 use crate::state::MetaState;
 use crate::state::apply::Decision;
-use crate::state::event::EventKind;
 use crate::state::model::{Snapshot, SnapshotState};
-use crate::state::records::BACKUP_LABEL;
 use crate::state::rows::Key;
 use proto::control::{MetaRefusal, MetaResponse, SnapshotInfo};
 use proto::{BranchId, Generation, Geometry, Level, VolumeId};
+use schema::event::EventKind;
+use schema::refusal::{AdminRefusal, ObjectKind};
 use std::collections::{BTreeMap, BTreeSet};
 
 type SnapshotKey = (BranchId, Generation);
@@ -32,27 +30,6 @@ pub(super) fn check_protection(at: u64, until_ms: u64) -> Result<(), AdminRefusa
 }
 
 impl MetaState {
-    pub(crate) fn dispatch_snapshot(&mut self, at: u64, op: &Op) -> Decision {
-        match op {
-            Op::SnapshotCreate { items, labels, protect_until_ms } => {
-                self.apply_snapshot_create(at, items, labels, *protect_until_ms)
-            }
-            Op::SnapshotDelete { branch, generation, name } => {
-                self.apply_snapshot_delete(at, (*branch, *generation), name, false)
-            }
-            Op::SnapshotRename { branch, generation, from, to } => {
-                self.apply_snapshot_rename(at, (*branch, *generation), from, to)
-            }
-            Op::SnapshotProtect { branch, generation, name, until_ms, force } => {
-                self.apply_snapshot_protect(at, (*branch, *generation), name, *until_ms, force.as_ref())
-            }
-            Op::SnapshotLabel { branch, generation, name, set, remove } => {
-                self.apply_snapshot_label((*branch, *generation), name, set, remove)
-            }
-            _ => unreachable!("the caller matched the variant"),
-        }
-    }
-
     /// Returns the snapshot if it is visible, sealed, and still has the expected name.
     pub(crate) fn sealed_snapshot(&self, key: SnapshotKey, name: &str) -> Result<&Snapshot, AdminRefusal> {
         let not_found = || AdminRefusal::NotFound { noun: ObjectKind::Snapshot, name: name.to_owned() };
@@ -96,7 +73,13 @@ impl MetaState {
         Ok(AdminResponse::Done)
     }
 
-    fn apply_snapshot_rename(&mut self, at: u64, key: SnapshotKey, from: &str, to: &str) -> Decision {
+    pub(crate) fn apply_snapshot_rename(
+        &mut self,
+        at: u64,
+        key: SnapshotKey,
+        from: &str,
+        to: &str,
+    ) -> Decision {
         check_name(to)?;
         let volume = self.sealed_snapshot(key, from)?.volume;
         let old = self.snapshot_name(key.0, key.1);
@@ -114,7 +97,7 @@ impl MetaState {
     }
 
     /// Sets the protection. Shortening a protection that is in force requires `force`.
-    fn apply_snapshot_protect(
+    pub(crate) fn apply_snapshot_protect(
         &mut self,
         at: u64,
         key: SnapshotKey,
@@ -144,7 +127,7 @@ impl MetaState {
         until_ms.checked_sub(at).map_or(0, |left| self.uptime_ms().saturating_add(left))
     }
 
-    fn apply_snapshot_label(
+    pub(crate) fn apply_snapshot_label(
         &mut self,
         key: SnapshotKey,
         name: &str,
@@ -184,7 +167,8 @@ impl MetaState {
         if !clones.is_empty() {
             return Err(AdminRefusal::HasClones { name: name(), clones });
         }
-        let wanted = || self.snapshots_of(volume).filter(|(_, s)| !s.labels.contains_key(BACKUP_LABEL));
+        let wanted =
+            || self.snapshots_of(volume).filter(|(_, s)| !s.labels.contains_key(schema::marks::POLICY));
         let count = wanted().count() as u64;
         if count > 0 && !with_snapshots {
             let snapshots = wanted().take(NAMES_SHOWN_MAX).map(|(_, s)| s.name.clone()).collect();

@@ -8,30 +8,18 @@
 //! so earlier. A volume with clones is never purged. Neither deleting nor purging waits for any node.
 
 use crate::api::answer::AdminResponse;
-use crate::api::command::Op;
-use crate::api::refusal::{AdminRefusal, ObjectKind};
 use crate::state::MetaState;
 use crate::state::apply::Decision;
 use crate::state::changelog::Change;
-use crate::state::event::EventKind;
 use crate::state::model::{JobState, Trashed, Volume};
 use crate::state::rows::Key;
 use proto::{BranchId, VolumeId};
+use schema::event::EventKind;
+use schema::refusal::{AdminRefusal, ObjectKind};
 use schema::v1;
 use std::collections::{BTreeMap, BTreeSet};
 
 impl MetaState {
-    pub(crate) fn dispatch_trash(&mut self, at: u64, op: &Op) -> Decision {
-        match op {
-            Op::VolumeTrash { volume, force, with_snapshots, allow_clones } => {
-                self.apply_volume_trash(at, *volume, force.as_ref(), *with_snapshots, *allow_clones)
-            }
-            Op::VolumeRestore { volume, name } => self.apply_volume_restore(at, *volume, name),
-            Op::VolumePurge { volume, early } => self.apply_volume_purge(at, *volume, *early),
-            _ => unreachable!("the caller matched the variant"),
-        }
-    }
-
     pub(crate) fn apply_volume_trash(
         &mut self,
         at: u64,
@@ -62,7 +50,7 @@ impl MetaState {
     }
 
     /// Restores a volume under `name`, which must be unused.
-    fn apply_volume_restore(&mut self, at: u64, id: VolumeId, name: &str) -> Decision {
+    pub(crate) fn apply_volume_restore(&mut self, at: u64, id: VolumeId, name: &str) -> Decision {
         self.check_volume_name(name)?;
         let row = self.trash.get(&id).ok_or_else(|| not_trashed(id.to_string()))?;
         if self.index.volume_names.contains_key(name) {
@@ -84,7 +72,7 @@ impl MetaState {
 
     /// Erases a volume from the trash. `early` means that an administrator asked for it, regardless of its
     /// retention.
-    fn apply_volume_purge(&mut self, at: u64, id: VolumeId, early: bool) -> Decision {
+    pub(crate) fn apply_volume_purge(&mut self, at: u64, id: VolumeId, early: bool) -> Decision {
         let row = self.trash.get(&id).ok_or_else(|| not_trashed(id.to_string()))?;
         let name = row.volume.name.clone();
         if !early && (row.until_uptime_ms > self.uptime_ms() || self.has_frozen(id)) {

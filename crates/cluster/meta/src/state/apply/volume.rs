@@ -4,13 +4,11 @@
 //! `set_assigned`). They keep the branch's row, its chunk pages, the index and the change log consistent.
 
 use crate::api::answer::AdminResponse;
-use crate::api::command::{Op, Plan};
-use crate::api::refusal::{AdminRefusal, ObjectKind};
+use crate::api::command::Plan;
 use crate::api::validate::{check_chunk_shift, check_copies, check_size};
 use crate::state::apply::Decision;
 use crate::state::changelog::Change;
 use crate::state::chunks::{Chunks, PAGE_CHUNKS};
-use crate::state::event::EventKind;
 use crate::state::layouts::LayoutRuns;
 use crate::state::model::{Branch, Class, JobState, Phase, Session, Volume};
 use crate::state::rows::{Key, page_of};
@@ -22,6 +20,8 @@ use proto::{
     BranchId, ChunkIndex, ConfigNumber, Configuration, DriveId, Geometry, Incarnation, Level, Member,
     MemberState, NodeId, ProcessNumber, ReplicaLocation, VolumeId,
 };
+use schema::event::EventKind;
+use schema::refusal::{AdminRefusal, ObjectKind};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The maximum number of maintenance sessions assigned to one node.
@@ -31,33 +31,15 @@ pub const ASSIGNED_MAX: usize = 16;
 pub const ASSIGNED_MAX_AWAITED: usize = 2 * ASSIGNED_MAX;
 
 impl MetaState {
-    pub(crate) fn dispatch_volume(&mut self, at: u64, op: &Op) -> Decision {
-        match op {
-            Op::VolumeCreate { name, geometry, class, plan } => {
-                self.apply_volume_create(at, name, *geometry, *class, plan)
-            }
-            Op::VolumeDelete { volume, force, with_snapshots } => {
-                self.apply_volume_delete(at, *volume, force.as_ref(), *with_snapshots)
-            }
-            Op::VolumeRename { volume, from, to } => self.apply_volume_rename(at, *volume, from, to),
-            Op::VolumeResize { volume, from, to, plan } => {
-                self.apply_volume_resize(at, *volume, *from, *to, plan)
-            }
-            Op::VolumeSet { volume, change } => self.apply_volume_set(at, *volume, *change),
-            Op::Migrate { volume, to, force } => self.apply_migrate(at, *volume, *to, force.as_deref()),
-            Op::StaleAccept { volume, fingerprint, reason } => {
-                self.apply_stale_accept(at, *volume, *fingerprint, reason)
-            }
-            Op::LossAccept { volume, reason, branches } => {
-                self.apply_loss_accept(at, *volume, reason, branches)
-            }
-            _ => unreachable!("the caller matched the variant"),
-        }
-    }
-
     /// Accepts the loss of unflushed writes. The acceptance lasts until the next session has opened, whether
     /// or not that session needed it.
-    fn apply_loss_accept(&mut self, at: u64, id: VolumeId, reason: &str, branches: &[BranchId]) -> Decision {
+    pub(crate) fn apply_loss_accept(
+        &mut self,
+        at: u64,
+        id: VolumeId,
+        reason: &str,
+        branches: &[BranchId],
+    ) -> Decision {
         let volume = self.any_volume(id).ok_or_else(|| no_volume(id))?;
         let name = volume.name.clone();
         for branch in branches {
@@ -78,7 +60,7 @@ impl MetaState {
         }
     }
 
-    fn apply_volume_create(
+    pub(crate) fn apply_volume_create(
         &mut self,
         at: u64,
         name: &str,
@@ -200,7 +182,7 @@ impl MetaState {
         self.update_branch_health(at, branch);
     }
 
-    fn apply_volume_delete(
+    pub(crate) fn apply_volume_delete(
         &mut self,
         at: u64,
         id: VolumeId,
@@ -282,7 +264,14 @@ impl MetaState {
 
     /// Grows a volume. The current session creates the records of the new chunks. If there is none, the
     /// planner assigns one.
-    fn apply_volume_resize(&mut self, at: u64, id: VolumeId, from: u64, to: u64, plan: &Plan) -> Decision {
+    pub(crate) fn apply_volume_resize(
+        &mut self,
+        at: u64,
+        id: VolumeId,
+        from: u64,
+        to: u64,
+        plan: &Plan,
+    ) -> Decision {
         check_size(to)?;
         let volume = self.live_volume(id)?;
         let (name, branch) = (volume.name.clone(), volume.branch);

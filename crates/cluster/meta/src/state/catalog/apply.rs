@@ -1,27 +1,27 @@
 //! The handlers of [`CatalogOp`], and the calls through which other commands keep the catalog consistent.
 
-use super::encryption::is_required;
 use super::property::{self, describe};
 use super::quota::Demand;
 use super::{
-    CatalogEvent, CatalogOp, CatalogRefusal, Config, Contents, Definition, Edits, Entry, Expiry, Owner,
-    Properties, Property, Resolved, Value, WriteMode,
+    CatalogEvent, CatalogOp, CatalogRefusal, Contents, Edits, Owner, Properties, Property, Resolved, Value,
 };
 use crate::api::answer::AdminResponse;
-use crate::api::command::{Op, Plan};
-use crate::api::refusal::AdminRefusal;
+use crate::api::command::Plan;
 use crate::api::validate::{check_labels, check_name};
 use crate::state::MetaState;
 use crate::state::apply::Decision;
 use crate::state::changelog::Change;
-use crate::state::event::EventKind;
 use crate::state::keys::KeyRefusal;
 use crate::state::model::ClassChange;
-use crate::state::pools::Placement;
 use crate::state::rows::Key;
 use proto::names::project_of;
 use proto::{Geometry, VolumeId};
+use schema::event::EventKind;
+use schema::placement::Placement;
+use schema::refusal::AdminRefusal;
 use std::collections::BTreeMap;
+use tenancy::catalog::is_required;
+use tenancy::catalog::{Config, Definition, Entry, Expiry, WriteMode};
 
 /// The number of projects, and also of classes. Each change rewrites all of them.
 const DEFINITIONS_MAX: usize = 1000;
@@ -114,7 +114,7 @@ impl MetaState {
             }
             _ => {
                 let volumes = self.volumes_of_class(name).filter_map(describe);
-                self.definitions_naming(Property::Class, name).into_iter().chain(volumes).collect()
+                self.catalog.definitions.naming(Property::Class, name).into_iter().chain(volumes).collect()
             }
         };
         let name = name.to_owned();
@@ -174,14 +174,13 @@ impl MetaState {
                 layers,
             })?;
         }
-        let (name, plan) = (name.to_owned(), plan.clone());
+
         let response = match contents {
-            Contents::Empty { chunk_shift } => self.dispatch_volume(
-                at,
-                &Op::VolumeCreate { name, geometry: Geometry { size, chunk_shift }, class, plan },
-            ),
+            Contents::Empty { chunk_shift } => {
+                self.apply_volume_create(at, name, Geometry { size, chunk_shift }, class, plan)
+            }
             Contents::Clone { branch, generation } => {
-                self.dispatch_clone(at, &Op::CloneCreate { branch, generation, name, size, class, plan })
+                self.apply_clone_create(at, (branch, generation), name, size, class, plan)
             }
         }?;
         let AdminResponse::VolumeCreated { volume } = response else {
@@ -196,8 +195,7 @@ impl MetaState {
         self.set_entry(volume, Entry { expiry, ..entry.clone() });
         self.limits_changed(volume);
         if let Some(policy) = policy {
-            self.dispatch_policy(at, &Op::PolicyAttach { policy, volume })
-                .expect("a new volume has no quota of its own");
+            self.apply_policy_attach(at, policy, volume).expect("a new volume has no quota of its own");
         }
         Ok(response)
     }
@@ -252,7 +250,7 @@ impl MetaState {
         }
         // This is the last step that can fail.
         if change != ClassChange::default() {
-            self.dispatch_volume(at, &Op::VolumeSet { volume, change })?;
+            self.apply_volume_set(at, volume, change)?;
         }
         if entry != old {
             let labels = config.labels.iter().map(|(key, value)| format!("label {key}={value}"));

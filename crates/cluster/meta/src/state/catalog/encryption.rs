@@ -1,21 +1,11 @@
 //! The property `encryption`: which new volumes are encrypted, and what a project that requires encryption refuses.
 
-use super::resolve::Layers;
-use super::{Properties, Property, Source, Value};
-use crate::api::refusal_text::abbreviate;
+use super::{Property, Source};
 use crate::state::MetaState;
 use crate::state::keys::KeyRefusal;
 use proto::VolumeId;
-
-pub(super) const OFF: &str = "off";
-pub(super) const ON: &str = "on";
-/// Like [`ON`], and nothing that inherits the value can override it.
-pub(super) const REQUIRED: &str = "required";
-
-/// Returns whether a class or project with these properties requires encryption.
-pub fn is_required(properties: &Properties) -> bool {
-    properties.get(&Property::Encryption).and_then(Value::name) == Some(REQUIRED)
-}
+use proto::text::abbreviate;
+use tenancy::catalog::{Layers, OFF};
 
 impl MetaState {
     /// Decides whether the new volume `name` is encrypted, and returns the origin of that decision if it is. `source` is

@@ -1,7 +1,7 @@
 //! Projects, classes and labels, and the properties that volumes get from them.
 //!
 //! A *project* owns the volumes whose names begin with `PROJECT/`, and has quotas and defaults. A *class* is a named set
-//! of properties. [`tenancy::properties`] lists the properties, and `resolve` has the rules of inheritance. See
+//! of properties. [`tenancy::properties`] lists the properties, and [`tenancy::catalog`] has the rules of inheritance. See
 //! `docs/guides/projects.md`.
 //!
 //! # Invariants
@@ -13,91 +13,30 @@
 //! - A volume's project may be missing after a recovery from the drives. It then has no quotas or defaults.
 
 mod apply;
-pub mod encryption;
-pub mod property;
+mod encryption;
 mod quota;
 mod resolve;
-mod text;
 
-pub use resolve::Source;
+pub use tenancy::catalog::{
+    CatalogEvent, CatalogRefusal, Config, Definition, Definitions, Entry, Expiry, Source, WriteMode,
+    is_required, property,
+};
 pub use tenancy::properties::{Edits, Owner, Properties, Property, Value};
-pub use text::{CatalogEvent, CatalogRefusal};
 
 use crate::api::command::Plan;
 use crate::state::model::{Class, ClassChange};
-use crate::state::pools::Placement;
 use proto::compat::FeatureLevel;
 use proto::keys::WrappedKey;
 use proto::{BranchId, Generation, VolumeId};
+use schema::placement::Placement;
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
-
-/// A project or a class.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Definition {
-    /// Its quotas, and the values that it passes on to volumes.
-    pub properties: Properties,
-}
-
-/// The projects and the classes. They are few, and are stored as one row.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Definitions {
-    projects: BTreeMap<String, Definition>,
-    /// One with the name of a preset replaces that preset.
-    classes: BTreeMap<String, Definition>,
-}
-
-/// The time at which a volume moves to the trash.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Expiry {
-    /// The deadline. It is measured in uptime, so that a wrong clock cannot delete a volume early.
-    pub uptime_ms: u64,
-    /// The date that corresponded to it when it was set, for display.
-    pub wall_ms: u64,
-}
-
-/// The catalog's row for one volume.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Entry {
-    /// The volume's class, and its own values of the properties that are inherited continuously.
-    pub local: Properties,
-    /// The values that it took from its class or project when it was created, for display.
-    pub initial: BTreeMap<Property, (Value, Source)>,
-    /// User-defined keys and values.
-    pub labels: BTreeMap<String, String>,
-    /// When the volume expires.
-    pub expiry: Option<Expiry>,
-}
+use std::collections::BTreeMap;
 
 /// The catalog's part of the replicated state.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Catalog {
     pub(crate) definitions: Definitions,
     pub(crate) entries: BTreeMap<VolumeId, Entry>,
-}
-
-/// The properties and labels that a request gives to a volume.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Config {
-    /// The properties to set or to inherit again.
-    pub properties: Edits,
-    /// The labels to add or replace.
-    pub labels: BTreeMap<String, String>,
-    /// The keys of the labels to remove.
-    pub remove_labels: BTreeSet<String>,
-    /// A new data key, which a new volume takes if it is to be encrypted. Only metad's I/O layer sets it.
-    pub key: Option<WrappedKey>,
-}
-
-/// How a write treats an existing project or class.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum WriteMode {
-    /// It must not exist.
-    Create,
-    /// It must exist, and keeps the properties that the write does not mention.
-    Update,
-    /// It is created if necessary, and loses the properties that the write does not mention.
-    Replace,
 }
 
 /// The initial contents of a volume.

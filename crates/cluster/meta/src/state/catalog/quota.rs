@@ -3,10 +3,8 @@
 //! The checks run when a command is applied, not when it is proposed, so concurrent requests cannot exceed a quota
 //! together. None of them can refuse a command below feature level 2, at which the catalog is empty.
 
-use super::resolve::Layers;
 use super::{CatalogRefusal, Owner, Property};
 use crate::api::command::Op;
-use crate::api::refusal::AdminRefusal;
 use crate::api::validate::{NameError, check_name};
 use crate::state::MetaState;
 use crate::state::model::PolicyId;
@@ -14,6 +12,8 @@ use proto::VolumeId;
 use proto::compat::FeatureLevel;
 use proto::limits::NAME_MAX;
 use proto::names::project_of;
+use schema::refusal::AdminRefusal;
+use tenancy::catalog::Layers;
 
 /// A volume as a command would leave it.
 pub(super) struct Demand<'a> {
@@ -87,7 +87,7 @@ impl MetaState {
             Op::PolicyAttach { policy, volume } => self.check_snapshot_limit(*volume, Some(*policy)),
             Op::PolicyDelete { policy } => {
                 let name = self.policies.get(policy).map_or("", |row| &row.name);
-                let users = self.definitions_naming(Property::SnapshotPolicy, name);
+                let users = self.catalog.definitions.naming(Property::SnapshotPolicy, name);
                 if users.is_empty() {
                     Ok(())
                 } else {

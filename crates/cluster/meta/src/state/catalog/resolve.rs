@@ -1,97 +1,26 @@
-//! The rules of inheritance, and the read-only views of the catalog.
-//!
-//! A volume's own value comes first, then that of its class, then that of its project. For a
-//! [limit](Property::is_limit), the lower of the last two applies, so that choosing a class cannot lift a project's limit.
+//! The settings of a new volume, and the read-only views of the catalog. [`Layers`] has the rules of inheritance.
 
-use super::encryption;
-use super::property::{self, PRESETS, domain_value};
-use super::{CatalogRefusal, Config, Definition, Entry, Owner, Properties, Property, Resolved, Value};
-use crate::api::refusal::AdminRefusal;
+use super::property::PRESETS;
+use super::{CatalogRefusal, Owner, Properties, Property, Resolved, Value};
 use crate::api::validate::{check_copies, check_labels};
 use crate::state::MetaState;
 use crate::state::keys::KeyRefusal;
 use crate::state::model::{Branch, Class, ClassChange};
-use crate::state::pools::{FailureDomain, Placement};
 use proto::VolumeId;
 use proto::limits::CHUNK_SHIFT_DEFAULT;
 use proto::names::project_of;
 use proto::qos::Limits;
 use proto::text::format_date;
+use schema::placement::{FailureDomain, Placement};
+use schema::refusal::AdminRefusal;
 use schema::v1;
-use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
+use tenancy::catalog::{Config, Definition, Entry, Layers, OFF, ON, Source};
 use tenancy::properties::Inheritance;
 
 /// The properties that say when a write completes.
 const WRITE_RULES: [Property; 3] = [Property::MinInSync, Property::WriteThrough, Property::FailWhenDegraded];
-
-/// The origin of a volume's value.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Source {
-    /// Nothing sets the property.
-    Default,
-    /// The volume itself.
-    Local,
-    /// The class with this name.
-    Class(String),
-    /// The project with this name.
-    Project(String),
-}
-
-impl fmt::Display for Source {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Source::Default => f.write_str("default"),
-            Source::Local => f.write_str("local"),
-            Source::Class(name) => write!(f, "class {name}"),
-            Source::Project(name) => write!(f, "project {name}"),
-        }
-    }
-}
-
-/// The objects from which one volume gets its properties.
-pub(super) struct Layers<'a> {
-    local: Option<&'a Properties>,
-    class: Option<(&'a str, Cow<'a, Properties>)>,
-    project: Option<(&'a str, &'a Properties)>,
-}
-
-impl Layers<'_> {
-    /// Returns the effective value and its origin, if anything sets the property.
-    pub fn get(&self, property: Property) -> Option<(&Value, Source)> {
-        if let Some(value) = self.local.and_then(|local| local.get(&property)) {
-            return Some((value, Source::Local));
-        }
-        let class = self
-            .class
-            .as_ref()
-            .and_then(|(name, all)| Some((all.get(&property)?, Source::Class((*name).into()))));
-        let project =
-            self.project.and_then(|(name, all)| Some((all.get(&property)?, Source::Project(name.into()))));
-        let rank = |(value, _): &(&Value, Source)| match value.number() {
-            _ if !property.is_limit() => 0,
-            // Without a burst, a volume is the most restricted, unlike without any other limit.
-            None if property == Property::Burst => 0,
-            number => number.unwrap_or(u64::MAX),
-        };
-        class.into_iter().chain(project).min_by_key(rank)
-    }
-
-    /// Returns the project or class that requires encryption, if there is one.
-    pub fn requirement(&self) -> Option<Source> {
-        let project = self.project.filter(|(_, all)| encryption::is_required(all));
-        let class = self.class.as_ref().filter(|(_, all)| encryption::is_required(all));
-        project
-            .map(|(name, _)| Source::Project(name.into()))
-            .or(class.map(|(name, _)| Source::Class((*name).into())))
-    }
-
-    pub fn number(&self, property: Property) -> Option<(u64, Source)> {
-        self.get(property).and_then(|(value, source)| Some((value.number()?, source)))
-    }
-}
 
 impl MetaState {
     /// Looks up a project by name.
@@ -101,8 +30,7 @@ impl MetaState {
 
     /// Returns the properties of a class, which may be a preset.
     pub fn class_named(&self, name: &str) -> Option<Cow<'_, Properties>> {
-        let stored = self.catalog.definitions.classes.get(name).map(|class| Cow::Borrowed(&class.properties));
-        stored.or_else(|| property::preset(name).map(Cow::Owned))
+        self.catalog.definitions.class_named(name)
     }
 
     /// Returns the volume's class, own properties, labels and expiry, if it has any.
@@ -117,12 +45,7 @@ impl MetaState {
 
     /// Returns the layers of a volume that has this name and these own properties.
     pub(super) fn layers<'a>(&'a self, name: &'a str, local: Option<&'a Properties>) -> Layers<'a> {
-        let class = local.and_then(|local| local.get(&Property::Class)?.name());
-        Layers {
-            local,
-            class: class.and_then(|name| Some((name, self.class_named(name)?))),
-            project: project_of(name).and_then(|name| Some((name, &self.project(name)?.properties))),
-        }
+        self.catalog.definitions.layers(name, local)
     }
 
     pub(super) fn layers_of(&self, volume: VolumeId) -> Layers<'_> {
@@ -157,20 +80,9 @@ impl MetaState {
         all.filter(|(volume, _)| self.volumes.contains_key(volume))
     }
 
-    /// Returns the projects and classes that set `property` to `name`, as `project NAME` or `class NAME`.
-    pub(super) fn definitions_naming(&self, property: Property, name: &str) -> Vec<String> {
-        let definitions = &self.catalog.definitions;
-        let all = [(Owner::Project, &definitions.projects), (Owner::Class, &definitions.classes)];
-        let all =
-            all.into_iter().flat_map(|(owner, all)| all.iter().map(move |(user, row)| (owner, user, row)));
-        all.filter(|(.., row)| row.properties.get(&property).and_then(Value::name) == Some(name))
-            .map(|(owner, user, _)| format!("{owner} {user}"))
-            .collect()
-    }
-
     /// Returns the projects and classes that name the pool, as `project NAME` or `class NAME`.
     pub fn pool_users(&self, pool: &str) -> Vec<String> {
-        self.definitions_naming(Property::Pool, pool)
+        self.catalog.definitions.naming(Property::Pool, pool)
     }
 
     /// Returns the volumes of a project, without those in the trash.
@@ -257,9 +169,7 @@ impl MetaState {
         let key =
             encrypted_by.as_ref().map(|_| config.key.clone().ok_or(KeyRefusal::KeyNeeded)).transpose()?;
         let origin = encrypted_by.filter(|origin| *origin != Source::Local);
-        initial.extend(
-            origin.map(|origin| (Property::Encryption, (Value::Name(encryption::ON.into()), origin))),
-        );
+        initial.extend(origin.map(|origin| (Property::Encryption, (Value::Name(ON.into()), origin))));
         local.retain(|property, value| {
             !property.is_initial() || (*property == Property::Class && *value != Value::None)
         });
@@ -339,6 +249,45 @@ impl MetaState {
     pub fn property_views(&self, volume: VolumeId) -> Vec<v1::PropertyValue> {
         let (layers, entry) =
             (self.layers_of(volume), self.catalog_entry(volume).cloned().unwrap_or_default());
+        // The built-in default is the volume's own choice where its class or project says otherwise.
+        let overrides = |property, value: &Value| {
+            (WRITE_RULES.contains(&property) || property == Property::ChunkSize)
+                && layers.get(property).is_some_and(|(inherited, _)| inherited != value)
+        };
+        // A value that has changed since the volume was created no longer comes from its class or project.
+        let initial = self.initial_values(volume).into_iter().map(|(property, value, is_default)| {
+            let text = property.format(&value);
+            let by_media =
+                entry.initial.get(&Property::Media).filter(|_| property == Property::Pool && !is_default);
+            let source = match (entry.initial.get(&property), by_media) {
+                (Some((then, source)), _) if property.format(then) == text => source.clone(),
+                (None, Some((_, source))) => source.clone(),
+                _ if overrides(property, &value) => Source::Local,
+                _ if is_default || value == Value::None => Source::Default,
+                _ => Source::Local,
+            };
+            v1::PropertyValue { key: property.key().into(), value: text, source: source.to_string() }
+        });
+        let expiry = entry.expiry.map(|at| format_date(self.header.clock.date_of(at.uptime_ms, at.wall_ms)));
+        let source =
+            entry.initial.get(&Property::ExpiresAfter).map_or(Source::Local, |(_, source)| source.clone());
+        let (value, source) = expiry.map_or(("none".into(), Source::Default), |date| (date, source));
+        let current = Property::of(Owner::Class).filter(|property| !property.is_initial()).map(|property| {
+            let (value, source) = layers.get(property).unwrap_or((&Value::None, Source::Default));
+            v1::PropertyValue {
+                key: property.key().into(),
+                value: property.format(value),
+                source: source.to_string(),
+            }
+        });
+        initial
+            .chain([v1::PropertyValue { key: "expires".into(), value, source: source.to_string() }])
+            .chain(current)
+            .collect()
+    }
+
+    /// Returns the present values of the properties that a volume takes at its creation, and whether each is the default.
+    fn initial_values(&self, volume: VolumeId) -> [(Property, Value, bool); 11] {
         let Branch { class, geometry, .. } = self.branches[&self.volumes[&volume].branch];
         let Placement { pool, domain, zones } = self.placement(volume);
         let names =
@@ -346,8 +295,8 @@ impl MetaState {
         let policies =
             names(self.policies_of(volume).map(|policy| self.policies[&policy].name.clone()).collect());
         let is_plain = self.key_of_volume(volume).is_none();
-        let encryption = Value::Name(if is_plain { encryption::OFF } else { encryption::ON }.into());
-        let actual = [
+        let encryption = Value::Name(if is_plain { OFF } else { ON }.into());
+        [
             (
                 Property::Class,
                 self.class_of(volume).map_or(Value::None, |name| Value::Name(name.into())),
@@ -371,36 +320,7 @@ impl MetaState {
             (Property::Zones, names(zones), false),
             (Property::Encryption, encryption, is_plain),
             (Property::SnapshotPolicy, policies, false),
-        ];
-        // A value that has changed since the volume was created no longer comes from its class or project.
-        let initial = actual.into_iter().map(|(property, value, is_default)| {
-            let text = property.format(&value);
-            let by_media =
-                entry.initial.get(&Property::Media).filter(|_| property == Property::Pool && !is_default);
-            let source = match (entry.initial.get(&property), by_media) {
-                (Some((then, source)), _) if property.format(then) == text => source.clone(),
-                (None, Some((_, source))) => source.clone(),
-                _ if is_default || value == Value::None => Source::Default,
-                _ => Source::Local,
-            };
-            v1::PropertyValue { key: property.key().into(), value: text, source: source.to_string() }
-        });
-        let expiry = entry.expiry.map(|at| format_date(self.header.clock.date_of(at.uptime_ms, at.wall_ms)));
-        let source =
-            entry.initial.get(&Property::ExpiresAfter).map_or(Source::Local, |(_, source)| source.clone());
-        let (value, source) = expiry.map_or(("none".into(), Source::Default), |date| (date, source));
-        let current = Property::of(Owner::Class).filter(|property| !property.is_initial()).map(|property| {
-            let (value, source) = layers.get(property).unwrap_or((&Value::None, Source::Default));
-            v1::PropertyValue {
-                key: property.key().into(),
-                value: property.format(value),
-                source: source.to_string(),
-            }
-        });
-        initial
-            .chain([v1::PropertyValue { key: "expires".into(), value, source: source.to_string() }])
-            .chain(current)
-            .collect()
+        ]
     }
 
     /// Lists the projects or the classes by name.
@@ -437,4 +357,8 @@ impl MetaState {
     pub(super) fn volumes_of_class<'a>(&'a self, class: &'a str) -> impl Iterator<Item = VolumeId> + 'a {
         self.catalog.entries.keys().copied().filter(move |volume| self.class_of(*volume) == Some(class))
     }
+}
+
+pub(super) fn domain_value(domain: FailureDomain) -> Value {
+    Value::Name(if domain == FailureDomain::Zone { "zone" } else { "node" }.into())
 }

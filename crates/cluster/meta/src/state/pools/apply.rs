@@ -1,16 +1,17 @@
 //! The handlers of [`PoolOp`], and the calls through which other commands keep the rows consistent.
 
-use super::{DEFAULT_POOL, DriveRow, Placement, PoolEvent, PoolOp, PoolRefusal, Registration, VolumeRow};
+use super::{DriveRow, PoolEvent, PoolOp, PoolRefusal, Registration, VolumeRow};
 use crate::api::answer::AdminResponse;
-use crate::api::refusal::{AdminRefusal, ObjectKind};
 use crate::api::validate::check_name;
 use crate::state::MetaState;
 use crate::state::apply::Decision;
 use crate::state::changelog::Change;
-use crate::state::event::EventKind;
 use crate::state::model::{JobKind, JobState, Phase};
 use crate::state::rows::Key;
 use proto::{BranchId, DriveId, VolumeId};
+use schema::event::EventKind;
+use schema::placement::{DEFAULT_POOL, Placement};
+use schema::refusal::{AdminRefusal, ObjectKind};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The maximum number of named pools.

@@ -13,126 +13,14 @@
 
 mod apply;
 pub mod rules;
-mod text;
 
-pub use text::{PoolEvent, PoolRefusal};
+pub use schema::event::PoolEvent;
+pub use schema::placement::{DEFAULT_POOL, FailureDomain, Media, Placement};
+pub use schema::refusal::PoolRefusal;
 
 use proto::{DriveId, NodeId, VolumeId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
-use std::str::FromStr;
-
-/// The pool of all drives and volumes that are not assigned to another one.
-pub const DEFAULT_POOL: &str = "default";
-
-/// The unit of which each may hold only one copy of a chunk.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
-pub enum FailureDomain {
-    /// The copies are on different nodes, and in different zones where that is possible.
-    #[default]
-    Node,
-    /// The copies are in different zones. Nodes without a zone are not used.
-    Zone,
-}
-
-impl fmt::Display for FailureDomain {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            FailureDomain::Node => "node",
-            FailureDomain::Zone => "zone",
-        })
-    }
-}
-
-impl FromStr for FailureDomain {
-    type Err = PoolRefusal;
-
-    fn from_str(word: &str) -> Result<FailureDomain, PoolRefusal> {
-        match word {
-            "node" => Ok(FailureDomain::Node),
-            "zone" => Ok(FailureDomain::Zone),
-            _ => Err(PoolRefusal::BadDomain { word: word.into() }),
-        }
-    }
-}
-
-/// The kind of device behind a drive.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
-pub enum Media {
-    /// Flash that is attached through NVMe.
-    Nvme,
-    /// Any other device that does not rotate.
-    Ssd,
-    /// A hard disk.
-    Hdd,
-}
-
-impl fmt::Display for Media {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Media::Nvme => "nvme",
-            Media::Ssd => "ssd",
-            Media::Hdd => "hdd",
-        })
-    }
-}
-
-impl FromStr for Media {
-    type Err = PoolRefusal;
-
-    fn from_str(word: &str) -> Result<Media, PoolRefusal> {
-        match word.to_ascii_lowercase().as_str() {
-            "nvme" => Ok(Media::Nvme),
-            "ssd" => Ok(Media::Ssd),
-            "hdd" => Ok(Media::Hdd),
-            _ => Err(PoolRefusal::BadMedia { word: word.into() }),
-        }
-    }
-}
-
-/// Where the replicas of a volume belong. It applies to all of the volume's branches.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub struct Placement {
-    /// The name of the pool.
-    pub pool: String,
-    /// What separates the copies of a chunk.
-    pub domain: FailureDomain,
-    /// The zones that may be used. If this is empty, all may.
-    pub zones: BTreeSet<String>,
-}
-
-impl Default for Placement {
-    fn default() -> Placement {
-        Placement::in_pool(DEFAULT_POOL)
-    }
-}
-
-impl Placement {
-    /// Returns the placement that allows every drive of the pool.
-    pub fn in_pool(pool: &str) -> Placement {
-        Placement { pool: pool.into(), domain: FailureDomain::Node, zones: BTreeSet::new() }
-    }
-
-    /// Returns whether this is the placement of a volume for which none was chosen.
-    pub fn is_default(&self) -> bool {
-        self.pool == DEFAULT_POOL && self.domain == FailureDomain::Node && self.zones.is_empty()
-    }
-}
-
-/// Formats the placement like `pool fast (one copy per zone; zones a, b, c)`.
-impl fmt::Display for Placement {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "pool {}", self.pool)?;
-        let zones = Vec::from_iter(self.zones.iter().map(String::as_str)).join(", ");
-        match (self.domain, zones.is_empty()) {
-            (FailureDomain::Node, true) => Ok(()),
-            (FailureDomain::Node, false) => write!(f, " (zones {zones})"),
-            (FailureDomain::Zone, true) => write!(f, " (one copy per zone)"),
-            (FailureDomain::Zone, false) => write!(f, " (one copy per zone; zones {zones})"),
-        }
-    }
-}
 
 /// The row of a drive.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]

@@ -1,8 +1,7 @@
 //! Queries: which drives a placement allows, and which replicas violate theirs.
 
-use super::{DEFAULT_POOL, FailureDomain, Media, Placement, PoolRefusal};
+use super::PoolRefusal;
 use crate::api::command::Plan;
-use crate::api::refusal::AdminRefusal;
 use crate::api::total;
 use crate::api::validate::check_name;
 use crate::state::MetaState;
@@ -10,6 +9,8 @@ use crate::state::layouts::Layout;
 use crate::state::model::JobKind;
 use proto::limits::COPIES_DEFAULT;
 use proto::{BranchId, Configuration, DriveId, JobId, Map, NodeId, VolumeId};
+use schema::placement::{DEFAULT_POOL, FailureDomain, Media, Placement};
+use schema::refusal::AdminRefusal;
 use schema::v1;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -315,7 +316,7 @@ impl MetaState {
                     .filter(|drive| self.is_whole_drive(*drive))
                     .map(|drive| drive.0)
                     .collect(),
-                media: media.iter().map(ToString::to_string).collect(),
+                media: media.into_iter().map(|media| v1::Media::from(media).into()).collect(),
                 volumes: count(sizes.len()),
                 // metad adds the other amounts from the nodes' reports.
                 capacity: Some(v1::CapacitySummary {
@@ -339,7 +340,7 @@ impl MetaState {
                 .into_iter()
                 .filter(|pool| *pool != placement.pool)
                 .collect(),
-            failure_domain: placement.domain.to_string(),
+            failure_domain: v1::FailureDomain::from(placement.domain).into(),
             zones: placement.zones.into_iter().collect(),
             pool: placement.pool,
         }

@@ -2,14 +2,13 @@
 
 use super::{Action, Claim, ProvisioningEvent, ProvisioningRefusal, Publication, Usage};
 use crate::api::answer::AdminResponse;
-use crate::api::refusal::{AdminRefusal, ObjectKind};
 use crate::state::MetaState;
 use crate::state::apply::Decision;
-use crate::state::event::EventKind;
-use crate::state::records::BACKUP_LABEL;
 use crate::state::rows::Key;
 use proto::limits::NAME_MAX;
 use proto::{BranchId, VolumeId};
+use schema::event::EventKind;
+use schema::refusal::{AdminRefusal, ObjectKind};
 
 /// The longest name of a host, in bytes. It is CSI's limit for a node ID.
 const HOST_MAX: usize = 256;
@@ -196,8 +195,9 @@ impl MetaState {
     }
 
     fn has_manual_snapshots(&self, volume: VolumeId) -> bool {
-        self.snapshots_of(volume)
-            .any(|(_, snapshot)| snapshot.policy.is_none() && !snapshot.labels.contains_key(BACKUP_LABEL))
+        self.snapshots_of(volume).any(|(_, snapshot)| {
+            snapshot.policy.is_none() && !snapshot.labels.contains_key(schema::marks::POLICY)
+        })
     }
 
     /// Moves a retired volume to the trash if it has lost its last snapshot.

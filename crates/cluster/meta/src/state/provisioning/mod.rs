@@ -16,9 +16,9 @@
 //! - A [`Claim`] exists only while its device has seen every write to the volume.
 
 mod apply;
-mod text;
 
-pub use text::{ProvisioningEvent, ProvisioningRefusal};
+pub use schema::event::ProvisioningEvent;
+pub use schema::refusal::ProvisioningRefusal;
 
 use proto::{BranchId, LogIndex};
 use serde::{Deserialize, Serialize};

@@ -5,16 +5,16 @@
 
 use super::reconstruct::{Blocker, Reconstructed};
 use crate::api::answer::AdminResponse;
-use crate::api::refusal::{AdminRefusal, ObjectKind};
 use crate::state::MetaState;
 use crate::state::apply::Decision;
 use crate::state::changelog::Change;
 use crate::state::chunks::Chunks;
-use crate::state::event::EventKind;
 use crate::state::model::{Branch, Class, Phase, Volume};
 use crate::state::rows::Key;
 use proto::limits::COPIES_MAX;
 use proto::{BranchId, Epoch, Generation, Level, ReplicaLocation, VolumeId, VolumeLabel};
+use schema::event::EventKind;
+use schema::refusal::{AdminRefusal, ObjectKind};
 
 /// The branches that must be adopted together: the requested one, and the ancestors that rollbacks replaced.
 struct Adoption {

@@ -7,15 +7,13 @@ use super::reconstruct::{Reconstructed, lineage};
 use super::restore::LINEAGE_MAX;
 use crate::api::answer::{AdminResponse, Response};
 use crate::api::command::Op;
-use crate::api::refusal::{AdminRefusal, ObjectKind};
 use crate::api::validate::check_name;
 use crate::state::MetaState;
 use crate::state::apply::Decision;
 use crate::state::apply::nodes::confirm_mounts;
 use crate::state::changelog::Change;
 use crate::state::chunks::Chunks;
-use crate::state::event::EventKind;
-use crate::state::model::{DownCause, Node, Phase, Snapshot, SnapshotState};
+use crate::state::model::{Node, Phase, Snapshot, SnapshotState};
 use crate::state::rows::Key;
 use proto::control::{MetaRefusal, MetaResponse};
 use proto::inventory::BranchInventory;
@@ -24,6 +22,8 @@ use proto::{
     BranchId, ConfigNumber, Configuration, DriveId, Epoch, Generation, MemberState, MountId, NodeId,
     ProcessNumber, Relink,
 };
+use schema::event::{DownCause, EventKind};
+use schema::refusal::{AdminRefusal, ObjectKind};
 use std::collections::BTreeSet;
 
 impl MetaState {

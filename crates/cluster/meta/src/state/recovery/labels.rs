@@ -7,11 +7,11 @@
 
 use crate::state::MetaState;
 use crate::state::changelog::Change;
-use crate::state::event::EventKind;
 use crate::state::model::{Trashed, Volume};
 use crate::state::rows::Key;
 use proto::limits::NAME_MAX;
 use proto::{BranchId, CommitIndex, VolumeId, VolumeLabel};
+use schema::event::EventKind;
 
 /// The minimum retention of a volume that recovery puts in the trash. Its real deadline is lost, and so may
 /// be the cluster's setting.

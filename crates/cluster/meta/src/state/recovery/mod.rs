@@ -22,12 +22,12 @@ mod view;
 pub use reconstruct::Blocker;
 pub use reconstruct::CONFIG_NUMBER_GAP;
 
-use crate::api::refusal::AdminRefusal;
 use crate::state::MetaState;
 use crate::state::rows::Key;
 use proto::inventory::BranchInventory;
 use proto::limits::LINEAGE_BITS;
 use proto::{BranchId, CommitIndex, DriveId, Epoch, Generation, Incarnation, MountId, NodeId, VolumeId};
+use schema::refusal::AdminRefusal;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -7,10 +7,10 @@
 use super::{LostIds, Recovery, found_name};
 use crate::state::MetaState;
 use crate::state::changelog::ChangeLog;
-use crate::state::event::EventKind;
-use crate::state::model::{DownCause, JobState, SnapshotState};
+use crate::state::model::{JobState, SnapshotState};
 use proto::limits::LINEAGE_BITS;
 use proto::{BranchId, ClusterId, Generation, LogIndex};
+use schema::event::{DownCause, EventKind};
 use std::collections::BTreeSet;
 
 /// 2020-01-01 in Unix seconds. Counter bounds are computed from the time elapsed since then.

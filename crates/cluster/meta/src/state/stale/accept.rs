@@ -4,19 +4,18 @@
 //! continue unaware: guests are fenced, and snapshots get another name and ID. The lost replicas leave their
 //! configurations, so they are erased if they return. See `docs/internals/consistency.md#accepting-a-stale-replica`.
 
-use super::Staleness;
 use crate::api::answer::AdminResponse;
-use crate::api::refusal::{AdminRefusal, ObjectKind};
 use crate::state::MetaState;
 use crate::state::apply::Decision;
-use crate::state::event::EventKind;
-use crate::state::model::SnapshotState;
+use crate::state::model::{SnapshotState, Staleness};
 use crate::state::rows::Key;
 use proto::limits::NAME_MAX;
 use proto::{
     BranchId, ChunkIndex, ConfigNumber, Configuration, DriveId, Generation, Member, MemberState,
     ReplicaLocation, VolumeId,
 };
+use schema::event::EventKind;
+use schema::refusal::{AdminRefusal, ObjectKind};
 use schema::v1;
 use std::collections::{BTreeMap, BTreeSet};
 

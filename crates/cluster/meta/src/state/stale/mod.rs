@@ -7,26 +7,9 @@
 mod accept;
 
 use crate::state::MetaState;
+use crate::state::model::Staleness;
 use crate::state::rows::{Key, page_of};
-use proto::{BranchId, ChunkIndex, ConfigNumber, Configuration, Generation, Incarnation, Member};
-use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
-
-/// The state of a branch at the moment when one of its replicas left the in-sync set.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct Staleness {
-    /// The last configuration in which the replica is known to have been in-sync. It orders a chunk's stale replicas.
-    configuration: ConfigNumber,
-    /// The time in Unix milliseconds, if known.
-    since_ms: Option<u64>,
-    /// The replica holds all generations below this one completely.
-    unsealed: Generation,
-    /// Whether the branch still read its absent blocks from a parent.
-    parent_linked: bool,
-}
-
-/// The records of one page of chunks.
-pub(crate) type StalenessPage = BTreeMap<(ChunkIndex, Incarnation), Staleness>;
+use proto::{BranchId, ChunkIndex, ConfigNumber, Configuration, Member};
 
 impl MetaState {
     /// Updates the records of a chunk whose configuration changes from `old` to `new` at `at_ms`.

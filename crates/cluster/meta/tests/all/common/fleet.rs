@@ -862,7 +862,11 @@ impl Fleet {
 
     /// Returns the messages of the events of one kind.
     pub fn event_messages(&self, kind: &str) -> Vec<String> {
-        let events = self.state.events().values().filter(|event| event.kind.name() == kind);
+        let events = self
+            .state
+            .events()
+            .values()
+            .filter(|event| schema::v1::EventKind::from(&event.kind).to_string() == kind);
         events.map(|event| event.kind.to_string()).collect()
     }
 

@@ -189,3 +189,24 @@ fn the_audit_log_gets_no_secrets() {
         assert!(!text.contains("secret"), "{text}");
     }
 }
+
+#[test]
+fn a_time_zone_is_refused_until_every_metad_can_read_it() {
+    let mut fleet = fleet();
+    let schedule = "daily Europe/Berlin";
+    let retention = schedule::Retention { last: 1, ..Default::default() };
+    let snapshots = AdminRequest::PolicyCreate {
+        name: "p".into(),
+        schedules: vec![schedule.into()],
+        jitter_ms: 0,
+        retention,
+    };
+    assert_eq!(change(&mut fleet, 1, policy(schedule)), Err(ErrorCode::FEATURE_LEVEL_TOO_LOW));
+    assert_eq!(fleet.code(snapshots.clone()), Err(ErrorCode::FEATURE_LEVEL_TOO_LOW));
+    fleet
+        .admin(AdminRequest::Versions { metads: [(1, Some(Build::reported("test", 1, 4)))].into() })
+        .unwrap();
+    change(&mut fleet, 2, policy(schedule)).unwrap();
+    fleet.admin(snapshots).unwrap();
+    assert!(MetaState::load(fleet.state.rows()).unwrap() == fleet.state);
+}

@@ -31,7 +31,7 @@ fn events(fleet: &mut Fleet) -> Vec<String> {
     let Ok(AdminResponse::Events(all)) = fleet.admin(AdminRequest::Events { after: 0, limit: 100 }) else {
         panic!()
     };
-    all.into_iter().filter(|e| e.kind == "DriveUsage").map(|e| e.text).collect()
+    all.into_iter().filter(|e| e.kind() == schema::v1::EventKind::DriveUsage).map(|e| e.text).collect()
 }
 
 #[test]

@@ -103,5 +103,5 @@ fn the_setting_and_the_guests_of_any_node_change_the_schedule_of_a_running_rebui
     fleet.set("rebuild_pace", "urgent");
     assert_eq!(share(&mut fleet), Some(60));
     let status = fleet.status();
-    assert_eq!((status.rebuild_pace.as_str(), status.rebuild_share_percent), ("urgent", 60));
+    assert_eq!((&*status.rebuild_pace().to_string(), status.rebuild_share_percent), ("urgent", 60));
 }

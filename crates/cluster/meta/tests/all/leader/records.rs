@@ -4,7 +4,7 @@ use super::pools::fleet;
 use crate::common::fleet::*;
 use leader::AdminRequest;
 use meta::MetaState;
-use meta::records::{Commit, HELD_LABEL, Hold};
+use meta::records::{Commit, Hold};
 use proto::ErrorCode;
 use proto::control::{MetaRefusal, VolumeRef};
 
@@ -65,7 +65,7 @@ fn a_held_volume_is_open_only_to_its_holder_even_after_the_trash() {
     let mut snapshot = snapshot_request("v", "s", 2);
     assert_eq!(fleet.code(snapshot.clone()), Err(ErrorCode::VOLUME_HELD));
     if let AdminRequest::SnapshotCreate { labels, .. } = &mut snapshot {
-        labels.insert(HELD_LABEL.into(), String::new());
+        labels.insert(schema::marks::PURPOSE.into(), String::new());
     }
     fleet.code(snapshot).unwrap();
     assert!(MetaState::load(fleet.state.rows()).unwrap() == fleet.state);

@@ -482,7 +482,7 @@ fn cluster_status_reports_failures() {
         panic!()
     };
     assert_eq!(events.len(), 3);
-    assert_eq!(events[2].kind, "NodeDown");
+    assert_eq!(events[2].kind().to_string(), "NodeDown");
     let wait = |name: &str, state| AdminRequest::VolumeWait { name: name.into(), state };
     assert_eq!(fleet.admin(wait("v", WaitFor::Healthy)), Ok(AdminResponse::ConditionMet(false)));
     assert_eq!(fleet.admin(wait("v", WaitFor::Detached)), Ok(AdminResponse::ConditionMet(true)));

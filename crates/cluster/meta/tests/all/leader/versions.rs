@@ -87,13 +87,13 @@ fn a_daemon_that_is_too_old_or_too_new_is_refused() {
     let mut fleet = upgrading(3);
     let refusal = register(&mut fleet, 1, release(3)).expect_err("it skips a release");
     assert_eq!(
-        (refusal.code(), refusal.message()),
+        (refusal.code(), refusal.failure().message),
         (ErrorCode::INCOMPATIBLE_RELEASE, "blockd 0.3.0 is too new for this cluster".into())
     );
     assert_eq!(survey(&mut fleet, [2; 3]), 2);
     let refusal = register(&mut fleet, 1, release(1)).expect_err("the level has risen");
-    assert_eq!(refusal.message(), "blockd 0.1.0 is too old for this cluster");
-    assert_eq!(refusal.cause(), "it supports feature levels 1..=1, and the cluster is at level 2");
+    assert_eq!(refusal.failure().message, "blockd 0.1.0 is too old for this cluster");
+    assert_eq!(refusal.failure().cause, "it supports feature levels 1..=1, and the cluster is at level 2");
 }
 
 #[test]

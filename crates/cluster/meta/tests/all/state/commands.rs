@@ -338,32 +338,27 @@ fn every_refusal_has_a_unique_code_a_message_a_cause_and_a_remedy() {
     for r in &all {
         assert!(codes.insert(r.code()), "{r:?} must have a unique code");
         assert!(
-            !r.message().is_empty() && !r.cause().is_empty() && !r.remedy().is_empty() && r.code().exit() > 0
+            !r.failure().message.is_empty()
+                && !r.failure().cause.is_empty()
+                && !r.failure().fix.is_empty()
+                && r.code().exit() > 0
         );
     }
     let in_use =
         AdminRefusal::InUse { name: name(), node: NodeId(3), node_name: "n3".into(), epoch: Epoch(41) };
     assert_eq!(
-        (in_use.code(), in_use.message(), in_use.code().exit()),
-        (all[18].code(), all[18].message(), all[18].code().exit())
+        (in_use.code(), in_use.failure().message, in_use.code().exit()),
+        (all[18].code(), all[18].failure().message, all[18].code().exit())
     );
-    assert!(!in_use.remedy().contains("--force"), "resize has no --force option");
-    assert!(all[18].remedy().contains("blockctl volume delete x --force=REASON"));
-    let setting = Setting::parse("down_out", "1s").unwrap_err().remedy();
-    assert_eq!(setting, "blockctl cluster config set down_out=5s");
-    let typed = setting.rsplit('=').next().unwrap();
-    assert_eq!(
-        Setting::parse("down_out", typed),
-        Ok(Setting::DownOut(5_000)),
-        "the remedy is a valid setting"
-    );
+    assert!(!in_use.failure().fix.contains("--force"), "resize has no --force option");
+    assert!(all[18].failure().fix.contains("blockctl volume delete x --force=REASON"));
     let drive = AdminRefusal::RolledBackDrive { drive: DriveId(0xab_cdef) };
     assert_eq!(
-        drive.remedy(),
+        drive.failure().fix,
         "blockctl drive add PATH, drive drain 0000000000abcdef, then drive remove 0000000000abcdef"
     );
-    assert_eq!(all[18].message(), "Volume x is attached on node n3 (epoch 41)");
-    assert_eq!(all[22].message(), "The volume needs 3 nodes with a usable drive; available: 2");
+    assert_eq!(all[18].failure().message, "Volume x is attached on node n3 (epoch 41)");
+    assert_eq!(all[22].failure().message, "The volume needs 3 nodes with a usable drive; available: 2");
 }
 
 #[test]
@@ -387,4 +382,16 @@ fn the_event_log_and_response_cache_are_bounded() {
     world.state.check();
     let loaded = meta::MetaState::load(world.state.rows()).unwrap();
     assert!(loaded == world.state);
+}
+
+#[test]
+fn the_remedy_for_an_invalid_setting_is_valid() {
+    let setting = Setting::parse("down_out", "1s").unwrap_err().failure().fix;
+    assert_eq!(setting, "blockctl cluster config set down_out=5s");
+    let typed = setting.rsplit('=').next().unwrap();
+    assert_eq!(
+        Setting::parse("down_out", typed),
+        Ok(Setting::DownOut(5_000)),
+        "the remedy is a valid setting"
+    );
 }

@@ -66,7 +66,7 @@ fn a_node_belongs_to_the_state_directory_that_registered_first() {
     };
     assert_eq!(world.admin(register(6, "c:1", 1)), Err(other(true)));
     assert!(
-        other(true).message().contains("c:1") && other(true).message().contains("a:2"),
+        other(true).failure().message.contains("c:1") && other(true).failure().message.contains("a:2"),
         "the message names both addresses"
     );
     assert_eq!(world.state.nodes()[&node].address, "a:2", "a refusal changes nothing");

@@ -754,7 +754,13 @@ fn a_reused_name_is_recovered_for_the_newest_volume() {
 
         rebuild(&mut world, order, |n| if n <= 3 { before_deletion.clone() } else { truth.clone() });
         assert_eq!((world.lookup("v").1, world.lookup(&format!("v-{old}")).1), (new, old));
-        assert!(world.state.events().values().any(|event| event.kind.name() == "NameSuperseded"));
+        assert!(
+            world
+                .state
+                .events()
+                .values()
+                .any(|event| schema::v1::EventKind::from(&event.kind).to_string() == "NameSuperseded")
+        );
         assert!(world.pending_lists().contains(&(drive_of(1), old)), "the drives learn the new name");
     }
 }

@@ -42,7 +42,7 @@ fn a_refused_shrink_names_the_obstacle() {
     let refused = world.admin(shrink(volume, b, SMALLER, true)).expect_err("a guest is attached");
     assert!(
         refused.code() == ErrorCode::VOLUME_ATTACHED
-            && refused.remedy().starts_with("stop the guest on node node-2")
+            && refused.failure().fix.starts_with("stop the guest on node node-2")
     );
     world.node(Op::Detach { branch: b, epoch, clean: false });
     // A seal in progress blocks the shrink.
@@ -60,7 +60,7 @@ fn a_refused_shrink_names_the_obstacle() {
     assert_eq!(world.admin(shrink(clone_id, fork, SMALLER, true)), Err(clone));
     world.admin(Op::Flatten { volume: clone_id, branch: fork }).expect("a clone can be flattened");
     let refused = world.admin(shrink(clone_id, fork, SMALLER, true)).expect_err("a job runs");
-    assert_eq!(refused.message(), "Volume c is busy with job j1 (flatten)");
+    assert_eq!(refused.failure().message, "Volume c is busy with job j1 (flatten)");
     world.node(Op::DetachParent { branch: fork, epoch, job: JOB });
     assert_eq!(
         world.admin(shrink(clone_id, fork, SMALLER, true)),
@@ -206,7 +206,7 @@ fn a_shrink_job_gets_a_session_and_survives_a_leader_change() {
     let (mut fleet, branch) = Fleet::with_volume(3, 40);
     let resize = |mib: u64, shrink| AdminRequest::VolumeResize { name: "v".into(), size: mib << 20, shrink };
     let without = fleet.admin(resize(10, None)).expect_err("shrinking must be requested explicitly");
-    assert_eq!((without.code(), without.remedy().contains("--force")), (ErrorCode::WOULD_SHRINK, true));
+    assert_eq!((without.code(), without.failure().fix.contains("--force")), (ErrorCode::WOULD_SHRINK, true));
     fleet.written = Some(99);
     let kept = Some(ShrinkOptions { discard: false });
     assert_eq!(fleet.admin(resize(10, kept)), Ok(AdminResponse::JobStarted { job: JOB }));

@@ -9,6 +9,7 @@ mod metad;
 pub use load::Load;
 
 use leader::ServiceEvent;
+use medium::Medium;
 use metad::Metad;
 use node::event::{DriveParams, Notice};
 use node::{Effect, Event, ExportError, ExportInfo, LinkId, Node, NodeParams};
@@ -18,7 +19,6 @@ use rand::{Rng, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 use std::collections::{BTreeMap, BTreeSet};
 use store::event::Failure;
-use store::medium::Medium;
 use store::{FormatParams, IoId, IoOp, Store};
 use volume::{GuestData, GuestError, GuestOp, GuestReply, GuestRequest, ReadPiece};
 

@@ -56,7 +56,7 @@ enum Order {
 #[derive(Clone)]
 pub struct Relay {
     orders: mpsc::UnboundedSender<Order>,
-    status: Status,
+    pub status: Status,
 }
 
 impl Relay {
@@ -77,10 +77,6 @@ impl Relay {
             LocalSet::new().block_on(&runtime, worker.run(inbox));
         })?;
         Ok(Relay { orders, status })
-    }
-
-    pub fn status(&self) -> Status {
-        self.status.clone()
     }
 
     /// Returns a socket that leads to an NBD server for the volume. It replaces the previous one.
@@ -269,11 +265,7 @@ impl Worker {
 
     fn report_state(&self) {
         let (read_only, fenced) = (self.claimant.is_read_only(), matches!(self.upstream, Upstream::Fenced));
-        self.reporter.send_replace(Some(Ok(MappingState {
-            size: self.size,
-            read_only,
-            fenced,
-            ..Default::default()
-        })));
+        let state = MappingState { size: self.size, read_only, fenced, ..Default::default() };
+        self.reporter.send_replace(Some(Ok(state)));
     }
 }

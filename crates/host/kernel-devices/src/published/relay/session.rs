@@ -87,7 +87,7 @@ impl Session {
         if self.in_flight.is_empty() {
             self.received_at = Instant::now();
         }
-        self.in_flight.insert(self.link.submit(command), purpose);
+        self.in_flight.insert(self.link.protocol.submit(command), purpose);
     }
 
     pub fn has_requests(&self) -> bool {
@@ -138,7 +138,7 @@ impl Session {
 
     fn take_replies(&mut self) -> Result<Vec<Notice>, End> {
         let mut notices = Vec::new();
-        while let Some(event) = self.link.poll() {
+        while let Some(event) = self.link.protocol.poll() {
             let (cookie, result) = match event {
                 Event::Completed { cookie, result } => (cookie, result),
                 Event::ProtocolError(error) => return Err(End::Lost(self.problem(error))),

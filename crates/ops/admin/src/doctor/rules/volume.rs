@@ -5,8 +5,8 @@ use super::nodes::show_log;
 use crate::doctor::evidence::Evidence;
 use crate::doctor::report::{Area, Finding, Rank, Report, Scope, milliseconds};
 use api::v1::{
-    DriveShare, IoRates, Operation, OperationTotals, PathDrive, PathLatency, SessionKind, Stage,
-    StageLatency, Volume, VolumePath, VolumeState,
+    DriveShare, IoRates, Operation, OperationTotals, PathDrive, PathLatency, Stage, StageLatency, Volume,
+    VolumePath, VolumeState,
 };
 use proto::health_codes;
 use proto::text::drive_id;
@@ -19,7 +19,7 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
     let Some(name) = &evidence.volume_name else { return };
     let mut path = VolumePath { name: name.clone(), ..VolumePath::default() };
     if let Some(volume) = &evidence.volume {
-        let guest = guest_node(volume);
+        let guest = volume.guest().map(|session| session.node);
         path.state = volume.state;
         path.attached_on = guest.map(|node| evidence.node_name(node));
         path.replicas = volume.shares.iter().map(|share| replica(evidence, volume, share)).collect();
@@ -36,10 +36,6 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
     (report.findings, report.elsewhere) =
         std::mem::take(&mut report.findings).into_iter().partition(is_on_path);
     report.volume = Some(path);
-}
-
-fn guest_node(volume: &Volume) -> Option<u32> {
-    volume.session.as_ref().filter(|session| session.kind() == SessionKind::Guest).map(|session| session.node)
 }
 
 fn concerns(evidence: &Evidence, name: &str, scope: &Scope) -> bool {
@@ -80,7 +76,7 @@ fn replica(evidence: &Evidence, volume: &Volume, share: &DriveShare) -> PathDriv
         node: evidence.node_name(share.node),
         drive: share.drive,
         fault: fault.map(|fault| fault.reason.clone()),
-        round_trip_seconds: guest_node(volume).and_then(|guest| round_trip(evidence, guest, share.node)),
+        round_trip_seconds: volume.guest().and_then(|guest| round_trip(evidence, guest.node, share.node)),
         test_read_seconds: evidence
             .drive(share.drive)
             .and_then(|(drive, _)| evidence.test_read_seconds(drive)),

@@ -4,7 +4,7 @@
 //! remains as a hidden layer, including all data that the volume has overwritten since. A consolidation copies
 //! the rest into the volume and links the volume to the next ancestor, which frees the layer.
 //!
-//! The leader starts the job (`leader/consolidate.rs`). This module decides what it may copy: only data that no
+//! The leader starts the job (`leader/consolidate/`). This module decides what it may copy: only data that no
 //! other volume or snapshot reads, so that a completed job never leaves more data than it found.
 //!
 //! See `docs/decisions/0024-zeroes-and-hidden-layers.md`.
@@ -15,7 +15,7 @@ use proto::{BranchId, Level};
 
 impl MetaState {
     /// Aborts an obsolete consolidation and starts a due one. Returns whether it did either.
-    pub(super) fn apply_consolidate(&mut self, at: u64, branch: BranchId) -> bool {
+    pub(crate) fn apply_consolidate(&mut self, at: u64, branch: BranchId) -> bool {
         let obsolete = self.has_obsolete_consolidation(branch);
         if obsolete {
             self.end_job(at, branch, JobState::Aborted);

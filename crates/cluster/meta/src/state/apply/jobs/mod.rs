@@ -12,45 +12,21 @@ mod consolidate;
 mod moves;
 pub(super) mod shrink;
 
-use crate::api::answer::{AdminResponse, Response};
-use crate::api::command::Op;
-use crate::api::refusal::{AdminRefusal, ObjectKind};
+use crate::api::answer::AdminResponse;
 use crate::state::MetaState;
 use crate::state::apply::Decision;
 use crate::state::changelog::Change;
-use crate::state::event::EventKind;
 use crate::state::model::{Job, JobKind, JobState};
 use crate::state::rows::Key;
 use proto::control::MetaResponse;
 use proto::{BranchId, Epoch, JobId, VolumeId};
+use schema::event::EventKind;
+use schema::refusal::{AdminRefusal, ObjectKind};
 
 /// The number of finished jobs that remain listed.
 const FINISHED_JOBS_MAX: usize = 256;
 
 impl MetaState {
-    pub(crate) fn dispatch_job(&mut self, at: u64, op: &Op) -> Response {
-        match op {
-            Op::Flatten { volume, branch } => Response::Admin(self.apply_flatten(at, *volume, *branch)),
-            Op::Consolidate { branch } => Response::Internal(self.apply_consolidate(at, *branch)),
-            Op::JobCancel { job } => Response::Admin(self.apply_job_cancel(at, *job)),
-            Op::DetachParent { branch, epoch, job } => {
-                Response::Node(self.apply_detach_parent(at, *branch, *epoch, *job))
-            }
-            Op::VolumeShrink { volume, branch, from, to, discard } => {
-                Response::Admin(self.apply_volume_shrink(at, *volume, *branch, (*from, *to), *discard))
-            }
-            Op::Shrunk { branch, epoch, job, written } => {
-                Response::Node(self.apply_shrunk(at, *branch, *epoch, *job, *written))
-            }
-            Op::Balance => {
-                let job = self.start_move(at, "all drives".to_owned(), JobKind::Balance);
-                Response::Admin(Ok(AdminResponse::JobStarted { job }))
-            }
-            Op::MoveFinished { job } => Response::Internal(self.apply_move_finished(at, *job)),
-            _ => unreachable!("the caller matched the variant"),
-        }
-    }
-
     /// Starts flattening a clone, in place of any consolidation. If that job is already running, its ID is
     /// returned.
     pub(crate) fn apply_flatten(&mut self, at: u64, volume: VolumeId, branch: BranchId) -> Decision {

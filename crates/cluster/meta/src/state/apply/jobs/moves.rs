@@ -13,11 +13,11 @@
 
 use crate::state::MetaState;
 use crate::state::changelog::Change;
-use crate::state::event::EventKind;
 use crate::state::model::{Job, JobKind, JobState};
 use crate::state::pools::PoolEvent;
 use crate::state::rows::Key;
 use proto::{BranchId, DriveId, JobId};
+use schema::event::EventKind;
 
 impl JobKind {
     /// Returns whether the job moves replicas of many branches, rather than working on one branch.

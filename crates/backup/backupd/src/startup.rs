@@ -1,0 +1,104 @@
+//! Starts the parts of the daemon, and stops them on a signal.
+
+use crate::service::{Daemon, Options, RETRY_INTERVAL};
+use crate::{cache, export, hooks, runner};
+use anyhow::Context;
+use api::v1;
+use api::v1::blockd_admin_client::BlockdAdminClient;
+use client::control::{Control, DEFAULT_TIMEOUT};
+use std::fs::{DirBuilder, File};
+use std::os::unix::fs::DirBuilderExt;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+/// How long the daemon waits for its tasks to be handed back, and then for its last record to be written.
+const STOP_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// Waits until the local blockd responds, and returns its status.
+async fn wait_for_blockd(options: &Options) -> v1::BlockdStatus {
+    let uri = format!("unix://{}", options.blockd_socket.display());
+    let mut is_first = true;
+    loop {
+        if let Ok(mut blockd) = BlockdAdminClient::connect(uri.clone()).await
+            && let Ok(status) = blockd.status(v1::BlockdStatusRequest {}).await
+            && !status.get_ref().name.is_empty()
+        {
+            return status.into_inner();
+        }
+        if std::mem::take(&mut is_first) {
+            tracing::info!(socket = %options.blockd_socket.display(), "waiting for blockd");
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+/// Creates the state directory, and locks it so that no second daemon uses it.
+fn lock_state_dir(options: &Options) -> anyhow::Result<File> {
+    let dir = &options.state_dir;
+    let lock = DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(dir)
+        .and_then(|()| File::create(dir.join("lock")));
+    let lock = lock.with_context(|| format!("cannot use the state directory {}", dir.display()))?;
+    let is_locked = platform::files::lock(&lock, Duration::from_secs(2))?;
+    anyhow::ensure!(is_locked, "another blockd-backup is using {}", dir.display());
+    Ok(lock)
+}
+
+/// Runs the daemon until SIGTERM or SIGINT arrives.
+///
+/// # Errors
+///
+/// Fails if the state directory or the socket cannot be used.
+pub async fn run(mut options: Options) -> anyhow::Result<()> {
+    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let mut stop =
+        std::pin::pin!(futures_util::future::select(Box::pin(terminate.recv()), Box::pin(interrupt.recv())));
+    let _lock = lock_state_dir(&options)?;
+    options.socket = std::path::absolute(&options.socket)?;
+    let listener = export::listen(&options.socket)
+        .with_context(|| format!("cannot listen on {}", options.socket.display()))?;
+    platform::notify_ready();
+    // An application may still be frozen, so this does not wait for the cluster.
+    hooks::thaw_leftovers(&options).await;
+    let blockd = tokio::select! {
+        status = wait_for_blockd(&options) => status,
+        _ = &mut stop => return Ok(()),
+    };
+    let daemon = Arc::new(Daemon {
+        control: Control::new(options.metad_socket.clone(), DEFAULT_TIMEOUT)?,
+        node: blockd.name,
+        nbd_socket: options.blockd_socket.with_file_name("").join(blockd.nbd_socket),
+        options,
+        cache: Arc::default(),
+        clock: watch::Sender::default(),
+        records: watch::Sender::default(),
+        stopping: watch::Sender::new(false),
+    });
+    export::serve(daemon.clone(), listener)?;
+    let mut runner = runner::Runner::new(daemon.clone());
+    let work = async {
+        daemon.announce_start().await;
+        tokio::join!(
+            daemon.follow_records(),
+            cache::run(&daemon),
+            runner.run(),
+            crate::tiers::schedule(&daemon)
+        );
+    };
+    tokio::select! {
+        () = work => {}
+        _ = &mut stop => {}
+    }
+    platform::notify_stopping();
+    daemon.stopping.send_replace(true);
+    let _ = timeout(STOP_TIMEOUT, runner.wait_until_idle()).await;
+    let _ = timeout(STOP_TIMEOUT, daemon.announce(|status| status.stopped = true)).await;
+    let _ = std::fs::remove_file(&daemon.options.socket);
+    tracing::info!("blockd-backup stopped");
+    Ok(())
+}

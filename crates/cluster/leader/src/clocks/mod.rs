@@ -1,0 +1,94 @@
+//! The leader's clocks: it counts the cluster's uptime (`state/clock/`), and checks its wall clock against
+//! those that nodes send in heartbeats.
+//!
+//! Snapshot policies follow the calendar, so they pause while the leader's clock differs from the nodes'
+//! median, or while no node has reported. Administrative requests are always executed. Consistency never
+//! depends on these clocks.
+
+mod driver;
+
+use meta::MetaState;
+use proto::{NodeId, Span, Time};
+use std::collections::BTreeMap;
+
+/// Samples older than this are ignored.
+const SAMPLE_MAX_AGE: Span = Span::secs(30);
+
+/// Counts the cluster's uptime on this process's monotonic clock. Followers count too, so that an election
+/// loses no time.
+#[derive(Debug, Default)]
+pub(crate) struct Uptime {
+    /// The uptime in the replicated state when it was last examined. `None` before the first event.
+    committed_ms: Option<u64>,
+    /// The uptime was `base_ms` at `base_at`.
+    base_ms: u64,
+    base_at: Time,
+    next_tick: Time,
+}
+
+impl Uptime {
+    /// Follows the replicated state. A leader keeps its own count, because the state lags behind that count by
+    /// the time that a commit takes.
+    pub(crate) fn observe(&mut self, now: Time, state: &MetaState, leader: bool) {
+        let committed = state.uptime_ms();
+        let before = self.committed_ms.replace(committed);
+        let is_own = leader && before.is_some_and(|before| (before..=self.at(now)).contains(&committed));
+        if before != Some(committed) && !is_own {
+            (self.base_ms, self.base_at) = (committed, now);
+        }
+    }
+
+    fn at(&self, now: Time) -> u64 {
+        self.base_ms.saturating_add(now.since(self.base_at).as_millis())
+    }
+
+    pub(crate) fn next_wake(&self) -> Time {
+        self.next_tick
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Clocks {
+    /// For each node: when its sample arrived, and by how many milliseconds its clock was ahead of the
+    /// leader's.
+    ahead: BTreeMap<NodeId, (Time, i64)>,
+}
+
+impl Clocks {
+    pub fn record(&mut self, now: Time, own_ms: u64, node: NodeId, wall_ms: u64) {
+        let ms = |t: u64| i64::try_from(t).unwrap_or(i64::MAX);
+        self.ahead.insert(node, (now, ms(wall_ms).saturating_sub(ms(own_ms))));
+    }
+    /// Returns the median offset of the nodes' clocks, or `None` if there is no recent sample.
+    fn median_ms(&self, now: Time) -> Option<i64> {
+        let recent = self.ahead.values().filter(|(at, _)| now.since(*at) < SAMPLE_MAX_AGE);
+        let mut all: Vec<i64> = recent.map(|(_, ms)| *ms).collect();
+        all.sort_unstable();
+        // With an even count, take the middle value closer to zero, so that a tie is decided in the leader's
+        // favor.
+        let low = all.get(all.len().saturating_sub(1) / 2)?;
+        let high = all.get(all.len() / 2)?;
+        Some(if low.abs() <= high.abs() { *low } else { *high })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_median_ignores_expired_samples() {
+        let mut c = Clocks::default();
+        let at = Time::ZERO + Span::secs(100);
+        assert_eq!(c.median_ms(at), None);
+        c.record(at, 1_000_000, NodeId(1), 1_000_100);
+        assert_eq!(c.median_ms(at), Some(100));
+        c.record(at, 1_000_000, NodeId(2), 9_000_000);
+        assert_eq!(c.median_ms(at), Some(100), "one of two nodes agrees with the leader");
+        c.record(at, 1_000_000, NodeId(3), 9_000_000);
+        assert_eq!(c.median_ms(at), Some(8_000_000));
+        assert_eq!(c.median_ms(at + SAMPLE_MAX_AGE), None);
+        c.record(at + SAMPLE_MAX_AGE, 1_000_000, NodeId(3), 900_000);
+        assert_eq!(c.median_ms(at + SAMPLE_MAX_AGE), Some(-100_000));
+    }
+}

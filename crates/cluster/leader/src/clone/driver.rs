@@ -1,0 +1,290 @@
+//! Takes each clone or rollback request through its steps.
+
+use crate::admin::{AdminRequest, SnapshotName};
+use crate::catalog;
+use crate::clone::{Point, QueuedRequest, SNAPSHOT_TIMEOUT};
+use crate::ids::{ProposalKey, Token};
+use crate::lookup::{find_snapshot, find_volume};
+use crate::service::Service;
+use meta::MetaState;
+use meta::answer::Response;
+use meta::catalog::Contents;
+use meta::command::{Command, Op, Plan, SnapshotItem};
+use meta::model::{Class, SnapshotState};
+use meta::pools::Placement;
+use meta::refusal::{AdminRefusal, ObjectKind};
+use meta::state::apply::clone::hidden_name;
+use meta::validate::{check_copies, check_size};
+use proto::{BranchId, DriveId, Generation, Geometry, NodeId, RequestId, Span, VolumeId};
+
+/// How long an unused hidden snapshot is kept for a retry of its request.
+const UNUSED_FORK_POINT_TTL: Span = Span::secs(60);
+
+/// The delay before a removal that had no effect is proposed again.
+const DROP_RETRY: Span = Span::secs(1);
+
+/// The first thing to do for a request.
+enum Step {
+    Propose(Op),
+    /// Snapshot the volume's head first. Without a name, the snapshot is hidden.
+    SnapshotFirst {
+        volume: VolumeId,
+        id: u128,
+        name: Option<String>,
+    },
+}
+
+enum Progress {
+    Ready(Point),
+    Wait,
+}
+
+impl Service {
+    pub(crate) fn fork_request(
+        &mut self,
+        state: &MetaState,
+        token: Token,
+        id: Option<RequestId>,
+        request: AdminRequest,
+    ) {
+        let queued = QueuedRequest { token, id, request, since: self.now, snapshot_proposed: false };
+        self.fork_step(state, queued);
+    }
+
+    /// Proposes the request's command, refuses the request, or queues it.
+    fn fork_step(&mut self, state: &MetaState, mut queued: QueuedRequest) {
+        // A duplicate of the request may have been applied in the meantime.
+        if let Some(Response::Admin(response)) = queued.id.and_then(|id| state.cached_response(id)) {
+            return self.on_admin_result(state, queued.token, response);
+        }
+        match self.fork_command(state, &mut queued) {
+            Ok(Some(op)) => drop(self.propose_for_admin(queued.token, queued.id, op)),
+            Ok(None) if queued.snapshot_proposed && self.dry_runs.contains(queued.token) => {
+                let (with_snapshot, _) = self.dry_runs.evaluate(queued.token, state);
+                self.fork_step(&with_snapshot, queued);
+            }
+            Ok(None) => self.clones.queue.push_back(queued),
+            Err(refusal) => self.respond_to_admin(queued.token, Err(refusal)),
+        }
+    }
+
+    /// Returns the clone or rollback command, or `None` while the request waits for its snapshot.
+    fn fork_command(
+        &mut self,
+        state: &MetaState,
+        queued: &mut QueuedRequest,
+    ) -> Result<Option<Op>, AdminRefusal> {
+        let step = match &queued.request {
+            AdminRequest::VolumeClone { source, snapshot, name, class, id, config, .. } => {
+                if state.volume_named(name).is_some() {
+                    return Err(AdminRefusal::Exists { noun: ObjectKind::Volume, name: name.clone() });
+                }
+                state.check_new_name(name)?;
+                // Refuse an invalid request before a snapshot is taken for it.
+                state.resolve_new(
+                    name,
+                    config,
+                    *class,
+                    state.volume_named(source).map(|(volume, _)| volume),
+                )?;
+                match snapshot {
+                    Some(s) => {
+                        let of = SnapshotName { volume: source.clone(), snapshot: s.clone() };
+                        let (point, _) = find_snapshot(state, &of)?;
+                        Step::Propose(self.clone_op(state, point, &queued.request)?)
+                    }
+                    None => Step::SnapshotFirst { volume: find_volume(state, source)?, id: *id, name: None },
+                }
+            }
+            AdminRequest::VolumeRollback { name, safety } => {
+                let (point, _) = find_snapshot(state, name)?;
+                let volume = find_volume(state, &name.volume)?;
+                match safety {
+                    None => Step::Propose(self.rollback_op(state, volume, point, None)?),
+                    Some(id) => {
+                        let name = Some(format!("before-rollback-{:08x}", id >> 96));
+                        Step::SnapshotFirst { volume, id: *id, name }
+                    }
+                }
+            }
+            _ => unreachable!("the caller matched the variant"),
+        };
+        let (volume, id, name) = match step {
+            Step::Propose(op) => return Ok(Some(op)),
+            Step::SnapshotFirst { volume, id, name } => (volume, id, name),
+        };
+        if let AdminRequest::VolumeRollback { name: to, .. } = &queued.request
+            && !queued.snapshot_proposed
+        {
+            // Refuse an impossible rollback before taking the safety snapshot. A seal in progress only causes
+            // a wait.
+            let (point, _) = find_snapshot(state, to)?;
+            match state.check_rollback(volume, state.volumes()[&volume].branch, point) {
+                Ok(()) | Err(AdminRefusal::SealBusy { .. }) => {}
+                Err(refusal) => return Err(refusal),
+            }
+            if name.as_ref().is_some_and(|n| state.snapshot_named(volume, n).is_none()) {
+                state.check_quota(volume)?;
+            }
+        }
+        let Progress::Ready(point) = self.ensure_snapshot(state, queued, volume, id, name)? else {
+            return Ok(None);
+        };
+        let op = match &queued.request {
+            request @ AdminRequest::VolumeClone { .. } => self.clone_op(state, point, request)?,
+            AdminRequest::VolumeRollback { name, .. } => {
+                let (to, _) = find_snapshot(state, name)?;
+                self.rollback_op(state, volume, to, Some(point.1))?
+            }
+            _ => unreachable!("the caller matched the variant"),
+        };
+        Ok(Some(op))
+    }
+
+    /// Proposes the snapshot that the request needs, if that has not been done, and returns its progress.
+    fn ensure_snapshot(
+        &mut self,
+        state: &MetaState,
+        queued: &mut QueuedRequest,
+        volume: VolumeId,
+        id: u128,
+        name: Option<String>,
+    ) -> Result<Progress, AdminRefusal> {
+        let row = &state.volumes()[&volume];
+        let branch = row.branch;
+        let shown = name.clone().unwrap_or_else(|| hidden_name(id));
+        let item = SnapshotItem { volume, branch, name: shown, id };
+        let late = self.now >= queued.since + SNAPSHOT_TIMEOUT;
+        let aborted = || AdminRefusal::SealAborted { names: vec![row.name.clone()] };
+        if let Some((point, s)) = state.snapshot_named(volume, &item.name).filter(|(_, s)| s.id == id) {
+            return match s.state {
+                SnapshotState::Sealed => Ok(Progress::Ready(point)),
+                SnapshotState::Sealing if late => Err(aborted()),
+                SnapshotState::Sealing => Ok(Progress::Wait),
+            };
+        }
+        if self.is_in_flight(ProposalKey::ForkPoint(queued.token)) {
+            return if late { Err(AdminRefusal::OutcomeUnknown) } else { Ok(Progress::Wait) };
+        }
+        if queued.snapshot_proposed {
+            return Err(aborted());
+        }
+        state.check_not_held(volume)?;
+        match state.check_item(&item) {
+            Err(AdminRefusal::SealBusy { .. }) if !late => return Ok(Progress::Wait),
+            checked => checked?,
+        }
+        let generation = state.branches()[&branch].generation;
+        let op = Op::ForkPoint { volume, branch, generation, id, name };
+        if self.dry_runs.contains(queued.token) {
+            let command = Command {
+                at_ms: self.stamp_ms(),
+                uptime_ms: self.uptime_ms(),
+                request: None,
+                caller: None,
+                op,
+            };
+            self.dry_runs.record(queued.token, command, None);
+        } else {
+            self.propose_internal(ProposalKey::ForkPoint(queued.token), op);
+        }
+        queued.snapshot_proposed = true;
+        Ok(Progress::Wait)
+    }
+
+    fn clone_op(
+        &self,
+        state: &MetaState,
+        (branch, generation): Point,
+        request: &AdminRequest,
+    ) -> Result<Op, AdminRefusal> {
+        let AdminRequest::VolumeClone { name, size, class, prefer, config, .. } = request else {
+            unreachable!("the caller matched the variant")
+        };
+        let (row, source_size) = (&state.branches()[&branch], state.snapshots()[&(branch, generation)].size);
+        let (size, resolved) =
+            (size.unwrap_or(source_size), state.resolve_new(name, config, *class, Some(row.volume))?);
+        check_size(size)?;
+        check_copies(resolved.class.copies, resolved.class.min_in_sync)?;
+        let geometry = Geometry { size, chunk_shift: row.geometry.chunk_shift };
+        let plan = self.plan_like(state, branch, resolved.class, geometry, *prefer, &resolved.placement)?;
+        Ok(catalog::creation(
+            state,
+            name.clone(),
+            size,
+            Contents::Clone { branch, generation },
+            plan,
+            resolved,
+        ))
+    }
+
+    fn rollback_op(
+        &self,
+        state: &MetaState,
+        volume: VolumeId,
+        (branch, generation): Point,
+        safety: Option<Generation>,
+    ) -> Result<Op, AdminRefusal> {
+        let current_branch = state.volumes()[&volume].branch;
+        let row = &state.branches()[&current_branch];
+        let size = state.snapshots()[&(branch, generation)].size;
+        let geometry = Geometry { size, chunk_shift: row.geometry.chunk_shift };
+        let plan = self.plan_like(state, branch, row.class, geometry, None, &state.placement(volume))?;
+        Ok(Op::Rollback { volume, current_branch, branch, generation, plan, safety })
+    }
+
+    /// Plans the new branch so that each chunk is on the same drives as the parent's replicas, where those drives
+    /// accept more. Stale replicas are followed only if the in-sync ones are too few.
+    pub(crate) fn plan_like(
+        &self,
+        state: &MetaState,
+        parent: BranchId,
+        class: Class,
+        geometry: Geometry,
+        prefer: Option<NodeId>,
+        placement: &Placement,
+    ) -> Result<Plan, AdminRefusal> {
+        let drives = |c: proto::Configuration| -> Vec<DriveId> {
+            let missing = usize::from(class.copies).saturating_sub(c.in_sync_count());
+            let stale = c.members.iter().filter(|m| !m.in_sync()).take(missing);
+            c.in_sync().chain(stale).map(|m| m.location.drive).collect()
+        };
+        let like: Vec<Vec<DriveId>> =
+            state.chunks(parent).map(|all| all.iter().map(|(_, c)| drives(c)).collect()).unwrap_or_default();
+        self.place_new(state, class, geometry.chunks(), placement, |placer| {
+            placer.plan_like(class.copies, geometry.chunks(), 1 << geometry.chunk_shift, prefer, &like)
+        })
+    }
+
+    pub(crate) fn maintain_clones(&mut self, state: &MetaState) {
+        for queued in std::mem::take(&mut self.clones.queue) {
+            self.fork_step(state, queued);
+        }
+        let now = self.now;
+        if self.clones.seen != state.applied() {
+            self.clones.seen = state.applied();
+            let hidden = &state.index().hidden;
+            self.clones.unused.retain(|point, _| hidden.contains(point));
+            for point in hidden {
+                self.clones.unused.entry(*point).or_insert(now + UNUSED_FORK_POINT_TTL);
+            }
+        }
+        let late: Vec<Point> =
+            self.clones.unused.iter().filter(|(_, due)| **due <= now).map(|(point, _)| *point).collect();
+        for (branch, generation) in late {
+            self.clones.unused.insert((branch, generation), now + DROP_RETRY);
+            self.propose_internal(
+                ProposalKey::UnusedForkPoint(branch, generation),
+                Op::ForkPointDrop { branch, generation },
+            );
+        }
+    }
+
+    /// Redirects all waiting requests after leadership was lost.
+    pub(crate) fn abandon_clones(&mut self) {
+        for queued in std::mem::take(&mut self.clones).queue {
+            // A retry is safe: the snapshot may exist, but the clone or rollback was not proposed.
+            self.respond_not_leader(queued.token);
+        }
+    }
+}

@@ -1,0 +1,63 @@
+//! Delays requests, and resumes them.
+
+use crate::admin::{AdminRequest, SnapshotName};
+use crate::closing::{Arrival, WAIT_TIMEOUT};
+use crate::lookup::find_node;
+use crate::service::Service;
+use meta::MetaState;
+use proto::control::SessionState;
+use proto::limits::DISCONNECT_NOTICE_DELAY;
+use proto::{BranchId, Time};
+
+impl Service {
+    /// Queues the request if it has to wait, and returns it otherwise.
+    pub(crate) fn delay_while_closing(&mut self, state: &MetaState, arrival: Arrival) -> Option<Arrival> {
+        let running = |seen: Option<Time>| seen.is_some_and(|at| at >= arrival.at + DISCONNECT_NOTICE_DELAY);
+        let branch = match &arrival.request {
+            AdminRequest::VolumeDelete { name, force: None, .. }
+            | AdminRequest::VolumeRename { name, .. }
+            | AdminRequest::VolumeResize { name, shrink: Some(_), .. }
+            | AdminRequest::VolumeRollback { name: SnapshotName { volume: name, .. }, .. } => {
+                state.volume_named(name).map(|(_, volume)| volume.branch)
+            }
+            _ => None,
+        };
+        let guest = branch.and_then(|branch| Some((branch, state.branches()[&branch].guest()?.node)));
+        let may_be_stopping = match (&arrival.request, guest) {
+            (_, Some((branch, node))) => {
+                state.node_down(node) || !running(self.guest_last_seen(state, branch))
+            }
+            (AdminRequest::NodeRemove { node }, _) => find_node(state, node).is_ok_and(|node| {
+                !state.node_down(node) && !running(self.liveness.heartbeats.get(&node).map(|last| last.at))
+            }),
+            _ => false,
+        };
+        if !may_be_stopping || self.now >= arrival.at + WAIT_TIMEOUT {
+            if let Some(branch) = branch.filter(|_| self.now > arrival.at) {
+                self.planner.release_session(branch);
+            }
+            return Some(arrival);
+        }
+        if let Some((branch, _)) = guest.filter(|(_, node)| state.node_down(*node) && self.now == arrival.at)
+        {
+            self.planner.want_session(branch, self.now);
+        }
+        self.delayed.0.push(arrival);
+        None
+    }
+
+    /// Returns the time of the latest heartbeat from the branch's guest session, if that shows it to have clients.
+    pub(crate) fn guest_last_seen(&self, state: &MetaState, branch: BranchId) -> Option<Time> {
+        let row = state.branches().get(&branch)?;
+        let node = row.guest()?.node;
+        self.session_status(branch, row).filter(|status| status.state != SessionState::Closing)?;
+        Some(self.liveness.heartbeats.get(&node)?.at)
+    }
+
+    /// Examines the delayed requests again. After the loss of leadership, this redirects them.
+    pub(crate) fn maintain_delayed(&mut self, state: &MetaState) {
+        for arrival in std::mem::take(&mut self.delayed.0) {
+            self.admin_request(state, arrival);
+        }
+    }
+}

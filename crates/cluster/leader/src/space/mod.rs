@@ -1,0 +1,259 @@
+//! Measures the space used by a volume and its snapshots, for `blockctl volume space`.
+//!
+//! The nodes count the extents of their replicas, and the leader adds up the results. All branches of the
+//! volume are included, also those that a rollback replaced. Each branch is processed in batches of chunks,
+//! using the configurations that are current when the batch starts. Every replica on a drive that is up
+//! contributes to the raw totals. One in-sync replica per chunk also breaks its usage down by view (the head
+//! or a retained generation).
+//!
+//! Measurements exist only in the leader's memory. A new leader starts over when the client polls again.
+//!
+//! # Invariants
+//!
+//! - All figures refer to one set of views. If a snapshot is created or deleted, the measurement restarts.
+//! - Chunks and replicas that could not be counted are reported as missing, never silently omitted.
+//! - A measurement finishes even if nodes do not respond.
+
+mod driver;
+
+use meta::MetaState;
+use meta::model::Branch;
+use proto::control::WatchUpdate;
+use proto::message::Usage;
+use proto::space::{MeasureId, MeasureRequest, MeasureResult, MeasuredReplica};
+use proto::{
+    BranchId, ChunkIndex, CommitIndex, Configuration, Generations, Member, NodeId, RequestId, Span, Time,
+    VolumeId,
+};
+use std::collections::BTreeMap;
+
+/// A measurement that the client has not polled for this long is dropped, finished or not.
+const IDLE_TIMEOUT: Span = Span::secs(10);
+/// The delay before an unanswered request to a node is repeated.
+const RETRY_INTERVAL: Span = Span::secs(2);
+/// How long to wait for a node that does not respond but is not marked down.
+const NODE_TIMEOUT: Span = Span::secs(60);
+/// The number of bytes of a volume that one batch covers.
+const BATCH_BYTES: u64 = 16 << 30;
+
+#[derive(Debug, Default)]
+pub(crate) struct SpaceMeasurements {
+    all: BTreeMap<RequestId, Measurement>,
+}
+
+#[derive(Debug)]
+struct Measurement {
+    request: RequestId,
+    volume: VolumeId,
+    /// When the client last polled.
+    polled_at: Time,
+    /// The client has been sent the final result.
+    result_delivered: bool,
+    /// The version of the state when counting started. It distinguishes responses from before a restart.
+    begun: CommitIndex,
+    /// The number of restarts caused by snapshot changes.
+    restarts: u32,
+    /// The volume's branches, oldest first.
+    branches: Vec<BranchUsage>,
+    /// The index in `branches` of the current batch.
+    branch: usize,
+    /// The first chunk of the current batch.
+    chunk: u32,
+    /// The number of chunks in the current batch.
+    len: u32,
+    /// The sequence number of the current batch.
+    part: u32,
+    /// The requests of the current batch that nodes have not answered.
+    pending: BTreeMap<NodeId, PendingRequest>,
+}
+
+/// The usage of one branch as counted so far, in extents.
+#[derive(Clone, PartialEq, Eq, Debug)]
+struct BranchUsage {
+    branch: BranchId,
+    kept: Generations,
+    /// This branch holds the volume's head.
+    named: bool,
+    /// The usage of one copy, by view.
+    views: Usage,
+    /// The extents used by all counted replicas.
+    taken: u64,
+    /// The part of `taken` that no view references.
+    unseen: u64,
+    replicas: u64,
+    /// Chunks for which no replica supplied the usage by view.
+    chunks_missing: u32,
+    /// Replicas that were not counted at all.
+    replicas_missing: u64,
+}
+
+#[derive(Debug)]
+struct PendingRequest {
+    request: MeasureRequest,
+    /// The number of chunks that this node breaks down by view.
+    chunks: u32,
+    send_at: Time,
+    until: Time,
+}
+
+impl BranchUsage {
+    fn new(state: &MetaState, branch: BranchId) -> BranchUsage {
+        BranchUsage {
+            branch,
+            kept: state.retained(branch),
+            named: state.is_named(branch),
+            views: Usage::default(),
+            taken: 0,
+            unseen: 0,
+            replicas: 0,
+            chunks_missing: 0,
+            replicas_missing: 0,
+        }
+    }
+    fn add_missing(&mut self, chunks: u32, replicas: u64) {
+        self.chunks_missing += chunks;
+        self.replicas_missing += replicas;
+    }
+}
+
+impl Measurement {
+    fn new(state: &MetaState, request: RequestId, volume: VolumeId, polled_at: Time) -> Measurement {
+        Measurement {
+            request,
+            volume,
+            polled_at,
+            result_delivered: false,
+            begun: state.list_index(),
+            restarts: 0,
+            branches: state.branches_of(volume).map(|b| BranchUsage::new(state, b)).collect(),
+            branch: 0,
+            chunk: 0,
+            len: 0,
+            part: 0,
+            pending: BTreeMap::new(),
+        }
+    }
+    fn is_done(&self) -> bool {
+        self.branch == self.branches.len()
+    }
+    /// Returns whether the volume still has the branches and views that this measurement counts.
+    fn matches_views(&self, state: &MetaState) -> bool {
+        let same =
+            |c: &BranchUsage, b| c.branch == b && c.named == state.is_named(b) && c.kept == state.retained(b);
+        let mut now = state.branches_of(self.volume);
+        self.branches.iter().all(|c| now.next().is_some_and(|b| same(c, b))) && now.next().is_none()
+    }
+    fn next_wake(&self) -> Time {
+        let next_send = self.pending.values().map(|o| o.send_at.min(o.until)).min();
+        let due = if self.is_done() { Time::NEVER } else { next_send.unwrap_or(Time::ZERO) };
+        due.min(self.polled_at + IDLE_TIMEOUT)
+    }
+
+    /// Expires unanswered requests, and starts at most one new batch. Requests to send are appended to `out`.
+    fn step(&mut self, state: &MetaState, now: Time, out: &mut Vec<(NodeId, WatchUpdate)>) {
+        if self.is_done() {
+            return;
+        }
+        let lost: Vec<NodeId> = self
+            .pending
+            .iter()
+            .filter(|(n, o)| o.until <= now || state.node_down(**n))
+            .map(|(n, _)| *n)
+            .collect();
+        for node in lost {
+            let lost = self.pending.remove(&node).expect("listed above");
+            self.branches[self.branch].add_missing(lost.chunks, lost.request.replicas.len() as u64);
+        }
+        if self.pending.is_empty() {
+            self.chunk += self.len;
+            self.len = 0;
+            if self.matches_views(state) {
+                self.start_batch(state, now);
+            } else {
+                let restarts = self.restarts + 1;
+                *self = Measurement {
+                    restarts,
+                    ..Measurement::new(state, self.request, self.volume, self.polled_at)
+                };
+            }
+        }
+        for (node, o) in self.pending.iter_mut().filter(|(_, o)| o.send_at <= now) {
+            o.send_at = now + RETRY_INTERVAL;
+            out.push((*node, WatchUpdate::Measure(o.request.clone())));
+        }
+    }
+    fn start_batch(&mut self, state: &MetaState, now: Time) {
+        let counted = &mut self.branches[self.branch];
+        let (row, chunks) = (&state.branches()[&counted.branch], state.chunks(counted.branch));
+        let left = chunks.map_or(0, |c| c.count().saturating_sub(self.chunk));
+        let (Some(chunks), 1..) = (chunks, left) else {
+            (self.branch, self.chunk) = (self.branch + 1, 0);
+            return;
+        };
+        self.len = left.min(batch_chunks(row));
+        self.part += 1;
+        let id = MeasureId { request: self.request, started_at: self.begun, part: self.part };
+        for chunk in (self.chunk..self.chunk + self.len).map(ChunkIndex) {
+            // A chunk whose records do not exist yet uses no space.
+            let Some(c) = chunks.get(chunk).filter(|c| c.number.0 > 0) else { continue };
+            let representative = representative(state, chunk, &c);
+            counted.add_missing(u32::from(representative.is_none()), 0);
+            for m in &c.members {
+                if state.drive_down(m.location.drive) {
+                    counted.add_missing(0, 1);
+                    continue;
+                }
+                let new_request = || MeasureRequest {
+                    id,
+                    branch: counted.branch,
+                    retained: counted.kept.clone(),
+                    has_volume: counted.named,
+                    replicas: Vec::new(),
+                };
+                let fresh = || PendingRequest {
+                    request: new_request(),
+                    chunks: 0,
+                    send_at: now,
+                    until: now + NODE_TIMEOUT,
+                };
+                let pending = self.pending.entry(m.location.node).or_insert_with(fresh);
+                let count_views = representative == Some(*m);
+                pending.chunks += u32::from(count_views);
+                let (drive, incarnation) = (m.location.drive, m.location.incarnation);
+                pending.request.replicas.push(MeasuredReplica { drive, chunk, incarnation, count_views });
+            }
+        }
+    }
+    /// Adds a node's response, unless it is a duplicate or belongs to an earlier batch.
+    fn take(&mut self, node: NodeId, measured: &MeasureResult) {
+        if self.pending.get(&node).is_none_or(|o| o.request.id != measured.id) {
+            return;
+        }
+        let o = self.pending.remove(&node).expect("just found");
+        let (counted, sums) = (&mut self.branches[self.branch], &measured.totals);
+        let (requested, counted_there) = (o.request.replicas.len() as u64, u64::from(sums.replicas));
+        counted.add_missing(o.chunks.saturating_sub(sums.chunks), requested.saturating_sub(counted_there));
+        counted.views.add(&sums.views);
+        counted.taken += sums.allocated;
+        counted.unseen += sums.unreferenced;
+        counted.replicas += counted_there;
+    }
+}
+
+/// Returns the number of chunks in a full batch.
+fn batch_chunks(row: &Branch) -> u32 {
+    u32::try_from(BATCH_BYTES >> row.geometry.chunk_shift).expect("chunks are at least 16 MiB").max(1)
+}
+
+/// Chooses the replica that counts a chunk by view: an in-sync one on a drive that is up. The choice rotates
+/// with the chunk index to spread the work.
+fn representative(state: &MetaState, chunk: ChunkIndex, c: &Configuration) -> Option<Member> {
+    let present: Vec<&Member> = c.in_sync().filter(|m| !state.drive_down(m.location.drive)).collect();
+    present.get(chunk.0 as usize % present.len().max(1)).map(|m| **m)
+}
+
+impl SpaceMeasurements {
+    pub(crate) fn next_wake(&self) -> Time {
+        self.all.values().map(Measurement::next_wake).min().unwrap_or(Time::NEVER)
+    }
+}

@@ -1,0 +1,154 @@
+//! Tracks the progress of jobs and resyncs, in the leader's memory only.
+//!
+//! `Progress` estimates the remaining time of jobs for status output. `ResyncWatchdog` detects resyncs that
+//! have stalled, so that the planner can try other drives or another session.
+
+mod driver;
+
+use meta::MetaState;
+use proto::{BranchId, JobId, Span, Time};
+use std::collections::{BTreeMap, VecDeque};
+
+/// The period over which the rate is averaged.
+const WINDOW: Span = Span::secs(60);
+/// A job or resync without any progress for this long is stalled.
+pub(crate) const STALL_TIMEOUT: Span = Span::secs(60);
+
+/// Opaque counters, of which at least one changes whenever a job makes progress.
+type Counters = (u64, u64, u64);
+
+#[derive(Debug)]
+struct History {
+    /// The bytes remaining at each sample time.
+    samples: VecDeque<(Time, u64)>,
+    counters: Counters,
+    /// When `counters` last changed.
+    moved_at: Time,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Progress {
+    next: Time,
+    jobs: BTreeMap<JobId, History>,
+}
+
+impl Progress {
+    fn note(&mut self, now: Time, job: JobId, left: u64, counters: Counters) {
+        let new = || History { samples: VecDeque::new(), counters, moved_at: now };
+        let c = self.jobs.entry(job).or_insert_with(new);
+        if c.counters != counters {
+            (c.counters, c.moved_at) = (counters, now);
+        }
+        c.samples.push_back((now, left));
+        while c.samples.front().is_some_and(|(at, _)| now.since(*at) > WINDOW) {
+            c.samples.pop_front();
+        }
+    }
+    /// Estimates the seconds until the job is done, from its rate over the last minute. Returns `None` if it
+    /// made no progress.
+    pub(crate) fn seconds_left(&self, job: JobId) -> Option<u64> {
+        let samples = &self.jobs.get(&job)?.samples;
+        let (&(began, first), &(ended, last)) = (samples.front()?, samples.back()?);
+        let (moved, took) = (first.checked_sub(last)?, ended.since(began).as_millis());
+        (moved > 0)
+            .then(|| u64::try_from(u128::from(last) * u128::from(took) / u128::from(moved) / 1000).ok())?
+    }
+    /// Returns for how long the job has made no progress, if it counts as stalled.
+    pub(crate) fn stalled(&self, now: Time, job: JobId) -> Option<Span> {
+        let idle = now.since(self.jobs.get(&job)?.moved_at);
+        (idle >= STALL_TIMEOUT).then_some(idle)
+    }
+}
+
+/// Watches the branches that have stale replicas on serving drives, and detects resyncs that do not progress.
+#[derive(Debug, Default)]
+pub(crate) struct ResyncWatchdog {
+    all: BTreeMap<BranchId, ResyncProgress>,
+}
+
+#[derive(Debug)]
+struct ResyncProgress {
+    /// The best values seen: fewest bytes remaining, most bytes moved, and the number of unhealthy chunks.
+    best: (u64, u64, u32),
+    /// When `best` last improved.
+    moved_at: Time,
+    /// When `best` last improved or a retry was last requested.
+    tried_at: Time,
+}
+
+impl ResyncWatchdog {
+    /// Records a sample in the format of `ResyncProgress::best`. Returns true if a minute has passed without
+    /// progress and without a retry.
+    pub(crate) fn should_retry(&mut self, now: Time, branch: BranchId, seen: (u64, u64, u32)) -> bool {
+        let new = || ResyncProgress { best: seen, moved_at: now, tried_at: now };
+        let f = self.all.entry(branch).or_insert_with(new);
+        let (left, moved, unhealthy) = f.best;
+        // A different number of unhealthy chunks means a completed chunk or a new fault, so the baseline is
+        // reset.
+        if seen.0 < left || seen.1 > moved || seen.2 != unhealthy {
+            let best =
+                if seen.2 == unhealthy { (left.min(seen.0), moved.max(seen.1), unhealthy) } else { seen };
+            *f = ResyncProgress { best, moved_at: now, tried_at: now };
+        }
+        let retry = now.since(f.tried_at) >= STALL_TIMEOUT;
+        if retry {
+            f.tried_at = now;
+        }
+        retry
+    }
+    pub(crate) fn end(&mut self, branch: BranchId) {
+        self.all.remove(&branch);
+    }
+    pub(crate) fn stalled(&self, branch: BranchId, now: Time) -> Option<Span> {
+        let idle = now.since(self.all.get(&branch)?.moved_at);
+        (idle >= STALL_TIMEOUT).then_some(idle)
+    }
+    pub(crate) fn forget(&mut self, state: &MetaState) {
+        self.all.retain(|b, _| state.index().unhealthy.contains(b));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn time_left_uses_the_rate_of_the_last_minute() {
+        let (mut p, job) = (Progress::default(), JobId(1));
+        let at = |s| Time::ZERO + Span::secs(s);
+        assert_eq!(p.seconds_left(job), None);
+        p.note(at(10), job, 1000, (0, 0, 0));
+        assert_eq!(p.seconds_left(job), None, "one sample gives no rate");
+        p.note(at(20), job, 900, (1, 0, 0));
+        assert_eq!(p.seconds_left(job), Some(90));
+        p.note(at(75), job, 350, (2, 0, 0));
+        assert_eq!(p.seconds_left(job), Some(35), "the sample at 10 s has expired");
+        p.note(at(100), job, 400, (3, 0, 0));
+        assert_eq!(p.stalled(at(159), job), None);
+        p.note(at(170), job, 400, (3, 0, 0));
+        assert_eq!(p.stalled(at(170), job), Some(Span::secs(70)));
+        assert_eq!(p.seconds_left(job), None, "no progress");
+        p.note(at(171), job, 399, (4, 0, 0));
+        assert_eq!(p.stalled(at(172), job), None);
+    }
+
+    #[test]
+    fn only_a_stalled_resync_is_retried_each_minute() {
+        let (mut f, b) = (ResyncWatchdog::default(), BranchId(1));
+        let at = |s| Time::ZERO + Span::secs(s);
+        assert!(!f.should_retry(at(0), b, (100, 0, 3)));
+        assert!(!f.should_retry(at(50), b, (99, 0, 3)));
+        // A failed resync attempt starts over, so the bytes remaining go up again.
+        assert!(!f.should_retry(at(80), b, (100, 0, 3)));
+        assert!(!f.should_retry(at(109), b, (99, 0, 3)));
+        assert_eq!(f.stalled(b, at(109)), None);
+        assert!(f.should_retry(at(110), b, (100, 0, 3)));
+        assert!(!f.should_retry(at(111), b, (100, 0, 3)), "the retry was already reported");
+        assert_eq!(f.stalled(b, at(130)), Some(Span::secs(80)), "it is still stalled");
+        assert!(f.should_retry(at(170), b, (100, 0, 3)));
+        assert!(!f.should_retry(at(231), b, (100, 1, 3)), "a byte has moved");
+        assert_eq!(f.stalled(b, at(240)), None);
+        f.end(b);
+        assert_eq!(f.stalled(b, at(999)), None);
+    }
+}

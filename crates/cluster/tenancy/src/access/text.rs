@@ -1,0 +1,149 @@
+//! The events and refusals that concern access to the cluster, and their wording.
+
+use super::UserRole;
+use super::web::WebEvent;
+use crate::roles::Rights;
+use proto::text::format_ms;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+
+/// An event that concerns access. Variants are stored by position, so new ones go at the end.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the `Display` implementation describes each variant")]
+pub enum AccessEvent {
+    TokenCreated { ttl_ms: u64, node_only: bool },
+    NodeEnrolled { name: String },
+    MetadEnrolled { id: u64, name: String },
+    MetadPromoted { id: u64 },
+    MetadDemoted { id: u64 },
+    MetadMoved { id: u64, address: String },
+    MetadRemoved { id: u64, name: String },
+    UserCreated { name: String, role: UserRole, replaced: bool },
+    UserDeleted { name: String },
+    AuthorityAdded,
+    AuthoritySwitched,
+    AuthorityRetired,
+    Requested { action: String },
+    Granted { volume: String, user: String, read_only: bool },
+    Revoked { volume: String, user: String },
+    NodeRevoked { name: String },
+    TokensCancelled,
+    Web(WebEvent),
+}
+
+impl fmt::Display for AccessEvent {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            AccessEvent::TokenCreated { ttl_ms, node_only } => {
+                let kind = if *node_only { "node-only join token" } else { "join token" };
+                write!(f, "Created a {kind} that is valid for {}", format_ms(*ttl_ms))
+            }
+            AccessEvent::NodeEnrolled { name } => write!(f, "Enrolled node {name} with a join token"),
+            AccessEvent::MetadEnrolled { id, name } => {
+                write!(f, "Enrolled metad {id} on {name} with a join token")
+            }
+            AccessEvent::MetadPromoted { id } => write!(f, "Metad {id} is now a voter"),
+            AccessEvent::MetadDemoted { id } => write!(f, "Metad {id} is no longer a voter"),
+            AccessEvent::MetadMoved { id, address } => write!(f, "Metad {id} has moved to {address}"),
+            AccessEvent::MetadRemoved { id, name } => write!(f, "Removed metad {id} on {name}"),
+            AccessEvent::UserCreated { name, role, replaced: false } => {
+                write!(f, "Created user {name} with role {}", role.rights().describe())
+            }
+            AccessEvent::UserCreated { name, role, replaced: true } => {
+                write!(f, "Replaced the certificate of user {name}, with role {}", role.rights().describe())
+            }
+            AccessEvent::UserDeleted { name } => write!(f, "Deleted user {name}"),
+            AccessEvent::AuthorityAdded => f.write_str("Created a new certificate authority"),
+            AccessEvent::AuthoritySwitched => f.write_str("Switched to the new certificate authority"),
+            AccessEvent::AuthorityRetired => f.write_str("Retired the old certificate authority"),
+            AccessEvent::Requested { action } => write!(f, "Requested {action}"),
+            AccessEvent::Granted { volume, user, read_only } => {
+                write!(
+                    f,
+                    "Granted volume {volume} to user {user}{}",
+                    if *read_only { " (read-only)" } else { "" }
+                )
+            }
+            AccessEvent::Revoked { volume, user } => write!(f, "Revoked volume {volume} from user {user}"),
+            AccessEvent::NodeRevoked { name } => write!(f, "Revoked the certificate of node {name}"),
+            AccessEvent::TokensCancelled => f.write_str("Cancelled all unused join tokens"),
+            AccessEvent::Web(event) => event.fmt(f),
+        }
+    }
+}
+
+proto::refusals! {
+    /// The reason why a change of access was refused. Variants are stored by position, so new ones go at the end.
+    pub enum AccessRefusal {
+        /// A metad has presented a node-only token.
+        NodeOnly => INVALID_JOIN_TOKEN {
+            message: "The join token cannot enroll a metad",
+            cause: "it was created with --node-only",
+            fix: "create another token: blockctl cluster token",
+        }
+        /// This enrolled metad has the same ID, name or address as the applicant.
+        MetadExists { id: u64, name: String, address: String } => METAD_ENROLLED {
+            message: format!("Metad {id} is already enrolled as {name} at {address}"),
+            cause: "each metad needs its own ID, host name and address",
+            fix: format!(
+                "choose another --node-name or --address; or, if this host replaces {name}, first run blockctl \
+                 cluster leave --id {id} and blockctl node readmit {name}"
+            ),
+        }
+        /// The applicant was enrolled before, but no longer is.
+        MetadWasRemoved => CERTIFICATE_REVOKED {
+            message: "This metad no longer belongs to the cluster",
+            cause: "it was removed, or the metadata was restored on another metad",
+            fix: "if the host was removed, run blockctl node reset; otherwise empty metad's state_dir. Then \
+                  join again",
+        }
+        /// No metad has this ID.
+        NoMetad { id: u64 } => NOT_A_MEMBER {
+            message: format!("Metad {id} not found"),
+            cause: "no metad is enrolled with this ID",
+            fix: "blockctl cluster metads",
+        }
+        /// A user has this name.
+        UserExists { name: String } => NAME_IN_USE {
+            message: format!("User {name} already exists"),
+            cause: "user names must be unique",
+            fix: "to give the user a new certificate, add --replace",
+        }
+        /// No user has this name.
+        NoUser { name: String } => NOT_FOUND {
+            message: format!("User {name} not found"),
+            cause: "no user has this name",
+            fix: "blockctl user list",
+        }
+        /// An API token has this name.
+        ApiTokenExists { name: String } => NAME_IN_USE {
+            message: format!("Token {name} already exists"),
+            cause: "token names must be unique",
+            fix: "choose another name, or add --replace to revoke the existing token",
+        }
+        /// No API token has this name.
+        NoApiToken { name: String } => NOT_FOUND {
+            message: format!("Token {name} not found"),
+            cause: "no token has this name",
+            fix: "blockctl token list",
+        }
+        /// The rights of `caller` do not include `action`, which is a phrase such as `erase data`.
+        Forbidden { caller: String, rights: Rights, action: String } => FORBIDDEN {
+            message: format!("{caller} ({}) may not {action}", rights.describe()),
+            cause: "the role does not permit this",
+            fix: match &rights.project {
+                Some(project) => {
+                    format!("ask an administrator; the role covers only volumes named {project}/NAME")
+                }
+                None => "ask an administrator; docs/guides/roles.md lists what each role may do".into(),
+            },
+        }
+    }
+}
+
+impl AccessRefusal {
+    /// Builds the refusal for a caller whose rights do not include `action`.
+    pub fn forbidden(caller: &str, rights: &Rights, action: &str) -> AccessRefusal {
+        AccessRefusal::Forbidden { caller: caller.into(), rights: rights.clone(), action: action.into() }
+    }
+}

@@ -1,0 +1,93 @@
+//! The tokens for the dashboard and the HTTP API, and the webhook. They are stored as one row.
+
+use super::TokenHash;
+use crate::roles::Rights;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::fmt;
+
+/// A token for the dashboard, the HTTP API and the metrics pages. The secret itself is not stored.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ApiToken {
+    /// The digest of the secret.
+    pub hash: TokenHash,
+    /// The token's permissions.
+    pub rights: Rights,
+    /// Creation time, in Unix milliseconds.
+    pub created_ms: u64,
+    /// When the token expires, in Unix milliseconds, if ever.
+    pub expires_ms: Option<u64>,
+}
+
+impl ApiToken {
+    /// Returns whether the token has not expired by `wall_ms`.
+    pub fn is_current(&self, wall_ms: u64) -> bool {
+        self.expires_ms.is_none_or(|expires| wall_ms < expires)
+    }
+}
+
+/// The URL of a webhook. Its path is often a secret, so it does not appear in debug output.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WebhookUrl(pub String);
+
+impl fmt::Debug for WebhookUrl {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("WebhookUrl(..)")
+    }
+}
+
+/// The API tokens and the webhook.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Web {
+    /// The tokens by name. An expired one stays until it is revoked, so that listing it explains why it fails.
+    pub tokens: BTreeMap<String, ApiToken>,
+    /// The URL to which health changes are posted.
+    pub webhook: Option<WebhookUrl>,
+}
+
+impl Web {
+    /// Returns whether there is nothing to store.
+    pub fn is_empty(&self) -> bool {
+        self.tokens.is_empty() && self.webhook.is_none()
+    }
+
+    /// Returns the token with this digest and its name, unless it has expired by `wall_ms`.
+    pub fn valid_token(&self, hash: &[u8], wall_ms: u64) -> Option<(&String, &ApiToken)> {
+        self.tokens.iter().find(|(_, token)| token.hash == hash && token.is_current(wall_ms))
+    }
+}
+
+/// A change of [`Web`].
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the documentation of each variant covers its fields")]
+pub enum WebOp {
+    /// Creates a token that is valid for `ttl_ms`. With `replace`, it takes the place of an existing one.
+    TokenCreate { name: String, hash: TokenHash, rights: Rights, ttl_ms: Option<u64>, replace: bool },
+    /// Deletes a token.
+    TokenRevoke { name: String },
+    /// Sets or removes the webhook.
+    WebhookSet { url: Option<WebhookUrl> },
+}
+
+/// An event that concerns [`Web`]. Variants are stored by position, so new ones go at the end.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the `Display` implementation describes each variant")]
+pub enum WebEvent {
+    TokenCreated { name: String, rights: Rights },
+    TokenRevoked { name: String },
+    WebhookSet,
+    WebhookRemoved,
+}
+
+impl fmt::Display for WebEvent {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            WebEvent::TokenCreated { name, rights } => {
+                write!(f, "Created token {name} with role {}", rights.describe())
+            }
+            WebEvent::TokenRevoked { name } => write!(f, "Revoked token {name}"),
+            WebEvent::WebhookSet => f.write_str("Set the webhook"),
+            WebEvent::WebhookRemoved => f.write_str("Removed the webhook"),
+        }
+    }
+}

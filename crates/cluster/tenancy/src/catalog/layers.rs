@@ -1,0 +1,119 @@
+//! The rules of inheritance. A volume's own value comes first, then that of its class, then that of its project. For
+//! a [limit](Property::is_limit), the lower of the last two applies, so that choosing a class cannot lift a project's
+//! limit.
+
+use super::{Definitions, property};
+use crate::properties::{Owner, Properties, Property, Value};
+use proto::names::project_of;
+use serde::{Deserialize, Serialize};
+use std::borrow::Cow;
+use std::fmt;
+
+/// The origin of a volume's value.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Source {
+    /// Nothing sets the property.
+    Default,
+    /// The volume itself.
+    Local,
+    /// The class with this name.
+    Class(String),
+    /// The project with this name.
+    Project(String),
+}
+
+impl fmt::Display for Source {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Source::Default => f.write_str("default"),
+            Source::Local => f.write_str("local"),
+            Source::Class(name) => write!(f, "class {name}"),
+            Source::Project(name) => write!(f, "project {name}"),
+        }
+    }
+}
+
+/// The objects from which one volume gets its properties.
+pub struct Layers<'a> {
+    local: Option<&'a Properties>,
+    class: Option<(&'a str, Cow<'a, Properties>)>,
+    project: Option<(&'a str, &'a Properties)>,
+}
+
+impl Layers<'_> {
+    /// Returns the effective value and its origin, if anything sets the property.
+    pub fn get(&self, property: Property) -> Option<(&Value, Source)> {
+        if let Some(value) = self.local.and_then(|local| local.get(&property)) {
+            return Some((value, Source::Local));
+        }
+        let class = self
+            .class
+            .as_ref()
+            .and_then(|(name, all)| Some((all.get(&property)?, Source::Class((*name).into()))));
+        let project =
+            self.project.and_then(|(name, all)| Some((all.get(&property)?, Source::Project(name.into()))));
+        let rank = |(value, _): &(&Value, Source)| match value.number() {
+            _ if !property.is_limit() => 0,
+            // Without a burst, a volume is the most restricted, unlike without any other limit.
+            None if property == Property::Burst => 0,
+            number => number.unwrap_or(u64::MAX),
+        };
+        class.into_iter().chain(project).min_by_key(rank)
+    }
+
+    /// Returns the project or class that requires encryption, if there is one.
+    pub fn requirement(&self) -> Option<Source> {
+        let project = self.project.filter(|(_, all)| is_required(all));
+        let class = self.class.as_ref().filter(|(_, all)| is_required(all));
+        project
+            .map(|(name, _)| Source::Project(name.into()))
+            .or(class.map(|(name, _)| Source::Class((*name).into())))
+    }
+
+    /// Like [`Layers::get`], if the value is a number.
+    pub fn number(&self, property: Property) -> Option<(u64, Source)> {
+        self.get(property).and_then(|(value, source)| Some((value.number()?, source)))
+    }
+}
+
+/// The value of `encryption` for plain volumes.
+pub const OFF: &str = "off";
+
+/// The value of `encryption` for encrypted volumes.
+pub const ON: &str = "on";
+
+/// Like [`ON`], and nothing that inherits the value can override it.
+const REQUIRED: &str = "required";
+
+/// Returns whether a class or project with these properties requires encryption.
+pub fn is_required(properties: &Properties) -> bool {
+    properties.get(&Property::Encryption).and_then(Value::name) == Some(REQUIRED)
+}
+
+impl Definitions {
+    /// Returns the properties of a class, which may be a preset.
+    pub fn class_named(&self, name: &str) -> Option<Cow<'_, Properties>> {
+        let stored = self.classes.get(name).map(|class| Cow::Borrowed(&class.properties));
+        stored.or_else(|| property::preset(name).map(Cow::Owned))
+    }
+
+    /// Returns the layers of a volume that has this name and these own properties.
+    pub fn layers<'a>(&'a self, name: &'a str, local: Option<&'a Properties>) -> Layers<'a> {
+        let class = local.and_then(|local| local.get(&Property::Class)?.name());
+        Layers {
+            local,
+            class: class.and_then(|name| Some((name, self.class_named(name)?))),
+            project: project_of(name).and_then(|name| Some((name, &self.projects.get(name)?.properties))),
+        }
+    }
+
+    /// Returns the projects and classes that set `property` to `name`, as `project NAME` or `class NAME`.
+    pub fn naming(&self, property: Property, name: &str) -> Vec<String> {
+        let all = [(Owner::Project, &self.projects), (Owner::Class, &self.classes)];
+        let all =
+            all.into_iter().flat_map(|(owner, all)| all.iter().map(move |(user, row)| (owner, user, row)));
+        all.filter(|(.., row)| row.properties.get(&property).and_then(Value::name) == Some(name))
+            .map(|(owner, user, _)| format!("{owner} {user}"))
+            .collect()
+    }
+}

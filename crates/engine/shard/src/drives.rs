@@ -1,0 +1,274 @@
+//! The shard's table of drives: descriptors, claims and I/O counters.
+//!
+//! The state machine tracks the state of each drive and refers to it by a handle that this table assigns.
+//! When a drive fails, its descriptor and claim are released so that it can be added again without a restart.
+//! Its entry remains until then, for status reports.
+
+use super::discard::DiscardThread;
+use super::mailbox::Sender;
+use crate::counters::{IoCounters, Kind};
+use crate::device::Drive;
+use crate::device::cache::{self, CacheWatch};
+use crate::device::claims::Claim;
+use crate::device::slices::Siblings;
+use crate::ring::tag::Tag;
+use crate::ring::{Fd, Ring};
+use crate::status::{DriveCounts, DriveStatus};
+use crate::to_control::{MountCallback, ToControl};
+use crate::to_shard::ToShard;
+use node::event::DriveParams;
+use node::{DriveState, DriveView, Event};
+use proto::{DriveId, MountId, Span, Time};
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::sync::Arc;
+use store::event::{DeviceSettings, Failure};
+use store::{IoId, IoOp, IoResult};
+
+struct Entry {
+    /// The descriptor and the claim, or `None` after the drive has failed.
+    device: Option<(Fd, Option<Arc<Claim>>)>,
+    /// The byte offset of the slice on the device.
+    offset: u64,
+    siblings: Option<Arc<Siblings>>,
+    /// `None` if the drive gets no discards.
+    discards: Option<DiscardThread>,
+    /// Present while the store relies on the kernel's report that the drive has no volatile cache.
+    cache_watch: Option<CacheWatch>,
+    path: PathBuf,
+    /// Drive id from the superblock.
+    id: DriveId,
+    /// Drive id as reported to operators, which is 0 until the mount has succeeded.
+    drive: u64,
+    size: u64,
+    /// Receives the result of the mount.
+    on_mounted: Option<MountCallback>,
+    counts: DriveCounts,
+    completed: IoCounters,
+    added: Time,
+}
+
+/// The drives of a shard, by handle.
+#[derive(Default)]
+pub struct Drives {
+    all: BTreeMap<u32, Entry>,
+    next: u32,
+    /// Drives that have failed and have not been mounted since.
+    failed: BTreeSet<DriveId>,
+    settings: DeviceSettings,
+    /// The paths of the devices that the operator has declared as protected against power loss.
+    protected: Vec<PathBuf>,
+}
+
+impl Drives {
+    /// Sets the I/O timeout and the discard policy of the drives that are added from now on.
+    pub fn configure(&mut self, settings: DeviceSettings) {
+        self.settings = settings;
+    }
+
+    /// Sets the devices whose caches survive a power loss, for the drives that are added from now on.
+    pub fn declare_protected(&mut self, paths: Vec<PathBuf>) {
+        self.protected = paths;
+    }
+
+    /// Adds an open device and returns its description for the state machine. It replaces the entry of a failed
+    /// drive with the same id, or of a failed mount at the same path.
+    /// `shard` receives the results of the drive's discards.
+    pub fn add(
+        &mut self,
+        ring: &mut Ring<Tag>,
+        now: Time,
+        shard: Sender<ToShard>,
+        drive: Drive,
+        mount_id: MountId,
+        on_mounted: MountCallback,
+    ) -> DriveParams {
+        let replaced = |entry: &Entry| entry.id == drive.id || (entry.drive == 0 && entry.path == drive.path);
+        self.all.retain(|_, entry| entry.device.is_some() || !replaced(entry));
+        let handle = self.next;
+        self.next += 1;
+        if let Some(siblings) = &drive.siblings {
+            let shard = shard.clone();
+            siblings.subscribe(move |failure| shard.send(ToShard::SliceFailed { handle, failure }));
+        }
+        // Holes in a preallocated file would give up the guarantee that its writes find space.
+        let discard = self.settings.discard.filter(|_| !drive.preallocated);
+        let discards = discard.and_then(|_| {
+            DiscardThread::start(&drive, handle, shard)
+                .inspect_err(|error| tracing::warn!(%error, "cannot start a thread for discards"))
+                .ok()
+        });
+        // Without the watch, the kernel's report could become outdated unnoticed.
+        let cache_watch = (!drive.volatile_cache).then(|| CacheWatch::start(&drive)).and_then(|watch| {
+            watch.inspect_err(|error| tracing::warn!(%error, "cannot watch the drive's cache mode")).ok()
+        });
+        let power_loss_protected = cache::is_listed(&drive, &self.protected);
+        if power_loss_protected {
+            tracing::info!(path = %drive.path.display(), "drive is declared as protected against power loss");
+        }
+        // With direct I/O, FUSE leaves it to each file system whether a synchronous write is durable.
+        let fua = !drive.submission_blocks;
+        let params = DriveParams {
+            handle,
+            size: drive.size,
+            volatile_cache: cache_watch.is_none(),
+            path: drive.path.display().to_string(),
+            mount_id,
+            // The state directory may not have the record of a very recent failure yet.
+            previously_failed: drive.failed || self.failed.contains(&drive.id),
+            disk_sequence: drive.disk,
+            settings: DeviceSettings { discard, fua, power_loss_protected, ..self.settings },
+        };
+        let fd = ring.add(drive.fd);
+        if drive.submission_blocks {
+            ring.offload(fd);
+        }
+        let entry = Entry {
+            device: Some((fd, drive.claim)),
+            offset: drive.offset,
+            siblings: drive.siblings,
+            discards,
+            cache_watch,
+            path: drive.path,
+            id: drive.id,
+            drive: 0,
+            size: drive.size,
+            on_mounted: Some(on_mounted),
+            counts: DriveCounts::default(),
+            completed: IoCounters::default(),
+            added: now,
+        };
+        self.all.insert(handle, entry);
+        params
+    }
+
+    /// Submits an operation. If the drive is closed, returns the failure event for the state machine instead.
+    /// It also returns an event when it finds that the drive's cache has been enabled.
+    pub fn io(&mut self, ring: &mut Ring<Tag>, now: Time, handle: u32, io: IoId, op: IoOp) -> Option<Event> {
+        let tag = |kind, bytes| Tag::Drive { handle, io, kind, bytes, since: now };
+        let Some((entry, fd)) = self.all.get_mut(&handle).and_then(|entry| {
+            let fd = entry.device.as_ref()?.0;
+            Some((entry, fd))
+        }) else {
+            return Some(Event::Io { handle, io, result: IoResult::Failed(libc::EBADF) });
+        };
+        let counts = &mut entry.counts;
+        match op {
+            IoOp::Read { offset, blocks } => {
+                counts.reads += 1;
+                let bytes = u64::from(blocks) * proto::limits::BLOCK as u64;
+                counts.bytes_read += bytes;
+                ring.read(fd, entry.offset + offset, blocks as usize, tag(Kind::Read, bytes));
+            }
+            IoOp::Write { offset, pieces, fua } => {
+                counts.writes += 1;
+                let bytes = pieces.iter().map(|p| p.len() as u64).sum();
+                counts.bytes_written += bytes;
+                let write = if fua { Ring::write_durably } else { Ring::write };
+                write(ring, fd, entry.offset + offset, pieces, tag(Kind::Write, bytes));
+            }
+            IoOp::Discard { offset, blocks } => match &entry.discards {
+                Some(thread) => thread.submit(io, offset, blocks),
+                None => return Some(Event::Io { handle, io, result: IoResult::Failed(libc::EOPNOTSUPP) }),
+            },
+            IoOp::Flush => {
+                counts.flushes += 1;
+                ring.flush(fd, tag(Kind::Flush, 0));
+            }
+        }
+        entry.cache_watch.take_if(|watch| watch.is_enabled())?;
+        tracing::warn!(path = %entry.path.display(), "the drive's volatile write cache has been enabled");
+        Some(Event::CacheEnabled { handle })
+    }
+
+    /// Counts a completed operation. `bytes` is `None` if it has failed.
+    pub fn record(&mut self, handle: u32, kind: Kind, latency: Span, bytes: Option<u64>) {
+        if let Some(entry) = self.all.get_mut(&handle) {
+            entry.completed.record(kind, latency, bytes);
+        }
+    }
+
+    /// Handles a successful mount. Returns the message that updates the state directory.
+    pub fn mounted(&mut self, handle: u32, drive: DriveId) -> Option<ToControl> {
+        let entry = self.all.get_mut(&handle)?;
+        entry.drive = drive.0;
+        self.failed.remove(&drive);
+        tracing::info!(%drive, path = %entry.path.display(), size_bytes = entry.size, "drive mounted");
+        if let Some(callback) = entry.on_mounted.take() {
+            callback(Ok(drive));
+        }
+        Some(ToControl::Mounted { drive })
+    }
+
+    /// Handles a drive failure by closing the drive. Returns the message that updates the state directory, if
+    /// any.
+    ///
+    /// An I/O error is recorded even during the mount, because the device may have lost unflushed writes of
+    /// an earlier process along with its cache.
+    pub fn failed(&mut self, ring: &mut Ring<Tag>, handle: u32, failure: Failure) -> Option<ToControl> {
+        let entry = self.all.get_mut(&handle)?;
+        let (path, drive) = (entry.path.clone(), entry.id);
+        let removed = failure == Failure::Removed;
+        let io_error = failure.is_device_fault();
+        if removed {
+            tracing::warn!(%drive, path = %path.display(), "drive was removed from the cluster; releasing it");
+        } else {
+            tracing::error!(path = %path.display(), error = %failure, "drive failed");
+        }
+        entry.siblings.iter().for_each(|siblings| siblings.report(&failure));
+        (entry.discards, entry.cache_watch) = (None, None);
+        if let Some((fd, claim)) = entry.device.take() {
+            ring.close(fd);
+            drop(claim);
+        }
+        if let Some(callback) = entry.on_mounted.take() {
+            callback(Err(failure));
+        }
+        if removed {
+            self.all.remove(&handle);
+            self.failed.remove(&drive);
+            return Some(ToControl::Removed { drive });
+        }
+        if entry.drive == 0 && !io_error {
+            return None;
+        }
+        self.failed.insert(drive);
+        Some(ToControl::Failed { drive })
+    }
+
+    /// Drops the entry of a drive that failed to mount and was then removed from the cluster.
+    pub fn forget(&mut self, drive: DriveId) {
+        self.all.retain(|_, entry| entry.device.is_some() || !entry.id.belongs_to(drive));
+        self.failed.retain(|id| !id.belongs_to(drive));
+    }
+
+    /// Returns the failed drives, so that shutdown can record those that the control thread has not recorded
+    /// yet.
+    pub fn all_failed(&self) -> impl Iterator<Item = DriveId> + '_ {
+        self.failed.iter().copied()
+    }
+
+    /// Combines the table with the state machine's `views` of the drives.
+    #[must_use]
+    pub fn status(&self, views: Vec<DriveView>) -> Vec<DriveStatus> {
+        let mut views: BTreeMap<u32, DriveView> = views.into_iter().map(|v| (v.handle, v)).collect();
+        let describe = |(handle, entry): (&u32, &Entry)| {
+            let view = views.remove(handle);
+            DriveStatus {
+                drive: entry.drive,
+                superblock_id: entry.id,
+                path: entry.path.display().to_string(),
+                capacity: entry.size,
+                since: view.as_ref().map(|v| v.since),
+                settled: view.as_ref().is_some_and(|v| v.mount_resolved),
+                journal: view.as_ref().map(|v| v.journal).unwrap_or_default(),
+                corruption: view.as_ref().map(|v| v.corruption).unwrap_or_default(),
+                state: view.map_or(DriveState::Mounting, |v| v.state),
+                counts: entry.counts,
+                completed: entry.completed,
+                added: entry.added,
+            }
+        };
+        self.all.iter().map(describe).collect()
+    }
+}

@@ -1,0 +1,528 @@
+//! What all front ends share: the open exports, the clients' records, the tickets of requests, and the statistics.
+//!
+//! # Invariants
+//!
+//! - Every client has its own export, even if several open the same volume. The state machine therefore learns of
+//!   each disconnect and can drop that client's queued requests.
+//! - When an export closes, its requests that the [`Throttle`] holds follow the close to the state machine, which
+//!   fails them. They therefore never reach the volume.
+//! - A front end learns that an export is ready only once its client's record in [`SharedClients`] is durable.
+
+use super::routes::{MOVES_MAX, Routes};
+use super::statistics::{Series, SeriesId, Statistics, volume_name};
+use super::throttle::{self, Source, Throttle};
+use crate::clients::{ClientId, Disk, Key, SharedClients};
+use crate::counters::{Kind, Totals};
+use crate::export::requester::{Owner, Requester};
+use crate::status::ExportStatus;
+use crate::to_control::ToControl;
+use node::{Event, ExportError, ExportInfo, ResumePoint};
+use proto::limits::{EXPORT_CREDIT_BYTES, EXPORT_CREDIT_REQUESTS};
+use proto::qos::LimitsUpdate;
+use proto::{ExportId, Geometry, Map, Ticket, Time};
+use slab::Slab;
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+use volume::{GuestOp, GuestRequest};
+
+/// Lifecycle state of an export.
+enum Phase {
+    /// Holds the disk that the client knows, if it is resuming.
+    Opening(Option<Disk>),
+    Open(Box<ExportInfo>),
+    /// The export has failed permanently. Every request gets an error until the client disconnects.
+    Broken,
+}
+
+/// A volume or snapshot that one client has opened or is opening.
+struct Export {
+    key: Key,
+    phase: Phase,
+    /// `None` if the client disconnected during the open. The export is then closed as soon as the open
+    /// completes.
+    owner: Option<Owner>,
+    /// The number of requests in flight, and the bytes that they read or write.
+    in_flight: usize,
+    in_flight_bytes: usize,
+    /// Set when the opening phase ends, so that a name that does not open leaves no statistics.
+    series: Option<SeriesId>,
+    /// Set while the export is open and its volume has limits.
+    limited: Option<Source>,
+    /// The name under which the export is counted in the [`Routes`], once it has opened.
+    route: Option<String>,
+}
+
+/// A guest request that the state machine has not completed yet.
+pub(super) struct Pending {
+    pub export: ExportId,
+    pub requester: Requester,
+    kind: Kind,
+    /// When the request arrived or, if the throttle has held it, when it was released.
+    pub since: Time,
+    is_held: bool,
+    /// The length of a read or write, and otherwise 0.
+    bytes: usize,
+    series: Option<SeriesId>,
+}
+
+/// The reason why an export could not be opened.
+pub(super) struct Refusal {
+    /// The state machine's reason, if the refusal came from there.
+    pub error: Option<ExportError>,
+    /// A complete message for the user.
+    pub message: String,
+}
+
+impl Refusal {
+    pub fn new(node: &str, volume: &str, error: ExportError) -> Refusal {
+        Refusal {
+            message: format!("cannot open volume \"{volume}\" on node {node}: {error}"),
+            error: Some(error),
+        }
+    }
+
+    /// Returns the shard on which a client that has moved `moves` times must try again, if any.
+    pub fn next_shard(&self, moves: u8) -> Option<u8> {
+        match self.error {
+            Some(ExportError::OtherShard(shard)) if moves < MOVES_MAX => Some(shard),
+            _ => None,
+        }
+    }
+}
+
+impl From<String> for Refusal {
+    fn from(message: String) -> Refusal {
+        Refusal { error: None, message }
+    }
+}
+
+/// The outcome of an open, with the client that must learn of it.
+pub(super) type Opened = (Owner, Result<Disk, Refusal>);
+
+/// The state that all front ends share. The shard drains [`Hub::events`], [`Hub::to_control`] and
+/// [`Hub::to_siblings`].
+#[derive(Default)]
+pub struct Hub {
+    /// The node's name, for error messages.
+    pub node: String,
+    /// The records by which clients are recognized when they reconnect.
+    pub(super) records: SharedClients,
+    pub(super) routes: Routes,
+    /// Events for the state machine, in order.
+    pub events: VecDeque<Event>,
+    /// Messages for the control thread.
+    pub to_control: Vec<ToControl>,
+
+    /// The completed requests of all volumes, by [`Kind`].
+    pub completed: [Totals; Kind::ALL.len()],
+    /// Number of guest requests received.
+    pub requests: u64,
+    /// Time of the current event loop iteration.
+    pub(super) now: Time,
+    /// Whether the node is shutting down.
+    pub(super) draining: bool,
+    exports: Map<ExportId, Export>,
+    next_export: u64,
+    statistics: Statistics,
+    throttle: Throttle<GuestRequest>,
+    /// Exports that wait until their client's record is durable.
+    unrecorded: Vec<ExportId>,
+    /// Requests in flight. The slab key is the request's ticket.
+    tickets: Slab<Pending>,
+}
+
+/// The calls of the front ends.
+impl Hub {
+    /// Fails with [`ExportError::OtherShard`] if a client that has moved `moves` times should not try this shard.
+    pub(super) fn check_shard(&self, key: &Key, moves: u8) -> Result<(), Refusal> {
+        let point = self.records.get(key).map(|disk| disk.point);
+        // A fenced client may have just closed its old connection in order to start over. Only the shard of that
+        // connection is sure to see the close before the new open.
+        let shard = match self.records.fenced_on(key).filter(|_| moves == 0) {
+            Some(shard) => Some(shard).filter(|shard| *shard != self.routes.shard.index),
+            None => self.routes.redirect(&key.volume, point, moves),
+        };
+        match shard {
+            Some(shard) => Err(Refusal::new(&self.node, &key.volume, ExportError::OtherShard(shard))),
+            None => Ok(()),
+        }
+    }
+
+    /// Starts to open a volume. Unless this fails, [`FrontEnd::opened`](front_end::FrontEnd::opened) follows.
+    pub(super) fn open(&mut self, owner: Owner, key: Key) -> Result<ExportId, Refusal> {
+        if self.draining {
+            return Err(Refusal::new(&self.node, &key.volume, ExportError::ShuttingDown));
+        }
+        let export = ExportId(self.next_export);
+        self.next_export += 1;
+        let (known, volume) = (self.records.get(&key), key.volume.clone());
+        self.events.push_back(match known {
+            Some(disk) => Event::ResumeExport { export, volume, from: disk.point },
+            None => Event::OpenExport { export, volume },
+        });
+        let phase = Phase::Opening(known);
+        let entry = Export {
+            key,
+            phase,
+            owner: Some(owner),
+            in_flight: 0,
+            in_flight_bytes: 0,
+            series: None,
+            limited: None,
+            route: None,
+        };
+        self.exports.insert(export, entry);
+        Ok(export)
+    }
+
+    /// Gives up an export in any phase. `deliberate` means that its client has closed the volume, instead of losing
+    /// its connection. The client's requests in flight still complete.
+    pub(super) fn release(&mut self, export: ExportId, deliberate: bool) {
+        match self.exports.get_mut(&export) {
+            Some(entry) if matches!(entry.phase, Phase::Opening(_)) => entry.owner = None,
+            Some(_) => self.close(export, deliberate),
+            None => {}
+        }
+    }
+
+    /// Assigns a ticket to a request and queues it for the state machine as soon as the volume's limits allow.
+    pub(super) fn submit(&mut self, export: ExportId, requester: Requester, op: GuestOp) {
+        self.requests += 1;
+        let bytes =
+            if let GuestOp::Read { len, .. } | GuestOp::Write { len, .. } = op { len as usize } else { 0 };
+        let (series, limited) = self.exports.get_mut(&export).map_or((None, None), |entry| {
+            entry.in_flight += 1;
+            entry.in_flight_bytes += bytes;
+            (entry.series, entry.limited)
+        });
+        if let Some(series) = series {
+            self.statistics[series].in_flight += 1;
+        }
+        let kind = Kind::of(&op);
+        let key = self.tickets.insert(Pending {
+            export,
+            requester,
+            kind,
+            since: self.now,
+            is_held: false,
+            bytes,
+            series,
+        });
+        let mut request = GuestRequest { ticket: Ticket(key as u64), op };
+        if let Some(source) = limited
+            && let Some(cost) = throttle::cost(&request.op)
+        {
+            let Some(admitted) = self.throttle.admit(self.now, source, cost, request) else {
+                self.tickets[key].is_held = true;
+                return;
+            };
+            request = admitted;
+        }
+        self.events.push_back(Event::Guest { export, request });
+    }
+
+    /// Returns whether the export's client is a kernel device.
+    pub(super) fn is_mapping(&self, export: ExportId) -> bool {
+        self.exports.get(&export).is_some_and(|entry| matches!(entry.key.client, ClientId::Mapping { .. }))
+    }
+
+    /// Returns whether an export may submit another request without exceeding its share of memory.
+    pub(super) fn has_credit(&self, export: ExportId) -> bool {
+        let below = |entry: &Export| {
+            entry.in_flight < EXPORT_CREDIT_REQUESTS && entry.in_flight_bytes < EXPORT_CREDIT_BYTES
+        };
+        self.exports.get(&export).is_some_and(below)
+    }
+
+    /// Returns the name under which an export was opened.
+    pub(super) fn name(&self, export: ExportId) -> Option<&str> {
+        Some(&self.exports.get(&export)?.key.volume)
+    }
+
+    /// Returns the volume behind an export, if that is open and has not failed.
+    pub(super) fn info(&self, export: ExportId) -> Option<&ExportInfo> {
+        if let Phase::Open(info) = &self.exports.get(&export)?.phase { Some(info) } else { None }
+    }
+
+    /// Returns the volumes behind the open exports that were opened as `name`.
+    pub(super) fn opened_as(&self, name: &str) -> impl Iterator<Item = &ExportInfo> {
+        let named = self.exports.iter().filter(move |(_, entry)| entry.key.volume == name);
+        named.filter_map(|(export, _)| self.info(*export))
+    }
+
+    /// Returns the requests in flight that the throttle is not holding.
+    pub(super) fn pending(&self) -> impl Iterator<Item = &Pending> {
+        self.tickets.iter().map(|(_, pending)| pending).filter(|pending| !pending.is_held)
+    }
+}
+
+/// The volumes' limits.
+impl Hub {
+    /// Applies new limits from metad. This may produce events.
+    pub fn set_limits(&mut self, update: &LimitsUpdate) {
+        // A shutdown has lifted the limits.
+        if self.draining {
+            return;
+        }
+        self.throttle.update(self.now, update);
+        for export in self.exports.keys().copied().collect::<Vec<_>>() {
+            self.look_up_limits(export);
+        }
+        self.submit_released();
+    }
+
+    fn look_up_limits(&mut self, export: ExportId) {
+        let Some(Export { phase: Phase::Open(info), series, limited, .. }) = self.exports.get_mut(&export)
+        else {
+            return;
+        };
+        let limits = self.throttle.limits(info.volume);
+        *limited = limits.is_limited().then_some(Source {
+            volume: info.volume,
+            export,
+            is_snapshot: info.read_only,
+        });
+        if let Some(series) = *series {
+            self.statistics[series].limits = limits;
+        }
+    }
+
+    /// Returns when [`Hub::wake`] next has work, or `Time::NEVER`.
+    pub(super) fn next_wake(&self) -> Time {
+        self.throttle.next_wake()
+    }
+
+    /// Submits the held requests that the limits allow by now.
+    pub(super) fn wake(&mut self) {
+        self.throttle.wake(self.now);
+        self.submit_released();
+    }
+
+    /// Submits an export's held requests ahead of time, because its client is paused until they have completed.
+    pub(super) fn expedite(&mut self, export: ExportId) {
+        if let Some(source) = self.exports.get(&export).and_then(|entry| entry.limited) {
+            self.throttle.expedite(self.now, source);
+            self.submit_released();
+        }
+    }
+
+    /// Submits the held requests of an export that is closed or broken, so that the state machine fails them.
+    fn withdraw(&mut self, source: Option<Source>) {
+        source.into_iter().for_each(|source| self.throttle.withdraw(source));
+        self.submit_released();
+    }
+
+    /// Queues the released requests for the state machine. Their latency starts now, so that it shows the speed of the
+    /// storage and not the effect of the limits.
+    fn submit_released(&mut self) {
+        while let Some(request) = self.throttle.poll() {
+            let pending =
+                &mut self.tickets[usize::try_from(request.ticket.0).expect("a ticket is a slab key")];
+            if let Some(series) = pending.series {
+                let series = &mut self.statistics[series];
+                series.throttled_requests += 1;
+                series.throttled_seconds +=
+                    Duration::from_nanos(self.now.since(pending.since).0).as_secs_f64();
+            }
+            (pending.since, pending.is_held) = (self.now, false);
+            self.events.push_back(Event::Guest { export: pending.export, request });
+        }
+    }
+}
+
+/// The effects of the state machine. Each returns the client that must be notified, if any.
+impl Hub {
+    pub(super) fn owner(&self, export: ExportId) -> Option<Owner> {
+        self.exports.get(&export)?.owner
+    }
+
+    pub(super) fn opened(&mut self, export: ExportId, info: ExportInfo) -> Option<Opened> {
+        let disk = Disk { point: info.point, size: info.geometry.size, read_only: info.read_only };
+        self.record_client(export, Phase::Open(Box::new(info)), disk)
+    }
+
+    /// Ends the opening phase of an export.
+    fn record_client(&mut self, export: ExportId, phase: Phase, disk: Disk) -> Option<Opened> {
+        let entry = self.exports.get_mut(&export)?;
+        if entry.owner.is_none() {
+            self.close(export, false);
+            return None;
+        }
+        // A client that resumes may use a name that the volume no longer has.
+        let name = if let Phase::Open(info) = &phase { &info.name } else { &entry.key.volume };
+        entry.series.get_or_insert_with(|| self.statistics.open(self.now, volume_name(name)));
+        if matches!(phase, Phase::Open(_)) && entry.route.is_none() {
+            self.routes.opened(entry.route.insert(volume_name(name).into()));
+        }
+        entry.phase = phase;
+        self.records.change().connect(&entry.key, disk, self.routes.shard.index);
+        self.look_up_limits(export);
+        self.ready_if_recorded(export)
+    }
+
+    fn ready_if_recorded(&mut self, export: ExportId) -> Option<Opened> {
+        let Export { key, phase, owner, .. } = self.exports.get(&export)?;
+        let Some(mut disk) = self.records.get_durable(key) else {
+            self.unrecorded.push(export);
+            return None;
+        };
+        if let Phase::Open(info) = phase {
+            disk = Disk { point: info.point, size: info.geometry.size, read_only: info.read_only };
+        }
+        Some(((*owner)?, Ok(disk)))
+    }
+
+    /// Handles the result of any shard's [`ToControl::SaveClients`]. After an error, the clients that are not recorded are
+    /// refused, because the next process would take them for new guests.
+    pub(super) fn records_saved(&mut self, result: &Result<(), String>) -> Vec<Opened> {
+        let waiting = std::mem::take(&mut self.unrecorded);
+        let outcome = |export| {
+            let Err(error) = result else { return self.ready_if_recorded(export) };
+            let message = format!(
+                "cannot open volume \"{}\" on node {}: cannot record the client in {error}. Make sure that \
+                 blockd's state directory is writable and has free space",
+                self.name(export)?,
+                self.node
+            );
+            let owner = self.owner(export)?;
+            self.close(export, false);
+            Some((owner, Err(message.into())))
+        };
+        waiting.into_iter().filter_map(outcome).collect()
+    }
+
+    /// Records that an open export continues in a new session.
+    pub fn continued(&mut self, export: ExportId, point: ResumePoint) {
+        if let Some(entry) = self.exports.get(&export) {
+            self.records.change().advance(&entry.key, point);
+        }
+    }
+
+    pub(super) fn refused(&mut self, export: ExportId, error: ExportError) -> Option<Opened> {
+        let entry = self.take(export)?;
+        if !matches!(error, ExportError::OtherShard(_)) {
+            tracing::info!(volume = entry.key.volume, %error, "export refused");
+        }
+        Some((entry.owner?, Err(Refusal::new(&self.node, &entry.key.volume, error))))
+    }
+
+    pub(super) fn resized(&mut self, export: ExportId, geometry: Geometry) -> Option<Owner> {
+        let entry = self.exports.get_mut(&export)?;
+        if let Phase::Open(info) = &mut entry.phase {
+            info.geometry = geometry;
+        }
+        entry.owner
+    }
+
+    pub(super) fn closed(&mut self, export: ExportId) -> Option<Owner> {
+        let entry = self.remove(export, false)?;
+        tracing::warn!(volume = entry.key.volume, "export closed: this node no longer serves the volume");
+        self.withdraw(entry.limited);
+        entry.owner
+    }
+
+    /// Marks an export as failed. If it was still opening, that ends as if it had succeeded: a refused client would
+    /// keep reconnecting, and could never close the volume.
+    pub(super) fn broken(&mut self, export: ExportId) -> Option<Opened> {
+        let entry = self.exports.get_mut(&export)?;
+        tracing::error!(
+            volume = entry.key.volume,
+            client = ?entry.key.client,
+            "export failed: the volume's contents may differ from what the client expects; its requests \
+             fail until it closes the volume or exits"
+        );
+        self.records.change().advance(&entry.key, ResumePoint::Fenced);
+        match entry.phase {
+            Phase::Opening(Some(disk)) => {
+                self.record_client(export, Phase::Broken, Disk { point: ResumePoint::Fenced, ..disk })
+            }
+            Phase::Opening(None) => unreachable!("a new client has seen no data that could be outdated"),
+            Phase::Open(_) | Phase::Broken => {
+                entry.phase = Phase::Broken;
+                let source = entry.limited.take();
+                self.withdraw(source);
+                None
+            }
+        }
+    }
+
+    /// Ends the request with this ticket, and counts it.
+    pub(super) fn complete(&mut self, now: Time, ticket: Ticket, is_ok: bool) -> Pending {
+        let pending = self.tickets.remove(usize::try_from(ticket.0).expect("a ticket is a slab key"));
+        let (latency, mut bytes) = (now.since(pending.since), is_ok.then_some(pending.bytes as u64));
+        match self.exports.get_mut(&pending.export) {
+            Some(entry) => {
+                entry.in_flight -= 1;
+                entry.in_flight_bytes -= pending.bytes;
+            }
+            // The requests of a client that has disconnected are dropped, which is no error of the volume.
+            None => bytes = bytes.or(Some(0)),
+        }
+        self.completed[pending.kind as usize].record(latency, bytes);
+        if let Some(series) = pending.series {
+            let series = &mut self.statistics[series];
+            series.in_flight -= 1;
+            series.io.record(pending.kind, latency, bytes);
+        }
+        pending
+    }
+
+    fn take(&mut self, export: ExportId) -> Option<Export> {
+        let entry = self.exports.remove(&export)?;
+        if let Some(series) = entry.series {
+            self.statistics.close(self.now, series);
+        }
+        if let Some(name) = &entry.route {
+            self.routes.closed(self.now, name);
+        }
+        Some(entry)
+    }
+
+    fn remove(&mut self, export: ExportId, deliberate: bool) -> Option<Export> {
+        let entry = self.take(export)?;
+        if !matches!(entry.phase, Phase::Opening(_)) {
+            self.records.change().disconnect(self.now, &entry.key, deliberate);
+        }
+        Some(entry)
+    }
+
+    fn close(&mut self, export: ExportId, deliberate: bool) {
+        let source = self.remove(export, deliberate).and_then(|entry| entry.limited);
+        self.events.push_back(Event::CloseExport { export });
+        self.withdraw(source);
+    }
+
+    /// Returns one entry per volume that is open or opening, sorted by name.
+    #[must_use]
+    pub fn status(&self) -> Vec<ExportStatus> {
+        let mut all: BTreeMap<&str, ExportStatus> = BTreeMap::new();
+        for entry in self.exports.values().filter(|entry| !matches!(entry.phase, Phase::Broken)) {
+            let name = entry.series.map_or(volume_name(&entry.key.volume), |id| &self.statistics[id].volume);
+            let status = all.entry(name).or_insert_with(|| ExportStatus {
+                volume: name.into(),
+                branch: None,
+                clients: 0,
+                in_flight: 0,
+            });
+            status.clients += usize::from(entry.owner.is_some());
+            status.in_flight += entry.in_flight;
+            if let Phase::Open(info) = &entry.phase {
+                status.branch = Some(info.branch);
+            }
+        }
+        all.into_values().collect()
+    }
+
+    /// Returns the statistics of the volumes that are open or were recently, sorted by name.
+    pub fn volumes(&mut self) -> Vec<Series> {
+        let started = self.tickets.iter().filter(|(_, pending)| !pending.is_held);
+        let in_flight = started.filter_map(|(_, pending)| Some((pending.series?, pending.since)));
+        self.statistics.snapshot(self.now, in_flight)
+    }
+
+    /// Returns the number of guest requests in flight.
+    #[must_use]
+    pub fn in_flight(&self) -> usize {
+        self.tickets.len()
+    }
+}

@@ -1,0 +1,137 @@
+//! Restricts remote clients to the volumes that are granted to their users. Local clients may use every volume.
+//!
+//! metad pushes all grants to the node. A name is checked before anything is looked up, so a refusal does not reveal
+//! whether a volume exists. The volume's id is checked afterwards, because the grants may be slightly out of date.
+
+use super::Nbd;
+use super::connection::Connection;
+use crate::clients::ClientId;
+use crate::export::front_end::Context;
+use crate::export::nbd::convert::refuse;
+use crate::ring::tag::ConnId;
+use crate::to_control::ToControl;
+use api::v1::AuditRecord;
+use nbd::{RefusalKind, Refused};
+use proto::VolumeId;
+use proto::access::{Grant, UserAccess};
+use proto::control::{MetaRefusal, MetaResponse};
+
+/// The users and their grants, as metad last sent them.
+#[derive(Default)]
+pub(super) struct Access(Vec<UserAccess>);
+
+impl Access {
+    /// Returns the user of a remote client, unless the user was deleted or has another key by now.
+    pub fn user(&self, client: &ClientId, key: Option<u128>) -> Option<&UserAccess> {
+        let ClientId::User { name, .. } = client else { return None };
+        self.0.iter().find(|user| Some(user.key) == key && user.name == *name)
+    }
+
+    fn grant(&self, conn: &Connection, volume: VolumeId) -> Option<&Grant> {
+        self.user(&conn.client, conn.key())?.grants.iter().find(|grant| grant.volume == volume)
+    }
+
+    /// Returns whether a remote client may still do everything that it could before.
+    fn upholds(&self, conn: &Connection) -> bool {
+        let Some(used) = &conn.grant else { return self.user(&conn.client, conn.key()).is_some() };
+        self.grant(conn, used.volume).is_some_and(|current| used.read_only || !current.read_only)
+    }
+}
+
+impl Nbd {
+    /// Replaces the grants, and disconnects the clients that have lost theirs.
+    pub fn set_access(&mut self, cx: &mut Context, users: Vec<UserAccess>) {
+        self.access = Access(users);
+        let mut revoked = Vec::new();
+        for (id, conn) in &self.connections {
+            if let ClientId::User { name, address, .. } = &conn.client
+                && !self.access.upholds(conn)
+            {
+                let volume = conn.grant.as_ref().map(|grant| grant.name.as_str());
+                tracing::info!(user = name, %address, volume, "disconnecting an NBD client: its access was revoked");
+                revoked.push(*id);
+            }
+        }
+        revoked.into_iter().for_each(|id| self.drop_connection(cx, id));
+    }
+
+    /// Checks that the client may use `export`, a volume, `VOLUME@SNAPSHOT` or `VOLUME:TICKET`, and remembers the grant.
+    pub(super) fn check_grant(&mut self, cx: &mut Context, id: ConnId, export: &str) -> Result<(), Refused> {
+        let Some(conn) = self.connections.get_mut(&id).filter(|conn| conn.client.is_remote()) else {
+            return Ok(());
+        };
+        let volume = volume_of(export);
+        let mut grants = self.access.user(&conn.client, conn.key()).into_iter().flat_map(|user| &user.grants);
+        conn.grant = grants.find(|grant| grant.name == volume).cloned();
+        if conn.grant.is_some() {
+            return Ok(());
+        }
+        let record =
+            audit_record(&conn.client, export).map(|record| record.denied("no grant, or no such volume"));
+        cx.hub.to_control.extend(record.map(|record| ToControl::Audit(Box::new(record))));
+        Err(refusal(&cx.hub.node, &conn.client, export))
+    }
+
+    /// Reports for the audit log that a client has opened its export, if it is a remote one.
+    pub(super) fn audit_open(&self, cx: &mut Context, id: ConnId, read_only: bool) {
+        if let Some(conn) = self.connections.get(&id)
+            && let Some(record) =
+                conn.export.and_then(|export| audit_record(&conn.client, cx.hub.name(export)?))
+        {
+            let read_only = read_only || conn.grant.as_ref().is_some_and(|grant| grant.read_only);
+            let detail = if read_only { "read-only" } else { "read-write" }.into();
+            cx.hub.to_control.push(ToControl::Audit(Box::new(AuditRecord { detail, ..record })));
+        }
+    }
+
+    /// Binds a remote client to its grant for the volume that was actually opened.
+    pub(super) fn select_grant(&mut self, cx: &Context, id: ConnId, volume: VolumeId) -> Result<(), Refused> {
+        let Some(conn) = self.connections.get_mut(&id).filter(|conn| conn.client.is_remote()) else {
+            return Ok(());
+        };
+        let name = conn.export.and_then(|export| cx.hub.name(export)).unwrap_or_default();
+        let grant =
+            self.access.grant(conn, volume).ok_or_else(|| refusal(&cx.hub.node, &conn.client, name))?;
+        conn.grant = Some(grant.clone());
+        Ok(())
+    }
+
+    pub(super) fn may_see(&self, id: ConnId, volume: VolumeId) -> bool {
+        let conn = self.connections.get(&id);
+        conn.is_some_and(|conn| !conn.client.is_remote() || self.access.grant(conn, volume).is_some())
+    }
+
+    /// Removes the volumes that the client may not see from the result of a lookup.
+    pub(super) fn hide_others(&self, id: ConnId, mut response: MetaResponse) -> MetaResponse {
+        match &mut response {
+            MetaResponse::Volumes(volumes) => volumes.retain(|summary| self.may_see(id, summary.volume)),
+            MetaResponse::Snapshot(snapshot) if !self.may_see(id, snapshot.volume) => {
+                return MetaResponse::Refused(MetaRefusal::NoSuchSnapshot);
+            }
+            _ => {}
+        }
+        response
+    }
+}
+
+/// Returns `None` for a local client. The record omits the ticket in the export's name.
+fn audit_record(client: &ClientId, export: &str) -> Option<AuditRecord> {
+    let ClientId::User { name, address } = client else { return None };
+    let object = export.split_once(':').map_or(export, |(volume, _)| volume);
+    Some(AuditRecord::new(Some(format!("user/{name}")), Some(*address), api::audit::NBD_OPEN, object))
+}
+
+fn volume_of(export: &str) -> &str {
+    export.split_once(['@', ':']).map_or(export, |(volume, _)| volume)
+}
+
+/// Builds the refusal for a client that has no grant for `export`.
+fn refusal(node: &str, client: &ClientId, export: &str) -> Refused {
+    let (user, volume) =
+        (if let ClientId::User { name, .. } = client { name } else { "" }, volume_of(export));
+    let message = format!(
+        "cannot open volume \"{export}\" on node {node}: it does not exist or is not granted to user {user}. Run \
+         `blockctl volume grant {volume} {user}`"
+    );
+    refuse(RefusalKind::Policy, message)
+}

@@ -1,0 +1,176 @@
+//! The vhost-user-blk front end, which serves a virtual machine's queues directly from its memory.
+//!
+//! Each connection of a hypervisor is one device. A thread per connection speaks the control protocol ([`serve`]),
+//! because its messages block and map memory. That thread configures the device on the shard, which does all I/O. The
+//! `virtio` module parses the queues. See `docs/decisions/0033-vhost-user-blk.md`.
+//!
+//! # Invariants
+//!
+//! - A configuration message is acknowledged only after the shard has applied it. Live migration depends on that.
+//! - A queue is reported as stopped only when it has no request in flight.
+//! - A device takes requests only within the credit of its export and its budget for the iteration.
+
+mod device;
+mod protocol;
+
+pub use device::State;
+pub use protocol::serve;
+
+use super::hub::Refusal;
+use crate::clients::{ClientId, Disk, Key};
+use crate::export::front_end::{Context, FrontEnd};
+use crate::ring::Fd;
+use device::Device;
+use proto::{Map, Time};
+use serde::{Deserialize, Serialize};
+use std::os::unix::net::UnixStream;
+use tokio::sync::oneshot;
+use volume::{GuestError, GuestReply};
+
+/// The settings of a vhost-user-blk socket.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Options {
+    /// The name of a volume, or `VOLUME@SNAPSHOT`.
+    pub volume: String,
+    /// The serial number that the guest sees.
+    pub serial: String,
+    /// Whether the guest can only read.
+    pub read_only: bool,
+}
+
+/// All vhost-user-blk devices of a shard.
+#[derive(Default)]
+pub struct VhostUser {
+    devices: Map<u64, Device>,
+    next_device: u64,
+    /// The devices that may have requests to take, interrupts to send or a timer. Idle devices cost nothing.
+    active: Vec<u64>,
+}
+
+impl VhostUser {
+    /// Creates a device for the hypervisor at the other end of `socket`, and returns its number. `opened` receives the
+    /// result once the device's size is known. The hypervisor has tried `moves` other shards.
+    fn connect(
+        &mut self,
+        cx: &mut Context,
+        socket: UnixStream,
+        Options { volume, serial, read_only }: Options,
+        moves: u8,
+        opened: oneshot::Sender<Result<(), Refusal>>,
+    ) -> Result<u64, Refusal> {
+        let client = ClientId::of_unix_peer(&socket, cx.hub.records.boot());
+        let key = Key {
+            client: client.map_err(|error| format!("cannot identify the hypervisor: {error}"))?,
+            volume,
+        };
+        cx.hub.check_shard(&key, moves)?;
+        let id = self.next_device;
+        self.next_device += 1;
+        let disk = crate::virtio::Disk { serial, read_only, ..crate::virtio::Disk::default() };
+        self.devices.insert(id, Device::open(cx, id, socket, key, disk, opened));
+        self.activate(id);
+        Ok(id)
+    }
+
+    fn disconnect(&mut self, cx: &mut Context, id: u64, deliberate: bool) {
+        if let Some(device) = self.devices.remove(&id) {
+            device.close(cx, deliberate);
+        }
+    }
+
+    /// Closes the device that has `volume` open, even if it has requests in flight.
+    pub fn revoke(&mut self, cx: &mut Context, volume: &str) {
+        if let Some((&id, _)) = self.devices.iter().find(|(_, device)| device.volume() == volume) {
+            self.disconnect(cx, id, false);
+        }
+    }
+
+    /// Returns the volume and the state of each device.
+    #[must_use]
+    pub fn states(&self) -> Vec<(String, State)> {
+        self.devices.values().map(|device| (device.volume().to_owned(), device.state())).collect()
+    }
+
+    /// Returns a device that is about to be changed.
+    fn activate(&mut self, id: u64) -> Option<&mut Device> {
+        let device = self.devices.get_mut(&id)?;
+        if !std::mem::replace(&mut device.is_active, true) {
+            self.active.push(id);
+        }
+        Some(device)
+    }
+
+    fn for_each_active(&mut self, mut action: impl FnMut(&mut Device)) {
+        for id in &self.active {
+            self.devices.get_mut(id).into_iter().for_each(&mut action);
+        }
+    }
+
+    /// Handles a notification from a guest on the eventfd `kick`.
+    pub fn kicked(&mut self, cx: &mut Context, id: u64, queue: u8, kick: Fd) {
+        if let Some(device) = self.activate(id) {
+            device.kicked(cx, queue, kick);
+        }
+    }
+
+    pub(super) fn complete(
+        &mut self,
+        id: u64,
+        queue: u8,
+        request: crate::virtio::Request,
+        result: Result<GuestReply, GuestError>,
+    ) {
+        if let Some(device) = self.activate(id) {
+            device.complete(queue, request, result);
+        }
+    }
+
+    pub(super) fn begin_iteration(&mut self, cx: &mut Context) {
+        self.for_each_active(|device| device.retry_if_due(cx));
+    }
+
+    pub(super) fn next_wake(&self) -> Time {
+        let active = self.active.iter().filter_map(|id| self.devices.get(id));
+        active.map(Device::next_wake).min().unwrap_or(Time::NEVER)
+    }
+
+    pub(super) fn resume(&mut self, cx: &mut Context) {
+        self.for_each_active(|device| device.take_requests(cx));
+    }
+
+    pub(super) fn flush(&mut self, cx: &mut Context) {
+        self.active.retain(|id| {
+            self.devices.get_mut(id).is_some_and(|device| {
+                device.flush(cx);
+                device.is_active = device.next_wake() != Time::NEVER;
+                device.is_active
+            })
+        });
+    }
+}
+
+impl FrontEnd for VhostUser {
+    fn opened(&mut self, cx: &mut Context, client: u64, result: Result<Disk, Refusal>) {
+        if let Some(device) = self.activate(client) {
+            device.opened(cx, result);
+        }
+    }
+
+    fn resized(&mut self, client: u64, size: u64) {
+        if let Some(device) = self.activate(client) {
+            device.resize(size);
+        }
+    }
+
+    fn fenced(&mut self, client: u64) {
+        if let Some(device) = self.activate(client) {
+            device.fence();
+        }
+    }
+
+    fn closed(&mut self, cx: &mut Context, client: u64) {
+        if let Some(device) = self.activate(client) {
+            device.opened(cx, Err(String::from("this node stopped serving the volume").into()));
+        }
+    }
+}

@@ -1,0 +1,33 @@
+//! A shard: a single-threaded event loop that runs the data path for some of a node's drives and volumes.
+//!
+//! All decisions are made by `node::Node`, a state machine without I/O. This crate turns its effects into system calls,
+//! and their completions into events. Each shard owns one io_uring ([`ring`]), through which it serves its guests
+//! ([`export`]), its links to other shards ([`net`]) and its [`drives`]. The shards of one node reach each other over
+//! links, as they reach other nodes. See `docs/decisions/0042-shards.md`.
+//!
+//! Start reading at [`Shard::run`]. Unsafe code is confined to [`ring`] and [`sys`].
+#![warn(missing_docs)]
+
+pub mod clients;
+pub mod counters;
+pub mod device;
+mod discard;
+pub mod drives;
+mod event_loop;
+pub mod export;
+pub mod group;
+pub mod machine;
+pub mod mailbox;
+pub mod net;
+mod notice;
+pub mod placement;
+pub mod ring;
+mod shared_cache;
+pub mod siblings;
+pub mod status;
+pub mod sys;
+pub mod to_control;
+pub mod to_shard;
+pub mod virtio;
+
+pub use event_loop::{Shard, StopOutcome};

@@ -1,0 +1,299 @@
+//! The threads that establish and authenticate all TCP connections of the data path.
+//!
+//! Handshakes cost far more CPU time than a guest request, and anyone can start one. On threads of their own they
+//! delay neither the shards nor the heartbeats. The threads check the kind of a peer's certificate. The shard then
+//! checks that the node or user still belongs to the cluster, because it also has to close established connections.
+//! The threads also serve the [`probe`]s of other members.
+//!
+//! A peer selects shard N by negotiating `blockd-shard/N` with ALPN (RFC 7301). Shard 0 has no such name, as in releases
+//! without shards, and also gets the NBD clients.
+
+use super::accept::{Failures, Port};
+use super::tls::{Session, Transport};
+use super::{Socket, probe};
+use crate::clients::ClientId;
+use crate::group::Group;
+use crate::net::stream::NbdClient;
+use crate::sys;
+use crate::to_shard::ToShard;
+use api::listener::Connection;
+use api::pki::{Certificate, Subject, Tls};
+use nbd::{StartTls, StartTlsStep};
+use node::LinkId;
+use platform::Resolver;
+use proto::NodeId;
+use std::collections::BTreeMap;
+use std::io;
+use std::net::TcpListener;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::runtime::Handle;
+use tokio::sync::{oneshot, watch};
+use tokio::task::AbortHandle;
+
+/// The byte with which each end of a link states whether it requires encryption.
+const ENCRYPT: [u8; 1] = [1];
+const PLAINTEXT_ALLOWED: [u8; 1] = [0];
+/// How long a connection waits for the name server before it uses the peer's previous address.
+const LOOKUP_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// The other end of an outgoing link.
+pub struct Target {
+    /// The node.
+    pub node: NodeId,
+    /// The index of its shard.
+    pub shard: u8,
+    /// The node's `host:port`.
+    pub address: String,
+}
+
+/// A handle of the threads, which end when the last clone is dropped.
+#[derive(Clone)]
+pub struct Handshaker {
+    shared: Arc<Shared>,
+    runtime: Handle,
+    ports: Arc<Mutex<Ports>>,
+    _stop: Arc<oneshot::Sender<()>>,
+}
+
+struct Ports {
+    /// The tasks that accept connections.
+    listeners: Vec<AbortHandle>,
+    /// The NBD port, until [`Handshaker::admit_clients`].
+    nbd: Option<Port>,
+}
+
+struct Shared {
+    tls: Tls,
+    encrypt_links: bool,
+    shards: Group,
+    /// The ALPN names that the data port accepts.
+    protocols: Vec<Vec<u8>>,
+    failures: Failures,
+    resolver: Resolver,
+    /// The nodes that may probe this one, with the ids of their keys.
+    members: watch::Sender<BTreeMap<NodeId, u128>>,
+}
+
+/// Returns the ALPN name that selects a shard.
+fn shard_protocol(shard: u8) -> Option<Vec<u8>> {
+    (shard > 0).then(|| format!("blockd-shard/{shard}").into_bytes())
+}
+
+impl Handshaker {
+    /// Starts one thread for each of the `shards`, to which the connections go. A link is encrypted unless
+    /// `encrypt_links` is false at both of its ends.
+    ///
+    /// # Errors
+    /// Fails if a thread cannot be started or a listener cannot be registered.
+    pub fn start(
+        tls: Tls,
+        encrypt_links: bool,
+        data_port: TcpListener,
+        nbd_port: Option<TcpListener>,
+        shards: impl Into<Group>,
+    ) -> io::Result<Handshaker> {
+        let shards = shards.into();
+        let count = shards.count();
+        // Sessions wait only briefly for a lost link, and the number of links grows with the shards.
+        let mut builder = tokio::runtime::Builder::new_multi_thread();
+        let runtime = builder.worker_threads(count.into()).thread_name("handshake").enable_all().build()?;
+        let (handle, (stop, stopped)) = (runtime.handle().clone(), oneshot::channel());
+        let shared = Arc::new(Shared {
+            tls,
+            encrypt_links,
+            shards,
+            protocols: (0..count).filter_map(shard_protocol).chain([probe::PROTOCOL.into()]).collect(),
+            failures: Failures::default(),
+            resolver: Resolver::default(),
+            members: watch::Sender::default(),
+        });
+        let port = |name, listener, shards| {
+            let _context = handle.enter();
+            Port::new(name, listener, shards, shared.failures.clone())
+        };
+        let (data, nbd) = (port("data", data_port, count)?, nbd_port.map(|l| port("nbd", l, 1)).transpose()?);
+        let acceptor = shared.clone();
+        let peers = handle.spawn(data.serve(move |socket| acceptor.clone().accept_peer(socket)));
+        // Dropping the runtime waits for its name lookups, so a thread of its own does that.
+        std::thread::Builder::new().name("handshake".into()).spawn(move || runtime.block_on(stopped))?;
+        let ports = Arc::new(Mutex::new(Ports { listeners: vec![peers.abort_handle()], nbd }));
+        Ok(Handshaker { shared, runtime: handle, ports, _stop: Arc::new(stop) })
+    }
+
+    fn ports(&self) -> MutexGuard<'_, Ports> {
+        self.ports.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Sets the nodes whose probes are served, with the ids of their keys.
+    pub fn set_members(&self, nodes: &BTreeMap<NodeId, u128>) {
+        self.shared.members.send_replace(nodes.clone());
+    }
+
+    /// Starts to accept NBD clients. Until then they wait in the kernel's backlog.
+    pub fn admit_clients(&self) {
+        let mut ports = self.ports();
+        if let Some(port) = ports.nbd.take() {
+            let shared = self.shared.clone();
+            let task = self.runtime.spawn(port.serve(move |socket| shared.clone().accept_client(socket)));
+            ports.listeners.push(task.abort_handle());
+        }
+    }
+
+    /// Closes the ports, and the incoming connections that are not established yet.
+    pub fn stop_listening(&self) {
+        let mut ports = self.ports();
+        ports.nbd = None;
+        ports.listeners.drain(..).for_each(|task| task.abort());
+    }
+
+    /// Connects the local shard `from` to `target`. [`ToShard::Dialled`] follows unless the task is aborted, which is
+    /// also the only timeout.
+    pub(super) fn dial(&self, from: u8, link: LinkId, target: Target) -> AbortHandle {
+        let (shared, Target { node, shard, address }) = (self.shared.clone(), target);
+        let task = self.runtime.spawn(async move {
+            let socket = match shared.clone().connect(&address).await {
+                Ok(socket) => {
+                    let result = shared.connect_peer(socket, node, shard).await;
+                    result.inspect_err(|error| shared.failures.record("data", &address, error)).ok()
+                }
+                // The system's errors mean that the node is down, which is reported elsewhere.
+                Err(error) if error.raw_os_error().is_some() => {
+                    tracing::debug!(address, %error, "cannot connect to a peer");
+                    None
+                }
+                Err(error) => {
+                    shared.failures.record("data", &address, &error);
+                    None
+                }
+            };
+            shared.shards.get(from).send(ToShard::Dialled { link, socket });
+        });
+        task.abort_handle()
+    }
+
+    /// Returns the number of connections that ended before they were authenticated.
+    #[must_use]
+    pub fn failures(&self) -> u64 {
+        self.shared.failures.count()
+    }
+}
+
+impl Shared {
+    async fn connect(self: Arc<Self>, address: &str) -> io::Result<TcpStream> {
+        let (previous, name) = (self.resolver.last(address), address.to_owned());
+        let lookup = async { tokio::task::spawn_blocking(move || self.resolver.resolve(&name)).await? };
+        let resolved = match previous {
+            Some(previous) => tokio::time::timeout(LOOKUP_TIMEOUT, lookup)
+                .await
+                .ok()
+                .and_then(Result::ok)
+                .unwrap_or(previous),
+            None => lookup.await?,
+        };
+        TcpStream::connect(resolved).await
+    }
+
+    async fn connect_peer(&self, mut socket: TcpStream, node: NodeId, shard: u8) -> io::Result<Socket> {
+        socket.set_nodelay(true)?;
+        let protocol = shard_protocol(shard);
+        let (session, certificate) = Session::connect(&self.tls, &mut socket, protocol.as_deref()).await?;
+        if session.protocol() != protocol.as_deref() {
+            return Err(io::Error::other(format!("the peer has no shard {shard}")));
+        }
+        match self.subject(&certificate)? {
+            Subject::Node(found) if found == node => {
+                let session = self.agree_on_encryption(&mut socket, session).await?;
+                hand_over(socket, session, &certificate)
+            }
+            other => Err(wrong_certificate(&other, &Subject::Node(node).to_string())),
+        }
+    }
+
+    async fn accept_peer(self: Arc<Self>, mut socket: Connection) -> io::Result<()> {
+        let (session, certificate) = Session::accept(&self.tls, &mut socket, &self.protocols).await?;
+        let peer = match self.subject(&certificate)? {
+            Subject::Node(node) => node,
+            other => return Err(wrong_certificate(&other, "a node")),
+        };
+        if session.protocol() == Some(probe::PROTOCOL) {
+            if self.members.borrow().get(&peer) != Some(&certificate.key_id()) {
+                return Err(io::Error::other(format!("node {} is not a member of the cluster", peer.0)));
+            }
+            probe::serve(session, &mut socket.into_tcp()).await;
+            return Ok(());
+        }
+        let shard =
+            (0..self.shards.count()).find(|shard| shard_protocol(*shard).as_deref() == session.protocol());
+        let shard = shard.ok_or_else(|| io::Error::other("the peer has asked for an unknown shard"))?;
+        let session = self.agree_on_encryption(&mut socket, session).await?;
+        let socket = hand_over(socket.into_tcp(), session, &certificate)?;
+        self.shards.get(shard).send(ToShard::Accepted { peer, socket });
+        Ok(())
+    }
+
+    /// Exchanges the settings inside TLS, where an attacker cannot change them. Returns the session if it
+    /// stays in use.
+    async fn agree_on_encryption(
+        &self,
+        socket: &mut impl Transport,
+        mut session: Box<Session>,
+    ) -> io::Result<Option<Box<Session>>> {
+        let ours = if self.encrypt_links { ENCRYPT } else { PLAINTEXT_ALLOWED };
+        let theirs = session.exchange(socket, ours).await?;
+        Ok(([ours, theirs] != [PLAINTEXT_ALLOWED; 2]).then_some(session))
+    }
+
+    async fn accept_client(self: Arc<Self>, mut socket: Connection) -> io::Result<()> {
+        let prelude = await_starttls(&mut socket).await?;
+        let (session, certificate) = Session::accept(&self.tls, &mut socket, &[]).await?;
+        let name = match self.subject(&certificate)? {
+            Subject::User(name) => name,
+            other => return Err(wrong_certificate(&other, "a user")),
+        };
+        let socket = socket.into_tcp();
+        sys::enable_keepalive(&socket)?;
+        let client = ClientId::User { name, address: socket.peer_addr()?.ip().to_canonical() };
+        let socket = hand_over(socket, Some(session), &certificate)?;
+        self.shards.get(0).send(ToShard::NbdClient(NbdClient { socket, client, prelude }));
+        Ok(())
+    }
+
+    fn subject(&self, certificate: &Certificate) -> io::Result<Subject> {
+        let cluster = self.tls.credential().identity().cluster;
+        let identity = certificate.identity().filter(|identity| identity.cluster == cluster);
+        let subject = identity.map(|identity| identity.subject.clone());
+        subject.ok_or_else(|| io::Error::other("the peer's certificate belongs to another cluster"))
+    }
+}
+
+/// Negotiates with an NBD client until it asks for TLS.
+async fn await_starttls(socket: &mut Connection) -> io::Result<StartTls> {
+    let mut output = Vec::new();
+    let (mut prelude, mut step) = StartTls::new(&mut output);
+    loop {
+        socket.write_all(&std::mem::take(&mut output)).await?;
+        match step {
+            StartTlsStep::Read(len) => {
+                let mut input = vec![0; len];
+                socket.read_exact(&mut input).await?;
+                step = prelude.receive(&input, &mut output);
+            }
+            StartTlsStep::Handshake => return Ok(prelude),
+            StartTlsStep::Close => return Err(io::Error::other("the NBD client does not use TLS")),
+        }
+    }
+}
+
+fn wrong_certificate(found: &Subject, expected: &str) -> io::Error {
+    io::Error::other(format!("the peer has the certificate of {found}, but {expected} is expected"))
+}
+
+/// Detaches a socket from tokio. It becomes blocking, so that io_uring waits on it instead of returning EAGAIN.
+fn hand_over(socket: TcpStream, tls: Option<Box<Session>>, peer: &Certificate) -> io::Result<Socket> {
+    let socket = socket.into_std()?;
+    socket.set_nonblocking(false)?;
+    Ok(Socket { fd: socket.into(), tls: tls.map(|session| session.into_records()), key: Some(peer.key_id()) })
+}

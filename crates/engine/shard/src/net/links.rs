@@ -1,0 +1,239 @@
+//! TCP connections between nodes. This module moves bytes and enforces membership. The [`Handshaker`] authenticates
+//! the peers, and the state machine handles framing.
+//!
+//! The state machine assigns the ids of outgoing links. Incoming links get ids with the top bit set, so the
+//! two ranges cannot collide.
+//!
+//! # Invariants
+//!
+//! - The peer of every link has proved its identity, was a member when it connected, and has not been removed since.
+
+use super::{Handshaker, Socket, SocketOp, Stream, Target};
+use crate::ring::tag::Tag;
+use crate::ring::{Errno, Outgoing, Ring};
+use crate::status::PeerTraffic;
+use crate::sys;
+use node::{Event, LinkId};
+use proto::access::AccessList;
+use proto::{Map, NodeId};
+use std::collections::{BTreeMap, VecDeque};
+use tokio::task::AbortHandle;
+
+/// Maximum unsent bytes per link, beyond which the link is closed. Flow control keeps a busy link far below this,
+/// so only a faulty peer that sends requests without reading the replies can reach it.
+const UNSENT_MAX: usize = 256 << 20;
+/// The bit that marks the id of an incoming link.
+const INCOMING_BIT: u64 = 1 << 63;
+
+struct Link {
+    stream: Stream,
+    peer: NodeId,
+    /// Whether the link is in the list of links to flush.
+    dirty: bool,
+    /// Bytes queued for sending, and bytes received.
+    sent: u64,
+    received: u64,
+}
+
+/// All links of a shard. Methods return the event, if any, that the caller must deliver to the state machine.
+#[derive(Default)]
+pub struct Links {
+    links: Map<LinkId, Link>,
+    /// The outgoing links that the handshaker is establishing.
+    dialling: Map<LinkId, (NodeId, AbortHandle)>,
+    /// The nodes of the cluster, with the ids of their keys.
+    members: BTreeMap<NodeId, u128>,
+    /// The traffic on the links that have been closed.
+    closed: BTreeMap<NodeId, PeerTraffic>,
+    dirty: Vec<LinkId>,
+    /// Number of incoming links so far.
+    accepted: u64,
+    /// Buffers that have been sent, which the shard returns to the state machine for reuse.
+    pub sent_buffers: Vec<Vec<u8>>,
+    /// Total bytes received.
+    pub bytes_in: u64,
+    /// Total bytes queued for sending.
+    pub bytes_out: u64,
+    /// Number of authenticated connections that were refused because the peer is not a member.
+    pub refused: u64,
+}
+
+impl Links {
+    /// Sets the nodes that may connect, and closes the links of those that were removed or have another key now. Their
+    /// events are appended to `events`.
+    ///
+    /// The links of nodes that a restored metad does not know yet stay open, so that guests continue meanwhile.
+    pub fn set_members(&mut self, ring: &mut Ring<Tag>, list: &AccessList, events: &mut VecDeque<Event>) {
+        let removed = self.links.iter().filter(|(_, Link { peer, stream, .. })| {
+            list.removed.contains(peer) || list.nodes.get(peer).is_some_and(|key| Some(*key) != stream.key())
+        });
+        for (link, node) in removed.map(|(link, entry)| (*link, entry.peer)).collect::<Vec<_>>() {
+            tracing::info!(%node, "closing a peer connection: the node was removed or replaced");
+            events.extend(self.lost(ring, link));
+        }
+        self.members.clone_from(&list.nodes);
+        self.closed.retain(|node, _| list.nodes.contains_key(node));
+    }
+
+    /// Takes over an incoming connection from `peer`, or closes it if that is not a member.
+    pub fn accept(&mut self, ring: &mut Ring<Tag>, peer: NodeId, socket: Socket) -> Option<Event> {
+        let link = LinkId(INCOMING_BIT | self.accepted);
+        self.accepted += 1;
+        self.add(ring, link, peer, socket).then_some(Event::Accepted { link, peer })
+    }
+
+    fn add(&mut self, ring: &mut Ring<Tag>, link: LinkId, peer: NodeId, socket: Socket) -> bool {
+        if socket.key().is_none_or(|key| self.members.get(&peer) != Some(&key)) {
+            self.refused += 1;
+            tracing::debug!(node = %peer, "refusing a peer connection: the node is not a member");
+            return false;
+        }
+        let mut stream = Stream::new(ring, socket);
+        stream.receive(ring, Tag::Link(link, SocketOp::Receive));
+        self.links.insert(link, Link { stream, peer, dirty: false, sent: 0, received: 0 });
+        true
+    }
+
+    /// Starts an outgoing connection to another node. `from` is the index of this shard.
+    ///
+    /// # Panics
+    /// Panics if the top bit of `link` is set.
+    pub fn dial(&mut self, handshaker: &Handshaker, from: u8, link: LinkId, target: Target) {
+        assert_eq!(link.0 & INCOMING_BIT, 0, "the top bit is reserved for incoming links");
+        self.dialling.insert(link, (target.node, handshaker.dial(from, link, target)));
+    }
+
+    /// Handles the result of [`Links::dial`], which is `None` after a failure.
+    pub fn dialled(&mut self, ring: &mut Ring<Tag>, link: LinkId, socket: Option<Socket>) -> Option<Event> {
+        let (node, _) = self.dialling.remove(&link)?;
+        let is_up = socket.is_some_and(|socket| self.add(ring, link, node, socket));
+        Some(if is_up { Event::Dialled { link } } else { Event::LinkClosed { link } })
+    }
+
+    /// Handles a completed receive of `len` bytes. The caller must then call [`Links::read`] until it returns false.
+    pub fn received(&mut self, link: LinkId, buf: Vec<u8>, len: usize) {
+        if let Some(entry) = self.links.get_mut(&link) {
+            entry.stream.received(buf, len);
+            entry.received += len as u64;
+            self.bytes_in += len as u64;
+        }
+    }
+
+    /// Passes the next part of the link's input to `deliver` and returns true, or else starts the next receive.
+    ///
+    /// # Errors
+    /// Fails if the input is not authentic or has ended. The caller must then call [`Links::lost`].
+    pub fn read(
+        &mut self,
+        ring: &mut Ring<Tag>,
+        link: LinkId,
+        deliver: impl FnOnce(&[u8]),
+    ) -> std::io::Result<bool> {
+        let Some(entry) = self.links.get_mut(&link) else { return Ok(false) };
+        let taken = entry.stream.read(|bytes| {
+            deliver(bytes);
+            bytes.len()
+        })?;
+        if taken == 0 {
+            entry.stream.receive(ring, Tag::Link(link, SocketOp::Receive));
+        }
+        Ok(taken > 0)
+    }
+
+    /// Queues bytes for the next flush. Closes the link if too much is unsent.
+    pub fn send(&mut self, ring: &mut Ring<Tag>, link: LinkId, bytes: proto::Frames) -> Option<Event> {
+        let entry = self.links.get_mut(&link)?;
+        entry.sent += bytes.len() as u64;
+        self.bytes_out += bytes.len() as u64;
+        entry.stream.out().push_frames(bytes);
+        if entry.stream.out().len() > UNSENT_MAX {
+            tracing::warn!(
+                link = link.0,
+                unsent_bytes = UNSENT_MAX,
+                "closing a peer connection: the peer is not reading"
+            );
+            return self.lost(ring, link);
+        }
+        if !std::mem::replace(&mut entry.dirty, true) {
+            self.dirty.push(link);
+        }
+        None
+    }
+
+    /// Handles a completed send, and sends the output that was queued in the meantime.
+    pub fn sent(
+        &mut self,
+        ring: &mut Ring<Tag>,
+        link: LinkId,
+        result: Result<(), Errno>,
+        out: Outgoing,
+    ) -> Option<Event> {
+        let entry = self.links.get_mut(&link)?;
+        entry.stream.sent(out, |buffer| self.sent_buffers.push(buffer));
+        if result.is_err() {
+            return self.lost(ring, link);
+        }
+        self.push(ring, link)
+    }
+
+    /// Starts one send on every link that has output and no send in flight. Failures are appended to
+    /// `events`.
+    pub fn flush(&mut self, ring: &mut Ring<Tag>, events: &mut VecDeque<Event>) {
+        while let Some(link) = self.dirty.pop() {
+            if let Some(entry) = self.links.get_mut(&link) {
+                entry.dirty = false;
+                events.extend(self.push(ring, link));
+            }
+        }
+    }
+    fn push(&mut self, ring: &mut Ring<Tag>, link: LinkId) -> Option<Event> {
+        let entry = self.links.get_mut(&link)?;
+        let recycle = |buffer| self.sent_buffers.push(buffer);
+        let result = entry.stream.flush(ring, Tag::Link(link, SocketOp::Send), recycle)?;
+        if result.is_err() { self.lost(ring, link) } else { None }
+    }
+
+    /// Closes a failed link. Returns the event only the first time.
+    pub fn lost(&mut self, ring: &mut Ring<Tag>, link: LinkId) -> Option<Event> {
+        self.close(ring, link).then_some(Event::LinkClosed { link })
+    }
+
+    /// Closes a link without producing an event. Returns false if it was already closed.
+    pub fn close(&mut self, ring: &mut Ring<Tag>, link: LinkId) -> bool {
+        let dialling = self.dialling.remove(&link).map(|(_, task)| task.abort());
+        let established = self.links.remove(&link).map(|entry| {
+            let closed = self.closed.entry(entry.peer).or_default();
+            closed.sent += entry.sent;
+            closed.received += entry.received;
+            entry.stream.close(ring, Tag::Link(link, SocketOp::Send));
+        });
+        dialling.or(established).is_some()
+    }
+
+    /// Returns the traffic with each node. This makes one system call per link.
+    #[must_use]
+    pub fn traffic(&self, ring: &Ring<Tag>) -> BTreeMap<NodeId, PeerTraffic> {
+        let mut peers = self.closed.clone();
+        for link in self.links.values() {
+            let traffic = peers.entry(link.peer).or_default();
+            traffic.sent += link.sent;
+            traffic.received += link.received;
+            let measured =
+                sys::tcp_info(&ring.descriptor(link.stream.fd())).ok().and_then(|info| info.round_trip);
+            traffic.round_trip = traffic.round_trip.into_iter().chain(measured).min();
+        }
+        peers
+    }
+
+    /// Returns the number of links to other nodes, including outgoing ones that are still connecting.
+    #[must_use]
+    pub fn count(&self) -> usize {
+        self.links.len() + self.dialling.len()
+    }
+
+    /// Returns the number of links to other nodes that are not encrypted.
+    #[must_use]
+    pub fn unencrypted(&self) -> usize {
+        self.links.values().filter(|entry| !entry.stream.is_encrypted()).count()
+    }
+}

@@ -1,0 +1,172 @@
+//! Tests the network path to the data port of another node.
+//!
+//! A probe is a connection like a link, except that it negotiates `blockd-probe/1` with ALPN (RFC 7301). The client
+//! sends messages, each with its length as four big-endian bytes, and the server returns each one. The handshake thread
+//! is the server, so a probe never reaches the shard. A release that lacks probes negotiates no protocol.
+
+use super::tls::{Session, Transport};
+use crate::sys;
+use api::pki::{Identity, Subject, Tls};
+use api::v1::LinkProbe;
+use proto::NodeId;
+use std::io;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::time::Duration;
+use tokio::net::{TcpSocket, TcpStream};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout, timeout_at};
+
+/// The ALPN name of the protocol.
+pub(super) const PROTOCOL: &[u8] = b"blockd-probe/1";
+/// The segment size for small packets, in bytes. Every IPv4 path must carry it (RFC 9293, section 3.7.1). The SYN
+/// announces it, so it also limits the peer's packets.
+const SMALL_SEGMENT: u16 = 536;
+/// The number of small messages, whose shortest round trip is the result.
+const PINGS: usize = 8;
+/// No further small message is sent after this time, so that a long path does not look broken.
+const PINGING_TIME: Duration = Duration::from_millis(300);
+/// The size of the largest message in bytes.
+const MESSAGE_MAX: u32 = 256 << 10;
+/// An upper bound on the bytes that the length and a TLS record add to a message.
+const MESSAGE_OVERHEAD: u32 = 32;
+/// The most bytes that either end accepts on one connection.
+const BYTES_MAX: usize = 512 << 10;
+/// How long the server keeps a connection.
+const SERVER_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the test with large packets waits for the one with small packets, whose round trips it would prolong.
+const HEAD_START: Duration = Duration::from_millis(500);
+
+/// Serves a probe whose client is a member of the cluster.
+pub(super) async fn serve(mut session: Box<Session>, socket: &mut impl Transport) {
+    session.allow(BYTES_MAX);
+    let echo = async {
+        loop {
+            let message = receive(&mut session, socket).await?;
+            send(&mut session, socket, &message).await?;
+        }
+    };
+    // The client reports any failure.
+    let _: Result<io::Result<()>, _> = timeout(SERVER_TIMEOUT, echo).await;
+}
+
+async fn send(session: &mut Session, socket: &mut impl Transport, message: &[u8]) -> io::Result<()> {
+    let len = u32::try_from(message.len()).map_err(io::Error::other)?;
+    session.send(socket, &[&len.to_be_bytes(), message].concat()).await
+}
+
+async fn receive(session: &mut Session, socket: &mut impl Transport) -> io::Result<Vec<u8>> {
+    let mut len = [0; 4];
+    session.receive(socket, &mut len).await?;
+    let len = u32::from_be_bytes(len);
+    if len > MESSAGE_MAX {
+        return Err(io::Error::other("the peer's message is too long"));
+    }
+    let mut message = vec![0; len as usize];
+    session.receive(socket, &mut message).await?;
+    Ok(message)
+}
+
+/// Tests the path to `node` with small and with large packets, until `deadline` at the latest. The result lacks `peer`,
+/// `address` and `received_datagrams`.
+pub async fn probe(tls: &Tls, node: NodeId, address: SocketAddr, deadline: Instant) -> LinkProbe {
+    let attempt = |segment| Attempt { tls, node, address, segment, stage: "connecting" };
+    let (small_done, head_start) = oneshot::channel::<()>();
+    let (small, large) = tokio::join!(
+        async {
+            let _done = small_done;
+            attempt(Some(SMALL_SEGMENT)).run(deadline).await
+        },
+        async {
+            let _ = timeout(HEAD_START, head_start).await;
+            attempt(None).run(deadline).await
+        },
+    );
+    LinkProbe {
+        mtu: route_mtu(address).unwrap_or(0),
+        unsupported: small == Ok(None),
+        round_trip_seconds: small.as_ref().ok().and_then(|time| Some(time.as_ref()?.as_secs_f64())),
+        small_error: small.err().unwrap_or_default(),
+        large_error: large.err().unwrap_or_default(),
+        ..LinkProbe::default()
+    }
+}
+
+fn route_mtu(address: SocketAddr) -> io::Result<u32> {
+    let socket = match address {
+        SocketAddr::V4(_) => UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?,
+        SocketAddr::V6(_) => UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0))?,
+    };
+    socket.connect(address)?;
+    sys::path_mtu(&socket, address.is_ipv6())
+}
+
+/// The client of one connection.
+struct Attempt<'a> {
+    tls: &'a Tls,
+    node: NodeId,
+    address: SocketAddr,
+    /// The limit on the segment size, for small packets.
+    segment: Option<u16>,
+    /// The current step, for error messages.
+    stage: &'static str,
+}
+
+impl Attempt<'_> {
+    /// Returns the shortest round trip, or `None` if the peer does not support probes.
+    async fn run(mut self, deadline: Instant) -> Result<Option<Duration>, String> {
+        let cause = match timeout_at(deadline, self.exchange()).await {
+            Ok(Ok(round_trip)) => return Ok(round_trip),
+            Ok(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {
+                "the peer closed the connection".into()
+            }
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => "timed out".into(),
+        };
+        Err(format!("{cause} while {}", self.stage))
+    }
+
+    async fn connect(&self) -> io::Result<TcpStream> {
+        let socket = if self.address.is_ipv6() { TcpSocket::new_v6()? } else { TcpSocket::new_v4()? };
+        if let Some(segment) = self.segment {
+            sys::limit_segment_size(&socket, segment)?;
+        }
+        let socket = socket.connect(self.address).await?;
+        socket.set_nodelay(true)?;
+        Ok(socket)
+    }
+
+    async fn exchange(&mut self) -> io::Result<Option<Duration>> {
+        let mut socket = self.connect().await?;
+        self.stage = "negotiating TLS";
+        let (mut session, certificate) = Session::connect(self.tls, &mut socket, Some(PROTOCOL)).await?;
+        let cluster = self.tls.credential().identity().cluster;
+        if certificate.identity() != Some(&Identity { cluster, subject: Subject::Node(self.node) }) {
+            return Err(io::Error::other("the peer presented the certificate of another host"));
+        }
+        if session.protocol() != Some(PROTOCOL) {
+            return Ok(None);
+        }
+        self.stage = "exchanging data";
+        session.allow(BYTES_MAX);
+        let sizes = match self.segment {
+            Some(_) => vec![1; PINGS],
+            // A single full packet comes first. Bridges and virtual devices do not apply their MTU to the batches of
+            // packets in which the kernel sends more data.
+            None => {
+                let full = sys::tcp_info(&socket)?.segment_size.saturating_sub(MESSAGE_OVERHEAD);
+                vec![full.min(MESSAGE_MAX), MESSAGE_MAX]
+            }
+        };
+        let (mut shortest, first) = (Duration::MAX, Instant::now());
+        for size in sizes {
+            let start = Instant::now();
+            send(&mut session, &mut socket, &vec![0; size as usize]).await?;
+            receive(&mut session, &mut socket).await?;
+            shortest = shortest.min(start.elapsed());
+            if self.segment.is_some() && first.elapsed() >= PINGING_TIME {
+                break;
+            }
+        }
+        Ok(Some(shortest))
+    }
+}

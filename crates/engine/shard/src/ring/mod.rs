@@ -1,0 +1,462 @@
+//! A safe, single-threaded wrapper around io_uring.
+//!
+//! Callers queue operations, each with a tag of their choice. [`Ring::submit_and_wait`] submits them and
+//! waits in a single system call, and [`Ring::completion`] returns each result with its tag. Short reads,
+//! writes and sends are resubmitted internally, and adjacent writes of one iteration share a submission.
+//!
+//! # Memory safety
+//!
+//! The ring takes ownership of descriptors and of every operation's buffers, and returns buffers only with
+//! the completion. No sequence of calls, including dropping the ring, can make the kernel access memory that
+//! was freed or reused. Only the thread that created a ring may use it.
+
+mod fds;
+mod op;
+mod setup;
+pub mod tag;
+
+pub use fds::Fd;
+pub use op::{Errno, Outcome, Outgoing, UblkCommand};
+pub use setup::RingError;
+
+use io_uring::{IoUring, squeue, types};
+use op::{Operation, Step, Vector};
+use proto::{PageBuf, Payload, Span};
+use slab::Slab;
+use std::collections::VecDeque;
+use std::io;
+use std::os::fd::{BorrowedFd, OwnedFd};
+use std::time::{Duration, Instant};
+
+/// How long dropping a ring waits for operations in flight. Only those on a hung drive take that long.
+const TEARDOWN_TIMEOUT: Duration = Duration::from_secs(1);
+/// The `user_data` of cancellation requests, whose completions are ignored.
+const CANCEL: u64 = u64::MAX;
+
+/// Maximum number of iovec arrays kept for reuse.
+const SPARE_VECTORS_MAX: usize = 64;
+
+/// The result of [`Ring::send`].
+#[must_use]
+pub enum Sent {
+    /// The send completed or failed immediately, and the buffers are returned.
+    Finished(Result<(), Errno>, Outgoing),
+    /// The send is in flight and will complete with [`Outcome::Sent`].
+    InFlight,
+}
+
+struct Pending<T> {
+    fd: Fd,
+    tag: T,
+    /// The tags of the writes that were appended to this one.
+    appended: Vec<T>,
+    operation: Operation,
+}
+
+/// A completed operation.
+pub struct Completion<T> {
+    /// The tag that was passed when the operation was queued.
+    pub tag: T,
+    /// The result.
+    pub outcome: Outcome,
+}
+
+/// An io_uring instance whose operations carry tags of type `T`.
+pub struct Ring<T> {
+    uring: IoUring,
+    fds: fds::Fds,
+    /// Operations in flight. The slab key is the submission's `user_data`.
+    ops: Slab<Pending<T>>,
+    /// The key of the newest write, while it is not in the submission queue and can still grow.
+    open_write: Option<usize>,
+    done: VecDeque<Completion<T>>,
+    /// Spare iovec arrays.
+    vectors: Vec<Vector>,
+    /// Scratch list of `reap`, kept to avoid allocation.
+    completed: Vec<(u64, i32)>,
+    /// Set while the ring is being dropped, which disables retries.
+    dropping: bool,
+    /// Whether all-zero writes punch holes. See [`SPARSE_ZEROES`].
+    sparse: bool,
+    /// Number of `io_uring_enter` calls so far.
+    pub enter_calls: u64,
+}
+
+/// Environment variable that turns all-zero writes into hole punches, for tests only. A volume full of zeroes
+/// then allocates extents on a file drive without using disk space, so large volumes can be measured on small
+/// machines. The cost is a scan of every write.
+const SPARSE_ZEROES: &str = "BLOCKD_TEST_SPARSE_ZEROES";
+
+impl<T> Ring<T> {
+    /// Creates a ring for the calling thread.
+    ///
+    /// # Errors
+    /// Fails if io_uring is unavailable, forbidden or too old.
+    pub fn new() -> Result<Ring<T>, RingError> {
+        Ring::build(setup::build, setup::disabled_sysctl)
+    }
+
+    fn build(
+        build: impl FnOnce() -> io::Result<IoUring>,
+        disabled_sysctl: impl FnOnce() -> Option<u32>,
+    ) -> Result<Ring<T>, RingError> {
+        let uring = build().map_err(|e| setup::explain(e, disabled_sysctl()))?;
+        let fds = fds::Fds::new(&uring);
+        Ok(Ring {
+            uring,
+            fds,
+            ops: Slab::new(),
+            open_write: None,
+            done: VecDeque::new(),
+            vectors: Vec::new(),
+            completed: Vec::new(),
+            dropping: false,
+            sparse: std::env::var_os(SPARSE_ZEROES).is_some(),
+            enter_calls: 0,
+        })
+    }
+
+    /// Takes ownership of a descriptor and returns its handle.
+    pub fn add(&mut self, fd: OwnedFd) -> Fd {
+        self.fds.add(&self.uring, fd, true)
+    }
+
+    /// Like [`Ring::add`], for a file that must be released as soon as it is closed, or whose operations cannot be
+    /// cancelled. Before Linux 6.13, a registered file is released only after all older operations have ended.
+    pub fn add_unregistered(&mut self, fd: OwnedFd) -> Fd {
+        self.fds.add(&self.uring, fd, false)
+    }
+
+    /// Lends out a descriptor, for reading its options.
+    #[must_use]
+    pub fn descriptor(&self, fd: Fd) -> BorrowedFd<'_> {
+        self.fds.borrow(fd)
+    }
+
+    /// Makes kernel worker threads start all operations on `fd`, for a file that could otherwise block
+    /// [`Ring::submit_and_wait`].
+    pub fn offload(&mut self, fd: Fd) {
+        self.fds.offload(fd);
+    }
+
+    /// Closes a descriptor once its operations have ended. Socket operations are cancelled, and drive
+    /// operations may run to completion. Each still produces a completion.
+    pub fn close(&mut self, fd: Fd) {
+        self.push_open_write();
+        let raw = self.fds.raw(fd);
+        let target = self.fds.target_of(fd);
+        if self.fds.close(&self.uring, fd) {
+            return;
+        }
+        // Shutting down a socket ends its receives and sends. On other files the call fails harmlessly.
+        // SAFETY: the call takes no pointers, and `raw` is open because `fds` keeps it while operations are
+        // in flight.
+        unsafe { libc::shutdown(raw, libc::SHUT_RDWR) };
+        self.cancel(target);
+    }
+
+    /// Stops accepting on a listening socket at once, and closes this process's descriptor. Unlike
+    /// [`Ring::close`], it leaves the socket intact for systemd, which may hold it too.
+    pub fn close_listener(&mut self, fd: Fd) {
+        let target = self.fds.target_of(fd);
+        if !self.fds.close(&self.uring, fd) {
+            self.cancel(target);
+            self.enter_calls += 1;
+            // After a failure, the next iteration submits the cancellation.
+            let _ = self.uring.submit();
+        }
+    }
+
+    /// Gives up a connected socket without ending its connection, so that another ring can take it. Its operations in
+    /// flight are cancelled.
+    ///
+    /// # Errors
+    /// Fails if the descriptor cannot be duplicated. The ring then keeps it.
+    pub fn take(&mut self, fd: Fd) -> io::Result<OwnedFd> {
+        let duplicate = self.descriptor(fd).try_clone_to_owned()?;
+        self.close_listener(fd);
+        Ok(duplicate)
+    }
+
+    fn cancel(&mut self, target: fds::Target) {
+        let n = target.fd.0;
+        let builder = if target.flags.contains(squeue::Flags::FIXED_FILE) {
+            types::CancelBuilder::fd(types::Fixed(n.cast_unsigned()))
+        } else {
+            types::CancelBuilder::fd(types::Fd(n))
+        };
+        self.push(&io_uring::opcode::AsyncCancel2::new(builder.all()).build().user_data(CANCEL));
+    }
+
+    /// Queues a read of `blocks` blocks at byte `offset`.
+    ///
+    /// # Panics
+    /// Panics if `blocks` is 0.
+    pub fn read(&mut self, fd: Fd, offset: u64, blocks: usize, tag: T) {
+        assert!(blocks > 0, "a read must not be empty");
+        self.begin(fd, tag, Operation::Read { buf: PageBuf::for_overwrite(blocks), offset, done: 0 });
+    }
+
+    /// Queues a vectored write of `pieces` at byte `offset`. If it continues the previous write, the two may be
+    /// submitted as one, and then have the same result.
+    ///
+    /// # Panics
+    /// Panics if there are no bytes to write.
+    pub fn write(&mut self, fd: Fd, offset: u64, mut pieces: Vec<Payload>, tag: T) {
+        assert!(pieces.iter().any(|pending| !pending.is_empty()), "a write must not be empty");
+        if self.sparse && pieces.iter().all(|pending| pending.bytes().iter().all(|b| *b == 0)) {
+            let len = pieces.iter().map(|pending| pending.len() as u64).sum();
+            return self.begin(fd, tag, Operation::Punch { offset, len });
+        }
+        if let Some(open) = self.open_write.map(|key| &mut self.ops[key])
+            && open.fd == fd
+            && open.operation.append(offset, &mut pieces)
+        {
+            return open.appended.push(tag);
+        }
+        self.push_open_write();
+        let operation = Operation::write(pieces, self.vectors.pop().unwrap_or_default(), offset, 0);
+        self.fds.begin(fd);
+        self.open_write = Some(self.ops.insert(Pending { fd, tag, appended: Vec::new(), operation }));
+    }
+
+    /// Queues a write that is durable when it completes. The kernel uses FUA if the device has it, and otherwise adds
+    /// a flush.
+    pub fn write_durably(&mut self, fd: Fd, offset: u64, pieces: Vec<Payload>, tag: T) {
+        let vector = self.vectors.pop().unwrap_or_default();
+        self.begin(fd, tag, Operation::write(pieces, vector, offset, libc::RWF_DSYNC));
+    }
+
+    fn push_open_write(&mut self) {
+        if let Some(key) = self.open_write.take() {
+            self.push_pending(key);
+        }
+    }
+
+    /// Queues the submission for the remaining part of an operation.
+    fn push_pending(&mut self, key: usize) {
+        let pending = &mut self.ops[key];
+        let entry = pending.operation.entry(self.fds.target_of(pending.fd)).user_data(key as u64);
+        self.push(&entry);
+    }
+
+    /// Queues an `fdatasync`, which makes all previously completed writes durable.
+    pub fn flush(&mut self, fd: Fd, tag: T) {
+        self.begin(fd, tag, Operation::Flush);
+    }
+
+    /// Queues a receive of up to `buf.len()` bytes. The completion returns the buffer.
+    ///
+    /// # Panics
+    /// Panics if `buf` is empty.
+    pub fn recv(&mut self, fd: Fd, buf: Vec<u8>, tag: T) {
+        self.recv_at(fd, buf, 0, tag);
+    }
+
+    /// Like [`Ring::recv`], but keeps the first `at` bytes of the buffer.
+    ///
+    /// # Panics
+    /// Panics if that leaves no room.
+    pub fn recv_at(&mut self, fd: Fd, buf: Vec<u8>, at: usize, tag: T) {
+        assert!(at < buf.len(), "an empty receive would look like the end of the stream");
+        self.begin(fd, tag, Operation::Recv { buf, at });
+    }
+
+    /// Queues a receive into `range` of `buf`. It normally completes only when the range is full.
+    ///
+    /// # Panics
+    /// Panics if the range is empty or exceeds the buffer.
+    pub fn recv_pages(&mut self, fd: Fd, buf: PageBuf, range: std::ops::Range<usize>, tag: T) {
+        assert!(!range.is_empty(), "an empty receive would look like the end of the stream");
+        self.begin(fd, tag, Operation::RecvPages { buf, range });
+    }
+
+    /// Sends all of `out`. It first tries a non-blocking system call, because a completion for an immediate
+    /// send would cost an extra event loop iteration. Any remainder is queued as a regular operation.
+    ///
+    /// # Panics
+    /// Panics if `out` is empty.
+    pub fn send(&mut self, fd: Fd, out: Outgoing, tag: T) -> Sent {
+        assert!(!out.is_empty(), "a send must not be empty");
+        let vector = self.vectors.pop().unwrap_or_default();
+        let mut operation = Operation::send(out, vector);
+        let raw = self.fds.raw(fd);
+        let sent = operation.send_now(raw);
+        match sent {
+            None => {
+                self.begin(fd, tag, operation);
+                Sent::InFlight
+            }
+            Some(result) => {
+                let (out, vector) = operation.into_outgoing();
+                if self.vectors.len() < SPARE_VECTORS_MAX {
+                    self.vectors.push(vector);
+                }
+                Sent::Finished(result, out)
+            }
+        }
+    }
+
+    /// Queues an accept of one connection on a listening socket.
+    pub fn accept(&mut self, fd: Fd, tag: T) {
+        self.begin(fd, tag, Operation::Accept);
+    }
+
+    /// Queues a single wait for an eventfd, which may be non-blocking.
+    pub fn event(&mut self, fd: Fd, tag: T) {
+        self.begin(fd, tag, Operation::Event { value: vec![0; 8], polling: false });
+    }
+
+    /// Queues a command on the character device of a ublk device. Only the kernel can end it early.
+    pub fn ublk(&mut self, fd: Fd, command: UblkCommand, tag: T) {
+        self.begin(fd, tag, Operation::Ublk(command));
+    }
+
+    /// Returns whether the kernel may still access the memory of an operation, or hold a registered file for one.
+    fn must_wait(&self) -> bool {
+        self.ops.iter().any(|(_, pending)| !matches!(pending.operation, Operation::Ublk(_)))
+    }
+
+    /// Queues a single wait for the peer of a socket to disconnect, without reading from the socket.
+    pub fn hang_up(&mut self, fd: Fd, tag: T) {
+        self.begin(fd, tag, Operation::HangUp);
+    }
+
+    /// Returns the number of operations that have not completed.
+    #[must_use]
+    pub fn in_flight(&self) -> usize {
+        self.ops.len()
+    }
+
+    fn begin(&mut self, fd: Fd, tag: T, mut operation: Operation) {
+        let entry = operation.entry(self.fds.begin(fd));
+        let key = self.ops.insert(Pending { fd, tag, appended: Vec::new(), operation });
+        self.push(&entry.user_data(key as u64));
+    }
+
+    fn push(&mut self, entry: &squeue::Entry) {
+        for _ in 0..3 {
+            // SAFETY: all memory that the entry points to is owned by the operation with the same key in
+            // `ops` (see the `op` module), which is removed only when it completes. A cancellation points to
+            // no memory. `fds` keeps the descriptor open until no operation on it is in flight.
+            if unsafe { self.uring.submission().push(entry) }.is_ok() {
+                return;
+            }
+            self.enter_calls += 1;
+            // The submission queue is full, so submit it. After EBUSY or EINTR the next round retries.
+            let _ = self.uring.submit();
+            self.reap();
+        }
+        unreachable!("the submission queue has room after a submit");
+    }
+
+    /// Submits the queued operations and waits for a completion, for at most `wait`, or indefinitely if it is
+    /// `None`. It does not block if completions are already available.
+    ///
+    /// # Errors
+    /// Fails if `io_uring_enter` reports an error other than a timeout or a transient condition.
+    pub fn submit_and_wait(&mut self, wait: Option<Span>) -> io::Result<()> {
+        self.push_open_write();
+        let timeout = if self.done.is_empty() { wait } else { Some(Span(0)) };
+        self.enter_calls += 1;
+        let result = match timeout {
+            None => self.uring.submit_and_wait(1),
+            Some(span) => {
+                let time = types::Timespec::from(Duration::from_nanos(span.0));
+                self.uring.submitter().submit_with_args(1, &types::SubmitArgs::new().timespec(&time))
+            }
+        };
+        self.reap();
+        match result {
+            Ok(_) => Ok(()),
+            Err(e)
+                if matches!(
+                    e.raw_os_error(),
+                    Some(libc::ETIME | libc::EINTR | libc::EBUSY | libc::EAGAIN)
+                ) =>
+            {
+                Ok(())
+            }
+            Err(e) => Err(e),
+        }
+    }
+
+    /// Returns the number of available completions. Queueing an operation can increase it.
+    #[must_use]
+    pub fn ready(&self) -> usize {
+        self.done.len()
+    }
+
+    /// Returns the next available completion.
+    pub fn completion(&mut self) -> Option<Completion<T>> {
+        self.done.pop_front()
+    }
+
+    /// Drains the kernel's completion queue, and queues the remainder of interrupted or short operations.
+    fn reap(&mut self) {
+        let mut resubmit = Vec::new();
+        let mut completed = std::mem::take(&mut self.completed);
+        completed.extend(self.uring.completion().map(|c| (c.user_data(), c.result())));
+        {
+            let Ring { uring, fds, ops, done, vectors, .. } = self;
+            for (key, result) in completed.drain(..) {
+                if key == CANCEL {
+                    continue;
+                }
+                let key = usize::try_from(key).expect("user_data is a slab key");
+                let pending = ops.get_mut(key).expect("a completion belongs to an operation in flight");
+                let retry = !self.dropping && !fds.is_closing(pending.fd);
+                match pending.operation.completed(result, retry) {
+                    Step::Resubmit => resubmit.push(key),
+                    Step::Finished(outcome) => {
+                        let pending = ops.remove(key);
+                        fds.end(uring, pending.fd);
+                        if let Some(v) = pending.operation.into_vector()
+                            && vectors.len() < SPARE_VECTORS_MAX
+                        {
+                            vectors.push(v);
+                        }
+                        let written = if let Outcome::Written(result) = outcome { result } else { Ok(()) };
+                        done.push_back(Completion { tag: pending.tag, outcome });
+                        let appended = pending.appended.into_iter();
+                        done.extend(
+                            appended.map(|tag| Completion { tag, outcome: Outcome::Written(written) }),
+                        );
+                    }
+                }
+            }
+        }
+        self.completed = completed;
+        resubmit.into_iter().for_each(|key| self.push_pending(key));
+    }
+}
+
+impl<T> Drop for Ring<T> {
+    /// Cancels all operations and waits for them. The buffers of operations that do not end in time are
+    /// leaked, because the kernel may still access them.
+    fn drop(&mut self) {
+        self.dropping = true;
+        self.push_open_write();
+        self.push(
+            &io_uring::opcode::AsyncCancel2::new(types::CancelBuilder::any().all()).build().user_data(CANCEL),
+        );
+        let deadline = Instant::now() + TEARDOWN_TIMEOUT;
+        while self.must_wait() && Instant::now() < deadline {
+            if self.submit_and_wait(Some(Span::millis(100))).is_err() {
+                break;
+            }
+            self.done.clear();
+        }
+        if self.must_wait() {
+            // Unregistering or closing the files could wait for these operations too.
+            std::mem::forget((std::mem::take(&mut self.ops), std::mem::take(&mut self.fds)));
+            return;
+        }
+        // The kernel frees a ring asynchronously. Unregister the files now so that locks and sockets are
+        // released promptly.
+        let _ = self.uring.submitter().unregister_files();
+    }
+}
+
+#[cfg(test)]
+mod tests;

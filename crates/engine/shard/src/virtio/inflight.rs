@@ -1,0 +1,123 @@
+//! Records the requests in flight in memory that the hypervisor keeps, so that they survive a crash of the device.
+//!
+//! Requests complete out of order, so the used ring alone does not show which of them are unfinished. The layout is that
+//! of "Inflight I/O tracking" in QEMU's vhost-user specification, with batches of one request. A later version of
+//! blockd takes over the region during an upgrade, so the layout must not change.
+
+use crate::virtio::memory;
+use std::fs::File;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use vm_memory::{AtomicAccess, Bytes, MmapRegion, VolatileMemory};
+
+// Byte offsets in the header of a queue's part. All but the first field are 16 bits wide.
+const VERSION: usize = 8;
+const DESCRIPTOR_COUNT: usize = 10;
+const LAST_COMPLETED: usize = 12;
+const USED_INDEX: usize = 14;
+const HEADER_BYTES: usize = 16;
+// Byte offsets in the entry of a descriptor: an 8-bit flag, and a 64-bit sequence number.
+const IN_FLIGHT: usize = 0;
+const SEQUENCE: usize = 8;
+const ENTRY_BYTES: usize = 16;
+const QUEUE_ALIGNMENT: usize = 64;
+
+/// The shared region of one device.
+#[derive(Clone)]
+pub struct Inflight {
+    region: Arc<MmapRegion>,
+    queues: u16,
+    queue_size: u16,
+}
+
+fn queue_bytes(queue_size: u16) -> usize {
+    (HEADER_BYTES + usize::from(queue_size) * ENTRY_BYTES).next_multiple_of(QUEUE_ALIGNMENT)
+}
+
+impl Inflight {
+    /// Returns the size in bytes of the region for `queues` queues of `queue_size` descriptors. A new region is zeroed.
+    #[must_use]
+    pub fn bytes(queues: u16, queue_size: u16) -> u64 {
+        u64::from(queues) * queue_bytes(queue_size) as u64
+    }
+
+    /// Maps the region at byte `offset` of `file`.
+    ///
+    /// # Errors
+    /// Fails if the file is too small, or cannot be mapped.
+    pub fn map(file: File, offset: u64, queues: u16, queue_size: u16) -> io::Result<Inflight> {
+        let region = memory::map(file, offset, Inflight::bytes(queues, queue_size))?;
+        Ok(Inflight { region: Arc::new(region), queues, queue_size })
+    }
+
+    /// Returns the part for the queue `index`, unless that queue or its `size` is beyond the region.
+    pub(crate) fn tracker(&self, index: u16, size: u16) -> Option<Tracker> {
+        let start = usize::from(index) * queue_bytes(self.queue_size);
+        (index < self.queues && size <= self.queue_size).then(|| Tracker {
+            region: self.region.clone(),
+            start,
+            size,
+            sequence: 0,
+        })
+    }
+}
+
+/// The part of the region for one queue. Each head that is passed to it must be less than the queue's size.
+pub(crate) struct Tracker {
+    region: Arc<MmapRegion>,
+    start: usize,
+    size: u16,
+    sequence: u64,
+}
+
+fn entry(head: u16) -> usize {
+    HEADER_BYTES + usize::from(head) * ENTRY_BYTES
+}
+
+impl Tracker {
+    fn store<T: AtomicAccess>(&self, offset: usize, value: T) {
+        let stored = self.region.as_volatile_slice().store(value, self.start + offset, Ordering::Release);
+        stored.expect("the region covers the queue");
+    }
+
+    fn load<T: AtomicAccess>(&self, offset: usize) -> T {
+        let loaded = self.region.as_volatile_slice().load(self.start + offset, Ordering::Acquire);
+        loaded.expect("the region covers the queue")
+    }
+
+    /// Returns the heads that an earlier process left unfinished, oldest first. `used_index` is that of the ring.
+    pub fn recover(&mut self, used_index: u16) -> Vec<u16> {
+        let last: u16 = self.load(LAST_COMPLETED);
+        // The process died after it had published a request and before it had cleared the flag.
+        if self.load::<u16>(USED_INDEX) != used_index && last < self.size {
+            self.store(entry(last) + IN_FLIGHT, 0_u8);
+        }
+        self.store(USED_INDEX, used_index);
+        self.store(DESCRIPTOR_COUNT, self.size);
+        self.store(VERSION, 1_u16);
+        let heads = (0..self.size).filter(|head| self.load::<u8>(entry(*head) + IN_FLIGHT) != 0);
+        let mut unfinished =
+            Vec::from_iter(heads.map(|head| (self.load::<u64>(entry(head) + SEQUENCE), head)));
+        unfinished.sort_unstable();
+        self.sequence = unfinished.last().map_or(0, |(sequence, _)| *sequence);
+        unfinished.into_iter().map(|(_, head)| head).collect()
+    }
+
+    pub fn begin(&mut self, head: u16) {
+        self.sequence = self.sequence.wrapping_add(1);
+        self.store(entry(head) + SEQUENCE, self.sequence);
+        self.store(entry(head) + IN_FLIGHT, 1_u8);
+    }
+
+    /// Must be called before `head` is published in the used ring.
+    pub fn publishing(&self, head: u16) {
+        self.store(LAST_COMPLETED, head);
+    }
+
+    /// Must be called afterwards, with the new used index.
+    pub fn published(&self, head: u16, used_index: u16) {
+        self.store(entry(head) + IN_FLIGHT, 0_u8);
+        self.store(USED_INDEX, used_index);
+    }
+}

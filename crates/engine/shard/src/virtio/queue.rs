@@ -1,0 +1,206 @@
+//! One running virtqueue.
+
+use crate::virtio::chain::{self, Buffers, QUEUE_SIZE_MAX, Table};
+use crate::virtio::fault::Fault;
+use crate::virtio::inflight::Tracker;
+use crate::virtio::memory::Layout;
+use crate::virtio::request::Status;
+use crate::virtio::{Disk, Inflight, Memory, Request};
+use std::collections::VecDeque;
+use std::sync::atomic::Ordering;
+use virtio_queue::{QueueOwnedT, QueueT};
+use vm_memory::GuestAddress;
+use volume::{GuestError, GuestOp, GuestReply};
+
+/// The result of [`Queue::take`].
+#[derive(Debug)]
+pub enum Next {
+    /// The queue is empty, and the driver will send a notification with its next request.
+    Empty,
+    /// A request needed no I/O or was invalid, and has been completed.
+    Completed,
+    /// A request needs this operation.
+    Operation(Request, GuestOp),
+}
+
+/// A split virtqueue of a block device.
+pub struct Queue {
+    ring: virtio_queue::Queue,
+    tracker: Option<Tracker>,
+    /// The heads that an earlier process left unfinished, oldest first.
+    recovered: VecDeque<u16>,
+    in_flight: usize,
+    descriptors_read: u64,
+    /// Buffer lists that are kept to avoid allocation.
+    input: Buffers,
+    spare_outputs: Vec<Buffers>,
+}
+
+impl Queue {
+    /// Starts a queue at position `base` of the available ring. `inflight` holds the device's region and the index of
+    /// this queue. With it, the queue continues exactly where an earlier process stopped, and `base` is ignored.
+    ///
+    /// # Errors
+    /// Fails if the layout is invalid, is outside `memory` or does not fit into the inflight region.
+    pub fn start(
+        memory: &Memory,
+        disk: &Disk,
+        layout: Layout,
+        base: u16,
+        inflight: Option<(&Inflight, u16)>,
+    ) -> Result<Queue, Fault> {
+        let build = || {
+            let mut ring = virtio_queue::Queue::new(QUEUE_SIZE_MAX)?;
+            ring.try_set_size(layout.size)?;
+            ring.try_set_desc_table_address(GuestAddress(layout.descriptors))?;
+            ring.try_set_avail_ring_address(GuestAddress(layout.available))?;
+            ring.try_set_used_ring_address(GuestAddress(layout.used)).map(|()| ring)
+        };
+        let mut ring = build().map_err(|_| Fault::Layout)?;
+        ring.set_event_idx(disk.has_event_index());
+        ring.set_ready(true);
+        if !ring.is_valid(&memory.guest) {
+            return Err(Fault::Address);
+        }
+        let used = ring.used_idx(&memory.guest, Ordering::Acquire).map_err(ring_fault)?.0;
+        let tracker = inflight.map(|(region, index)| region.tracker(index, layout.size).ok_or(Fault::Layout));
+        let mut tracker = tracker.transpose()?;
+        let recovered = tracker.as_mut().map(|tracker| tracker.recover(used));
+        // Every request that was ever taken is either in the used ring or unfinished.
+        let taken =
+            |heads: &Vec<u16>| used.wrapping_add(u16::try_from(heads.len()).expect("at most the size"));
+        ring.set_next_avail(recovered.as_ref().map_or(base, taken));
+        ring.set_next_used(used);
+        Ok(Queue {
+            ring,
+            tracker,
+            recovered: recovered.unwrap_or_default().into(),
+            in_flight: 0,
+            descriptors_read: 0,
+            input: Buffers::default(),
+            spare_outputs: Vec::new(),
+        })
+    }
+
+    /// Takes the next request. Those that an earlier process left unfinished come first.
+    ///
+    /// # Errors
+    /// Fails if the driver has violated the format. Afterwards, only the requests in flight may be completed.
+    pub fn take(&mut self, memory: &Memory, disk: &Disk) -> Result<Next, Fault> {
+        let Some(head) = self.next_head(memory)? else { return Ok(Next::Empty) };
+        let mut output = self.spare_outputs.pop().unwrap_or_default();
+        let table = Table { address: self.ring.desc_table(), entries: self.ring.size().into() };
+        self.descriptors_read += chain::walk(memory, table, head, &mut self.input, &mut output)? as u64;
+        let status_address = output.pop_byte().ok_or(Fault::NoStatus)?;
+        let mut request = Request { head, output, status_address };
+        let capacity = request.output.len();
+        match request.decode(memory, disk, &mut self.input) {
+            Ok(op) => {
+                self.in_flight += 1;
+                Ok(Next::Operation(request, op))
+            }
+            Err(status) => self.publish(memory, request, capacity, status).map(|()| Next::Completed),
+        }
+    }
+
+    fn next_head(&mut self, memory: &Memory) -> Result<Option<u16>, Fault> {
+        if let Some(head) = self.recovered.pop_front() {
+            return Ok(Some(head));
+        }
+        let pop = |ring: &mut virtio_queue::Queue| {
+            Ok(ring.iter(&memory.guest).map_err(ring_fault)?.next().map(|chain| chain.head_index()))
+        };
+        let mut head = pop(&mut self.ring)?;
+        if head.is_none() {
+            // The driver may have added a request before it saw that a notification is wanted.
+            self.ring.enable_notification(&memory.guest).map_err(ring_fault)?;
+            self.log_used_ring(memory);
+            head = pop(&mut self.ring)?;
+        }
+        match (head, &mut self.tracker) {
+            (Some(head), _) if head >= self.ring.size() => return Err(Fault::DescriptorIndex),
+            (Some(head), Some(tracker)) => tracker.begin(head),
+            _ => {}
+        }
+        Ok(head)
+    }
+
+    /// Writes the result of a request that [`Queue::take`] has returned, and hands it back to the driver.
+    ///
+    /// # Errors
+    /// Fails if the status byte or the used ring is outside `memory`.
+    pub fn complete(
+        &mut self,
+        memory: &Memory,
+        mut request: Request,
+        result: Result<GuestReply, GuestError>,
+    ) -> Result<(), Fault> {
+        self.in_flight -= 1;
+        let capacity = request.output.len();
+        let succeeded = match result {
+            Ok(GuestReply::Read(pieces)) => request.deliver(memory, &pieces).is_ok(),
+            result => result.is_ok(),
+        };
+        self.publish(memory, request, capacity, if succeeded { Status::Ok } else { Status::IoError })
+    }
+
+    /// Completes a request whose writable buffers initially held `capacity` bytes besides the status.
+    fn publish(
+        &mut self,
+        memory: &Memory,
+        request: Request,
+        capacity: usize,
+        status: Status,
+    ) -> Result<(), Fault> {
+        let Request { head, output, status_address } = request;
+        let written = u32::try_from(capacity - output.len() + 1).unwrap_or(u32::MAX);
+        self.spare_outputs.push(output);
+        memory.write(status_address, &[status as u8])?;
+        self.tracker.iter().for_each(|tracker| tracker.publishing(head));
+        self.ring.add_used(&memory.guest, head, written).map_err(ring_fault)?;
+        self.tracker.iter().for_each(|tracker| tracker.published(head, self.ring.next_used()));
+        self.log_used_ring(memory);
+        Ok(())
+    }
+
+    fn log_used_ring(&self, memory: &Memory) {
+        // Two 16-bit fields, the entries, and the 16-bit event index.
+        memory.mark_dirty(self.ring.used_ring(), 4 + 8 * u64::from(self.ring.size()) + 2);
+    }
+
+    /// Returns whether the driver wants an interrupt for the requests that were completed since the last call.
+    pub fn needs_interrupt(&mut self, memory: &Memory) -> bool {
+        self.ring.needs_notification(&memory.guest).unwrap_or(false)
+    }
+
+    /// Returns whether [`Queue::take`] would return a request of an earlier process.
+    #[must_use]
+    pub fn is_recovering(&self) -> bool {
+        !self.recovered.is_empty()
+    }
+
+    /// Returns the number of requests that wait for [`Queue::complete`].
+    #[must_use]
+    pub fn in_flight(&self) -> usize {
+        self.in_flight
+    }
+
+    /// Returns the position in the available ring at which a successor must start.
+    #[must_use]
+    pub fn base(&self) -> u16 {
+        self.ring.next_avail()
+    }
+
+    /// Returns the number of descriptors that the queue has read so far, as a measure of CPU time.
+    #[must_use]
+    pub fn descriptors_read(&self) -> u64 {
+        self.descriptors_read
+    }
+}
+
+fn ring_fault(error: virtio_queue::Error) -> Fault {
+    match error {
+        virtio_queue::Error::InvalidAvailRingIndex => Fault::AvailableIndex,
+        _ => Fault::Address,
+    }
+}

@@ -1,0 +1,152 @@
+//! Decodes a virtio-blk request, and writes its result.
+
+use crate::virtio::chain::Buffers;
+use crate::virtio::disk::ZERO_SECTORS_MAX;
+use crate::virtio::fault::Fault;
+use crate::virtio::{Disk, Memory, SERIAL_MAX};
+use proto::PageBuf;
+use proto::limits::{BLOCK, EXTENT, REQUEST_MAX, SECTOR};
+use virtio_bindings::virtio_blk::{
+    VIRTIO_BLK_T_DISCARD, VIRTIO_BLK_T_FLUSH, VIRTIO_BLK_T_GET_ID, VIRTIO_BLK_T_IN, VIRTIO_BLK_T_OUT,
+    VIRTIO_BLK_T_WRITE_ZEROES, VIRTIO_BLK_WRITE_ZEROES_FLAG_UNMAP,
+};
+use volume::{GuestData, GuestOp, ReadPiece};
+
+/// The values of the status byte.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Status {
+    Ok = 0,
+    IoError = 1,
+    Unsupported = 2,
+}
+
+impl From<Fault> for Status {
+    fn from(_: Fault) -> Status {
+        Status::IoError
+    }
+}
+
+/// A request that was taken from a queue. It must be passed to [`Queue::complete`](crate::virtio::Queue::complete).
+#[derive(Debug)]
+pub struct Request {
+    /// The index of the first descriptor.
+    pub(crate) head: u16,
+    /// The writable buffers, without the status byte.
+    pub(crate) output: Buffers,
+    pub(crate) status_address: u64,
+}
+
+impl Request {
+    /// Decodes the request from its readable buffers. `Err` holds the status of a request that is already finished.
+    pub(crate) fn decode(
+        &mut self,
+        memory: &Memory,
+        disk: &Disk,
+        input: &mut Buffers,
+    ) -> Result<GuestOp, Status> {
+        let kind = u32::from_le_bytes(read(memory, input)?);
+        let _priority: [u8; 4] = read(memory, input)?;
+        let sector = u64::from_le_bytes(read(memory, input)?);
+        match kind {
+            VIRTIO_BLK_T_IN => {
+                let (offset, len) = data_range(disk, sector, self.output.len())?;
+                Ok(GuestOp::Read { offset, len })
+            }
+            VIRTIO_BLK_T_OUT | VIRTIO_BLK_T_DISCARD | VIRTIO_BLK_T_WRITE_ZEROES if disk.read_only => {
+                Err(Status::IoError)
+            }
+            VIRTIO_BLK_T_OUT => {
+                let (offset, len) = data_range(disk, sector, input.len())?;
+                let data = write_data(offset, len, |bytes| input.read(memory, bytes))?;
+                Ok(GuestOp::Write { offset, len, data, fua: disk.is_write_through() })
+            }
+            VIRTIO_BLK_T_DISCARD | VIRTIO_BLK_T_WRITE_ZEROES => decode_zeroing(memory, disk, kind, input),
+            VIRTIO_BLK_T_FLUSH if disk.read_only => Err(Status::Ok),
+            VIRTIO_BLK_T_FLUSH => Ok(GuestOp::Flush),
+            VIRTIO_BLK_T_GET_ID => {
+                let mut id = [0; SERIAL_MAX];
+                id.iter_mut().zip(disk.serial.bytes()).for_each(|(to, from)| *to = from);
+                self.output.write(memory, &id[..SERIAL_MAX.min(self.output.len())])?;
+                Err(Status::Ok)
+            }
+            _ => Err(Status::Unsupported),
+        }
+    }
+
+    /// Copies the result of a read to the guest.
+    pub(crate) fn deliver(&mut self, memory: &Memory, pieces: &[ReadPiece]) -> Result<(), Fault> {
+        read_slices(pieces).try_for_each(|bytes| self.output.write(memory, bytes))
+    }
+}
+
+/// Returns the data of a write of `len` bytes at byte `offset`. `fill` must overwrite the whole slice that it is given.
+///
+/// # Errors
+/// Returns the error of `fill`.
+pub fn write_data<E>(
+    offset: u64,
+    len: u32,
+    fill: impl FnOnce(&mut [u8]) -> Result<(), E>,
+) -> Result<GuestData, E> {
+    let start = usize::try_from(offset % BLOCK as u64).expect("less than a block");
+    let end = start + len as usize;
+    let mut buffer = PageBuf::for_overwrite(end.div_ceil(BLOCK));
+    let bytes = buffer.bytes_mut();
+    // A pooled buffer holds the data of other guests.
+    bytes[..start].fill(0);
+    bytes[end..].fill(0);
+    fill(&mut bytes[start..end])?;
+    Ok(GuestData { payload: buffer.freeze() })
+}
+
+/// Returns the result of a read as consecutive slices.
+pub fn read_slices(pieces: &[ReadPiece]) -> impl Iterator<Item = &[u8]> {
+    static ZEROES: [u8; EXTENT] = [0; EXTENT];
+    pieces.iter().flat_map(|piece| {
+        let (source, len): (&[u8], usize) = match piece {
+            ReadPiece::Zero { bytes } => (&ZEROES, *bytes as usize),
+            ReadPiece::Data { payload, skip, len } => (&payload.bytes()[*skip as usize..], *len as usize),
+        };
+        // Data takes one step, and zeroes repeat their source.
+        (0..len).step_by(source.len().max(1)).map(move |done| &source[..source.len().min(len - done)])
+    })
+}
+
+fn read<const N: usize>(memory: &Memory, input: &mut Buffers) -> Result<[u8; N], Fault> {
+    let mut bytes = [0; N];
+    input.read(memory, &mut bytes).map(|()| bytes)
+}
+
+/// Returns the byte offset of `sector`, if `len` bytes from there are a valid range that is not empty.
+fn offset_of(disk: &Disk, sector: u64, len: u64) -> Result<u64, Status> {
+    let offset = sector.checked_mul(SECTOR as u64).ok_or(Status::IoError)?;
+    if !len.is_multiple_of(SECTOR as u64) || offset.checked_add(len).is_none_or(|end| end > disk.size) {
+        return Err(Status::IoError);
+    }
+    if len == 0 { Err(Status::Ok) } else { Ok(offset) }
+}
+
+fn data_range(disk: &Disk, sector: u64, len: usize) -> Result<(u64, u32), Status> {
+    let len = u32::try_from(len).ok().filter(|len| *len <= REQUEST_MAX).ok_or(Status::IoError)?;
+    Ok((offset_of(disk, sector, len.into())?, len))
+}
+
+/// Decodes the one `struct virtio_blk_discard_write_zeroes` that the device accepts per request.
+fn decode_zeroing(memory: &Memory, disk: &Disk, kind: u32, input: &mut Buffers) -> Result<GuestOp, Status> {
+    let sector = u64::from_le_bytes(read(memory, input)?);
+    let sectors = u32::from_le_bytes(read(memory, input)?);
+    let flags = u32::from_le_bytes(read(memory, input)?);
+    let known_flags = if kind == VIRTIO_BLK_T_DISCARD { 0 } else { VIRTIO_BLK_WRITE_ZEROES_FLAG_UNMAP };
+    if input.len() > 0 || flags & !known_flags != 0 {
+        return Err(Status::Unsupported);
+    }
+    if sectors > ZERO_SECTORS_MAX {
+        return Err(Status::IoError);
+    }
+    let (len, fua) = (u64::from(sectors) * SECTOR as u64, disk.is_write_through());
+    let offset = offset_of(disk, sector, len)?;
+    Ok(match kind {
+        VIRTIO_BLK_T_DISCARD => GuestOp::Discard { offset, len, fua },
+        _ => GuestOp::WriteZeroes { offset, len, fua, no_hole: flags == 0 },
+    })
+}

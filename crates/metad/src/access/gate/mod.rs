@@ -1,0 +1,268 @@
+//! Decides whether a request may reach its service, and makes its caller known to the handler.
+//!
+//! The decision depends only on the client's certificate or token and on the request's path, and is made before the
+//! body is read. [`schema::calls`] has the rules. The leader's service checks the objects that a request names.
+
+pub(crate) mod admission;
+
+use super::refuse;
+use super::roster::{Roster, Standing};
+use crate::audit::recorder::Recorder;
+use crate::driver::Driver;
+use crate::rpc::convert::refused;
+use api::pki::{Certificate, Subject};
+use axum::extract::Request;
+use axum::response::Response;
+use leader::{AdminRequest, Caller};
+use meta::access::AccessRefusal;
+use proto::{ErrorCode, NodeId};
+use schema::calls;
+use std::net::IpAddr;
+use std::sync::{Arc, OnceLock};
+use tenancy::roles::Principal;
+use tonic::Status;
+use tower::ServiceExt;
+
+/// The header in which a metad that forwards a request names the local account that sent it.
+pub const CALLER_HEADER: &str = "blockd-caller";
+/// The path of the call that every metad answers by itself.
+pub const METAD_PATH: &str = "/blockd.v1.ClusterService/Metad";
+
+/// The start of an account that stands for an API token. The token's name follows.
+pub const TOKEN_PREFIX: &str = "token/";
+
+/// A client that has presented a certificate of the cluster.
+#[derive(Debug)]
+pub struct Peer {
+    pub subject: Subject,
+    pub key: u128,
+    pub certificate: Certificate,
+}
+
+/// The connection info of a TCP client.
+#[derive(Clone, Default)]
+pub struct PeerInfo {
+    /// `None` if the client is anonymous.
+    pub peer: Option<Arc<Peer>>,
+    pub address: Option<IpAddr>,
+}
+
+/// The origin of the request that the current task handles.
+#[derive(Clone)]
+struct Origin {
+    caller: Caller,
+    peer: Option<Arc<Peer>>,
+    /// The digest of the API token for which the request is made.
+    token: Option<[u8; 32]>,
+    /// The first objects that the handler has passed to the leader, for the record of a denial.
+    object: Arc<OnceLock<String>>,
+}
+
+tokio::task_local! {
+    static ORIGIN: Origin;
+}
+
+impl Origin {
+    /// Returns an anonymous origin.
+    fn new(request: &Request, address: String) -> Origin {
+        let (caller, action) = (tenancy::audit::ANONYMOUS.into(), calls::name(request.uri().path()).into());
+        let entry = tenancy::audit::Entry { caller, address, action, ..Default::default() };
+        Origin {
+            caller: Caller { principal: Principal::Anonymous, entry },
+            peer: None,
+            token: None,
+            object: Arc::default(),
+        }
+    }
+
+    /// Makes `account` on `host` the caller. An account that stands for a token has only the token's rights.
+    fn act_for(&mut self, account: &str, host: &str, roster: &Roster) -> Result<(), Status> {
+        self.caller.entry.caller = format!("{account}@{host}");
+        if let Some(name) = account.strip_prefix(TOKEN_PREFIX) {
+            let token = roster.web.tokens.get(name).filter(|token| token.is_current(platform::wall_ms()));
+            let token = token.ok_or_else(invalid_token)?;
+            self.token = Some(token.hash);
+            self.caller.principal = Principal::Holder(token.rights.clone());
+        }
+        Ok(())
+    }
+
+    /// Fails unless the schema allows the call.
+    fn authorize(&self) -> Result<(), Status> {
+        let Caller { principal, entry: tenancy::audit::Entry { caller, action, .. } } = &self.caller;
+        match principal {
+            _ if calls::allow(principal, action) => Ok(()),
+            Principal::Anonymous => Err(anonymous()),
+            // This is also what a client of a later release expects from a call that is too new.
+            _ if !calls::all().contains_key(action) => {
+                Err(Status::unimplemented(format!("unknown call {action:.80}")))
+            }
+            Principal::Holder(rights) => {
+                Err(refused(&AccessRefusal::forbidden(caller, rights, &format!("call {action}")).into()))
+            }
+            _ => Err(forbidden(caller, &format!("call {action}"))),
+        }
+    }
+
+    /// Passes the request on to `routes` if it was `admitted`. Records a denial by the gate or by the handler.
+    async fn serve(
+        self,
+        admitted: Result<(), Status>,
+        recorder: Option<&Recorder>,
+        routes: &axum::Router,
+        request: Request,
+    ) -> Response {
+        let Ok(response) = match admitted {
+            Ok(()) => ORIGIN.scope(self.clone(), routes.clone().oneshot(request)).await,
+            Err(status) => Ok(status.into_http()),
+        };
+        let (result, detail) = match Status::from_header_map(response.headers()) {
+            Some(status) if is_denial(&status) => (tenancy::audit::DENIED.into(), status.message().into()),
+            // These calls change nothing, but return keys.
+            None if matches!(&*self.caller.entry.action, "Backup" | "ExportKeys") => {
+                (tenancy::audit::OK.into(), String::new())
+            }
+            _ => return response,
+        };
+        if let Some(recorder) = recorder {
+            let object = self.object.get().cloned().unwrap_or_default();
+            recorder.record(tenancy::audit::Entry { object, detail, result, ..self.caller.entry });
+        }
+        response
+    }
+}
+
+/// Returns whether a call has failed because of the caller's join token, certificate or role.
+fn is_denial(status: &Status) -> bool {
+    status.code() == tonic::Code::Unimplemented
+        || api::error::detail(status).is_some_and(|detail| {
+            matches!(
+                detail.error_code(),
+                ErrorCode::INVALID_JOIN_TOKEN
+                    | ErrorCode::CERTIFICATE_REQUIRED
+                    | ErrorCode::FORBIDDEN
+                    | ErrorCode::CERTIFICATE_REVOKED
+            )
+        })
+}
+
+/// Returns the caller of the current request, which makes `request` of the leader.
+pub fn caller_of(request: &AdminRequest) -> Option<Caller> {
+    let Origin { mut caller, object, .. } = ORIGIN.try_with(Origin::clone).ok()?;
+    (caller.entry.object, caller.entry.detail) = (request.audit_object(), request.audit_detail());
+    object.get_or_init(|| caller.entry.object.clone());
+    Some(caller)
+}
+
+/// Returns the caller of the current request.
+pub fn caller() -> Option<Caller> {
+    ORIGIN.try_with(|origin| origin.caller.clone()).ok()
+}
+
+/// Returns the rights of the current request's caller.
+pub fn principal() -> Principal {
+    caller().map_or(Principal::Anonymous, |caller| caller.principal)
+}
+
+/// Runs `task` in the background on behalf of the current request's caller.
+pub fn spawn(task: impl Future<Output = ()> + Send + 'static) {
+    tokio::spawn(ORIGIN.scope(ORIGIN.with(Origin::clone), task));
+}
+
+/// Returns a router that handles each request as another call by the current request's caller. It checks the caller's
+/// credential and role anew each time, and ignores the headers that name a caller.
+pub fn for_current_caller(driver: Driver, routes: axum::Router) -> axum::Router {
+    let outer = ORIGIN.with(Origin::clone);
+    axum::Router::new().fallback(move |request: Request| async move {
+        let mut origin = Origin { object: Arc::default(), ..outer };
+        origin.caller.entry.action = calls::name(request.uri().path()).into();
+        let is_current = ORIGIN.sync_scope(origin.clone(), || check_again(&driver.roster()));
+        let admitted = is_current.and_then(|()| origin.authorize());
+        origin.serve(admitted, Some(&driver.recorder), &routes, request).await
+    })
+}
+
+/// Fails if the caller's certificate or token has been revoked, replaced or has expired since its request arrived.
+pub fn check_again(roster: &Roster) -> Result<(), Status> {
+    let Origin { peer, token, caller, .. } = ORIGIN.with(Origin::clone);
+    if let Some(peer) = peer {
+        let has_lapsed = matches!(peer.subject, Subject::User(_))
+            && (peer.certificate.expires() < std::time::SystemTime::now()
+                || principal_of(&peer.subject, roster).as_ref() != Some(&caller.principal));
+        if has_lapsed || !matches!(roster.standing(&peer.subject, peer.key), Standing::Good) {
+            return Err(revoked(&peer.subject, roster));
+        }
+    }
+    let Some(hash) = token else { return Ok(()) };
+    match roster.web.valid_token(&hash, platform::wall_ms()) {
+        Some((_, token)) if Principal::Holder(token.rights.clone()) == caller.principal => Ok(()),
+        _ => Err(invalid_token()),
+    }
+}
+
+fn invalid_token() -> Status {
+    let text = ["the token is not valid", "it is unknown, revoked or expired", "blockctl token list"];
+    refuse(ErrorCode::CERTIFICATE_REVOKED, text)
+}
+
+/// Returns the TLS client of the current request.
+pub fn peer() -> Result<Arc<Peer>, Status> {
+    ORIGIN.try_with(|origin| origin.peer.clone()).ok().flatten().ok_or_else(anonymous)
+}
+
+/// Returns the node that has sent the current request.
+pub fn node() -> Result<NodeId, Status> {
+    let peer = peer()?;
+    if let Subject::Node(node) = peer.subject {
+        Ok(node)
+    } else {
+        Err(forbidden(&peer.subject, "act as a node"))
+    }
+}
+
+fn anonymous() -> Status {
+    let fix = "run blockctl on a host of the cluster, or use the files of `blockctl user create`";
+    refuse(
+        ErrorCode::CERTIFICATE_REQUIRED,
+        ["a client certificate is required", "the client has presented none", fix],
+    )
+}
+
+/// Builds the refusal for a client whose kind of certificate does not permit `action`.
+pub fn forbidden(subject: &impl std::fmt::Display, action: &str) -> Status {
+    let fix = "to administer the cluster, use the certificate of a user with the role admin";
+    refuse(
+        ErrorCode::FORBIDDEN,
+        [&format!("{subject} may not {action}"), "its certificate does not permit this", fix],
+    )
+}
+
+fn revoked(subject: &Subject, roster: &Roster) -> Status {
+    let message = format!("the certificate of {subject} has been revoked");
+    let text = match subject {
+        Subject::Node(id) if roster.nodes.contains_key(id) => [
+            &format!("this host is not node {} any more", roster.nodes[id].0),
+            "the node was revoked or readmitted, so another host may have taken its place",
+            "stop this blockd, or empty its state_dir and join again",
+        ],
+        Subject::Node(_) => {
+            [&message, "the node was removed from the cluster", "run blockctl node reset and join again"]
+        }
+        Subject::Metad(_) => {
+            [&message, "the metad was removed from the cluster", "run blockctl node reset and join again"]
+        }
+        Subject::User(_) => {
+            [&message, "the user was deleted or has a newer certificate", "blockctl user create --replace"]
+        }
+    };
+    refuse(ErrorCode::CERTIFICATE_REVOKED, text)
+}
+
+/// Returns the rights of a certificate's holder. The caller must also check its standing.
+fn principal_of(subject: &Subject, roster: &Roster) -> Option<Principal> {
+    Some(match subject {
+        Subject::Node(_) => Principal::Node,
+        Subject::Metad(_) => Principal::Metad,
+        Subject::User(name) => Principal::Holder(roster.access.users().get(name)?.role.rights()),
+    })
+}

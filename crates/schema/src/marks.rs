@@ -1,0 +1,147 @@
+//! The stored form of [`Marks`].
+//!
+//! Release 0.1.0 keeps marks in the map of an object's labels, and a released encoding never changes. So rows and
+//! cold copies still hold one map, which is separated here. A user can neither see nor change a mark as a label.
+
+use crate::v1::{self, Marks, Purpose};
+use std::collections::BTreeMap;
+
+/// The stored key of [`Marks::policy`](field@Marks::policy).
+pub const POLICY: &str = "blockd.backup-policy";
+/// The stored key of [`Marks::purpose`](field@Marks::purpose).
+pub const PURPOSE: &str = "blockd.held";
+const REPOSITORY: &str = "blockd.backup-for";
+const RECALLED: &str = "blockd.backup-recalled";
+const JOB: &str = "blockd.task";
+const BACKUP_PREFIX: &str = "blockd.backup.";
+
+type Stored = BTreeMap<String, String>;
+
+/// Returns whether a key of a stored map belongs to a mark.
+#[must_use]
+pub fn is_mark(key: &str) -> bool {
+    [POLICY, PURPOSE, REPOSITORY, RECALLED, JOB].contains(&key) || key.starts_with(BACKUP_PREFIX)
+}
+
+/// Returns the labels in a stored map.
+#[must_use]
+pub fn labels(stored: &Stored) -> Stored {
+    stored.clone().into_iter().filter(|(key, _)| !is_mark(key)).collect()
+}
+
+/// Returns the marks in a stored map, if it has any.
+#[must_use]
+pub fn decode(stored: &Stored) -> Option<Marks> {
+    let backup = |(key, id): (&String, &String)| Some((key.strip_prefix(BACKUP_PREFIX)?.into(), id.clone()));
+    let purpose = stored.get(PURPOSE).map(|word| word.parse().unwrap_or(Purpose::Recall));
+    stored.keys().any(|key| is_mark(key)).then(|| Marks {
+        policy: stored.get(POLICY).cloned(),
+        repository: stored.get(REPOSITORY).cloned(),
+        purpose: purpose.unwrap_or_default().into(),
+        recalled: stored.contains_key(RECALLED),
+        backups: stored.iter().filter_map(backup).collect(),
+        job: stored.get(JOB).cloned(),
+    })
+}
+
+/// Returns the stored map for these labels and marks.
+#[must_use]
+pub fn encode(mut labels: Stored, marks: Option<&Marks>) -> Stored {
+    let Some(marks) = marks else { return labels };
+    let single = [
+        (POLICY, marks.policy.clone()),
+        (REPOSITORY, marks.repository.clone()),
+        (PURPOSE, (marks.purpose != 0).then(|| marks.purpose().to_string())),
+        (RECALLED, marks.recalled.then(String::new)),
+        (JOB, marks.job.clone()),
+    ];
+    labels.extend(single.into_iter().filter_map(|(key, value)| Some((key.into(), value?))));
+    labels.extend(marks.backups.iter().map(|(name, id)| (format!("{BACKUP_PREFIX}{name}"), id.clone())));
+    labels
+}
+
+impl Marks {
+    /// Returns the mark of a snapshot of a held volume.
+    #[must_use]
+    pub fn for_purpose(purpose: Purpose) -> Marks {
+        Marks { purpose: purpose.into(), ..Marks::default() }
+    }
+
+    /// Returns the mark of a snapshot that has the contents of the backup `id`.
+    #[must_use]
+    pub fn equal_to(repository: &str, id: &str) -> Marks {
+        Marks { backups: [(repository.into(), id.into())].into(), ..Marks::default() }
+    }
+}
+
+impl v1::Snapshot {
+    /// Returns the snapshot's marks, which may be empty.
+    #[must_use]
+    pub fn marks(&self) -> Marks {
+        self.marks.clone().unwrap_or_default()
+    }
+}
+
+impl v1::VolumeSummary {
+    /// Returns the job to which the volume belongs although it is not on hold.
+    #[must_use]
+    pub fn creator(&self) -> Option<&str> {
+        self.marks.as_ref()?.job.as_deref()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::compat::{received, to_send};
+    use crate::reflect::descriptor;
+    use prost::Name;
+
+    fn sent<M: Name + Default>(message: &M) -> M {
+        M::decode(&*to_send(&descriptor::<M>(), &message.encode_to_vec()).unwrap()).unwrap()
+    }
+
+    fn arrived<M: Name + Default>(message: &M) -> M {
+        M::decode(&*received(&descriptor::<M>(), &message.encode_to_vec()).unwrap()).unwrap()
+    }
+
+    fn stored() -> Stored {
+        let pairs = "app=db blockd.backup-policy= blockd.backup-for=r blockd.held=standby blockd.backup-recalled= \
+                     blockd.backup.r=b1 blockd.task=t1";
+        pairs
+            .split(' ')
+            .filter_map(|pair| pair.split_once('='))
+            .map(|(key, value)| (key.into(), value.into()))
+            .collect()
+    }
+
+    #[test]
+    fn both_releases_read_each_others_snapshots() {
+        let new = arrived(&v1::Snapshot { labels: stored(), ..Default::default() });
+        assert_eq!(Vec::from_iter(new.labels.keys()), ["app"]);
+        let expected = Marks {
+            policy: Some(String::new()),
+            repository: Some("r".into()),
+            purpose: Purpose::Standby.into(),
+            recalled: true,
+            job: Some("t1".into()),
+            ..Marks::equal_to("r", "b1")
+        };
+        assert_eq!(new.marks(), expected);
+        assert_eq!(sent(&new).labels, stored());
+        assert_eq!(arrived(&sent(&new)), new);
+        assert_eq!(arrived(&sent(&v1::Snapshot::default())).marks, None);
+    }
+
+    #[test]
+    fn only_the_labels_of_the_previous_release_become_marks() {
+        let request =
+            v1::LabelSnapshotRequest { set: stored(), remove: vec![PURPOSE.into()], ..Default::default() };
+        let from_old = arrived(&request);
+        assert_eq!((&from_old.set, &from_old.marks), (&labels(&stored()), &decode(&stored())));
+        assert!(from_old.remove.is_empty() && from_old.unmark.is_some());
+        assert_eq!((sent(&from_old).set, sent(&from_old).remove), (stored(), request.remove.clone()));
+        assert_eq!(arrived(&sent(&from_old)), from_old);
+        assert_eq!(arrived(&sent(&request)), request);
+    }
+}

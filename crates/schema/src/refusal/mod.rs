@@ -1,0 +1,681 @@
+//! The errors that administrative requests can return.
+//!
+//! Each refusal has a stable [`ErrorCode`], and three lines of text: a message, a
+//! cause and a remedy. The message is a sentence that names the object. The cause and the remedy follow a label,
+//! so they start in lowercase. A remedy is a complete `blockctl` command where possible.
+//! `docs/reference/errors.md` lists the codes.
+
+mod keys;
+mod pools;
+mod provisioning;
+mod records;
+
+pub use keys::KeyRefusal;
+pub use pools::PoolRefusal;
+pub use provisioning::ProvisioningRefusal;
+pub use records::RecordRefusal;
+
+use proto::compat::{Build, FeatureLevel};
+use proto::error::{ErrorCode, Failure};
+use proto::names::NameError;
+use proto::text::{abbreviate, count as counted, format_date, format_size};
+use proto::{BranchId, ChunkIndex, ClusterId, DriveId, Epoch, NodeId, VolumeId};
+use serde::{Deserialize, Serialize};
+use tenancy::access::AccessRefusal;
+use tenancy::catalog::CatalogRefusal;
+
+/// The kind of object that a refusal is about.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
+pub enum ObjectKind {
+    /// A volume that is not in the trash.
+    Volume,
+    /// A machine that runs blockd.
+    Node,
+    /// A drive of a node.
+    Drive,
+    /// A snapshot of a volume.
+    Snapshot,
+    /// A background job.
+    Job,
+    /// A volume in the trash.
+    Trashed,
+    /// A snapshot policy.
+    Policy,
+    /// A branch that was found on drives after a metadata restore.
+    Found,
+}
+impl ObjectKind {
+    /// Returns the term used in messages.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            ObjectKind::Volume => "volume",
+            ObjectKind::Node => "node",
+            ObjectKind::Drive => "drive",
+            ObjectKind::Snapshot => "snapshot",
+            ObjectKind::Job => "job",
+            ObjectKind::Trashed => "deleted volume",
+            ObjectKind::Policy => "policy",
+            ObjectKind::Found => "found volume",
+        }
+    }
+}
+
+proto::refusals! {
+    /// The reason why an administrative request was refused.
+    ///
+    /// `name` is the name of the object concerned, and sizes are in bytes. Refusals are stored in the response
+    /// cache by position, so new variants go at the end.
+    pub enum AdminRefusal {
+        // The cluster.
+        /// The cluster has not been initialized.
+        NoCluster => NO_CLUSTER {
+            message: "The cluster is not initialized",
+            cause: "a cluster must exist before nodes, drives or volumes are added",
+            fix: "blockctl cluster init",
+        }
+        /// The cluster is already initialized.
+        ClusterExists { name: String } => CLUSTER_EXISTS {
+            message: format!("Cluster {name} already exists"),
+            cause: "a cluster can be initialized only once",
+            fix: "blockctl cluster status",
+        }
+        /// The join token is unknown, has expired or was used by another daemon.
+        BadToken => INVALID_JOIN_TOKEN {
+            message: "Invalid join token",
+            cause: "the token has expired or has already been used",
+            fix: "create another on a host of the cluster: blockctl cluster token",
+        }
+        /// No setting has this key. `known` lists the valid keys.
+        UnknownSetting { key: String, known: Vec<String> } => UNKNOWN_SETTING {
+            message: format!("Unknown setting \"{key}\""),
+            cause: format!("valid settings are {}", known.join(", ")),
+            fix: "blockctl cluster config get",
+        }
+        /// The value is malformed, or outside `low..=high`.
+        BadSetting { key: String, value: String, low: String, high: String } => INVALID_SETTING {
+            message: format!("Invalid value \"{value}\" for {key}"),
+            cause: format!("the value must be between {low} and {high}"),
+            fix: format!("blockctl cluster config set {key}={}", shell_word(low)),
+        }
+        /// The value is none of the words that the setting accepts, such as `on` and `off`.
+        BadSwitch { key: String, value: String } => INVALID_SETTING {
+            message: format!("Invalid value \"{value}\" for {key}"),
+            cause: format!("the value must be {}", choices(key).0),
+            fix: format!("blockctl cluster config set {key}={}", choices(key).1),
+        }
+        /// The change would put `warn_percent` above `full_percent`.
+        WarnAboveFull { warn: u64, full: u64 } => WARN_ABOVE_FULL {
+            message: format!("warn_percent ({warn}) would be above full_percent ({full})"),
+            cause: "writes would fail before the cluster warns",
+            fix: format!("raise full_percent first, or: blockctl cluster config set warn_percent={full}"),
+        }
+        // Invalid arguments.
+        /// The name violates the naming rules.
+        BadName { name: String, fault: NameError } => INVALID_NAME {
+            message: format!("Invalid name \"{name}\""),
+            cause: fault.to_string(),
+            fix: "choose another name, such as vol-1",
+        }
+        /// The volume size is invalid. `nearest` is the closest valid size.
+        BadSize { size: u64, nearest: u64 } => INVALID_SIZE {
+            message: format!("Invalid volume size: {size} bytes"),
+            cause: "the size must be a multiple of 512 bytes between 4 KiB and 16 TiB",
+            fix: format!("the nearest valid size is {nearest} bytes"),
+        }
+        /// The chunk size is not a power of two in `low..=high`.
+        BadChunkSize { low: u64, high: u64 } => INVALID_CHUNK_SIZE {
+            message: "Invalid chunk size",
+            cause: format!(
+                "the chunk size must be a power of two between {} and {}",
+                format_size(*low),
+                format_size(*high)
+            ),
+            fix: "omit the option; the default of 256 MiB suits most volumes",
+        }
+        /// The number of copies is out of range.
+        BadCopies { copies: u32, max: u8 } => INVALID_COPIES {
+            message: format!("Invalid number of copies: {copies}"),
+            cause: format!("the number must be between 1 and {max}"),
+            fix: "choose a valid number of copies, such as 3",
+        }
+        /// `min_in_sync` is not between 1 and `copies`.
+        BadMinInSync { min_in_sync: u32, copies: u8 } => INVALID_MIN_IN_SYNC {
+            message: format!("Invalid min_in_sync: {min_in_sync}"),
+            cause: format!("it must be between 1 and the number of copies ({copies})"),
+            fix: "choose a valid minimum, or omit it to get the default",
+        }
+        // Objects.
+        /// The object does not exist.
+        NotFound { noun: ObjectKind, name: String } => NOT_FOUND {
+            message: format!("No such {}: {name}", noun.as_str()),
+            cause: "the name is misspelled, or the object was removed",
+            fix: match noun {
+                ObjectKind::Trashed => "blockctl volume list --trash".into(),
+                ObjectKind::Found => "blockctl cluster orphans".into(),
+                _ => format!("blockctl {} list", noun.as_str()),
+            },
+        }
+        /// The name is already in use.
+        Exists { noun: ObjectKind, name: String } => NAME_IN_USE {
+            message: format!("A {} named {name} already exists", noun.as_str()),
+            cause: "names must be unique",
+            fix: format!("blockctl {} show {name}", noun.as_str()),
+        }
+        // Nodes and drives.
+        /// The node or drive cannot be removed because it stores replicas.
+        HoldsReplicas { noun: ObjectKind, name: String, replicas: u64 } => HOLDS_REPLICAS {
+            message: format!("Cannot remove {} {name}: it holds {}", noun.as_str(), counted(replicas, "replica")),
+            cause: "removing it would reduce redundancy; a volume's last in-sync replicas can only be given up \
+                    with blockctl volume accept-stale",
+            fix: format!("blockctl {} drain {name}", noun.as_str()),
+        }
+        /// The drive must be drained before it is removed.
+        NotDrained { noun: ObjectKind, name: String } => DRIVE_NOT_DRAINED {
+            message: format!("Cannot remove {} {name}: it is in use", noun.as_str()),
+            cause: "it must be drained first",
+            fix: format!("blockctl {} drain {name}", noun.as_str()),
+        }
+        /// The node cannot be removed because it holds sessions.
+        HoldsSessions { name: String, sessions: u64 } => NODE_HAS_ATTACHMENTS {
+            message: format!("Cannot remove node {name}: it holds {}", counted(sessions, "session")),
+            cause: "volumes are attached on the node",
+            fix: "move or stop the guests",
+        }
+        /// The node cannot be removed because it is up.
+        NodeUp { name: String } => NODE_RUNNING {
+            message: format!("Cannot remove node {name}: it is up"),
+            cause: "a running node would keep serving after its removal",
+            fix: "stop blockd on the node, or lock it out with blockctl node revoke, and remove it once it is \
+                  down",
+        }
+        /// The drive is already registered on another node.
+        DriveOnOtherNode { drive: DriveId, node: NodeId, name: String } => DRIVE_ON_OTHER_NODE {
+            message: format!("Drive {drive} belongs to node {name}"),
+            cause: "drives cannot move between nodes",
+            fix: "return the drive to that node, or reformat it with --force",
+        }
+        /// The drive was removed, and must be reformatted before it is added again.
+        DriveRemoved { drive: DriveId } => DRIVE_REMOVED {
+            message: format!("Drive {drive} was removed from the cluster"),
+            cause: "its replicas were moved to other drives",
+            fix: "reformat it: blockctl drive add --force=REASON",
+        }
+        /// The drive was restored from an image or copied.
+        RolledBackDrive { drive: DriveId } => DRIVE_ROLLED_BACK {
+            message: format!("Drive {drive} was restored from an image or copied"),
+            cause: "its mount history lacks the last mount that metad recorded, so its replicas cannot be \
+                    trusted",
+            fix: format!("blockctl drive add PATH, drive drain {drive}, then drive remove {drive}"),
+        }
+        // Volumes.
+        /// The volume cannot be deleted without force because a guest is attached.
+        Attached { name: String, node: NodeId, node_name: String, epoch: Epoch } => VOLUME_ATTACHED {
+            message: format!("Volume {name} is attached on node {node_name} (epoch {})", epoch.0),
+            cause: "a guest is using the volume",
+            fix: format!("detach it on node {node_name}, or: blockctl volume delete {name} --force=REASON"),
+        }
+        /// The volume is being created or grown, or has no session for the request yet.
+        NotReady { name: String } => VOLUME_NOT_READY {
+            message: format!("Volume {name} is not ready"),
+            cause: "its replicas are still being created, or it has no session yet",
+            fix: format!("blockctl volume wait {name} --state ready"),
+        }
+        /// The requested size is smaller than the current one, and shrinking was not allowed.
+        Shrink { name: String, size: u64, to: u64 } => WOULD_SHRINK {
+            message: format!("Refusing to shrink volume {name} from {size} to {to} bytes"),
+            cause: "data beyond the new size would be lost",
+            fix: format!(
+                "if no data is beyond the new size: blockctl volume resize {name} --size {to} --force"
+            ),
+        }
+        /// The volume changed between the preparation of the command and its commit.
+        Changed { name: String } => VOLUME_CHANGED {
+            message: format!("Volume {name} was modified concurrently"),
+            cause: "another request changed it first",
+            fix: format!("blockctl volume show {name}"),
+        }
+        /// Too few nodes have a drive that accepts new replicas. `need` and `have` count such nodes, `nodes`
+        /// counts all nodes, and `full` counts drives that are up but accept no replicas.
+        TooFewDomains { need: u8, have: u32, nodes: u32, full: u32 } => TOO_FEW_NODES {
+            message: format!("The volume needs {} with a usable drive; available: {have}", counted(need, "node")),
+            cause: format!(
+                "the cluster has {}; a node does not count if it is draining or has no usable drive; drives \
+                 that are full or accept no more replicas: {full}",
+                counted(nodes, "node")
+            ),
+            fix: match have {
+                0 => "add nodes and drives: blockctl drive add".into(),
+                n => format!("add nodes, or ask for fewer copies: at most {n}"),
+            },
+        }
+        /// Enough nodes could hold the copies, but only `have` of them are up and a write needs `need`.
+        TooFewUp { need: u8, have: u32 } => TOO_FEW_NODES {
+            message: format!("New replicas need {need} running nodes with a usable drive; available: {have}"),
+            cause: "the volume could not be written with fewer in-sync replicas",
+            fix: "start the nodes that are down; see blockctl node list",
+        }
+        /// These clones read from the volume and have more than `copies` copies.
+        ClonesNeedCopies { name: String, copies: u8, clones: Vec<String> } => CLONES_NEED_COPIES {
+            message: format!("Volume {name} has clones that need more than copies={copies}"),
+            cause: format!("these volumes have more copies and read from it: {}", abbreviate(clones)),
+            fix: format!("blockctl volume flatten CLONE, or: blockctl volume set CLONE copies={copies}"),
+        }
+        /// A planned drive became unusable before the command was applied. The request can be retried.
+        PlacementOutdated => PLACEMENT_OUTDATED {
+            message: "A drive chosen for the volume is no longer usable",
+            cause: "the drive failed or was removed before the placement was committed",
+            fix: "retry the command",
+        }
+        /// The leader changed, and the request may or may not have been executed.
+        OutcomeUnknown => LEADER_CHANGED {
+            message: "The outcome of the request is unknown",
+            cause: "the metad leader changed while the request was in progress",
+            fix: "check whether the request took effect, and retry it if not",
+        }
+        /// The node cannot be readmitted, because a host at `address` is running as it.
+        ReadmitWhileUp { name: String, address: String } => READMIT_WHILE_UP {
+            message: format!("Cannot readmit node {name}: it is up"),
+            cause: format!("the host at {address} is running as this node"),
+            fix: "stop blockd on that host, or give the new host another name",
+        }
+        /// The node is registered with a different state directory, or with a newer process.
+        NodeIdentityMismatch {
+            name: String,
+            node: NodeId,
+            /// The registered address.
+            known: String,
+            /// The address of the refused process.
+            address: String,
+            /// Whether the registered node is up.
+            up: bool,
+        } => NODE_ID_IN_USE {
+            message: format!("The process at {address} is not node {name}, which is registered at {known}"),
+            cause: match up {
+                true => "the registered node is up, and this process is older or has a different state \
+                         directory",
+                false => "this process is older than the registered one or has a different state directory",
+            },
+            fix: match up {
+                true => "to join as a new node, start blockd with another name, no node_id and an empty \
+                         state_dir".into(),
+                false => format!(
+                    "if this host replaces node {name}, run blockctl node readmit {name} and start blockd with \
+                     an empty state_dir. Otherwise give it another name and no node_id. If its state_dir was \
+                     restored from a backup, see docs/guides/nodes-and-drives.md"
+                ),
+            },
+        }
+        /// The node is configured for another cluster, or for none.
+        ClusterMismatch {
+            node: NodeId,
+            /// The cluster ID that the node sent, if any.
+            reported: Option<ClusterId>,
+            cluster: ClusterId,
+        } => WRONG_CLUSTER {
+            message: match reported {
+                Some(reported) => format!(
+                    "The node with ID {} belongs to cluster {:032x}, not to {:032x}",
+                    node.0, reported.0, cluster.0
+                ),
+                None => format!(
+                    "The node with ID {} has no cluster ID; this cluster is {:032x}",
+                    node.0, cluster.0
+                ),
+            },
+            cause: "a node ID is valid in only one cluster",
+            fix: format!(
+                "to use the node in this cluster, set cluster = \"{:032x}\" in its blockd.toml",
+                cluster.0
+            ),
+        }
+        // Snapshots. A snapshot's name has the form `volume@snapshot`.
+        /// Another seal of the volume is in progress.
+        SealBusy { name: String } => SNAPSHOT_BUSY {
+            message: format!("Another snapshot of volume {name} is in progress"),
+            cause: "a volume takes one snapshot at a time",
+            fix: "retry the command",
+        }
+        /// The seal of these volumes was aborted.
+        SealAborted { names: Vec<String> } => SNAPSHOT_ABORTED {
+            message: format!("The snapshot of {} was aborted", names.join(", ")),
+            cause: "writes were not drained and flushed in time (5 s, or 1 s for a group), or the volume was \
+                    deleted",
+            fix: format!("check blockctl volume show {}, then retry", first_volume(names)),
+        }
+        /// The sessions of these volumes of a snapshot group are unreachable or not serving yet.
+        GroupNotReady { names: Vec<String> } => GROUP_NOT_READY {
+            message: format!("Volumes of the snapshot group are not ready: {}", names.join(", ")),
+            cause: "their sessions are not serving or are unreachable",
+            fix: format!("check blockctl volume show {}, then retry", first_volume(names)),
+        }
+        /// The snapshot is still being sealed.
+        NotSealed { name: String } => SNAPSHOT_NOT_READY {
+            message: format!("Snapshot {name} is still being created"),
+            cause: "the volume's session is draining and flushing writes",
+            fix: format!("blockctl snapshot list {}", name.split('@').next().unwrap_or(name)),
+        }
+        /// The snapshot was renamed between the preparation of the command and its commit.
+        SnapshotChanged { name: String } => SNAPSHOT_CHANGED {
+            message: format!("Snapshot {name} was renamed concurrently"),
+            cause: "another request changed it first",
+            fix: format!("blockctl snapshot list {}", name.split('@').next().unwrap_or(name)),
+        }
+        /// The snapshot is protected from deletion until the given time (Unix ms).
+        Protected { name: String, until_ms: u64 } => SNAPSHOT_PROTECTED {
+            message: format!("Snapshot {name} is protected until {}", format_date(*until_ms)),
+            cause: "a protected snapshot and its volume cannot be deleted",
+            fix: format!("wait, or: blockctl snapshot protect {name} --until none --force=REASON"),
+        }
+        /// Shortening the snapshot's protection requires force.
+        ProtectionShortened { name: String, until_ms: u64 } => SNAPSHOT_PROTECTED {
+            message: format!("Snapshot {name} is protected until {}", format_date(*until_ms)),
+            cause: "protection can be extended, but not shortened",
+            fix: format!("wait, or: blockctl snapshot protect {name} --until none --force=REASON"),
+        }
+        /// The requested protection ends before the present time (both Unix ms).
+        ProtectionInPast { until_ms: u64, now_ms: u64 } => PROTECTION_IN_PAST {
+            message: format!("The protection would end in the past, at {}", format_date(*until_ms)),
+            cause: format!("the cluster's clock shows {}", format_date(*now_ms)),
+            fix: "give a later date, or a duration such as 30d",
+        }
+        /// The volume cannot be deleted because it has `count` snapshots.
+        HasSnapshots {
+            name: String,
+            count: u64,
+            /// The names of the oldest few.
+            snapshots: Vec<String>,
+        } => HAS_SNAPSHOTS {
+            message: match count {
+                1 => format!("Volume {name} has a snapshot"),
+                _ => format!("Volume {name} has {count} snapshots"),
+            },
+            cause: format!(
+                "snapshots: {}{}",
+                snapshots.join(", "),
+                if *count > snapshots.len() as u64 { ", ..." } else { "" }
+            ),
+            fix: format!("delete them, or: blockctl volume delete {name} --with-snapshots"),
+        }
+        /// The snapshot or volume cannot be deleted because clones depend on it.
+        HasClones { name: String, clones: Vec<String> } => HAS_CLONES {
+            message: format!("{} {name} has clones", if name.contains('@') { "Snapshot" } else { "Volume" }),
+            cause: format!("these volumes depend on its data: {}", abbreviate(clones)),
+            fix: match adoption_advice(clones) {
+                Some(advice) => advice.into(),
+                None if name.contains('@') => {
+                    "delete the clones first, or: blockctl volume flatten CLONE".into()
+                }
+                None => format!(
+                    "delete the clones, or: blockctl volume flatten CLONE; or keep the volume in the trash \
+                     until they are gone: blockctl volume delete {name} --to-trash"
+                ),
+            },
+        }
+        /// The volume has reached the system's limit on snapshots.
+        TooManySnapshots { name: String, max: u64 } => TOO_MANY_SNAPSHOTS {
+            message: format!("Volume {name} has reached the limit of {max} snapshots"),
+            cause: "drives track a limited number of snapshots per volume",
+            fix: format!("delete some snapshots; see blockctl snapshot list {name}"),
+        }
+        /// The snapshot group is empty, too large, or lists a volume twice.
+        BadGroup { max: u64 } => INVALID_GROUP {
+            message: format!("A snapshot group needs 1 to {max} distinct volumes"),
+            cause: "all volumes of a group are snapshotted at the same instant",
+            fix: "list each volume once: VOL@NAME VOL2@NAME",
+        }
+        /// A label is invalid, or there are too many.
+        BadLabel { key: String } => INVALID_LABEL {
+            message: format!("Invalid label \"{key}\""),
+            cause: "keys follow the rules for names, values have at most 255 printable bytes, and at most 32 \
+                    labels are allowed",
+            fix: "for example: --label app=db",
+        }
+        /// The requested size `to` of a clone is less than the `size` of its source.
+        CloneSmaller { name: String, size: u64, to: u64 } => CLONE_TOO_SMALL {
+            message: format!("A clone of {name} ({size} bytes) cannot have the smaller size of {to} bytes"),
+            cause: "a clone must be at least as large as its source",
+            fix: format!("omit --size, or use --size {size}"),
+        }
+        /// No chunk of the volume is blocked by replicas in doubt, so there is no loss to accept.
+        NothingInDoubt { name: String } => NO_LOSS_TO_ACCEPT {
+            message: format!("Volume {name} has no data loss to accept"),
+            cause: "no chunk is blocked waiting for an offline replica after a power failure",
+            fix: format!(
+                "blockctl volume show {name}; if all in-sync replicas are lost, see volume accept-stale"
+            ),
+        }
+        /// The volume has no migration permit to withdraw.
+        NoMigration { name: String } => NO_MIGRATION {
+            message: format!("Volume {name} has no pending migration"),
+            cause: "none was permitted, the permission has expired, or the target has already opened the \
+                    volume",
+            fix: format!("blockctl volume show {name}"),
+        }
+        /// Every chunk has an in-sync replica on a drive that is up. `parent` names a volume from which this one
+        /// inherits data, and for which that is not so.
+        NothingLost { name: String, parent: Option<String> } => NO_REPLICA_LOST {
+            message: format!("Volume {name} has not lost its in-sync replicas"),
+            cause: match parent {
+                None => "every chunk has an in-sync replica on a drive that is not marked down".into(),
+                Some(parent) => {
+                    format!("the lost replicas belong to volume {parent}, from which it inherits data")
+                }
+            },
+            fix: match parent {
+                None => format!("blockctl volume show {name}"),
+                Some(parent) => format!("blockctl volume accept-stale {parent} --dry-run"),
+            },
+        }
+        /// A drive with an in-sync replica is marked down, but may be running.
+        ReplicaMayBeReachable { name: String, drive: DriveId, node: String } => REPLICA_MAY_BE_REACHABLE {
+            message: format!("An in-sync replica of volume {name} may still be reachable on node {node}"),
+            cause: format!(
+                "drive {drive} is marked down, but its node reports it, other nodes reach that node, or the \
+                 metad leader has only just started listening"
+            ),
+            fix: format!(
+                "wait for the drive to come up; if it is lost for good, power off node {node} and retry"
+            ),
+        }
+        /// A lost chunk has no stale replica to accept. `stale_on` names a node that has one on a drive that is down.
+        NoStaleReplica { name: String, chunk: ChunkIndex, stale_on: Option<String> } => NO_STALE_REPLICA {
+            message: format!("Chunk {} of volume {name} has no stale replica to accept", chunk.0),
+            cause: match stale_on {
+                Some(node) => format!("its stale replica on node {node} is down too"),
+                None => "none of its remaining replicas has ever been complete".into(),
+            },
+            fix: match stale_on {
+                Some(node) => format!("start node {node}"),
+                None => {
+                    "copy the remaining data with blockctl volume salvage, then delete the volume".into()
+                }
+            },
+        }
+        /// The volume cannot be flattened because it has no parent link.
+        NotAClone { name: String } => NOT_A_CLONE {
+            message: format!("Volume {name} has no parent"),
+            cause: "it is not a clone, or it has been flattened",
+            fix: format!("blockctl volume show {name}"),
+        }
+        /// The job cannot be cancelled because it has ended.
+        JobFinished { name: String, state: String } => JOB_ENDED {
+            message: format!("Job {name} has already ended ({state})"),
+            cause: "only a running job can be cancelled",
+            fix: "blockctl job list",
+        }
+        /// The volume's quota is lower than the number of snapshots that it `needs` with its policies.
+        PolicyConflict { policy: String, name: String, needs: u64, max: u32 } => POLICY_EXCEEDS_QUOTA {
+            message: format!(
+                "Volume {name} has a quota of {}, but needs {needs} with policy {policy}",
+                counted(max, "snapshot")
+            ),
+            cause: "the quota counts both manual snapshots and those that policies retain",
+            fix: format!(
+                "retain fewer snapshots, or: blockctl volume quota {name} --snapshots {needs}, or set the \
+                 quota with --manual-only"
+            ),
+        }
+        /// A manual snapshot would exceed the volume's quota.
+        QuotaFull {
+            name: String,
+            max: u32,
+            manual: u64,
+            /// The part of the quota that is reserved for policies.
+            reserved: u64,
+        } => SNAPSHOT_QUOTA {
+            message: format!("Volume {name} has reached its quota of {}", counted(max, "snapshot")),
+            cause: match reserved {
+                0 => format!("it has {}", counted(manual, "manual snapshot")),
+                _ => format!(
+                    "it has {}, and its policies reserve {reserved}",
+                    counted(manual, "manual snapshot")
+                ),
+            },
+            fix: format!(
+                "delete some snapshots (blockctl snapshot list {name}), or: blockctl volume quota {name} \
+                 --snapshots {}",
+                max.saturating_add(1)
+            ),
+        }
+        /// The policy cannot be deleted because it is attached to these volumes.
+        PolicyInUse { name: String, volumes: Vec<String> } => POLICY_ATTACHED {
+            message: format!("Policy {name} is attached to volumes"),
+            cause: format!("the policy is still attached to {}", volumes.join(", ")),
+            fix: format!("blockctl policy detach {name} {}", first_volume(volumes)),
+        }
+        /// The policy is not attached to the volume.
+        PolicyNotAttached { policy: String, name: String } => POLICY_NOT_ATTACHED {
+            message: format!("Policy {policy} is not attached to volume {name}"),
+            cause: "it was never attached, or has been detached",
+            fix: format!("blockctl policy show {policy}"),
+        }
+        /// The policy definition is invalid.
+        BadPolicy { name: String, reason: String } => INVALID_POLICY {
+            message: format!("Cannot create policy {name}"),
+            cause: reason,
+            fix: format!("for example: blockctl policy create {name} --schedule daily --keep-daily 7"),
+        }
+        /// The volume cannot be restored because another volume has the name.
+        RestoreNameTaken { name: String, volume: VolumeId } => TRASHED_NAME_IN_USE {
+            message: format!("Cannot restore the volume: the name {name} is in use"),
+            cause: "another volume took the name after the deletion",
+            fix: format!("blockctl volume restore {volume} --as {name}-restored"),
+        }
+        /// `word` is the name of one volume in the trash, and the ID of the volume named `other`.
+        AmbiguousTrashed { word: String, other: String } => AMBIGUOUS_IN_TRASH {
+            message: format!("\"{word}\" matches two volumes in the trash"),
+            cause: format!("{word} is the name of one volume and the ID of volume {other}"),
+            fix: format!("use @{word} to select by ID; see blockctl volume list --trash"),
+        }
+        /// A daemon is too old or too new for the cluster's feature level.
+        IncompatibleBuild { program: String, build: Build, level: FeatureLevel } => INCOMPATIBLE_RELEASE {
+            message: format!(
+                "{program} {} is too {} for this cluster",
+                build.version,
+                if build.levels.max < *level { "old" } else { "new" }
+            ),
+            cause: format!("it supports feature levels {}, and the cluster is at level {level}", build.levels),
+            fix: "install the release that the other hosts run; blockctl cluster versions shows it",
+        }
+        /// The request needs a higher feature level than the cluster has.
+        LevelTooLow { needed: FeatureLevel, level: FeatureLevel } => FEATURE_LEVEL_TOO_LOW {
+            message: format!("The request needs feature level {needed}"),
+            cause: format!("the cluster is at level {level}"),
+            fix: "finish the upgrade; see blockctl cluster versions",
+        }
+        /// A guest is attached. Unlike `Attached`, this cannot be overridden with force.
+        InUse { name: String, node: NodeId, node_name: String, epoch: Epoch } => VOLUME_ATTACHED {
+            message: format!("Volume {name} is attached on node {node_name} (epoch {})", epoch.0),
+            cause: "a guest is using the volume",
+            fix: format!(
+                "stop the guest on node {node_name}; if that node has just failed, try again in 10 s"
+            ),
+        }
+        /// A clone cannot shrink, because it inherits its parent's data beyond the new size too.
+        ShrinkClone { name: String, parent: String } => CANNOT_SHRINK_CLONE {
+            message: format!("Cannot shrink volume {name}: it depends on {parent}"),
+            cause: "a clone inherits its parent's data, including data beyond the new size",
+            fix: format!("blockctl volume flatten {name} --wait"),
+        }
+        /// The operation conflicts with a running job on the volume.
+        JobInProgress { name: String, job: String, kind: String } => JOB_RUNNING {
+            message: format!("Volume {name} is busy with job {job} ({kind})"),
+            cause: "the operation conflicts with the running job",
+            fix: format!("blockctl job wait {job}, or: blockctl job cancel {job}"),
+        }
+        /// The volume is frozen after a metadata restore, or the found branch cannot be adopted yet.
+        Frozen { name: String, reason: String } => VOLUME_FROZEN {
+            message: format!("Volume {name} is frozen"),
+            cause: format!("metadata was restored: {reason}"),
+            fix: "start the nodes that are down; if a drive is permanently lost: blockctl drive lost DRIVE",
+        }
+        /// The found branch depends on this other found branch, which must be adopted first.
+        ParentNotAdopted { name: String, branch: BranchId } => PARENT_NOT_ADOPTED {
+            message: format!("Parent volume {name} ({branch}) has not been adopted"),
+            cause: "metadata was restored, and contains neither the clone nor its parent",
+            fix: format!("blockctl cluster adopt {branch}"),
+        }
+        /// Like `HasClones`, for a volume in the trash.
+        TrashedHasClones { name: String, clones: Vec<String> } => HAS_CLONES {
+            message: format!("Volume {name} in the trash has clones"),
+            cause: format!("these volumes depend on its data: {}", abbreviate(clones)),
+            fix: adoption_advice(clones).unwrap_or(
+                "it is purged automatically once its clones are gone: delete them, or run blockctl volume \
+                 flatten CLONE (for a clone in the trash: blockctl volume purge CLONE)",
+            ),
+        }
+    }
+    nested {
+        /// A change of access was refused.
+        Access(refusal: AccessRefusal) => refusal.failure(),
+        /// A request for a container orchestrator was refused.
+        Provisioning(refusal: ProvisioningRefusal) => refusal.failure(),
+        /// A request broke a rule or a quota of a project or class.
+        Catalog(refusal: CatalogRefusal) => refusal.failure(),
+        /// A change of a pool or a placement was refused.
+        Pools(refusal: PoolRefusal) => refusal.failure(),
+        /// A request broke a rule of encryption.
+        Keys(refusal: KeyRefusal) => refusal.failure(),
+        /// A commit of records was refused, or a volume is held.
+        Record(refusal: RecordRefusal) => refusal.failure(),
+        /// The leader has refused a request without proposing a command. This variant is never stored.
+        #[serde(skip)]
+        Leader(failure: Box<Failure>) => Failure::clone(failure),
+    }
+}
+
+impl From<Failure> for AdminRefusal {
+    fn from(failure: Failure) -> AdminRefusal {
+        AdminRefusal::Leader(Box::new(failure))
+    }
+}
+
+impl AdminRefusal {
+    /// Returns the stable error code, which is displayed like `E1203`.
+    pub fn code(&self) -> ErrorCode {
+        self.failure().code
+    }
+}
+
+/// Removes the spaces from a value such as `5 s`, so that a shell passes it as one word.
+fn shell_word(value: &str) -> String {
+    value.replace(' ', "")
+}
+
+/// Returns the name of the first volume in a list, without a snapshot's name or a remark.
+fn first_volume(names: &[String]) -> &str {
+    names.first().and_then(|name| name.split(['@', ' ']).next()).unwrap_or("VOL")
+}
+
+/// Returns the remedy if one of the clones was found after a metadata restore.
+fn adoption_advice(clones: &[String]) -> Option<&'static str> {
+    clones.iter().any(|clone| clone.contains("not adopted")).then_some(
+        "a volume that is not adopted may be the only copy of newer data: look at it first with blockctl \
+         cluster orphans, and adopt it with blockctl cluster adopt BRANCH --as NAME",
+    )
+}
+
+/// Returns the words that a setting accepts, as a phrase, and one of them as an example.
+fn choices(key: &str) -> (&'static str, &'static str) {
+    if key == "rebuild_pace" { ("gentle, balanced or urgent", "balanced") } else { ("on or off", "on") }
+}

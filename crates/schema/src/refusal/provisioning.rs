@@ -1,0 +1,37 @@
+//! The refusals that concern publications.
+
+proto::refusals! {
+    /// A refusal. Variants are stored by position, so new ones go at the end.
+    pub enum ProvisioningRefusal {
+        /// The volume's publication to `host`, and possibly others, is in the way.
+        Published { name: String, host: String, read_only: bool } => PUBLISHED {
+            message: format!(
+                "Volume {name} is published to host {host} for {}",
+                if *read_only { "reading" } else { "writing" }
+            ),
+            cause: "a volume can be used by one host that writes, or by several that read",
+            fix: format!(
+                "stop its pods on that host; if Kubernetes no longer knows it, run blockctl volume unpublish \
+                 {name}"
+            ),
+        }
+        /// The volume is not published to `host` for writing.
+        NotPublished { name: String, host: String } => NOT_PUBLISHED {
+            message: format!("Volume {name} is not published to host {host} for writing"),
+            cause: "it was never attached to that host, or has been detached from it",
+            fix: "delete the pod, so that Kubernetes attaches the volume again",
+        }
+        /// The device that wants to resume has lost its claim.
+        Fenced { name: String } => CLAIM_LOST {
+            message: format!("The device for volume {name} is fenced"),
+            cause: "the volume may have changed since the device last used it",
+            fix: "delete the pod, so that the volume is mounted again",
+        }
+        /// A host's name is empty, too long or not printable.
+        BadHost => INVALID_NAME {
+            message: "Invalid host name",
+            cause: "a host name has 1 to 256 printable ASCII characters",
+            fix: "use the name of the Kubernetes node",
+        }
+    }
+}

@@ -1,0 +1,558 @@
+//! Delivers requests to the simulated metad, and carries out its effects.
+
+use crate::cluster::host::Input;
+use crate::cluster::metad::{MetadEvent, Requester, Stream, wall_ms};
+use crate::cluster::net::{HostIndex, index_of, node_of};
+use crate::counts::{Fault, Operator};
+use crate::faults::FaultStep;
+use crate::world::{Scheduled, World};
+use leader::service::{Service, ServiceEffect, ServiceEvent};
+use leader::{Proposal, Token};
+use meta::{Command, MetaState, Op, Response};
+use node::Event;
+use proto::control::{MetaRequest, MetaResponse, WatchUpdate};
+use proto::{LogIndex, NodeId, ProcessNumber, RequestId, Span, Time};
+use std::collections::BTreeSet;
+
+impl World {
+    pub fn handle_metad_event(&mut self, event: MetadEvent) {
+        match event {
+            MetadEvent::Request { host, run_id, token, request } => {
+                self.handle_node_request(host, run_id, token, request)
+            }
+            MetadEvent::Answer { host, run_id, token, response } => {
+                self.deliver_metad_response(host, run_id, token, response)
+            }
+            MetadEvent::Timeout { host, run_id, token } => {
+                self.deliver_metad_response(host, run_id, token, MetaResponse::Unavailable);
+            }
+            MetadEvent::Commit { term, proposal, command, proposal_id, duplicate } => {
+                self.commit((term, proposal_id), proposal, &command, duplicate);
+            }
+            MetadEvent::Wake { at } => {
+                if self.metad.wake == at {
+                    self.metad.wake = Time::NEVER;
+                    self.serve(ServiceEvent::Wake);
+                }
+            }
+            MetadEvent::Watch { host, run_id } => self.open_watch_stream(host, run_id),
+            // A node reads one stream at a time, so a list from before a restore cannot follow the restored
+            // metad's request for an inventory. That inventory would no longer be true.
+            MetadEvent::LateList { term, .. } if term < self.metad.first_term => {}
+            MetadEvent::LateList { host, run_id, update, .. } => {
+                self.input(host, run_id, Input::Event(Event::Watch(update)));
+            }
+            MetadEvent::Push { host, run_id, stream, update } => {
+                let s = self.metad.streams[host];
+                if s.open && s.number == stream && s.run_id == run_id {
+                    self.input(host, run_id, Input::Event(Event::Watch(update)));
+                }
+            }
+        }
+    }
+
+    /// Sends a node's request to metad and schedules its timeout.
+    pub fn send_to_metad(&mut self, host: HostIndex, run_id: u64, token: u64, request: MetaRequest) {
+        let metad = &mut self.metad;
+        metad.waiting.insert((host, run_id, token));
+        let timeout = request.timeout();
+        let after = metad.delay();
+        let passes = !metad.faults.drop_requests.contains(&host);
+        let heartbeat = matches!(request, MetaRequest::Heartbeat { .. });
+        if passes && !heartbeat && metad.faults.duplicate_commands > 0 {
+            metad.faults.duplicate_commands -= 1;
+            let later = Span(metad.rng.pick(&[1_000_000, 100_000_000, 3_000_000_000, 12_000_000_000]));
+            let duplicate = MetadEvent::Request { host, run_id, token, request: request.clone() };
+            self.counts.fault(Fault::CommandDuplicated);
+            self.schedule_metad(later, duplicate);
+        }
+        if passes {
+            self.schedule_metad(after, MetadEvent::Request { host, run_id, token, request });
+        }
+        self.schedule_metad(timeout, MetadEvent::Timeout { host, run_id, token });
+    }
+
+    fn handle_node_request(&mut self, host: HostIndex, run_id: u64, token: u64, request: MetaRequest) {
+        if !self.metad.leader {
+            return;
+        }
+        self.metad.next_token += 1;
+        let t = Token(self.metad.next_token);
+        self.metad.tokens.insert(t, Requester { host, run_id, token });
+        let from = self.hosts[host].id;
+        if matches!(request, MetaRequest::Heartbeat { .. }) {
+            self.serve(ServiceEvent::Clock { node: from, wall_ms: wall_ms(self.now) });
+        }
+        if let MetaRequest::Unlock { keys } = &request {
+            let response = self.unlock(keys);
+            return self.metad_effect(ServiceEffect::RespondToNode { token: t, response });
+        }
+        self.serve(ServiceEvent::Node { from, token: t, request });
+    }
+
+    fn deliver_metad_response(&mut self, host: HostIndex, run_id: u64, token: u64, response: MetaResponse) {
+        if self.metad.waiting.remove(&(host, run_id, token)) {
+            self.input(host, run_id, Input::Event(Event::Meta { token, response }));
+        }
+    }
+
+    /// Passes an event to the leader's state machine and performs the resulting effects.
+    fn serve(&mut self, event: ServiceEvent) {
+        let now = self.now;
+        let quiet =
+            matches!(&event, ServiceEvent::Wake | ServiceEvent::StateChanged | ServiceEvent::Clock { .. })
+                || matches!(&event, ServiceEvent::Node { request: MetaRequest::Heartbeat { .. }, .. });
+        if !quiet {
+            self.trace.step(now, 7, self.metad.index.0, || format!("metad <- {event:?}"));
+        }
+        let metad = &mut self.metad;
+        metad.service.handle(now, wall_ms(now), &metad.state, event);
+        while let Some(effect) = self.metad.service.poll() {
+            self.metad_effect(effect);
+        }
+        let at = self.metad.service.next_wake().max(now);
+        if at < self.metad.wake {
+            self.metad.wake = at;
+            self.queue.push(at, Scheduled::Metad(MetadEvent::Wake { at }));
+        }
+    }
+
+    fn metad_effect(&mut self, effect: ServiceEffect) {
+        match effect {
+            ServiceEffect::Propose { proposal, command } => self.propose(proposal, command),
+            ServiceEffect::RespondToNode { token, response } => {
+                let metad = &mut self.metad;
+                let Some(a) = metad.tokens.remove(&token) else { return };
+                let plain_ok = matches!(response, MetaResponse::Ok);
+                if metad.faults.drop_responses.contains(&a.host) {
+                    return;
+                }
+                if metad.faults.responses_to_lose > 0 && !plain_ok {
+                    metad.faults.responses_to_lose -= 1;
+                    self.counts.fault(Fault::ResponseLost);
+                    return;
+                }
+                let after = metad.delay();
+                let message = MetadEvent::Answer { host: a.host, run_id: a.run_id, token: a.token, response };
+                self.schedule_metad(after, message);
+            }
+            ServiceEffect::RespondToAdmin { token, response } => self.handle_admin_response(token, response),
+            ServiceEffect::Push { node, update } => self.push(index_of(node), update),
+        }
+    }
+
+    fn propose(&mut self, proposal: Proposal, command: Command) {
+        let metad = &mut self.metad;
+        metad.last_proposal_id += 1;
+        let proposal_id = metad.last_proposal_id;
+        let mut after = metad.delay();
+        let term = metad.term;
+        let command = Box::new(command);
+        if metad.faults.delay_commands > 0 && metad.rng.permille(500) {
+            metad.faults.delay_commands -= 1;
+            after = Span(after.0 + metad.rng.pick(&[50_000_000, 800_000_000, 4_000_000_000, 9_000_000_000]));
+            self.counts.fault(Fault::CommandLate);
+        }
+        let metad = &mut self.metad;
+        if metad.faults.duplicate_commands > 0 && metad.rng.permille(500) {
+            metad.faults.duplicate_commands -= 1;
+            let later = Span(after.0 + metad.rng.pick(&[1, 20_000_000, 1_000_000_000, 8_000_000_000]));
+            let duplicate = MetadEvent::Commit {
+                term,
+                proposal: None,
+                command: command.clone(),
+                proposal_id,
+                duplicate: true,
+            };
+            self.counts.fault(Fault::CommandDuplicated);
+            self.schedule_metad(later, duplicate);
+        }
+        self.schedule_metad(
+            after,
+            MetadEvent::Commit { term, proposal: Some(proposal), command, proposal_id, duplicate: false },
+        );
+    }
+
+    fn commit(
+        &mut self,
+        (term, proposal_id): (u64, u64),
+        proposal: Option<Proposal>,
+        command: &Command,
+        duplicate: bool,
+    ) {
+        let now = self.now;
+        if term < self.metad.first_term {
+            return;
+        }
+        if !self.metad.leader {
+            // Without a leader, the command is either committed by the next leader or lost.
+            if self.metad.rng.permille(600) {
+                let after = Span::millis(300);
+                let command = Box::new(command.clone());
+                self.schedule_metad(
+                    after,
+                    MetadEvent::Commit { term, proposal, command, proposal_id, duplicate },
+                );
+            }
+            return;
+        }
+        let metad = &mut self.metad;
+        metad.index = LogIndex(metad.index.0 + 1);
+        let index = metad.index;
+        let superseded = session_is_over(&metad.state, &command.op);
+        let tied = |state: &MetaState| match &command.op {
+            Op::DetachParent { branch, .. } => {
+                state.branches().get(branch).and_then(|b| Some((*branch, b.parent_link()?)))
+            }
+            _ => None,
+        };
+        let before = tied(&metad.state);
+        // A mount report that was refused because the drive was not registered yet may succeed when repeated.
+        let first = matches!(&command.op, Op::DriveMounted { drive, .. } if metad.state.drives().get(drive).is_some_and(|d| d.mounts.is_empty()));
+        let outcome = metad.state.apply(index, command);
+        self.trace.step(now, 8, index.0, || {
+            let suffix = if duplicate { " again" } else { "" };
+            format!("metad {index}: applies{suffix} {:?} => {:?}", command.op, outcome.response)
+        });
+        // A duplicate counts as the first application if the original was lost with its leader.
+        let twice = !self.metad.applied_proposals.insert(proposal_id) && duplicate;
+        // A repeated assignment is exempt, because it is only cancelled again and decides nothing.
+        if (twice || superseded) && !first && !matches!(command.op, Op::Assign { .. }) {
+            let changed: Vec<String> = outcome
+                .changes
+                .iter()
+                .filter(|c| is_aba_sensitive(c.table))
+                .map(|c| format!("{:?} {:02x?}", c.table, c.key))
+                .collect();
+            self.check_aba(&format!("{:?}", command.op), twice, &changed);
+        }
+        if let Some((branch, _)) = before.filter(|_| tied(&self.metad.state) != before) {
+            self.check_flatten(branch);
+        }
+        self.note_outcome(&command.op, &outcome);
+        let changed = |tables: &[meta::Table]| outcome.changes.iter().any(|c| tables.contains(&c.table));
+        if changed(&[meta::Table::Snapshots, meta::Table::Branches]) {
+            self.snapshots_changed();
+        }
+        if changed(&[meta::Table::Volumes, meta::Table::Trash]) {
+            self.volumes_changed();
+        }
+        if changed(&[meta::Table::Chunks, meta::Table::Volumes]) {
+            self.configurations_changed();
+        }
+        if term == self.metad.term
+            && let Some(proposal) = proposal
+        {
+            self.serve(ServiceEvent::Applied { proposal, index, response: outcome.response });
+        }
+        self.serve(ServiceEvent::StateChanged);
+    }
+
+    /// Counts the operator's commands that took effect, and checks a finished move.
+    fn note_outcome(&mut self, op: &Op, outcome: &meta::Outcome) {
+        match op {
+            _ if outcome.changes.is_empty() => {}
+            Op::VolumeResize { .. } => self.counts.operator(Operator::Grown),
+            Op::MoveFinished { job } if outcome.response == Response::Internal(true) => {
+                self.check_placed(*job)
+            }
+            Op::VolumeSet { .. } if outcome.changes.iter().any(|c| c.table == meta::Table::Branches) => {
+                self.counts.operator(Operator::CopiesChanged);
+            }
+            Op::Shrunk { written: None, .. } => self.counts.operator(Operator::Shrunk),
+            _ => {}
+        }
+    }
+
+    /// Reports newly committed chunk configurations to the damage tracker.
+    fn configurations_changed(&mut self) {
+        for v in 0..self.volumes.len() {
+            let Some(branch) = self.branch_of(v) else { continue };
+            for (chunk, c) in self.metad.configurations(branch) {
+                let old = self.metad.seen.get(&(branch, chunk)).cloned();
+                let old = old.as_ref();
+                if old.is_some_and(|o| o.number == c.number) {
+                    continue;
+                }
+                // Adopting a volume after a restore promotes no replica, and must not drop the last undamaged
+                // one. Configuration 0 is exempt because its replicas do not exist yet.
+                let adopted = old.filter(|o| c.number.0 >= o.number.0 + meta::recovery::CONFIG_NUMBER_GAP);
+                if let Some(old) = adopted {
+                    self.mark_overtaken_members(v, branch, chunk, old);
+                }
+                if let Some(old) = adopted.filter(|o| o.number.0 > 0)
+                    && !self.damage.all_damaged((branch, chunk), old)
+                    && self.damage.all_damaged((branch, chunk), &c)
+                {
+                    let text =
+                        format!("{branch} {chunk}: the restored metad adopted {c:?} instead of {old:?}");
+                    return self.fail("EVIDENCE", text);
+                }
+                let was = |d| old.is_some_and(|o| o.member(d).is_some_and(proto::Member::in_sync));
+                let promoted = old.is_some() && adopted.is_none();
+                let promoted: Vec<_> =
+                    c.in_sync().map(|m| m.location.drive).filter(|d| promoted && !was(*d)).collect();
+                for d in promoted {
+                    self.damage.promoted(branch, chunk, d);
+                }
+                let nodes: BTreeSet<NodeId> = c.in_sync().map(|m| m.location.node).collect();
+                if nodes.len() < c.in_sync_count() {
+                    self.counts.fault(Fault::OneNode);
+                }
+                if c.number.0 == 1 && c.in_sync_count() < c.members.len() {
+                    self.counts.operator(Operator::Degraded);
+                    self.check_created(branch, &c);
+                }
+                self.permit_loss_if_all_damaged(v, branch, chunk, &c);
+                self.metad.seen.insert((branch, chunk), c);
+            }
+        }
+        self.keep_corruption_survivable();
+    }
+
+    // Watch streams.
+
+    /// Schedules a newly started process to open its watch stream.
+    pub fn metad_connected(&mut self, host: HostIndex, run_id: u64) {
+        self.metad.streams[host] =
+            Stream { run_id, number: self.metad.streams[host].number, ..Stream::default() };
+        let after = self.metad.delay();
+        self.schedule_metad(after, MetadEvent::Watch { host, run_id });
+    }
+
+    fn open_watch_stream(&mut self, host: HostIndex, run_id: u64) {
+        let s = self.metad.streams[host];
+        if s.run_id != run_id || s.open || !self.hosts[host].runs() {
+            return;
+        }
+        let metad = &mut self.metad;
+        if !metad.leader
+            || metad.faults.drop_requests.contains(&host)
+            || metad.faults.drop_responses.contains(&host)
+        {
+            let after = Span::millis(metad.rng.within(100, 500));
+            return self.schedule_metad(after, MetadEvent::Watch { host, run_id });
+        }
+        let s = &mut metad.streams[host];
+        s.open = true;
+        s.number += 1;
+        let (node, process) = (self.hosts[host].id, ProcessNumber(self.hosts[host].processes));
+        self.serve(ServiceEvent::WatchOpened { node, process });
+    }
+
+    fn break_watch_stream(&mut self, host: HostIndex) {
+        let s = &mut self.metad.streams[host];
+        if !s.open {
+            return;
+        }
+        s.open = false;
+        let run_id = s.run_id;
+        let node = self.hosts[host].id;
+        if self.metad.leader {
+            self.serve(ServiceEvent::WatchClosed { node });
+        }
+        let after = Span::millis(self.metad.rng.within(50, 500));
+        self.schedule_metad(after, MetadEvent::Watch { host, run_id });
+    }
+
+    fn push(&mut self, host: HostIndex, update: WatchUpdate) {
+        // Only blockd's I/O layer uses the limits, and it is not simulated.
+        if matches!(update, WatchUpdate::Limits(_)) {
+            return;
+        }
+        let after = self.metad.delay();
+        let now = self.now;
+        let s = &mut self.metad.streams[host];
+        if !s.open {
+            return;
+        }
+        let at = (now + after).max(s.last);
+        s.last = at;
+        let (run_id, stream) = (s.run_id, s.number);
+        if let WatchUpdate::Retention { .. } = &update
+            && self.disturb_retention_list(host, run_id, at, &update)
+        {
+            return;
+        }
+        self.queue.push(at, Scheduled::Metad(MetadEvent::Push { host, run_id, stream, update }));
+    }
+
+    /// Randomly loses, delays or duplicates a retention list, even beyond the end of its stream. Nodes must
+    /// order these lists by commit index alone. Returns true if the normal delivery must be skipped.
+    fn disturb_retention_list(
+        &mut self,
+        host: HostIndex,
+        run_id: u64,
+        at: Time,
+        update: &WatchUpdate,
+    ) -> bool {
+        if self.phase != crate::world::Phase::Faults {
+            return false;
+        }
+        let roll = self.metad.rng.below(1000);
+        if roll < 100 {
+            self.counts.fault(Fault::RetentionListLost);
+            return true;
+        }
+        if roll >= 350 {
+            return false;
+        }
+        let fault = if roll < 250 { Fault::RetentionListLate } else { Fault::RetentionListDuplicated };
+        self.counts.fault(fault);
+        let later = self.metad.rng.pick(&[20_000_000, 400_000_000, 3_000_000_000, 12_000_000_000]);
+        let event = MetadEvent::LateList { host, run_id, term: self.metad.term, update: update.clone() };
+        self.queue.push(at + Span(later), Scheduled::Metad(event));
+        fault == Fault::RetentionListLate
+    }
+
+    // Control plane faults and admin requests.
+
+    /// Tries to inject a control plane fault. Returns false if it is not possible right now.
+    pub fn fault_of_metad(&mut self, kind: Fault, host: HostIndex) -> bool {
+        let metad = &mut self.metad;
+        let duration = Span::millis(metad.rng.pick(&[100, 600, 2000, 5000]));
+        match kind {
+            Fault::ControlOneWay | Fault::ControlTwoWay => {
+                metad.faults.drop_responses.insert(host);
+                if kind == Fault::ControlTwoWay {
+                    metad.faults.drop_requests.insert(host);
+                }
+                self.schedule_step(duration, FaultStep::Control { host });
+                self.break_watch_stream(host);
+            }
+            Fault::Leaderless => {
+                if !metad.leader {
+                    return false;
+                }
+                // Occasionally outlast the nodes' request timeout.
+                let duration = if metad.rng.permille(80) { Span::secs(12) } else { duration };
+                self.lose_leader();
+                self.schedule_step(duration, FaultStep::Leader);
+            }
+            Fault::MetadSlow => {
+                metad.faults.slow = Span::millis(metad.rng.pick(&[20, 200, 900]));
+                self.schedule_step(duration, FaultStep::MetadFast);
+            }
+            Fault::DriveDrained => {
+                let drives = metad.drives_of(node_of(host));
+                let drive = metad.rng.pick(&drives);
+                self.admin(leader::AdminRequest::DriveRetire { drive, retire: true });
+                self.schedule_step(Span(duration.0 * 2), FaultStep::Undrain { drive });
+            }
+            // These faults are counted when they take effect.
+            Fault::ResponseLost => {
+                metad.faults.responses_to_lose += 2;
+                return true;
+            }
+            Fault::CommandDuplicated => {
+                metad.faults.duplicate_commands += 4;
+                return true;
+            }
+            Fault::CommandLate => {
+                metad.faults.delay_commands += 2;
+                return true;
+            }
+            _ => return false,
+        }
+        self.counts.fault(kind);
+        self.trace.step(self.now, 3, kind as u64, || format!("FAULT {} (n{})", kind.name(), host + 1));
+        true
+    }
+
+    pub fn lose_leader(&mut self) {
+        self.serve(ServiceEvent::LostLeader);
+        let metad = &mut self.metad;
+        metad.leader = false;
+        metad.term += 1;
+        metad.tokens.clear();
+        for host in 0..self.hosts.len() {
+            self.break_watch_stream(host);
+        }
+    }
+
+    pub fn elect(&mut self) {
+        if self.metad.leader {
+            return;
+        }
+        self.metad.leader = true;
+        self.metad.service = Service::new();
+        self.metad.wake = Time::NEVER;
+        self.serve(ServiceEvent::BecameLeader);
+    }
+
+    pub fn end_metad_slowdown(&mut self) {
+        self.metad.faults.slow = Span(0);
+    }
+
+    /// Partitions a node from metad in both directions for the given duration.
+    pub fn partition_control(&mut self, host: HostIndex, duration: Span) {
+        self.metad.faults.drop_responses.insert(host);
+        self.metad.faults.drop_requests.insert(host);
+        self.schedule_step(duration, FaultStep::Control { host });
+        self.break_watch_stream(host);
+    }
+
+    pub fn heal_control_partition(&mut self, host: HostIndex) {
+        self.metad.faults.drop_requests.remove(&host);
+        self.metad.faults.drop_responses.remove(&host);
+    }
+
+    /// Submits an admin request with a fresh request ID.
+    pub fn admin(&mut self, request: leader::AdminRequest) {
+        self.metad.next_token += 1;
+        let token = Token(self.metad.next_token);
+        let id = Some(RequestId(u128::from(self.metad.rng.next()) << 64 | u128::from(self.metad.rng.next())));
+        self.serve(ServiceEvent::Admin { token, id, request });
+    }
+
+    /// Forces a volume's migration to `host`. The guest attaches there once the request succeeds.
+    pub fn force_migration(&mut self, volume: usize, host: HostIndex) {
+        let name = self.volumes[volume].name.clone();
+        let (to, force) = (Some(format!("n{}", host + 1)), Some("its guest starts there".into()));
+        // Register the token first, because the response may be immediate.
+        self.metad.forced_starts.insert(Token(self.metad.next_token + 1), (volume, host));
+        self.admin(leader::AdminRequest::VolumeMigrate { name, to, force });
+    }
+
+    fn handle_admin_response(
+        &mut self,
+        token: Token,
+        response: Option<Result<meta::AdminResponse, meta::AdminRefusal>>,
+    ) {
+        self.trace.note(self.now, || format!("operator <- {response:?}"));
+        if let Some((volume, host)) = self.metad.forced_starts.remove(&token) {
+            let done = matches!(response, Some(Ok(_)));
+            let after = if done { Span(1) } else { Span::millis(300) };
+            self.schedule(after, Scheduled::Attach { volume, host: Some(host), force: !done });
+        }
+    }
+}
+
+/// Returns whether `op` belongs to a session that a newer one has superseded.
+fn session_is_over(state: &MetaState, op: &Op) -> bool {
+    match op {
+        Op::Detach { branch, epoch, .. }
+        | Op::HandOver { branch, epoch, .. }
+        | Op::Release { branch, epoch }
+        | Op::Propose { branch, epoch, .. }
+        | Op::Created { branch, epoch, .. }
+        | Op::UnflushedLost { branch, epoch }
+        | Op::LossAcceptanceExpired { branch, epoch }
+        | Op::AbortedSealFlushed { branch, epoch, .. }
+        | Op::Sealed { branch, epoch, .. } => state.branches().get(branch).is_some_and(|b| b.epoch > *epoch),
+        _ => false,
+    }
+}
+
+/// Returns whether a change to `table` by a repeated command violates ABA.
+fn is_aba_sensitive(table: meta::Table) -> bool {
+    matches!(
+        table,
+        meta::Table::Drives
+            | meta::Table::Volumes
+            | meta::Table::Branches
+            | meta::Table::Chunks
+            | meta::Table::Snapshots
+            | meta::Table::Trash
+    )
+}

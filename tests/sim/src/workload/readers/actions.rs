@@ -1,0 +1,269 @@
+//! Opens snapshots, reads them, and checks the results.
+
+use crate::cluster::disk::Block;
+use crate::cluster::host::Input;
+use crate::cluster::metad::CLUSTER;
+use crate::cluster::net::HostIndex;
+use crate::counts::{Operator, Property};
+use crate::workload::layout::locate_block;
+use crate::workload::operator::SnapshotRow;
+use crate::workload::readers::{ExportKey, ReadKind, Reader};
+use crate::world::{Phase, Scheduled, World};
+use node::Event;
+use oracle::ZERO;
+use proto::limits::BLOCK;
+use proto::message::{BlockState, Run};
+use proto::record::Checksum;
+use proto::{BranchId, ExportId, Generation, Span, Ticket};
+use std::collections::BTreeMap;
+use volume::{GuestError, GuestOp, GuestReply, GuestRequest, ReadPiece};
+
+/// Blocks per request.
+const BLOCKS_PER_READ: u64 = 24;
+
+impl World {
+    /// Starts a reader of a sealed snapshot.
+    pub fn open_reader(&mut self, row: &SnapshotRow, host: HostIndex) {
+        if !self.hosts[host].runs() || !row.sealed {
+            return;
+        }
+        self.counts.operator(Operator::Read);
+        let (run_id, export) = (self.hosts[host].run_id, ExportId(self.rng.next() >> 1));
+        let name = format!("{}@{}", self.volumes[row.volume].name, row.name);
+        let kind = self.draw_read_kind(row);
+        let reader = Reader {
+            kind,
+            name: name.clone(),
+            volume: row.volume,
+            key: (row.branch, row.generation),
+            in_flight: BTreeMap::new(),
+            next: 0,
+            since: self.now,
+        };
+        self.readers.open.insert((host, run_id, export), reader);
+        self.input(host, run_id, Input::Event(Event::OpenExport { export, volume: name }));
+    }
+
+    fn draw_read_kind(&mut self, row: &SnapshotRow) -> ReadKind {
+        if self.scenario.operator.clones == 0 || self.rng.permille(600) {
+            return ReadKind::Data;
+        }
+        let older = (row.branch, Generation(0))..(row.branch, row.generation);
+        let older: Vec<Generation> = self.properties.cuts.images.range(older).map(|((_, g), _)| *g).collect();
+        let none = older.is_empty() || self.rng.permille(300);
+        if none { ReadKind::Status } else { ReadKind::Changes(self.rng.pick(&older)) }
+    }
+
+    /// Starts reading if the opened export belongs to a reader, and returns whether it does.
+    pub fn reader_opened(&mut self, at: ExportKey) -> bool {
+        let known = self.readers.open.contains_key(&at);
+        if known {
+            self.reader_next_request(at);
+        }
+        known
+    }
+
+    fn reader_next_request(&mut self, at: ExportKey) {
+        let Some(reader) = self.readers.open.get_mut(&at) else { return };
+        let layout = self.volumes[reader.volume].layout;
+        if reader.next >= layout.blocks {
+            return self.close_reader(at);
+        }
+        self.readers.tickets += 1;
+        // Keep these tickets distinct from those of the guests.
+        let ticket = Ticket(1 << 40 | self.readers.tickets);
+        let (first, count) = (layout.first + reader.next, BLOCKS_PER_READ.min(layout.blocks - reader.next));
+        reader.in_flight.insert(ticket, (first, count));
+        reader.next += count;
+        let (offset, len) = (first * BLOCK as u64, count * BLOCK as u64);
+        let op = match reader.kind {
+            ReadKind::Data => {
+                GuestOp::Read { offset, len: u32::try_from(len).expect("the request length fits in u32") }
+            }
+            ReadKind::Status => GuestOp::Map { offset, len },
+            ReadKind::Changes(since) => GuestOp::Changes { offset, len, since },
+        };
+        let request = GuestRequest { ticket, op };
+        self.schedule_input(at, Input::Event(Event::Guest { export: at.2, request }));
+    }
+
+    fn close_reader(&mut self, at: ExportKey) {
+        self.readers.open.remove(&at);
+        self.schedule_input(at, Input::Event(Event::CloseExport { export: at.2 }));
+    }
+
+    fn schedule_input(&mut self, at: ExportKey, input: Input) {
+        self.schedule(Span(1), Scheduled::Input { host: at.0, run_id: at.1, input });
+    }
+
+    /// Checks a result if the export belongs to a reader, and returns whether it does.
+    pub fn complete_reader_request(
+        &mut self,
+        at: ExportKey,
+        ticket: Ticket,
+        result: &Result<GuestReply, GuestError>,
+    ) -> bool {
+        let Some(reader) = self.readers.open.get_mut(&at) else { return false };
+        let Some((first, count)) = reader.in_flight.remove(&ticket) else { return true };
+        // A rolled-back volume keeps its earlier snapshots and takes them into the trash.
+        let (name, key, kind, volume) = (reader.name.clone(), reader.key, reader.kind, reader.volume);
+        // Without a session, a reader may be served by a drive that lost flushed writes. This is a known
+        // limit: see `docs/internals/consistency.md`.
+        let trusted = !self.any_drive_lost_flushed();
+        match result {
+            Ok(GuestReply::Read(pieces)) => {
+                if trusted {
+                    self.check_reader_data(&name, key, first, count, pieces);
+                }
+                self.reader_next_request(at);
+            }
+            Ok(GuestReply::Map(runs)) => {
+                if trusted {
+                    self.check_reader_status(&name, key, kind, first, runs);
+                }
+                self.reader_next_request(at);
+            }
+            // The node is shutting down, or the snapshot was deleted.
+            Err(GuestError::SessionClosed) => {}
+            Err(_) if matches!(kind, ReadKind::Changes(since) if !self.metad.state.retained(key.0).contains(since)) =>
+            {
+                self.close_reader(at);
+            }
+            Err(_) if self.volumes[volume].trashed || self.is_trashed(key) => {
+                // A data reader waits for its export to be closed. Status queries can also fail for other
+                // reasons.
+                if kind != ReadKind::Data {
+                    self.close_reader(at);
+                }
+            }
+            Err(GuestError::Io) if !trusted || self.branch_lacks_usable_replica(key.0) => {
+                self.close_reader(at)
+            }
+            other => {
+                self.fail("VIEWS", format!("a reader of {name} got {other:?} although the snapshot exists"))
+            }
+        }
+        true
+    }
+
+    fn check_reader_data(
+        &mut self,
+        name: &str,
+        key: (BranchId, Generation),
+        first: u64,
+        count: u64,
+        pieces: &[ReadPiece],
+    ) {
+        let Some(image) = self.properties.cuts.images.get(&key) else { return };
+        let bytes = bytes_of(pieces);
+        if bytes.len() as u64 != count * BLOCK as u64 {
+            return self
+                .fail("VIEWS", format!("a reader of {name} got the wrong length: {} bytes", bytes.len()));
+        }
+        let mut wrong = None;
+        let mut checked = 0;
+        for (b, bytes) in (first..).zip(bytes.chunks_exact(BLOCK)) {
+            let (chunk, block) = locate_block(b);
+            let Some(kept) = image.seen.get(&(chunk, block)).map(|s| s.block) else { continue };
+            checked += 1;
+            let same = match kept {
+                Block::Zero | Block::Absent => bytes.iter().all(|x| *x == 0),
+                Block::Data(sum) => sum == Checksum::of(CLUSTER, bytes),
+            };
+            if !same {
+                wrong = Some(format!(
+                    "a reader of {name} got data that differs from {kept:?} in {chunk} block {block}"
+                ));
+            }
+        }
+        self.counts.checked(Property::Readers, checked);
+        if let Some(text) = wrong {
+            self.fail("VIEWS", text);
+        }
+    }
+
+    /// Returns whether the snapshot is deleted or its volume is in the trash.
+    fn is_trashed(&self, key: (BranchId, Generation)) -> bool {
+        let state = &self.metad.state;
+        state.snapshots().get(&key).is_none_or(|s| state.trash().contains_key(&s.volume))
+    }
+
+    /// Checks a block status or changed-blocks reply. It may conservatively report data, but a block reported
+    /// as zero or unchanged must really be so.
+    fn check_reader_status(
+        &mut self,
+        name: &str,
+        key: (BranchId, Generation),
+        kind: ReadKind,
+        first: u64,
+        runs: &[Run],
+    ) {
+        let images = &self.properties.cuts.images;
+        let Some(image) = images.get(&key) else { return };
+        let older = match kind {
+            ReadKind::Changes(since) => images.get(&(key.0, since)),
+            ReadKind::Data | ReadKind::Status => None,
+        };
+        let states = runs.iter().flat_map(|reader| (0..reader.count).map(|_| reader.state));
+        let mut checked = 0;
+        let mut wrong = None;
+        for (b, state) in (first..).zip(states) {
+            let at = locate_block(b);
+            let Some(seen) = image.seen.get(&at) else { continue };
+            let good = match (kind, state) {
+                (ReadKind::Status, BlockState::Zero | BlockState::Absent) => {
+                    seen.values.iter().all(|v| *v == ZERO)
+                }
+                (ReadKind::Changes(_), BlockState::Absent) => {
+                    older.and_then(|o| o.seen.get(&at)).is_none_or(|o| o.values == seen.values)
+                }
+                _ => continue,
+            };
+            checked += 1;
+            if !good {
+                wrong = Some(format!(
+                    "a reader of {name} got the wrong state {state:?} ({kind:?}) for {} block {}",
+                    at.0, at.1
+                ));
+            }
+        }
+        self.counts.checked(Property::Status, checked);
+        if let Some(text) = wrong {
+            self.fail("VIEWS", text);
+        }
+    }
+
+    /// Forgets a closed export, and returns whether it belonged to a reader.
+    pub fn end_reader(&mut self, at: ExportKey) -> bool {
+        self.readers.open.remove(&at).is_some()
+    }
+
+    pub fn end_readers_on(&mut self, host: HostIndex) {
+        self.readers.open.retain(|at, _| at.0 != host);
+    }
+
+    /// Describes a reader that has not finished during the recovery phase, if there is one.
+    pub fn unfinished_reader(&self) -> Option<String> {
+        let rest = matches!(self.phase, Phase::Recovery { .. });
+        let (at, reader) = self.readers.open.iter().next().filter(|_| rest)?;
+        Some(format!(
+            "a reader of {} on n{} has been waiting since {:?}",
+            reader.name,
+            at.0 + 1,
+            reader.since
+        ))
+    }
+}
+
+fn bytes_of(pieces: &[ReadPiece]) -> Vec<u8> {
+    let mut out = Vec::new();
+    for p in pieces {
+        match p {
+            ReadPiece::Zero { bytes } => out.resize(out.len() + *bytes as usize, 0),
+            ReadPiece::Data { payload, skip, len } => {
+                out.extend_from_slice(&payload.bytes()[*skip as usize..(*skip + *len) as usize]);
+            }
+        }
+    }
+    out
+}
