@@ -2,3 +2,4 @@
 
 mod doc_links;
 mod generated;
+mod layout;
