@@ -1161,6 +1161,13 @@ pub mod cluster_service_client {
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/DeleteProject", request.into_request()).await
         }
+        /// Returns one project with its properties and its usage.
+        pub async fn show_project(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ShowProjectRequest>,
+        ) -> std::result::Result<tonic::Response<super::Definition>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ShowProject", request.into_request()).await
+        }
         /// Lists the projects.
         pub async fn list_projects(
             &mut self,
@@ -2125,6 +2132,11 @@ pub mod cluster_service_server {
             &self,
             request: tonic::Request<super::DeleteDefinitionRequest>,
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
+        /// Returns one project with its properties and its usage.
+        async fn show_project(
+            &self,
+            request: tonic::Request<super::ShowProjectRequest>,
+        ) -> std::result::Result<tonic::Response<super::Definition>, tonic::Status>;
         /// Lists the projects.
         async fn list_projects(
             &self,
@@ -3320,6 +3332,12 @@ pub mod cluster_service_server {
                     let inner = Arc::clone(&self.inner);
                     let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
                     let handler = |request| async move { <T as ClusterService>::delete_project(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
+                }
+                "/blockd.v1.ClusterService/ShowProject" => {
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::show_project(&inner, request).await };
                     crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/ListProjects" => {

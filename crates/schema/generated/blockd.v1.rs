@@ -9328,6 +9328,23 @@ impl ::prost::Name for VolumePath {
         "/blockd.v1.VolumePath".into()
     }
 }
+/// Request of the `ShowProject` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShowProjectRequest {
+    /// Name of the project.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+}
+impl ::prost::Name for ShowProjectRequest {
+    const NAME: &'static str = "ShowProjectRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ShowProjectRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ShowProjectRequest".into()
+    }
+}
 /// The part that a metad plays in the Raft group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]

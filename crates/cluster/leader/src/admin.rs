@@ -192,6 +192,8 @@ pub enum AdminRequest {
     /// Reads or changes projects, classes, or the properties and labels of a volume.
     Catalog(CatalogRequest),
 
+    /// Returns one project.
+    ProjectShow { name: String },
     /// Changes the stored data keys.
     Keys(meta::keys::KeyOp),
 
@@ -353,7 +355,8 @@ pub(crate) fn objects(request: &AdminRequest) -> Option<Vec<Object<'_>>> {
             vec![Trashed(name)]
         }
         AdminRequest::JobShow { job } | AdminRequest::JobCancel { job } => vec![Object::Job(*job)],
-        AdminRequest::Catalog(CatalogRequest::Define { owner: Owner::Project, name, .. }) => {
+        AdminRequest::ProjectShow { name }
+        | AdminRequest::Catalog(CatalogRequest::Define { owner: Owner::Project, name, .. }) => {
             vec![Object::Project(name)]
         }
         AdminRequest::Backups(request) => match &request.call {

@@ -15,7 +15,7 @@ use crate::planner::relocate::placer_in;
 use crate::scope::Scope;
 use crate::service::Service;
 use meta::answer::Response;
-use meta::catalog::{Config, Contents};
+use meta::catalog::{CatalogRefusal, Config, Contents, Owner};
 use meta::chunks::Chunks;
 use meta::command::{Op, Plan, Replacement};
 use meta::model::{Class, Phase};
@@ -343,6 +343,12 @@ impl Service {
                 self.create(state, name, Geometry { size, chunk_shift }, class, prefer, &config)?
             }
             AdminRequest::Catalog(request) => return catalog::decide(state, request),
+            AdminRequest::ProjectShow { name } => {
+                let owner = Owner::Project;
+                let view = state.definition_views(owner).into_iter().find(|view| view.name == name);
+                let view = view.ok_or(CatalogRefusal::NotFound { owner, name })?;
+                return Ok(Decided::Answer(AdminResponse::Definitions(owner, vec![view])));
+            }
             AdminRequest::VolumeResize { name, size, shrink } => self.resize(state, &name, size, shrink)?,
             AdminRequest::VolumeGrow { name, by } => self.grow(state, &name, by)?,
             AdminRequest::VolumeRename { name, to } => {

@@ -568,6 +568,10 @@ impl ClusterService for ClusterRpc {
         self.perform(&request.get_ref().request_id, catalog::delete(Owner::Project, request.get_ref())).await
     }
 
+    async fn show_project(&self, request: Request<v1::ShowProjectRequest>) -> RpcResult<v1::Definition> {
+        self.ask_one(AdminRequest::ProjectShow { name: request.into_inner().name }).await
+    }
+
     async fn list_projects(&self, _: Request<v1::ListDefinitionsRequest>) -> RpcResult<v1::Projects> {
         Ok(Response::new(v1::Projects { definitions: self.ask(catalog::list(Owner::Project)).await? }))
     }

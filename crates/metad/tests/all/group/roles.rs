@@ -161,6 +161,8 @@ fn volume_calls(volume: &str) -> Vec<Case> {
 fn limit_calls() -> Vec<Case> {
     let (id, replace) = ([1; 16], v1::WriteMode::Replace);
     cases! {
+        ShowProject VIEWERS ShowProjectRequest { name: "lab" }
+        ShowProject CLUSTER_VIEWERS ShowProjectRequest { name: "lab2" }
         SetProject ALL_ADMINS SetDefinitionRequest { name: "lab", properties: pairs("copies=2") }
         SetProject ADMINS SetDefinitionRequest { name: "lab2", properties: pairs("copies=2") }
         SetProject ADMINS SetDefinitionRequest { name: "lab", mode: replace }

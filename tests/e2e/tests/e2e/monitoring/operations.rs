@@ -52,6 +52,9 @@ fn apply_export_and_doctor_work_over_http_with_the_rights_of_the_caller() -> Res
     refused(post(&operator, "/doctor", json!({}))?, 403, "E2611")?;
     check_rights(&cluster, &operator)?;
     check_marks(&cluster, &admin, &operator)?;
+    assert_eq!(operator.get("/api/v1/projects/lab")?.expect(200)?.json()?["name"], "lab");
+    operator.get("/api/v1/projects/secret")?.expect(403)?;
+    admin.get("/api/v1/projects/missing")?.expect(404)?;
     check_hostile_files(&operator)?;
     check_doctor(&cluster, &admin, &viewer)?;
     check_dry_runs(&admin)?;
