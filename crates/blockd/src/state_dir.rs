@@ -381,7 +381,7 @@ pub fn format_cluster(cluster: ClusterId) -> String {
     format!("{:032x}", cluster.0)
 }
 
-/// The file in the state directory that holds the [`Options`] of each socket, as one line of JSON each.
+/// The file in the state directory that holds the `Options` of each socket, as one line of JSON each.
 pub const SOCKETS_FILE: &str = "vhost-user";
 
 #[cfg(test)]

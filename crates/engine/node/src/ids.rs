@@ -22,6 +22,6 @@ impl Instance {
     }
 }
 
-/// The position of a drive in [`Drives`]. It stays valid for the life of the process.
+/// The position of a drive in `Drives`. It stays valid for the life of the process.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct DriveIndex(pub(crate) usize);

@@ -33,21 +33,21 @@ pub type Reply<T> = Box<dyn FnOnce(T) + Send>;
 /// A message from the shard to the control thread.
 #[derive(Debug)]
 pub enum ToControl {
-    /// Send a request to metad and respond with [`ToShard::Meta`].
+    /// Send a request to metad and respond with `ToShard::Meta`.
     Meta {
         /// Identifies the request in the response.
         token: u64,
         /// The request.
         request: MetaRequest,
     },
-    /// Look up volumes in metad and respond with [`ToShard::Volumes`].
+    /// Look up volumes in metad and respond with `ToShard::Volumes`.
     Volumes {
         /// The NBD option that needs the result.
         query: VolumeQuery,
         /// A volume or `VOLUME@SNAPSHOT` name, or `None` for all volumes.
         name: Option<String>,
     },
-    /// Resolve snapshot names to generations and respond with [`ToShard::ChangeBases`].
+    /// Resolve snapshot names to generations and respond with `ToShard::ChangeBases`.
     ChangeBases {
         /// The NBD connection that needs the result.
         connection: ConnId,
@@ -58,7 +58,7 @@ pub enum ToControl {
     },
     /// Report an access of a remote client for the audit log.
     Audit(Box<api::v1::AuditRecord>),
-    /// Store the clients' records durably and respond with [`ToShard::ClientsSaved`].
+    /// Store the clients' records durably and respond with `ToShard::ClientsSaved`.
     SaveClients {
         /// The new content of the file.
         text: String,

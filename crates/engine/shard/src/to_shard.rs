@@ -15,7 +15,7 @@ use store::{IoId, IoResult};
 
 /// A message to the shard from another thread.
 pub enum ToShard {
-    /// The response to [`ToControl::Meta`].
+    /// The response to `ToControl::Meta`.
     Meta {
         /// The token of the request.
         token: u64,
@@ -31,14 +31,14 @@ pub enum ToShard {
     NodeName(String),
     /// An update from metad's watch stream.
     Watch(WatchUpdate),
-    /// The response to [`ToControl::Volumes`].
+    /// The response to `ToControl::Volumes`.
     Volumes {
         /// The NBD option that needs the result.
         query: VolumeQuery,
         /// metad's response.
         response: MetaResponse,
     },
-    /// The response to [`ToControl::ChangeBases`].
+    /// The response to `ToControl::ChangeBases`.
     ChangeBases {
         /// The NBD connection that needs the result.
         connection: ConnId,
@@ -65,7 +65,7 @@ pub enum ToShard {
     },
     /// An NBD client has connected over TCP and proved its identity.
     NbdClient(NbdClient),
-    /// The response to [`ToControl::SaveClients`]. An error names the file and the cause.
+    /// The response to `ToControl::SaveClients`. An error names the file and the cause.
     ClientsSaved(Result<(), String>),
     /// Mount a drive.
     Drive {

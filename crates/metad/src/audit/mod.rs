@@ -2,7 +2,7 @@
 //!
 //! A change is recorded by its own Raft command, which `meta` arranges. This module handles the rest:
 //!
-//! - The [`Recorder`] queues the entries that have no command, such as denials, and sends them to the leader.
+//! - The `Recorder` queues the entries that have no command, such as denials, and sends them to the leader.
 //! - [`limiter`] decides which denials are worth a record.
 //! - [`mirror`] copies committed records to a file or to the daemon's log.
 

@@ -274,7 +274,7 @@ pub enum DownCause {
     Stopped,
 }
 
-/// The usage level of a drive, relative to the thresholds in [`Settings`](crate::Settings).
+/// The usage level of a drive, relative to the thresholds in `Settings`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub enum Fill {
     /// At or above `warn_percent`.

@@ -12,7 +12,7 @@ pub struct Context<'a> {
     pub(super) ring: &'a mut Ring<Tag>,
 }
 
-/// The events in the life of an export. `client` is the number in the export's [`Owner`].
+/// The events in the life of an export. `client` is the number in the export's `Owner`.
 pub(super) trait FrontEnd {
     /// Returns whether the client may use the volume that its name turned out to denote. If not, the front end has
     /// refused the client.

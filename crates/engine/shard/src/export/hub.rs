@@ -99,8 +99,7 @@ impl From<String> for Refusal {
 /// The outcome of an open, with the client that must learn of it.
 pub(super) type Opened = (Owner, Result<Disk, Refusal>);
 
-/// The state that all front ends share. The shard drains [`Hub::events`], [`Hub::to_control`] and
-/// [`Hub::to_siblings`].
+/// The state that all front ends share. The shard drains [`Hub::events`] and [`Hub::to_control`].
 #[derive(Default)]
 pub struct Hub {
     /// The node's name, for error messages.

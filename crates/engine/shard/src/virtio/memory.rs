@@ -121,7 +121,7 @@ impl Memory {
 /// Where a queue is in guest memory.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Layout {
-    /// The number of descriptors, a power of two up to [`QUEUE_SIZE_MAX`].
+    /// The number of descriptors, a power of two up to `QUEUE_SIZE_MAX`.
     pub size: u16,
     /// The address of the descriptor table.
     pub descriptors: u64,

@@ -9,7 +9,7 @@ use crate::record::{Device, Method};
 use anyhow::{Context as _, Result};
 use std::process::Command;
 
-/// One kernel interface. A method may block while blockd is away, until [`Connector::abort`] and [`Blockd::close`].
+/// One kernel interface. A method may block while blockd is away, until `Connector::abort` and `Blockd::close`.
 pub trait Driver {
     /// Creates a device with the size and mode in the record. After a failure, the caller removes the recorded device.
     fn create(&mut self, context: &mut Context) -> Result<Device>;

@@ -13,7 +13,7 @@ use proto::Time;
 use std::os::fd::OwnedFd;
 
 impl Nbd {
-    /// Handles the refusal of the export in the connection's [`Route`]. If another shard serves it, the connection
+    /// Handles the refusal of the export in the connection's `Route`. If another shard serves it, the connection
     /// moves there. Otherwise the client is refused.
     pub(super) fn move_or_refuse(&mut self, id: ConnId, refusal: Refusal) {
         let Some(conn) = self.connections.get_mut(&id) else { return };
