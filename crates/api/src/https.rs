@@ -69,6 +69,8 @@ pub async fn serve(
     Server::builder()
         .accept_http1(true)
         .max_concurrent_streams(STREAMS_MAX)
+        // A long body then waits for its handler, which first checks the token and renews the lease.
+        .initial_connection_window_size(64 << 10)
         .http2_keepalive_interval(Some(KEEPALIVE))
         .add_routes(router.into())
         .serve_with_incoming(ReceiverStream::new(streams))

@@ -29,7 +29,10 @@ pub const LEASE: Duration = Duration::from_mins(2);
 /// The number of connections on probation that one listener keeps. It keeps the same number with a lease.
 pub const CONNECTIONS_MAX: usize = 256;
 /// The number of bytes that a client may send on probation, or between two renewals of its lease.
-pub const BYTES_MAX: usize = 64 << 10;
+/// It exceeds the 64 KiB of a body that HTTP/2 lets a client send before the server has checked its token.
+pub const BYTES_MAX: usize = 128 << 10;
+/// The bytes that a connection may send within one lease. They cover the longest request, a configuration file.
+const LEASE_BYTES_MAX: usize = 2 << 20;
 /// The pause after `accept` has failed. At the limit of open files, it would fail again at once.
 pub const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
@@ -84,7 +87,7 @@ impl Listener {
         };
         // Without this option, the kernel delays the last packet of a response by 40 ms.
         let _ = tcp.set_nodelay(true);
-        let probation = Some(Probation::begin(&self.anonymous, peer.ip(), DEADLINE));
+        let probation = Some(Probation::begin(&self.anonymous, peer.ip(), DEADLINE, BYTES_MAX));
         Connection { tcp, probation, leased: self.leased.clone() }
     }
 }
@@ -114,11 +117,12 @@ struct Probation {
     /// Completes at the deadline or on eviction, and is `None` afterwards.
     end: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
     received: usize,
+    bytes_max: usize,
 }
 
 impl Probation {
     /// Adds a connection to `shared`. If that is full, the address with the most connections loses its oldest one.
-    fn begin(shared: &SharedPool, address: IpAddr, lifetime: Duration) -> Probation {
+    fn begin(shared: &SharedPool, address: IpAddr, lifetime: Duration, bytes_max: usize) -> Probation {
         let (evict, evicted) = oneshot::channel();
         let Pool { members, admitted, limit } = &mut *locked(shared);
         *admitted += 1;
@@ -132,7 +136,7 @@ impl Probation {
         }
         let end = tokio::time::timeout(lifetime, evicted);
         let end = Some(Box::pin(async move { drop(end.await) }) as _);
-        Probation { pool: shared.clone(), number: *admitted, address, end, received: 0 }
+        Probation { pool: shared.clone(), number: *admitted, address, end, received: 0, bytes_max }
     }
 }
 
@@ -154,7 +158,7 @@ impl Connection {
     pub fn renew_lease(&mut self) {
         // The old entry goes first, so that it does not count towards the limit.
         if let Some(address) = self.probation.take_if(|old| old.end.is_some()).map(|old| old.address) {
-            self.probation = Some(Probation::begin(&self.leased, address, LEASE));
+            self.probation = Some(Probation::begin(&self.leased, address, LEASE, LEASE_BYTES_MAX));
         }
     }
 
@@ -178,7 +182,7 @@ impl Connection {
     fn check(&mut self, cx: &mut Context<'_>) -> io::Result<Pin<&mut TcpStream>> {
         if let Some(probation) = &mut self.probation {
             probation.end.take_if(|end| end.as_mut().poll(cx).is_ready());
-            if probation.end.is_none() || probation.received > BYTES_MAX {
+            if probation.end.is_none() || probation.received > probation.bytes_max {
                 return Err(io::ErrorKind::ConnectionAborted.into());
             }
         }
@@ -248,8 +252,8 @@ mod tests {
         second.renew_lease();
         assert_eq!([is_open(&mut first).await, is_open(&mut second).await], [false, true]);
 
-        tokio::spawn(async move { client.write_all(&vec![0; 4 * BYTES_MAX]).await });
-        let error = second.read_exact(&mut vec![0; 4 * BYTES_MAX]).await.unwrap_err();
+        tokio::spawn(async move { client.write_all(&vec![0; 16 * LEASE_BYTES_MAX]).await });
+        let error = second.read_exact(&mut vec![0; 16 * LEASE_BYTES_MAX]).await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::ConnectionAborted);
     }
 }

@@ -103,7 +103,7 @@ fn check_rights(cluster: &Cluster, operator: &Https) -> Result<()> {
 
 fn check_hostile_files(client: &Https) -> Result<()> {
     let doubling = String::from_iter((1..40).map(|n| format!(", &a{n} [*a{0}, *a{0}]", n - 1)));
-    for value in [format!("[&a0 x{doubling}]"), "[".repeat(100_000), "!include /etc/passwd".into()] {
+    for value in [format!("[&a0 x{doubling}]"), "[".repeat(500_000), "!include /etc/passwd".into()] {
         refused(apply(client, &format!("storage: {{type: {value}}}"))?, 400, "E2720")?;
     }
     Ok(())
