@@ -170,7 +170,7 @@ pub fn spawn(task: impl Future<Output = ()> + Send + 'static) {
 }
 
 /// Returns a router that handles each request as another call by the current request's caller. It checks the caller's
-/// credential and role anew each time, and ignores the headers that name a caller.
+/// credential and role again each time, and ignores the headers that name a caller.
 pub fn for_current_caller(driver: Driver, routes: axum::Router) -> axum::Router {
     let outer = ORIGIN.with(Origin::clone);
     axum::Router::new().fallback(move |request: Request| async move {

@@ -40,7 +40,7 @@ pub enum Trigger {
 pub enum Step {
     /// Waits for a random time within these bounds.
     Wait(u64, u64),
-    /// Waits for the next occurrence of the trigger, but at most for `PATIENCE`.
+    /// Waits for the next occurrence of the trigger, or until the runner's timeout.
     Until(Trigger),
     /// Injects a fault as a random scenario does, with a random target and duration.
     Inject(Fault),
