@@ -41,7 +41,9 @@ fn a_browser_manages_volumes_and_follows_failures() -> Result<()> {
     let errors = browser.console_errors()?;
     ensure!(errors.is_empty(), "the console shows {errors:#?}");
 
-    // The browser logs each failed request from here on.
+    // The browser logs each failed request from here on. A page that refreshes just after the revocation gets status 401.
+    cluster.ctl("token revoke viewer --yes")?;
+    browser.wait_for("//strong[contains(., 'Your session has ended')]")?;
     attack_from_another_port(&cluster, &api, &browser)?;
     lose_the_metads(&cluster, &api, &browser)?;
     drop(browser);
@@ -253,8 +255,7 @@ fn use_a_read_only_link(cluster: &Cluster, api: &Https, browser: &Browser) -> Re
     visit(browser, "volumes/web")?;
     let buttons = browser.evaluate("document.querySelectorAll('main button:not([aria-pressed])').length")?;
     ensure!(buttons == 0, "a read-only token sees {buttons} actions");
-    cluster.ctl("token revoke viewer --yes")?;
-    browser.wait_for("//strong[contains(., 'Your session has ended')]")
+    Ok(())
 }
 
 /// Another port of the same host is the same site, so the browser attaches the session's cookie to its requests.
