@@ -465,6 +465,13 @@ pub mod cluster_service_client {
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/RemoveNode", request.into_request()).await
         }
+        /// Renames a node, and the metad on its host. The node may be running.
+        pub async fn rename_node(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RenameNodeRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/RenameNode", request.into_request()).await
+        }
         /// Lets a host with a new state directory register as a node that is down, and shuts out the old host.
         pub async fn readmit_node(
             &mut self,
@@ -563,6 +570,15 @@ pub mod cluster_service_client {
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/SetDriveMedia", request.into_request()).await
         }
+        /// Reserves space for the data that a restore or an import is about to write, or fails with E2747. The caller repeats
+        /// the call about twice a second with the bytes that remain, and stops writing when it is refused. A reservation that
+        /// is not renewed ends after 30 seconds.
+        pub async fn reserve_space(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReserveSpaceRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ReserveSpace", request.into_request()).await
+        }
         /// Changes the placement of a volume. Returns a job if replicas have to move.
         pub async fn move_volume(
             &mut self,
@@ -611,6 +627,20 @@ pub mod cluster_service_client {
         > {
             crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ShowRepositoryAccess", request.into_request()).await
         }
+        /// Returns the key without which no backup of the metadata can be restored from a repository.
+        pub async fn show_metadata_key(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListRequest>,
+        ) -> std::result::Result<tonic::Response<super::MetadataKey>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ShowMetadataKey", request.into_request()).await
+        }
+        /// Records that the metadata key is stored outside the cluster, which ends the warning of doctor.
+        pub async fn confirm_metadata_key(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ActionRequest>,
+        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ConfirmMetadataKey", request.into_request()).await
+        }
         /// Creates a repository, or adds one that exists. The cluster forgets it again if the job cannot open it.
         pub async fn add_repository(
             &mut self,
@@ -618,7 +648,8 @@ pub mod cluster_service_client {
         ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/AddRepository", request.into_request()).await
         }
-        /// Changes the credentials or the bandwidth limit of a repository. Running jobs keep the old values.
+        /// Changes the address, the credentials or the bandwidth limit of a repository. A new address or new credentials count
+        /// only once the job has found the same repository with them.
         pub async fn set_repository(
             &mut self,
             request: impl tonic::IntoRequest<super::SetRepositoryRequest>,
@@ -856,6 +887,27 @@ pub mod cluster_service_client {
         ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/RunLifecycle", request.into_request()).await
         }
+        /// Lists everything that deletes or overwrites data by itself, and says whether it is paused.
+        pub async fn show_review(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListRequest>,
+        ) -> std::result::Result<tonic::Response<super::Review>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ShowReview", request.into_request()).await
+        }
+        /// Ends the pause of automatic deletions and overwrites that a restore of the metadata begins.
+        pub async fn resume_cluster(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ResumeClusterRequest>,
+        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ResumeCluster", request.into_request()).await
+        }
+        /// Ends the warning that no backup policy selects a volume any more.
+        pub async fn release_from_backups(
+            &mut self,
+            request: impl tonic::IntoRequest<super::NameRequest>,
+        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ReleaseFromBackups", request.into_request()).await
+        }
         /// Returns the settings of the read caches.
         pub async fn show_cache(
             &mut self,
@@ -883,6 +935,13 @@ pub mod cluster_service_client {
             request: impl tonic::IntoRequest<super::NameRequest>,
         ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/DiscardRecord", request.into_request()).await
+        }
+        /// Deletes a snapshot, or moves a volume to the trash, provided that a lifecycle rule asks for it now.
+        pub async fn delete_by_rule(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DeleteByRuleRequest>,
+        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/DeleteByRule", request.into_request()).await
         }
         /// Queues work that a backup daemon has found, together with changes of records.
         pub async fn submit_work(
@@ -1628,6 +1687,11 @@ pub mod cluster_service_server {
             &self,
             request: tonic::Request<super::RemoveNodeRequest>,
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
+        /// Renames a node, and the metad on its host. The node may be running.
+        async fn rename_node(
+            &self,
+            request: tonic::Request<super::RenameNodeRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
         /// Lets a host with a new state directory register as a node that is down, and shuts out the old host.
         async fn readmit_node(
             &self,
@@ -1698,6 +1762,13 @@ pub mod cluster_service_server {
             &self,
             request: tonic::Request<super::SetDriveMediaRequest>,
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
+        /// Reserves space for the data that a restore or an import is about to write, or fails with E2747. The caller repeats
+        /// the call about twice a second with the bytes that remain, and stops writing when it is refused. A reservation that
+        /// is not renewed ends after 30 seconds.
+        async fn reserve_space(
+            &self,
+            request: tonic::Request<super::ReserveSpaceRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
         /// Changes the placement of a volume. Returns a job if replicas have to move.
         async fn move_volume(
             &self,
@@ -1734,12 +1805,23 @@ pub mod cluster_service_server {
             tonic::Response<super::RepositoryAccess>,
             tonic::Status,
         >;
+        /// Returns the key without which no backup of the metadata can be restored from a repository.
+        async fn show_metadata_key(
+            &self,
+            request: tonic::Request<super::ListRequest>,
+        ) -> std::result::Result<tonic::Response<super::MetadataKey>, tonic::Status>;
+        /// Records that the metadata key is stored outside the cluster, which ends the warning of doctor.
+        async fn confirm_metadata_key(
+            &self,
+            request: tonic::Request<super::ActionRequest>,
+        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status>;
         /// Creates a repository, or adds one that exists. The cluster forgets it again if the job cannot open it.
         async fn add_repository(
             &self,
             request: tonic::Request<super::AddRepositoryRequest>,
         ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status>;
-        /// Changes the credentials or the bandwidth limit of a repository. Running jobs keep the old values.
+        /// Changes the address, the credentials or the bandwidth limit of a repository. A new address or new credentials count
+        /// only once the job has found the same repository with them.
         async fn set_repository(
             &self,
             request: tonic::Request<super::SetRepositoryRequest>,
@@ -1909,6 +1991,21 @@ pub mod cluster_service_server {
             &self,
             request: tonic::Request<super::ActionRequest>,
         ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status>;
+        /// Lists everything that deletes or overwrites data by itself, and says whether it is paused.
+        async fn show_review(
+            &self,
+            request: tonic::Request<super::ListRequest>,
+        ) -> std::result::Result<tonic::Response<super::Review>, tonic::Status>;
+        /// Ends the pause of automatic deletions and overwrites that a restore of the metadata begins.
+        async fn resume_cluster(
+            &self,
+            request: tonic::Request<super::ResumeClusterRequest>,
+        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status>;
+        /// Ends the warning that no backup policy selects a volume any more.
+        async fn release_from_backups(
+            &self,
+            request: tonic::Request<super::NameRequest>,
+        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status>;
         /// Returns the settings of the read caches.
         async fn show_cache(
             &self,
@@ -1928,6 +2025,11 @@ pub mod cluster_service_server {
         async fn discard_record(
             &self,
             request: tonic::Request<super::NameRequest>,
+        ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status>;
+        /// Deletes a snapshot, or moves a volume to the trash, provided that a lifecycle rule asks for it now.
+        async fn delete_by_rule(
+            &self,
+            request: tonic::Request<super::DeleteByRuleRequest>,
         ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status>;
         /// Queues work that a backup daemon has found, together with changes of records.
         async fn submit_work(
@@ -2758,6 +2860,12 @@ pub mod cluster_service_server {
                     let handler = |request| async move { <T as ClusterService>::remove_node(&inner, request).await };
                     crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
+                "/blockd.v1.ClusterService/RenameNode" => {
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::rename_node(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
+                }
                 "/blockd.v1.ClusterService/ReadmitNode" => {
                     let inner = Arc::clone(&self.inner);
                     let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
@@ -2842,6 +2950,12 @@ pub mod cluster_service_server {
                     let handler = |request| async move { <T as ClusterService>::set_drive_media(&inner, request).await };
                     crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
+                "/blockd.v1.ClusterService/ReserveSpace" => {
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::reserve_space(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
+                }
                 "/blockd.v1.ClusterService/MoveVolume" => {
                     let inner = Arc::clone(&self.inner);
                     let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
@@ -2876,6 +2990,18 @@ pub mod cluster_service_server {
                     let inner = Arc::clone(&self.inner);
                     let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
                     let handler = |request| async move { <T as ClusterService>::show_repository_access(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
+                }
+                "/blockd.v1.ClusterService/ShowMetadataKey" => {
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::show_metadata_key(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
+                }
+                "/blockd.v1.ClusterService/ConfirmMetadataKey" => {
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::confirm_metadata_key(&inner, request).await };
                     crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/AddRepository" => {
@@ -3088,6 +3214,24 @@ pub mod cluster_service_server {
                     let handler = |request| async move { <T as ClusterService>::run_lifecycle(&inner, request).await };
                     crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
+                "/blockd.v1.ClusterService/ShowReview" => {
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::show_review(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
+                }
+                "/blockd.v1.ClusterService/ResumeCluster" => {
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::resume_cluster(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
+                }
+                "/blockd.v1.ClusterService/ReleaseFromBackups" => {
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::release_from_backups(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
+                }
                 "/blockd.v1.ClusterService/ShowCache" => {
                     let inner = Arc::clone(&self.inner);
                     let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
@@ -3110,6 +3254,12 @@ pub mod cluster_service_server {
                     let inner = Arc::clone(&self.inner);
                     let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
                     let handler = |request| async move { <T as ClusterService>::discard_record(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
+                }
+                "/blockd.v1.ClusterService/DeleteByRule" => {
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::delete_by_rule(&inner, request).await };
                     crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/SubmitWork" => {
@@ -5233,8 +5383,8 @@ pub mod node_service_client {
                 .insert(GrpcMethod::new("blockd.v1.NodeService", "Register"));
             self.inner.unary(req, path, codec).await
         }
-        /// Returns those of the given drives that were removed from the cluster. A node asks about the drives that
-        /// it cannot mount, so that it stops searching for them.
+        /// Returns those of the given drives that were removed from the cluster or adopted by another node. A node asks
+        /// about the drives that it cannot mount, so that it stops searching for them.
         pub async fn removed_drives(
             &mut self,
             request: impl tonic::IntoRequest<super::DriveIds>,
@@ -5254,6 +5404,28 @@ pub mod node_service_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("blockd.v1.NodeService", "RemovedDrives"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Gives the calling node a drive that another node no longer uses, with its replicas. The call is idempotent.
+        pub async fn adopt_drive(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AdoptDriveRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/blockd.v1.NodeService/AdoptDrive",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("blockd.v1.NodeService", "AdoptDrive"));
             self.inner.unary(req, path, codec).await
         }
         /// Sends one `proto::control` request and returns its response.
@@ -5444,12 +5616,17 @@ pub mod node_service_server {
             tonic::Response<super::RegisterResponse>,
             tonic::Status,
         >;
-        /// Returns those of the given drives that were removed from the cluster. A node asks about the drives that
-        /// it cannot mount, so that it stops searching for them.
+        /// Returns those of the given drives that were removed from the cluster or adopted by another node. A node asks
+        /// about the drives that it cannot mount, so that it stops searching for them.
         async fn removed_drives(
             &self,
             request: tonic::Request<super::DriveIds>,
         ) -> std::result::Result<tonic::Response<super::DriveIds>, tonic::Status>;
+        /// Gives the calling node a drive that another node no longer uses, with its replicas. The call is idempotent.
+        async fn adopt_drive(
+            &self,
+            request: tonic::Request<super::AdoptDriveRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
         /// Sends one `proto::control` request and returns its response.
         async fn call(
             &self,
@@ -5657,6 +5834,51 @@ pub mod node_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RemovedDrivesSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/blockd.v1.NodeService/AdoptDrive" => {
+                    #[allow(non_camel_case_types)]
+                    struct AdoptDriveSvc<T: NodeService>(pub Arc<T>);
+                    impl<
+                        T: NodeService,
+                    > tonic::server::UnaryService<super::AdoptDriveRequest>
+                    for AdoptDriveSvc<T> {
+                        type Response = super::Done;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::AdoptDriveRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as NodeService>::adopt_drive(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = AdoptDriveSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

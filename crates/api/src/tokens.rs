@@ -1,7 +1,7 @@
 //! Authenticates the API tokens that HTTPS clients present.
 //!
 //! Every request is checked with the metad leader, so a revocation takes effect at once. While there is no leader, the
-//! tokens that were in recent use still work, because monitoring matters most during an outage.
+//! tokens that were in recent use still work for [`OUTAGE_GRACE`], because monitoring matters most during an outage.
 
 use crate::pki::Fingerprint;
 use crate::v1::{ApiToken, CheckApiTokenResponse};
@@ -18,6 +18,10 @@ pub const CALLER_HEADER: &str = "blockd-token";
 /// The gRPC header with the IP address of the client for which a request is made. metad believes it only from its
 /// local socket and from other metads.
 pub const ADDRESS_HEADER: &str = "blockd-client-address";
+
+/// How long a daemon relies on its own knowledge of a token. It cannot tell a lost quorum from being cut off, in which
+/// case it misses revocations.
+pub const OUTAGE_GRACE: Duration = Duration::from_hours(1);
 
 /// How long to wait for the leader if the token has been valid before.
 const KNOWN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -46,10 +50,16 @@ pub enum Rejection {
     Unverifiable,
 }
 
+struct Remembered {
+    token: ApiToken,
+    used_at: Instant,
+    /// Only a successful lookup postpones this.
+    trusted_until: Instant,
+}
+
 #[derive(Default)]
 struct Known {
-    /// Each token with the time of its last use.
-    tokens: BTreeMap<[u8; 32], (ApiToken, Instant)>,
+    tokens: BTreeMap<[u8; 32], Remembered>,
     failed_at: Option<Instant>,
 }
 
@@ -77,8 +87,10 @@ impl Authenticator {
     ) -> Result<ApiToken, Rejection> {
         let (remembered, has_just_failed) = {
             let mut known = self.known();
-            known.tokens.retain(|_, (_, used_at)| used_at.elapsed() < REMEMBERED_FOR);
-            let remembered = known.tokens.get_mut(&hash.0).map(|(token, used_at)| {
+            known.tokens.retain(|_, entry| {
+                entry.used_at.elapsed() < REMEMBERED_FOR && Instant::now() < entry.trusted_until
+            });
+            let remembered = known.tokens.get_mut(&hash.0).map(|Remembered { token, used_at, .. }| {
                 *used_at = Instant::now();
                 token.clone()
             });
@@ -92,7 +104,10 @@ impl Authenticator {
         let mut known = self.known();
         match response.ok().flatten().map(|response| response.token) {
             Some(Some(token)) => {
-                known.tokens.insert(hash.0, (token.clone(), Instant::now()));
+                let now = Instant::now();
+                let entry =
+                    Remembered { token: token.clone(), used_at: now, trusted_until: now + OUTAGE_GRACE };
+                known.tokens.insert(hash.0, entry);
                 Ok(token)
             }
             Some(None) => {
@@ -101,7 +116,7 @@ impl Authenticator {
             }
             // Only a known token suspends the lookups. Otherwise a flood of unknown ones could delay a revocation.
             None => {
-                let (token, _) = known.tokens.get(&hash.0).cloned().ok_or(Rejection::Unverifiable)?;
+                let token = known.tokens.get(&hash.0).ok_or(Rejection::Unverifiable)?.token.clone();
                 known.failed_at = Some(Instant::now());
                 unexpired(token)
             }
@@ -132,6 +147,17 @@ mod tests {
     use super::*;
 
     #[tokio::test]
+    async fn constant_use_does_not_keep_a_token_valid_without_a_leader() {
+        let (hash, server) = (Fingerprint::of(b"a"), Authenticator::default());
+        let valid = CheckApiTokenResponse { token: Some(ApiToken::default()) };
+        server.check(hash, std::future::ready(Some(valid))).await.unwrap();
+        for is_accepted in [true, false] {
+            server.known().tokens.values_mut().for_each(|entry| entry.trusted_until -= OUTAGE_GRACE / 2);
+            assert_eq!(server.check(hash, std::future::ready(None)).await.is_ok(), is_accepted);
+        }
+    }
+
+    #[tokio::test]
     async fn a_token_outlasts_the_leader_but_not_its_revocation_or_expiry() {
         let (hash, token) = (Fingerprint::of(b"a"), ApiToken { name: "a".into(), ..ApiToken::default() });
         let leader = |token: Option<&ApiToken>| {
@@ -146,7 +172,7 @@ mod tests {
         assert_eq!(server.check(hash, no_leader()).await, Err(Rejection::Unverifiable));
         assert_eq!(server.check(hash, leader(Some(&token))).await, Ok(token.clone()));
         assert_eq!(server.check(hash, no_leader()).await, Ok(token.clone()));
-        server.known().tokens.values_mut().for_each(|(_, used_at)| *used_at -= REMEMBERED_FOR);
+        server.known().tokens.values_mut().for_each(|entry| entry.used_at -= REMEMBERED_FOR);
         assert_eq!(server.check(hash, no_leader()).await, Err(Rejection::Unverifiable));
 
         let (server, old) = (Authenticator::default(), ApiToken { expires_ms: Some(1), ..token });

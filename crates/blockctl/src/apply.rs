@@ -83,6 +83,5 @@ fn report(report: &v1::ConfigChanges) -> Output {
         text +=
             "\n(*) Depends on earlier changes, so its placement and quotas are checked only when it is made.";
     }
-    text.extend(report.notes.iter().map(|note| format!("\nNote: {note}")));
     Output::new("apply/1", json::of(report), text)
 }

@@ -19,6 +19,7 @@ use api::pki::{Credential, Subject};
 use api::v1::RegisterRequest;
 use node::NodeParams;
 use platform::logging::FilterHandle;
+use platform::reserve::Reserve;
 use platform::{Address, OptionalPort};
 use proto::compat::FeatureLevel;
 use proto::{DriveId, ProcessNumber, ShardId};
@@ -45,6 +46,8 @@ use tokio::sync::mpsc;
 /// Interval between warnings while the node waits to join the cluster.
 const JOIN_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
+/// The space that is set aside for the small files in the state directory.
+const RESERVE_BYTES: u64 = 16 << 20;
 /// The stack of a shard's thread, in bytes. It equals the usual limit of the main thread, which runs shard 0.
 const SHARD_STACK_BYTES: usize = 8 << 20;
 
@@ -76,6 +79,7 @@ pub fn run<C: StateMachine>(
     let owns_nbd_socket = inherited_nbd.is_none();
     let ring = Ring::new().context("cannot set up io_uring")?;
     let mut state = StateDir::open(&config.state_dir).context("cannot open state_dir")?;
+    let _reserve = Reserve::keep(&config.state_dir, || RESERVE_BYTES).context("cannot start a thread")?;
     // The listener for other nodes is bound first, because the registration includes its address.
     let (data_listener, data_address) =
         bind_port(&state, "data.addr", &config.data_address).context("cannot listen on data_address")?;
@@ -103,6 +107,7 @@ pub fn run<C: StateMachine>(
     let handshaker = Handshaker::start(tls, encrypt, data_listener, listeners.nbd_port, shards.clone())
         .context("cannot start the handshake threads")?;
     let exports = NodeWide::new(state.clients()?);
+    runtime.spawn(member.clone().report_clients(exports.clients()));
     let launcher = Launcher { config, member: &member, handshaker, exports, to_control, new_machine };
     mount_drives(config, &state, &member)?;
     let info =
@@ -349,6 +354,10 @@ fn identify(
     hosts: &Hosts,
 ) -> anyhow::Result<(Identity, RegisterRequest, MetadClient)> {
     let known = state.identity(config.node_id, config.cluster)?;
+    // The configuration and the host name only propose a name for a node that joins.
+    if let Some(name) = state.name()?.filter(|_| known.is_some()) {
+        request.name = name;
+    }
     let stored = Credential::load(&state.dir.path().join(api::enroll::CREDENTIAL_FILE))?;
     let is_new = known.is_none() || stored.is_none();
     let credential = match stored {

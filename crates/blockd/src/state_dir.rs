@@ -29,6 +29,8 @@ const RESOLVED_PATHS: &str = "resolved-paths";
 const POOLS: &str = "pools";
 /// File that lists the last known addresses of the metads, one per line.
 const METADS: &str = "metads";
+/// File that holds the last known name of this node.
+const NAME: &str = "name";
 /// File that holds the last known feature level of the cluster.
 const FEATURE_LEVEL: &str = "feature-level";
 /// File that lists the drives that have failed and have not been mounted since, one id per line.
@@ -269,6 +271,22 @@ impl StateDir {
     /// Fails on an I/O error.
     pub fn add_resolved_path(&self, path: &Path) -> Result<(), StateError> {
         self.add_to_list(RESOLVED_PATHS, path.display().to_string())
+    }
+
+    /// Returns the node's name as metad last reported it.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn name(&self) -> Result<Option<String>, StateError> {
+        Ok(self.list(NAME)?.pop())
+    }
+
+    /// Stores the node's name.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn set_name(&self, name: String) -> Result<(), StateError> {
+        self.update_list(NAME, |all| *all = vec![name])
     }
 
     /// Returns the last known addresses of the metads.

@@ -33,6 +33,7 @@ pub mod nbd_client;
 mod nbd_tls;
 pub mod records;
 mod requests;
+pub mod space;
 mod survey;
 pub mod uri;
 

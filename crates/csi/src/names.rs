@@ -23,6 +23,9 @@ pub const PROJECT_MAX: usize = proto::limits::NAME_MAX - VERBATIM_MAX - "/".len(
 /// The entry of the volume context that says that the driver has created the volume empty, and for a file system.
 /// Kubernetes never hands such a volume to a pod as a raw device.
 pub const CREATED_EMPTY_KEY: &str = "createdEmpty";
+/// The entry of the publish context that says that no client had opened the volume before this publication. The
+/// publication keeps other clients out, so only this host can have written to it.
+pub const UNTOUCHED_KEY: &str = "untouched";
 /// The part of a retired volume's name that follows its former name.
 pub const RETIRED_INFIX: &str = ".deleted-";
 

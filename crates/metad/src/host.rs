@@ -21,6 +21,7 @@ use axum::body::Body;
 use axum::extract::Request;
 use axum::http::Uri;
 use axum::response::Response;
+use platform::reserve::Reserve;
 use platform::state_dir::{LOCK_WAIT, LockedDir};
 use platform::{Address, OptionalPort};
 use std::fs::Permissions;
@@ -36,6 +37,8 @@ use tonic::service::Routes;
 use tonic::transport::Server;
 use tonic::transport::server::UdsConnectInfo;
 
+/// The space that is set aside for the growth of the Raft log. The size of the database is added, for a snapshot.
+const RESERVE_BYTES: u64 = 32 << 20;
 /// How long to wait for the previous process to release a listen address.
 const BIND_WAIT: Duration = Duration::from_secs(10);
 /// How long requests on the local socket may take to finish once Raft has stopped.
@@ -52,6 +55,7 @@ pub struct Host {
     listener: TcpListener,
     metrics: Option<TcpListener>,
     site: Option<Site>,
+    _reserve: Reserve,
     // Declared last so that the directory's lock is released after everything else is dropped.
     _state_dir: LockedDir,
 }
@@ -65,6 +69,9 @@ impl Host {
     /// credential or the database is unreadable.
     pub async fn open(config: &Config) -> anyhow::Result<Host> {
         let dir = LockedDir::open(&config.state_dir, "metad", LOCK_WAIT)?;
+        let database = dir.path().join(DATABASE_FILE);
+        let bytes = move || RESERVE_BYTES + database.metadata().map_or(0, |file| file.len());
+        let reserve = Reserve::keep(dir.path(), bytes).context("cannot start a thread")?;
         let listener = bind(&dir, "metad.addr", &config.address, BIND_WAIT).await?;
         let bound = config.address.with_port(listener.local_addr()?.port());
         let address = config.advertise.clone().unwrap_or_else(|| bound.to_string());
@@ -85,7 +92,17 @@ impl Host {
         }
         let socket = bind_socket(&config.admin_socket)
             .with_context(|| format!("cannot listen on {}", config.admin_socket.display()))?;
-        Ok(Host { address, local, started, socket, listener, metrics, site, _state_dir: dir })
+        Ok(Host {
+            address,
+            local,
+            started,
+            socket,
+            listener,
+            metrics,
+            site,
+            _reserve: reserve,
+            _state_dir: dir,
+        })
     }
 
     /// Returns a function that yields the Raft instance once this metad is enrolled.

@@ -23,6 +23,11 @@ health_codes! {
     /// volume to that repository, or when the volume or the repository is removed.
     BACKUP_FAILED "A backup has failed"
 
+    /// A job cannot reach its repository or its volume. It keeps its progress, and continues by itself however long the
+    /// outage lasts. `blockctl job list` shows the cause, and `blockctl job cancel` gives the job up. If the repository
+    /// has moved, run `blockctl repository set NAME --url URL`.
+    BACKUP_JOB_WAITING "A backup job is waiting for an outage to end"
+
     /// A policy's backup is late by one interval of its schedule, but by at least ten minutes and at most six hours.
     /// With a backup every 30 minutes, the newest one is therefore an hour old. Either no backup daemon is running, or
     /// the backups fail or are too slow. `blockctl job list` tells which.
@@ -32,6 +37,11 @@ health_codes! {
     /// waiting for a retry. Check `systemctl status blockd-backup` on the nodes. A daemon takes work only while its
     /// node's blockd is running. One daemon is enough to resume all jobs.
     BACKUP_TASKS_STALLED "No backup daemon is working"
+
+    /// A backup policy has selected a volume before, and none does now. The volume was renamed, its labels have
+    /// changed, or the policy was replaced. Change a policy so that it selects the volume again. If the volume needs no
+    /// more backups, run `blockctl backup policy release VOLUME`. Its existing backups do not expire.
+    BACKUP_UNCOVERED "A volume is no longer backed up"
 
     /// A blockd renews its certificate after a third of its lifetime, and this one has been unable to. Once the
     /// certificate has expired, the node can reach neither metad nor its peers. The node's log gives the reason,
@@ -66,6 +76,12 @@ health_codes! {
     /// The daemons have run different releases for more than an hour, so an upgrade is probably unfinished.
     /// That is safe, but the new release's features stay off. `blockctl cluster versions` lists the daemons.
     CLUSTER_VERSIONS_MIXED "Daemons run different releases"
+
+    /// The metadata was restored, so its rules, policies and trash may be outdated. Until you resume the cluster,
+    /// nothing expires, no lifecycle rule is applied, and no standby is updated. Guests and scheduled backups
+    /// continue. `blockctl cluster review` lists what would delete or overwrite data. Correct it, and then run
+    /// `blockctl cluster resume`.
+    DELETIONS_PAUSED "Automatic deletions wait for a review"
 
     /// A backup could not be restored, or the drill's command has rejected the restored volume. Assume that the backup
     /// is unusable. The warning ends when a drill of the volume passes.
@@ -167,6 +183,11 @@ health_codes! {
     /// the node that cannot be reached, or a missing route on the other. Only `blockctl doctor` reports this.
     LINK_ONE_WAY "One-way partition between two nodes"
 
+    /// The backups of the metadata in a repository have their own key, which is lost with the metads. Run
+    /// `blockctl repository export-metadata-key FILE`, and keep the file outside the cluster. Only `blockctl doctor`
+    /// reports this.
+    METADATA_KEY_NOT_EXPORTED "The metadata key exists only in the cluster"
+
     /// The metad is missing much of the Raft log. It catches up automatically. Until then, it does not
     /// count as able to take over from the leader.
     METAD_BEHIND "metad is lagging"
@@ -188,6 +209,11 @@ health_codes! {
     /// `blockctl doctor` has received no response from any metad of a cluster. Start the metads, and check the
     /// addresses, the network and the client certificate.
     METAD_UNREACHABLE "No metad responds"
+
+    /// The backup daemon of every node checks each repository, each hook that a backup policy names, and each Redis
+    /// server of the read cache. Typical causes are a file system that one host has not mounted, a hook that was not
+    /// installed on a new host, and a firewall. A failed check is repeated at least once a minute.
+    NODE_CHECK_FAILED "A node cannot use a repository, a hook or a Redis server"
 
     /// The node was stopped, has sent no heartbeat for `node_dead` (default 2 seconds), or can reach
     /// fewer than half of its peers. After `down_out` (default 10 minutes), its replicas are rebuilt on
@@ -217,6 +243,12 @@ health_codes! {
     /// moment after a restart or an election. Otherwise check the node's log, its load and its network to the metads.
     NODE_UNRESPONSIVE "Node has not examined itself"
 
+    /// Release 0.1.0 accepted patterns for files, such as `tmp/**` or `*.log`, although blockd sees only whole
+    /// volumes. A lifecycle rule with such a pattern selects nothing. A backup policy or a standby pattern keeps its
+    /// volumes, so that they stay protected. Replace the pattern with `blockctl lifecycle rule set`, with
+    /// `blockctl backup policy create --replace`, or with `blockctl standby remove` and `standby add`.
+    PATTERN_FOR_FILES "A pattern seems to be meant for files"
+
     /// A policy's snapshot has been due for ten minutes. `blockctl policy show POLICY` gives the
     /// reason. For example, policies skip a volume that has a replica on a full drive, because
     /// overwrites after a snapshot need new space. Once the cause is resolved, the most recent missed
@@ -245,8 +277,9 @@ health_codes! {
     STANDBY_LAGGING "A standby is too far behind"
 
     /// The file system with the `state_dir` of a blockd or metad has less than 2 % and less than 1 GiB
-    /// free, or no free inodes. Without space, a metad exits, and a blockd can neither start nor record
-    /// a drive failure. Free space now, but delete nothing inside the state directory.
+    /// free, or no free inodes. The daemons continue on the space that they have reserved. Once that is used
+    /// up, a metad exits, and a blockd can neither start nor record a drive failure.
+    /// Free space now, but delete nothing inside the state directory.
     STATE_DIR_FULL "System disk is full"
 
     /// The file system with the `state_dir` of a blockd or metad has less than 10 % and less than
@@ -262,6 +295,11 @@ health_codes! {
     /// affected, but no volume is moved into the tier. Move volumes with `blockctl tier move`, or raise the maximum with
     /// `blockctl tier set`.
     TIER_FULL "A tier exceeds its maximum size"
+
+    /// A drive is above `warn_percent`, and holds volumes that are in the trash. When a guest's write finds the drive
+    /// full, these volumes are erased, oldest first. Restore those that you still need, and free space or add drives.
+    /// With the setting `trash_gives_way=off`, the trash stays and the write fails instead.
+    TRASH_AT_RISK "Volumes in the trash may be erased early"
 
     /// Some chunks have fewer in-sync replicas than their volume's `min_in_sync`. Writes to them block,
     /// or fail on volumes created with `--fail-when-degraded`. Reads still work. Start the nodes that
@@ -292,6 +330,11 @@ health_codes! {
     /// They get a second and a third copy automatically when other nodes have drives. To keep one copy on
     /// purpose and end the warning, run `blockctl volume set VOLUME copies=1`.
     VOLUME_NOT_REPLICATED "Volumes have no second copy yet"
+
+    /// The class or project of these volumes asks for NVMe drives or SSDs, but their pool has hard disks. Move
+    /// them to a fast pool, take the hard disks out of theirs, or give them another class. Virtual disks often claim
+    /// to be hard disks; `blockctl drive media` corrects that.
+    VOLUME_ON_SLOW_MEDIA "Volumes that ask for fast media are on hard disks"
 
     /// Some chunks of these volumes have only one in-sync replica on a running node, and writes
     /// continue on it. If that replica's drive is lost, so are those writes: a stale replica is not

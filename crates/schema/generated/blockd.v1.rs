@@ -523,6 +523,8 @@ pub enum Purpose {
     Safety = 3,
     /// A snapshot of a cold volume is being restored.
     Recall = 4,
+    /// The restore of the volume is incomplete. The snapshot is empty, and records that fact on the drives.
+    Incomplete = 10,
 }
 impl Purpose {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -536,6 +538,7 @@ impl Purpose {
             Self::Cold => "PURPOSE_COLD",
             Self::Safety => "PURPOSE_SAFETY",
             Self::Recall => "PURPOSE_RECALL",
+            Self::Incomplete => "PURPOSE_INCOMPLETE",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -546,6 +549,7 @@ impl Purpose {
             "PURPOSE_COLD" => Some(Self::Cold),
             "PURPOSE_SAFETY" => Some(Self::Safety),
             "PURPOSE_RECALL" => Some(Self::Recall),
+            "PURPOSE_INCOMPLETE" => Some(Self::Incomplete),
             _ => None,
         }
     }
@@ -816,6 +820,8 @@ pub enum EventKind {
     LifecycleTierSet = 128,
     /// An unreadable record was deleted.
     RecordDiscarded = 129,
+    /// An administrator has ended the pause after a restore of the metadata.
+    ClusterResumed = 200,
     /// A repository was added.
     RepositoryAdded = 130,
     /// The settings of a repository have changed.
@@ -834,6 +840,10 @@ pub enum EventKind {
     StandbyRemoved = 137,
     /// Any other job of a backup daemon has failed.
     TaskFailed = 138,
+    /// A node was renamed.
+    NodeRenamed = 145,
+    /// A node has adopted the drive of another node.
+    DriveMoved = 155,
 }
 impl EventKind {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -972,6 +982,7 @@ impl EventKind {
             Self::LifecycleRuleSet => "EVENT_KIND_LIFECYCLE_RULE_SET",
             Self::LifecycleTierSet => "EVENT_KIND_LIFECYCLE_TIER_SET",
             Self::RecordDiscarded => "EVENT_KIND_RECORD_DISCARDED",
+            Self::ClusterResumed => "EVENT_KIND_CLUSTER_RESUMED",
             Self::RepositoryAdded => "EVENT_KIND_REPOSITORY_ADDED",
             Self::RepositoryChanged => "EVENT_KIND_REPOSITORY_CHANGED",
             Self::RepositoryRemoved => "EVENT_KIND_REPOSITORY_REMOVED",
@@ -981,6 +992,8 @@ impl EventKind {
             Self::StandbyPromoted => "EVENT_KIND_STANDBY_PROMOTED",
             Self::StandbyRemoved => "EVENT_KIND_STANDBY_REMOVED",
             Self::TaskFailed => "EVENT_KIND_TASK_FAILED",
+            Self::NodeRenamed => "EVENT_KIND_NODE_RENAMED",
+            Self::DriveMoved => "EVENT_KIND_DRIVE_MOVED",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1116,6 +1129,7 @@ impl EventKind {
             "EVENT_KIND_LIFECYCLE_RULE_SET" => Some(Self::LifecycleRuleSet),
             "EVENT_KIND_LIFECYCLE_TIER_SET" => Some(Self::LifecycleTierSet),
             "EVENT_KIND_RECORD_DISCARDED" => Some(Self::RecordDiscarded),
+            "EVENT_KIND_CLUSTER_RESUMED" => Some(Self::ClusterResumed),
             "EVENT_KIND_REPOSITORY_ADDED" => Some(Self::RepositoryAdded),
             "EVENT_KIND_REPOSITORY_CHANGED" => Some(Self::RepositoryChanged),
             "EVENT_KIND_REPOSITORY_REMOVED" => Some(Self::RepositoryRemoved),
@@ -1125,6 +1139,8 @@ impl EventKind {
             "EVENT_KIND_STANDBY_PROMOTED" => Some(Self::StandbyPromoted),
             "EVENT_KIND_STANDBY_REMOVED" => Some(Self::StandbyRemoved),
             "EVENT_KIND_TASK_FAILED" => Some(Self::TaskFailed),
+            "EVENT_KIND_NODE_RENAMED" => Some(Self::NodeRenamed),
+            "EVENT_KIND_DRIVE_MOVED" => Some(Self::DriveMoved),
             _ => None,
         }
     }
@@ -1470,6 +1486,9 @@ pub struct Repositories {
     /// The repositories, by name.
     #[prost(message, repeated, tag = "1")]
     pub repositories: ::prost::alloc::vec::Vec<Repository>,
+    /// Whether the key of the backups of the metadata has been exported. Unset while the cluster has no such key.
+    #[prost(bool, optional, tag = "8")]
+    pub metadata_key_exported: ::core::option::Option<bool>,
 }
 impl ::prost::Name for Repositories {
     const NAME: &'static str = "Repositories";
@@ -1479,6 +1498,23 @@ impl ::prost::Name for Repositories {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.v1.Repositories".into()
+    }
+}
+/// The key that encrypts the backups of the cluster's metadata, in addition to the key of their repository.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MetadataKey {
+    /// The key, as it is written in a key file.
+    #[prost(string, tag = "1")]
+    pub key: ::prost::alloc::string::String,
+}
+impl ::prost::Name for MetadataKey {
+    const NAME: &'static str = "MetadataKey";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.MetadataKey".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.MetadataKey".into()
     }
 }
 /// A backup repository, without its key and its credentials.
@@ -1511,7 +1547,7 @@ pub struct Repository {
     /// The S3 region.
     #[prost(string, optional, tag = "9")]
     pub s3_region: ::core::option::Option<::prost::alloc::string::String>,
-    /// The default limit on the bytes per second of each job.
+    /// The limit on the bytes per second of all jobs together.
     #[prost(uint64, optional, tag = "10")]
     pub bwlimit: ::core::option::Option<u64>,
     /// Whether a backup daemon has opened it.
@@ -1523,6 +1559,15 @@ pub struct Repository {
     /// The number of its backups.
     #[prost(uint64, tag = "13")]
     pub backups: u64,
+    /// The random id that it got when it was created, once a backup daemon has read it.
+    #[prost(string, tag = "18")]
+    pub repository_id: ::prost::alloc::string::String,
+    /// For how many milliseconds S3 Object Lock protects each new backup.
+    #[prost(uint64, optional, tag = "21")]
+    pub lock_ms: ::core::option::Option<u64>,
+    /// The time as of which a versioned bucket is read, whatever was deleted or overwritten. It is then read-only.
+    #[prost(uint64, optional, tag = "31")]
+    pub as_of_ms: ::core::option::Option<u64>,
 }
 impl ::prost::Name for Repository {
     const NAME: &'static str = "Repository";
@@ -1573,6 +1618,12 @@ pub struct VolumeBackup {
     /// Whether a standby, a cold volume or a restore needs it, so that it cannot be deleted.
     #[prost(bool, tag = "12")]
     pub pinned: bool,
+    /// Tells apart the volumes that have had the same name. It survives a rename and a failover.
+    #[prost(string, tag = "13")]
+    pub lineage: ::prost::alloc::string::String,
+    /// Whether it is the backup of an earlier volume, whose name now belongs to another.
+    #[prost(bool, tag = "14")]
+    pub predecessor: bool,
 }
 impl ::prost::Name for VolumeBackup {
     const NAME: &'static str = "VolumeBackup";
@@ -1879,7 +1930,7 @@ pub struct RepositoryAccess {
     /// The S3 region.
     #[prost(string, optional, tag = "4")]
     pub s3_region: ::core::option::Option<::prost::alloc::string::String>,
-    /// The certificate of the S3 server's authority in PEM encoding, unless the hosts trust it.
+    /// The certificate of the S3 server or of its authority in PEM encoding, unless the hosts trust it.
     #[prost(string, optional, tag = "5")]
     pub ca_pem: ::core::option::Option<::prost::alloc::string::String>,
     /// Whether the S3 server may be reached without TLS.
@@ -1888,6 +1939,9 @@ pub struct RepositoryAccess {
     /// The access key for S3.
     #[prost(message, optional, tag = "7")]
     pub credentials: ::core::option::Option<S3Credentials>,
+    /// The time as of which a versioned bucket is read, whatever was deleted or overwritten. It is then read-only.
+    #[prost(uint64, optional, tag = "11")]
+    pub as_of_ms: ::core::option::Option<u64>,
 }
 impl ::prost::Name for RepositoryAccess {
     const NAME: &'static str = "RepositoryAccess";
@@ -1948,12 +2002,15 @@ pub struct AddRepositoryRequest {
     /// Whether to create the repository. Otherwise it must exist.
     #[prost(bool, tag = "3")]
     pub create: bool,
-    /// The default limit on the bytes per second of each job.
+    /// The limit on the bytes per second of all jobs together.
     #[prost(uint64, optional, tag = "4")]
     pub bwlimit: ::core::option::Option<u64>,
     /// Request id, 16 random bytes. A retry with the same id returns the original response.
     #[prost(bytes = "vec", tag = "5")]
     pub request_id: ::prost::alloc::vec::Vec<u8>,
+    /// For how many milliseconds S3 Object Lock protects each new backup.
+    #[prost(uint64, optional, tag = "11")]
+    pub lock_ms: ::core::option::Option<u64>,
 }
 impl ::prost::Name for AddRepositoryRequest {
     const NAME: &'static str = "AddRepositoryRequest";
@@ -1974,12 +2031,30 @@ pub struct SetRepositoryRequest {
     /// The new access key.
     #[prost(message, optional, tag = "2")]
     pub credentials: ::core::option::Option<S3Credentials>,
-    /// The new limit on the bytes per second of each job, or 0 for none.
+    /// The new limit on the bytes per second of all jobs together, or 0 for none.
     #[prost(uint64, optional, tag = "3")]
     pub bwlimit: ::core::option::Option<u64>,
     /// Request id, 16 random bytes. A retry with the same id returns the original response.
     #[prost(bytes = "vec", tag = "4")]
     pub request_id: ::prost::alloc::vec::Vec<u8>,
+    /// The new `s3://BUCKET/PREFIX` or directory.
+    #[prost(string, optional, tag = "5")]
+    pub url: ::core::option::Option<::prost::alloc::string::String>,
+    /// The new URL of the S3 server, or empty for Amazon's.
+    #[prost(string, optional, tag = "6")]
+    pub s3_endpoint: ::core::option::Option<::prost::alloc::string::String>,
+    /// The new S3 region, or empty for the default.
+    #[prost(string, optional, tag = "7")]
+    pub s3_region: ::core::option::Option<::prost::alloc::string::String>,
+    /// The new certificate of the S3 server or of its authority in PEM encoding, or empty for none.
+    #[prost(string, optional, tag = "8")]
+    pub ca_pem: ::core::option::Option<::prost::alloc::string::String>,
+    /// Whether the S3 server may be reached without TLS.
+    #[prost(bool, optional, tag = "9")]
+    pub allow_http: ::core::option::Option<bool>,
+    /// Accept the new address even if backups are missing there.
+    #[prost(bool, tag = "10")]
+    pub force: bool,
 }
 impl ::prost::Name for SetRepositoryRequest {
     const NAME: &'static str = "SetRepositoryRequest";
@@ -2099,7 +2174,7 @@ pub struct StartBackupRequest {
     /// more. Only for administrators of the cluster.
     #[prost(bool, tag = "6")]
     pub take_over: bool,
-    /// The limit on the bytes per second, or 0 for none. The default is that of the repository.
+    /// The limit on the bytes per second, or 0 for none. The repository's limit applies too.
     #[prost(uint64, optional, tag = "7")]
     pub bwlimit: ::core::option::Option<u64>,
     /// Request id, 16 random bytes. A retry with the same id returns the original response.
@@ -2137,12 +2212,16 @@ pub struct StartRestoreRequest {
         ::prost::alloc::string::String,
         ::prost::alloc::string::String,
     >,
-    /// The limit on the bytes per second, or 0 for none. The default is that of the repository.
+    /// The limit on the bytes per second, or 0 for none. The repository's limit applies too.
     #[prost(uint64, optional, tag = "6")]
     pub bwlimit: ::core::option::Option<u64>,
     /// Request id, 16 random bytes. A retry with the same id returns the original response.
     #[prost(bytes = "vec", tag = "7")]
     pub request_id: ::prost::alloc::vec::Vec<u8>,
+    /// The volume whose place the new one will take. If the backup is one of its own, its retention and its standbys
+    /// pass to the new volume.
+    #[prost(string, optional, tag = "8")]
+    pub replaces: ::core::option::Option<::prost::alloc::string::String>,
 }
 impl ::prost::Name for StartRestoreRequest {
     const NAME: &'static str = "StartRestoreRequest";
@@ -2169,7 +2248,7 @@ pub struct StartDrillRequest {
     /// How long the hook may run. The default is an hour.
     #[prost(uint64, optional, tag = "4")]
     pub timeout_ms: ::core::option::Option<u64>,
-    /// The limit on the bytes per second, or 0 for none. The default is that of the repository.
+    /// The limit on the bytes per second, or 0 for none. The repository's limit applies too.
     #[prost(uint64, optional, tag = "5")]
     pub bwlimit: ::core::option::Option<u64>,
     /// Request id, 16 random bytes. A retry with the same id returns the original response.
@@ -2198,7 +2277,7 @@ pub struct VerifyBackupsRequest {
     /// Whether to check only that the data exists, without reading it.
     #[prost(bool, tag = "3")]
     pub quick: bool,
-    /// The limit on the bytes per second, or 0 for none. The default is that of the repository.
+    /// The limit on the bytes per second, or 0 for none. The repository's limit applies too.
     #[prost(uint64, optional, tag = "4")]
     pub bwlimit: ::core::option::Option<u64>,
     /// Request id, 16 random bytes. A retry with the same id returns the original response.
@@ -2230,6 +2309,9 @@ pub struct PruneBackupsRequest {
     /// Request id, 16 random bytes. A retry with the same id returns the original response.
     #[prost(bytes = "vec", tag = "4")]
     pub request_id: ::prost::alloc::vec::Vec<u8>,
+    /// Whether to upgrade the repository first to format 2, which has packs. Release 0.1.0 then cannot open it.
+    #[prost(bool, tag = "11")]
+    pub upgrade_format: bool,
 }
 impl ::prost::Name for PruneBackupsRequest {
     const NAME: &'static str = "PruneBackupsRequest";
@@ -2309,7 +2391,7 @@ pub struct BackupPolicySpec {
     /// How long that hook may run. The default is an hour.
     #[prost(uint64, optional, tag = "14")]
     pub drill_timeout_ms: ::core::option::Option<u64>,
-    /// The limit on the bytes per second, or 0 for none. The default is that of the repository.
+    /// The limit on the bytes per second, or 0 for none. The repository's limit applies too.
     #[prost(uint64, optional, tag = "15")]
     pub bwlimit: ::core::option::Option<u64>,
 }
@@ -3250,9 +3332,6 @@ pub struct ConfigChanges {
     /// The changes, in the order in which they are made.
     #[prost(message, repeated, tag = "2")]
     pub changes: ::prost::alloc::vec::Vec<ConfigChange>,
-    /// One sentence for each setting of the file that has no effect.
-    #[prost(string, repeated, tag = "3")]
-    pub notes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 impl ::prost::Name for ConfigChanges {
     const NAME: &'static str = "ConfigChanges";
@@ -3764,6 +3843,26 @@ impl ::prost::Name for Placement {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.v1.Placement".into()
+    }
+}
+/// Request of the `ReserveSpace` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReserveSpaceRequest {
+    /// Name of the volume.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The data that is still to be written, counted once. 0 ends the reservation.
+    #[prost(uint64, tag = "2")]
+    pub remaining_bytes: u64,
+}
+impl ::prost::Name for ReserveSpaceRequest {
+    const NAME: &'static str = "ReserveSpaceRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ReserveSpaceRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ReserveSpaceRequest".into()
     }
 }
 /// Request of the `PublishVolume` call.
@@ -4738,6 +4837,9 @@ pub struct RecallVolumeRequest {
     /// Request id, 16 random bytes. A retry with the same id returns the original response.
     #[prost(bytes = "vec", tag = "3")]
     pub request_id: ::prost::alloc::vec::Vec<u8>,
+    /// Whether to leave out the snapshots whose backups are damaged, instead of failing.
+    #[prost(bool, tag = "4")]
+    pub skip_damaged: bool,
 }
 impl ::prost::Name for RecallVolumeRequest {
     const NAME: &'static str = "RecallVolumeRequest";
@@ -4996,6 +5098,92 @@ impl ::prost::Name for SetCacheRequest {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.v1.SetCacheRequest".into()
+    }
+}
+/// Everything that deletes or overwrites data by itself.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Review {
+    /// When the metadata was restored, if all of it has been paused since.
+    #[prost(uint64, optional, tag = "1")]
+    pub paused_since_ms: ::core::option::Option<u64>,
+    /// The objects to review.
+    #[prost(message, repeated, tag = "2")]
+    pub items: ::prost::alloc::vec::Vec<ReviewItem>,
+}
+impl ::prost::Name for Review {
+    const NAME: &'static str = "Review";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Review".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Review".into()
+    }
+}
+/// An object that an administrator should review after a restore of the metadata.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReviewItem {
+    /// Its kind and its name, such as `backup policy vms`.
+    #[prost(string, tag = "1")]
+    pub object: ::prost::alloc::string::String,
+    /// Its effect while the cluster is not paused.
+    #[prost(string, tag = "2")]
+    pub effect: ::prost::alloc::string::String,
+    /// The command that shows or changes this.
+    #[prost(string, tag = "3")]
+    pub command: ::prost::alloc::string::String,
+}
+impl ::prost::Name for ReviewItem {
+    const NAME: &'static str = "ReviewItem";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ReviewItem".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ReviewItem".into()
+    }
+}
+/// Request of the `ResumeCluster` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ResumeClusterRequest {
+    /// Volumes that an interrupted restore has left on hold, and that guests may use as they are.
+    #[prost(string, repeated, tag = "1")]
+    pub release: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "2")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for ResumeClusterRequest {
+    const NAME: &'static str = "ResumeClusterRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ResumeClusterRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ResumeClusterRequest".into()
+    }
+}
+/// Request of the `DeleteByRule` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteByRuleRequest {
+    /// Name of the rule.
+    #[prost(string, tag = "1")]
+    pub rule: ::prost::alloc::string::String,
+    /// `VOLUME` or `VOLUME@SNAPSHOT`.
+    #[prost(string, tag = "2")]
+    pub object: ::prost::alloc::string::String,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "3")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for DeleteByRuleRequest {
+    const NAME: &'static str = "DeleteByRuleRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.DeleteByRuleRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.DeleteByRuleRequest".into()
     }
 }
 /// A tier of storage.
@@ -6020,6 +6208,29 @@ impl ::prost::Name for BalanceRequest {
         "/blockd.v1.BalanceRequest".into()
     }
 }
+/// Request of the `RenameNode` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RenameNodeRequest {
+    /// Node name, or node id in the form `n3`.
+    #[prost(string, tag = "1")]
+    pub node: ::prost::alloc::string::String,
+    /// The new name. No other node or witness may have it.
+    #[prost(string, tag = "2")]
+    pub to: ::prost::alloc::string::String,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "3")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for RenameNodeRequest {
+    const NAME: &'static str = "RenameNodeRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.RenameNodeRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.RenameNodeRequest".into()
+    }
+}
 /// Request of the `ReadmitNode` call.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReadmitNodeRequest {
@@ -6728,6 +6939,9 @@ pub struct Volume {
     /// True if it is encrypted, and still reads blocks from an unencrypted parent.
     #[prost(bool, tag = "196")]
     pub inherits_plaintext: bool,
+    /// True if it was created empty and no client has opened it yet, so that it holds only zeroes.
+    #[prost(bool, tag = "206")]
+    pub untouched: bool,
     /// Its hold, if it has one.
     #[prost(message, optional, tag = "200")]
     pub hold: ::core::option::Option<Hold>,
@@ -6863,6 +7077,9 @@ pub struct VolumeSummary {
     /// The notes of the backup daemons, if there are any.
     #[prost(message, optional, tag = "203")]
     pub marks: ::core::option::Option<Marks>,
+    /// Whether it is attached or published, or a guest is expected to reconnect to it.
+    #[prost(bool, tag = "204")]
+    pub in_use: bool,
 }
 impl ::prost::Name for VolumeSummary {
     const NAME: &'static str = "VolumeSummary";
@@ -11296,6 +11513,49 @@ impl ::prost::Name for RegisterResponse {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.v1.RegisterResponse".into()
+    }
+}
+/// Request of the `AdoptDrive` call.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AdoptDriveRequest {
+    /// Drive id.
+    #[prost(uint64, tag = "1")]
+    pub drive: u64,
+    /// The history of each slice. An ordinary drive is its own only slice.
+    #[prost(message, repeated, tag = "2")]
+    pub slices: ::prost::alloc::vec::Vec<MountHistory>,
+    /// Only check whether the drive could be adopted.
+    #[prost(bool, tag = "3")]
+    pub check_only: bool,
+}
+impl ::prost::Name for AdoptDriveRequest {
+    const NAME: &'static str = "AdoptDriveRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.AdoptDriveRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.AdoptDriveRequest".into()
+    }
+}
+/// The mounts that the superblock of a slice records.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MountHistory {
+    /// Id of the slice.
+    #[prost(uint64, tag = "1")]
+    pub drive: u64,
+    /// Mount ids, oldest first.
+    #[prost(uint64, repeated, tag = "2")]
+    pub mounts: ::prost::alloc::vec::Vec<u64>,
+}
+impl ::prost::Name for MountHistory {
+    const NAME: &'static str = "MountHistory";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.MountHistory".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.MountHistory".into()
     }
 }
 /// Request and response of the `RemovedDrives` call.

@@ -11,7 +11,8 @@ pub const POLICY: &str = "blockd.backup-policy";
 /// The stored key of [`Marks::purpose`](field@Marks::purpose).
 pub const PURPOSE: &str = "blockd.held";
 const REPOSITORY: &str = "blockd.backup-for";
-const RECALLED: &str = "blockd.backup-recalled";
+/// The stored key of [`Marks::recalled`](field@Marks::recalled).
+pub const RECALLED: &str = "blockd.backup-recalled";
 const JOB: &str = "blockd.task";
 const BACKUP_PREFIX: &str = "blockd.backup.";
 
@@ -21,6 +22,23 @@ type Stored = BTreeMap<String, String>;
 #[must_use]
 pub fn is_mark(key: &str) -> bool {
     [POLICY, PURPOSE, REPOSITORY, RECALLED, JOB].contains(&key) || key.starts_with(BACKUP_PREFIX)
+}
+
+/// The start of the name of the snapshot that a rollback takes first.
+pub const BEFORE_ROLLBACK: &str = "before-rollback-";
+
+/// Returns whether the snapshot with this name and stored map keeps contents that were then overwritten.
+#[must_use]
+pub fn is_safety_snapshot(name: &str, stored: &Stored) -> bool {
+    name.starts_with(BEFORE_ROLLBACK)
+        || decode(stored).is_some_and(|marks| marks.purpose() == Purpose::Safety)
+}
+
+/// Returns whether a snapshot with this stored map was taken by a backup daemon. Only the daemons and the cluster's
+/// administrators can set marks.
+#[must_use]
+pub fn is_system(stored: &Stored) -> bool {
+    [POLICY, PURPOSE, RECALLED].iter().any(|key| stored.contains_key(*key))
 }
 
 /// Returns the labels in a stored map.
@@ -75,6 +93,12 @@ impl Marks {
 }
 
 impl v1::Snapshot {
+    /// Returns whether a backup daemon has taken the snapshot. See [`is_system`].
+    #[must_use]
+    pub fn is_system(&self) -> bool {
+        is_system(&encode(Stored::new(), self.marks.as_ref()))
+    }
+
     /// Returns the snapshot's marks, which may be empty.
     #[must_use]
     pub fn marks(&self) -> Marks {

@@ -239,7 +239,7 @@ pub(super) async fn wait_for_nodes(
         let mut drives = control.call(v1::ListDrivesRequest {}, Rpc::list_drives).await?.drives;
         drives.retain(|drive| drive.node == node.number);
         let is_up = nodes.iter().any(|listed| listed.id == node.number && listed.up)
-            && !drives.is_empty()
+            && (!drives.is_empty() || has_no_drive_left(cluster, node))
             && drives.iter().all(|drive| {
                 drive.state() == v1::DriveState::Up || drive.state() == v1::DriveState::Draining
             });
@@ -265,6 +265,11 @@ async fn wait_for_backup_daemons(
     wait_for_each(cluster, spawned, Role::Backup, probe).await.map(drop)
 }
 
+/// Returns whether all drives of the node were removed or adopted by other nodes. A new node has no list of drives.
+fn has_no_drive_left(cluster: &DevCluster, node: Daemon) -> bool {
+    cluster.node_state_dir(node.number).join("drives").metadata().is_ok_and(|list| list.len() == 0)
+}
+
 /// Checks through a node's admin socket that it serves all of its drives. The error gives the reason if not.
 async fn probe_node(cluster: &DevCluster, node: Daemon) -> std::result::Result<(), String> {
     let uri = format!("unix://{}", cluster.admin_socket(node.number).display());
@@ -274,7 +279,7 @@ async fn probe_node(cluster: &DevCluster, node: Daemon) -> std::result::Result<(
     let drives = status.into_inner().drives;
     match drives.iter().find(|drive| drive.state() != api::v1::MountState::Serving) {
         Some(drive) => Err(format!("drive {} is {}", drive.path, drive.state)),
-        None if drives.is_empty() => Err("it has no drive yet".into()),
+        None if drives.is_empty() && !has_no_drive_left(cluster, node) => Err("it has no drive yet".into()),
         None => Ok(()),
     }
 }

@@ -138,6 +138,7 @@ counted! {
         Rollback = "rollbacks",
         VolumeDelete = "volumes deleted",
         Trash = "volumes moved to the trash",
+        Evicted = "volumes in the trash that gave way to a guest",
         Restore = "volumes restored from the trash",
         Flatten = "flattens requested",
         Detached = "clones detached from their parent",

@@ -14,6 +14,7 @@
 //! | `faults` | fault injection, and the record of which data losses the faults excuse |
 //! | `properties` | the checks, one file per property |
 //! | `directed` | a small scenario for each seeded bug, which proves that the checks detect a broken rule |
+//! | `schedules` | a second world without data, which runs policies and lifecycle rules for days |
 //!
 //! Adding, removing or reordering an RNG draw changes the run of every seed. `sim --fingerprints` shows whether a
 //! change has that effect.
@@ -28,6 +29,7 @@ mod properties;
 mod rng;
 pub mod run;
 mod scenario;
+pub mod schedules;
 mod workload;
 mod world;
 

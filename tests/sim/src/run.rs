@@ -74,6 +74,14 @@ pub fn catch_assertions() {
     }));
 }
 
+/// Returns the panic that this thread has just caught.
+pub(crate) fn last_assertion() -> Failure {
+    Failure {
+        property: "ASSERT",
+        detail: PANIC.with(|p| p.borrow_mut().take()).unwrap_or_else(|| "panic without a message".into()),
+    }
+}
+
 /// Runs one seed. A panic in the simulated code is reported as a failure of the property `ASSERT`.
 #[must_use]
 pub fn run(seed: u64, options: Options) -> Outcome {
@@ -98,10 +106,7 @@ pub fn run(seed: u64, options: Options) -> Outcome {
         Ok(w) => catch_unwind(AssertUnwindSafe(|| w.run())).is_err(),
         Err(_) => true,
     };
-    let assertion = panicked.then(|| Failure {
-        property: "ASSERT",
-        detail: PANIC.with(|p| p.borrow_mut().take()).unwrap_or_else(|| "panic without a message".into()),
-    });
+    let assertion = panicked.then(last_assertion);
     let Ok(mut world) = world else {
         return Outcome {
             seed,

@@ -349,17 +349,19 @@ impl Scenario {
     /// Gives the nodes of some scenarios a read cache, often one that is too small for the data.
     fn add_cache(&mut self) {
         let mut rng = Rng::new(self.seed ^ 0xcac4e);
-        self.cache = rng.permille(600).then(|| node::CacheSettings {
-            limits: node::cache::Limits {
-                max_bytes: rng.pick(&[256 << 10, 4 << 20, 128 << 20]),
-                max_entries: rng.pick(&[5, 1_000_000, 1_000_000]),
-                ttl: Span::secs(rng.pick(&[2, 3600, 3600])),
-                compress: rng.permille(300),
-            },
-            read_ahead_bytes: rng.pick(&[0, 128 << 10, 1 << 20]),
-            namespace: 0,
-            shared: rng.permille(500),
-        });
+        self.cache =
+            rng.permille(if self.operator.clones > 0 { 800 } else { 600 }).then(|| node::CacheSettings {
+                limits: node::cache::Limits {
+                    max_bytes: rng.pick(&[256 << 10, 4 << 20, 128 << 20]),
+                    max_entries: rng.pick(&[5, 1_000_000, 1_000_000]),
+                    ttl: Span::secs(rng.pick(&[2, 3600, 3600])),
+                    compress: rng.permille(300),
+                },
+                read_ahead_bytes: rng.pick(&[0, 128 << 10, 1 << 20]),
+                namespace: 0,
+                // Only clones get hits in the shared cache, and rarely.
+                shared: rng.permille(if self.operator.clones > 0 { 900 } else { 500 }),
+            });
     }
 
     #[expect(clippy::too_many_lines, reason = "one line per parameter, in the order of the draws")]

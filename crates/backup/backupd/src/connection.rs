@@ -54,7 +54,7 @@ impl Connection {
             Error::new(ErrorCode::TRANSFER_FAILED, format!("cannot open {name} on node {}", daemon.node))
                 .cause(cause.replace(export, name))
                 .fix("blockctl cluster status")
-                .temporary()
+                .outage()
         };
         std::thread::Builder::new()
             .name("nbd-client".into())

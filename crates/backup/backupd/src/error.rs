@@ -1,6 +1,7 @@
 //! The error of a task, which says whether another attempt may succeed.
 
 use client::control::ControlError;
+use nbd::Errno;
 use proto::error::{ErrorCode, Failure};
 use proto::exit;
 use std::fmt;
@@ -16,8 +17,12 @@ pub(crate) enum Kind {
     Conflict,
     /// Another daemon has taken the task over.
     Lost,
-    /// The daemon is shutting down.
+    /// The task is handed back, for example because the daemon is shutting down.
     Stopping,
+    /// The repository, metad or the volume is unavailable. This is temporary too, and may last for any time.
+    Outage,
+    /// The task was cancelled.
+    Cancelled,
 }
 
 /// A failure. Unless it is [temporary](Error::temporary), it ends the task.
@@ -63,7 +68,17 @@ impl Error {
     /// Makes the task try again a few times, on any node.
     #[must_use]
     pub fn temporary(self) -> Error {
-        Error { kind: Kind::Temporary, ..self }
+        if self.kind == Kind::Permanent || self.is_conflict() {
+            Error { kind: Kind::Temporary, ..self }
+        } else {
+            self
+        }
+    }
+
+    /// Makes the task wait and try again until it succeeds or is cancelled.
+    #[must_use]
+    pub fn outage(self) -> Error {
+        Error { kind: Kind::Outage, ..self }
     }
 
     /// Makes the error temporary if its failure `is_passing`.
@@ -81,7 +96,7 @@ impl Error {
     /// Returns whether another attempt may succeed.
     #[must_use]
     pub fn is_temporary(&self) -> bool {
-        matches!(self.kind, Kind::Temporary | Kind::Conflict)
+        matches!(self.kind, Kind::Temporary | Kind::Conflict | Kind::Outage)
     }
 
     /// Returns whether a commit was refused because a record had changed.
@@ -100,6 +115,18 @@ impl Error {
     #[must_use]
     pub fn is_lost(&self) -> bool {
         self.kind == Kind::Lost
+    }
+
+    pub(crate) fn is_outage(&self) -> bool {
+        self.kind == Kind::Outage
+    }
+
+    pub(crate) fn is_cancelled(&self) -> bool {
+        self.kind == Kind::Cancelled
+    }
+
+    pub(crate) fn cancelled() -> Error {
+        Error::interrupted(Kind::Cancelled, "the job was cancelled")
     }
 
     pub(crate) fn is_stopping(&self) -> bool {
@@ -125,9 +152,30 @@ impl From<Failure> for Error {
 
 impl From<repository::Error> for Error {
     fn from(error: repository::Error) -> Error {
-        // The directory may be mounted on the other nodes.
-        let is_temporary = error.is_transient() || matches!(error, repository::Error::NoRepository { .. });
-        Error::from(Failure::from(error)).temporary_if(|_| is_temporary)
+        let kind = match &error {
+            repository::Error::Source { reason, .. } | repository::Error::Sink { reason } => {
+                kind_of_io(reason)
+            }
+            _ if error.is_outage() => Kind::Outage,
+            _ if error.is_transient() => Kind::Temporary,
+            _ => Kind::Permanent,
+        };
+        Error { kind, failure: Box::new(error.into()) }
+    }
+}
+
+/// Classifies a failed request to a volume. Unless blockd has answered it, blockd or the volume is unavailable.
+fn kind_of_io(reason: &str) -> Kind {
+    let is = |errno: Errno| reason.contains(&client::nbd_client::Error::Request(errno).to_string());
+    if is(Errno::NoSpace) {
+        Kind::Permanent
+    } else if [Errno::Io, Errno::Perm, Errno::Invalid, Errno::Overflow, Errno::NotSupported]
+        .into_iter()
+        .any(is)
+    {
+        Kind::Temporary
+    } else {
+        Kind::Outage
     }
 }
 
@@ -137,7 +185,7 @@ impl From<ControlError> for Error {
         match error {
             ControlError::Refused(detail) => Error { kind, failure: Box::new(Failure::from(*detail)) },
             other => {
-                Error::new(ErrorCode::NO_LEADER, other.to_string()).fix("blockctl cluster status").temporary()
+                Error::new(ErrorCode::NO_LEADER, other.to_string()).fix("blockctl cluster status").outage()
             }
         }
     }

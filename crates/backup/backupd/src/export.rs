@@ -63,7 +63,7 @@ async fn open(daemon: &Daemon, export: &str) -> Result<CachedReader> {
     let (repository, name) =
         export.split_once('/').ok_or_else(|| invalid("the name must be REPOSITORY/BACKUP"))?;
     let repo = repositories::open(daemon, repository).await?;
-    let manifest = repository::cluster::find(&repo, name).await?;
+    let manifest = crate::history::find(daemon, &repo, name).await?;
     if manifest.kind != Kind::Volume {
         return Err(invalid("this is not a backup of a volume"));
     }

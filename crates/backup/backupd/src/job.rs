@@ -2,7 +2,7 @@
 
 use crate::error::Kind;
 use crate::{Daemon, Error, Result};
-use backup::{Task, TaskState};
+use backup::{Task, TaskState, Work};
 use client::records::{self, Commit};
 use proto::JobId;
 use serde::Serialize;
@@ -81,7 +81,22 @@ impl Job {
     /// Reports the progress of the current step.
     pub fn progress(&self, done_bytes: u64, total_bytes: u64) {
         let mut task = self.task();
+        // The first report of a step only says where it resumes.
+        if task.waits > 0 && task.total_bytes > 0 && done_bytes > task.done_bytes {
+            task.waits = 0;
+            task.failure = None;
+        }
         (task.done_bytes, task.total_bytes) = (done_bytes, total_bytes);
+    }
+
+    /// Asks metad whether the task was cancelled. Call this before a step that the cleanup does not undo.
+    ///
+    /// # Errors
+    ///
+    /// Fails if it was, and like [`Job::commit`].
+    pub async fn check_cancelled(&self) -> Result<()> {
+        self.commit(Commit::new()).await?;
+        if self.task().cancel { Err(Error::cancelled()) } else { Ok(()) }
     }
 
     /// Returns what this or an earlier attempt has passed to [`Job::remember`].
@@ -127,6 +142,10 @@ impl Job {
         loop {
             let mut task = self.task().clone();
             change(&mut task);
+            // A tier's task has moved or freed data by now, and its last commit must record that.
+            if task.cancel && task.state == TaskState::Done && !matches!(task.work, Work::Tier(_)) {
+                return Err(Error::cancelled());
+            }
             let conflict = match commit.clone().replace(&name, *version, &task).send(control).await {
                 Ok(written) => {
                     *version = written;
@@ -137,7 +156,11 @@ impl Job {
             };
             // The task may have been cancelled or taken over, or an earlier write may have arrived after all.
             let stored = records::get::<Task>(control, &name).await?;
-            let is_ours = |stored: &Task| stored.claims == task.claims && stored.state == TaskState::Running;
+            let is_ours = |stored: &Task| {
+                (stored.claims, stored.created_ms, stored.revived)
+                    == (task.claims, task.created_ms, task.revived)
+                    && stored.state == TaskState::Running
+            };
             let lost = || Error::interrupted(Kind::Lost, "another daemon has taken the task over");
             let stored = stored.filter(|stored| is_ours(&stored.value)).ok_or_else(lost)?;
             if stored.version == *version {

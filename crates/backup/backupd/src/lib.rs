@@ -18,19 +18,25 @@
 //! | `runner`, [`job`] | claiming tasks, and the handle through which a task reports and commits |
 //! | `tasks` | the code of each kind of task |
 //! | [`repositories`], [`volumes`], [`transfer`] | repositories, volumes, and copying between them |
+//! | `checks` | checking that this node has what every node needs |
+//! | `space` | reserving the space of a restore, and keeping its data thin |
+//! | `history` | the backups that belong to one volume, under all its names |
 //! | `hooks` | the executables that root has installed |
 //! | `export`, `cache` | serving backups over NBD, and caching their chunks |
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
 mod cache;
+mod checks;
 mod connection;
 pub mod error;
 mod export;
+mod history;
 mod hooks;
 pub mod job;
 pub mod repositories;
 mod runner;
+mod space;
 mod startup;
 
 pub mod service;

@@ -9,9 +9,16 @@ use client::control::Rpc;
 use client::records::{self, Commit};
 use proto::ErrorCode;
 use repository::{Key, Location, Repository};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{Semaphore, watch};
 
 /// The most backups in one catalog record, which keeps it below metad's limit.
 const CATALOG_MAX: usize = 400;
+/// A repository that cannot be opened within this time counts as unreachable.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(45);
+/// The most attempts to open one URL that run at the same time.
+const OPENINGS_MAX: usize = 16;
 
 /// An open repository. It dereferences to the [`Repository`].
 #[derive(Clone)]
@@ -25,6 +32,7 @@ pub struct Repo {
     /// This cluster's name.
     pub cluster_name: String,
     repository: Repository,
+    records: watch::Receiver<Arc<backup::Records>>,
 }
 
 impl std::ops::Deref for Repo {
@@ -47,24 +55,113 @@ pub(crate) async fn access(daemon: &Daemon, name: &str) -> Result<(RepositoryCon
     Ok((config.value, location, key))
 }
 
+/// Opens whichever repository is at `location`. It returns even if the file system hangs.
+pub(crate) async fn reach(daemon: &Daemon, location: Location, key: Key) -> Result<Repository> {
+    let message = format!("the backup repository at {} does not respond", location.url);
+    let permits = platform::locked(&daemon.openings)
+        .entry(location.url.clone())
+        .or_insert_with(|| Arc::new(Semaphore::new(OPENINGS_MAX)))
+        .clone();
+    let opening = async move {
+        let permit = permits.acquire_owned().await;
+        let task = tokio::spawn(async move {
+            let _permit = permit;
+            Repository::open(&location, &key).await
+        });
+        task.await
+    };
+    match tokio::time::timeout(OPEN_TIMEOUT, opening).await {
+        Ok(Ok(opened)) => Ok(opened?),
+        _ => Err(Error::new(ErrorCode::REPOSITORY_UNAVAILABLE, message)
+            .fix("check that the storage is running and reachable")
+            .outage()),
+    }
+}
+
 /// Opens the repository `name`.
 ///
 /// # Errors
 ///
-/// Fails if the cluster has no such repository, or if it cannot be reached.
+/// Fails if the cluster has no such repository, if it cannot be reached, or if another one is at its address.
 pub async fn open(daemon: &Daemon, name: &str) -> Result<Repo> {
     let (config, location, key) = access(daemon, name).await?;
-    let repository = Repository::open(&location, &key).await?;
+    let tables = platform::locked(&daemon.tables).entry(name.into()).or_default().clone();
+    let repository = reach(daemon, location, key).await?.with_time(daemon.now_ms()).with_tables(tables);
+    check_identity(name, &config, &repository)?;
+    if config.connected && config.id.is_empty() {
+        // Release 0.1.0 did not record the ID.
+        update_config(daemon, name, &config, |config| config.id = repository.id().into()).await?;
+    }
+    let (cluster, cluster_name) = identify_cluster(daemon).await?;
+    Ok(Repo {
+        name: name.into(),
+        config,
+        cluster,
+        cluster_name,
+        repository,
+        records: daemon.records.subscribe(),
+    })
+}
+
+/// Returns the key for backups of the metadata, and creates it first if necessary. There is none while the cluster can
+/// still return to release 0.1.0, which could not restore such a backup.
+pub(crate) async fn metadata_key(daemon: &Daemon) -> Result<Option<Key>> {
+    loop {
+        if let Some(stored) = records::get::<backup::MetadataKey>(&daemon.control, "").await? {
+            return Ok(Some(Key::new(&stored.value.key)?));
+        }
+        let level = daemon.control.call(v1::ListVersionsRequest {}, Rpc::list_versions).await?.level;
+        if level < u32::from(proto::compat::FeatureLevel::PROPERTIES.0) {
+            return Ok(None);
+        }
+        let new = backup::MetadataKey { key: Key::generate().expose().into(), exported: false };
+        Commit::new().replace("", 0, &new).try_send(&daemon.control).await?;
+    }
+}
+
+/// Returns this cluster's ID in hexadecimal, and its name.
+pub(crate) async fn identify_cluster(daemon: &Daemon) -> Result<(String, String)> {
     let status = daemon.control.call(v1::StatusRequest {}, Rpc::status).await?;
-    let cluster = status.cluster.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat();
-    Ok(Repo { name: name.into(), config, cluster, cluster_name: status.name, repository })
+    Ok((Vec::from_iter(status.cluster.iter().map(|byte| format!("{byte:02x}"))).concat(), status.name))
+}
+
+/// Fails if `found` is not the repository that the cluster knows as `name`.
+pub(crate) fn check_identity(name: &str, config: &RepositoryConfig, found: &Repository) -> Result<()> {
+    if config.id.is_empty() || config.id == found.id() {
+        return Ok(());
+    }
+    Err(Error::new(ErrorCode::WRONG_REPOSITORY, format!("the repository at {} is not {name}", config.url))
+        .cause(format!("its ID is {}, but that of {name} is {}", found.id(), config.id))
+        .fix(format!(
+            "mount the right storage, or give its address: blockctl repository set {name} --url URL"
+        )))
+}
+
+/// Changes the settings of a repository, unless they differ from `old` by now.
+pub(crate) async fn update_config(
+    daemon: &Daemon,
+    name: &str,
+    old: &RepositoryConfig,
+    change: impl FnOnce(&mut RepositoryConfig),
+) -> Result<()> {
+    let stored = records::get::<RepositoryConfig>(&daemon.control, name).await?;
+    if let Some(mut stored) = stored.filter(|stored| stored.value == *old) {
+        change(&mut stored.value);
+        Commit::new().replace(name, stored.version, &stored.value).try_send(&daemon.control).await?;
+    }
+    Ok(())
 }
 
 impl Repo {
-    /// Returns the handle for one operation, with the limit `bwlimit` or else that of the repository.
+    /// Returns the handle for one operation. It keeps to `bwlimit`, and to the task's share of the repository's limit.
     #[must_use]
     pub fn control(&self, bwlimit: Option<u64>) -> repository::Control {
-        repository::Control::new(bwlimit.or(self.config.bwlimit))
+        let records = self.records.clone();
+        let name = self.name.clone();
+        repository::Control::with_live_limit(move || {
+            let share = records.borrow().bandwidth_share(&name);
+            share.into_iter().chain(bwlimit.filter(|limit| *limit > 0)).min()
+        })
     }
 
     /// Copies the list of one volume's backups, or of all, into the catalog, and returns it. Call this after adding,

@@ -6,7 +6,7 @@
 use crate::error::Kind;
 use crate::{Daemon, Error, Job, Outcome, Result, tasks, volumes};
 use api::v1::{self, EventKind};
-use backup::{DaemonStatus, Records, Stored, Task, TaskId, TaskState, Work};
+use backup::{DaemonStatus, Need, Records, RepositoryConfig, Stored, Task, TaskId, TaskState, Work};
 use client::control::Rpc;
 use client::records::Commit;
 use proto::ErrorCode;
@@ -23,8 +23,12 @@ const RENEW_INTERVAL: Duration = Duration::from_secs(2);
 const TAKEOVER_AFTER: Duration = Duration::from_secs(15);
 /// How often the tasks are examined while some have not ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The most attempts of any task, even if each makes progress.
+/// The most attempts of any task, even if each makes progress. Those that an outage has ended do not count.
 const CLAIMS_MAX: u32 = 100;
+/// During an outage, the pause between two attempts grows by a second each time, up to this value.
+const WAIT_SECONDS_MAX: u32 = 30;
+/// For how long a node that cannot use a repository leaves its tasks to the others.
+const HEAD_START: Duration = Duration::from_secs(3);
 const FROZEN_PAUSE: Duration = Duration::from_secs(10);
 
 /// Returns whether no user is waiting for the work.
@@ -46,7 +50,7 @@ fn is_short(task: &Task) -> bool {
 }
 
 /// Returns after how many temporary failures in a row the work fails for good. The delay doubles after each, so a
-/// scheduled backup outlasts an outage of a quarter of an hour, and a command one of half a minute.
+/// scheduled backup is tried for a quarter of an hour, and a command for half a minute. Outages do not count.
 fn failures_max(work: &Work) -> u32 {
     match work {
         Work::Connect { .. } => 1,
@@ -55,30 +59,70 @@ fn failures_max(work: &Work) -> u32 {
     }
 }
 
+/// Returns whether the work waits for the end of an outage. The others only ask whether the repository answers now.
+fn outlasts_outages(work: &Work) -> bool {
+    !matches!(work, Work::Connect { .. } | Work::Scan { .. })
+}
+
+fn has_attempts_left(task: &Task) -> bool {
+    task.claims.saturating_sub(task.outages) <= CLAIMS_MAX
+}
+
 /// Returns for how long the record of a task must have been unchanged before `node` may claim it.
 fn claim_delay(task: &Task, node: &str) -> Duration {
     match (task.state, task.node == node) {
         // The caller does not run it, so this node's previous process has died.
         (TaskState::Running, true) => Duration::ZERO,
         (TaskState::Running, false) => TAKEOVER_AFTER,
-        _ if task.cancel || task.failures == 0 => Duration::ZERO,
+        _ if task.cancel || (task.failures == 0 && task.waits == 0) => Duration::ZERO,
         // The cause may be on the node that has failed, so the others go first.
         (_, has_failed_here) => {
-            Duration::from_secs((1 << task.failures.min(9)) + 2 * u64::from(has_failed_here))
+            let seconds: u64 = if task.waits > 0 {
+                task.waits.min(WAIT_SECONDS_MAX).into()
+            } else {
+                1 << task.failures.min(9)
+            };
+            Duration::from_secs(seconds + 2 * u64::from(has_failed_here))
         }
     }
 }
 
+/// Returns the locks of a task's work, and one for the ID of each volume among them. Otherwise, a backup could overtake
+/// an earlier one after a rename, and the older data would become the newest backup.
+fn locks(task: &Task) -> Vec<String> {
+    let by_name = task.work.locks();
+    let locked = task.volume_ids.iter().filter(|(name, _)| by_name.contains(&backup::volume_lock(name)));
+    let by_id = Vec::from_iter(locked.map(|(_, id)| format!("id {id}")));
+    [by_name, by_id].concat()
+}
+
 /// Returns the tasks that have not ended and that wait for no earlier task.
-fn unblocked(tasks: Vec<Stored<Task>>) -> Vec<Stored<Task>> {
-    let mut taken = BTreeSet::new();
-    let mut is_unblocked = |task: &Task| {
-        let locks = task.work.locks();
-        let is_free = locks.iter().all(|lock| !taken.contains(lock));
-        taken.extend(locks);
-        is_free
-    };
-    tasks.into_iter().filter(|task| !task.value.state.has_ended() && is_unblocked(&task.value)).collect()
+///
+/// Backups and drills change no volume of a user. While those of one repository wait for an outage, those of the other
+/// repositories may therefore overtake them.
+fn unblocked(mut tasks: Vec<Stored<Task>>) -> Vec<Stored<Task>> {
+    tasks.retain(|task| !task.value.state.has_ended());
+    let waiting = tasks.iter().filter(|task| task.value.waits > 0);
+    let absent: BTreeSet<String> =
+        waiting.filter_map(|task| task.value.work.repository().map(String::from)).collect();
+    let working = tasks.iter().filter(|task| task.value.state == TaskState::Running && task.value.waits == 0);
+    let busy: BTreeSet<String> = working.flat_map(|task| locks(&task.value)).collect();
+    // For each lock, the absent repositories of its holders. `None` stands for a holder that cannot be overtaken.
+    let mut taken = BTreeMap::<String, BTreeSet<Option<String>>>::new();
+    tasks.retain(|stored| {
+        let task = &stored.value;
+        let own = task.work.repository().filter(|_| matches!(task.work, Work::Backup(_) | Work::Drill(_)));
+        let mut is_free = true;
+        for lock in locks(task) {
+            // A later task may have overtaken this one. It can be taken over, so it does not block for ever.
+            is_free &= !busy.contains(&lock);
+            let holders = taken.entry(lock).or_default();
+            is_free &= holders.iter().all(|holder| holder.as_deref().zip(own).is_some_and(|(a, b)| a != b));
+            holders.insert(own.filter(|name| absent.contains(*name)).map(String::from));
+        }
+        is_free || task.state == TaskState::Running
+    });
+    tasks
 }
 
 struct Running {
@@ -127,11 +171,19 @@ impl Runner {
         self.seen = tasks.iter().map(since).collect();
         let running = tasks.iter().filter(|task| task.value.state == TaskState::Running);
         let busy_nodes: BTreeSet<String> = running.map(|task| task.value.node.clone()).collect();
-        tasks.sort_by_key(|task| is_background(&task.value.work));
+        // Waiting tasks go last and take turns, because the lowest version is that of the oldest attempt.
+        tasks.sort_by_key(|task| {
+            ((task.value.waits > 0).then_some(task.version), is_background(&task.value.work))
+        });
         let mut guests = None;
         for task in tasks {
             let (id, waited) = (task.value.id, now - self.seen[&task.value.id].1);
-            if !self.has_slot_for(&task.value) || waited < claim_delay(&task.value, &self.daemon.node) {
+            if !self.has_slot_for(records, &task.value)
+                || waited < claim_delay(&task.value, &self.daemon.node)
+            {
+                continue;
+            }
+            if self.must_defer(records, &task.value, waited) {
                 continue;
             }
             if let Work::Backup(work) = &task.value.work
@@ -167,13 +219,30 @@ impl Runner {
         Ok(())
     }
 
-    fn has_slot_for(&self, task: &Task) -> bool {
+    /// Returns whether the state of the task's repository keeps this node from claiming the task now.
+    fn must_defer(&self, records: &Records, task: &Task, waited: Duration) -> bool {
+        let Some(repository) = records.repository_of(&task.work) else { return false };
+        let lacking = records.lacking(&Need::Repository(repository.into()));
+        let others_go_first = lacking.iter().any(|(node, _)| *node == self.daemon.node)
+            && waited < claim_delay(task, &self.daemon.node) + HEAD_START;
+        task.state == TaskState::Queued && !task.cancel && (others_go_first || records.must_yield(&task.work))
+    }
+
+    /// An attempt of a waiting task takes no slot until it makes progress, so an outage does not delay other work.
+    /// Instead, this node makes only one such attempt at a time for each repository.
+    fn has_slot_for(&self, records: &Records, task: &Task) -> bool {
+        let waiting = |id: &TaskId| records.find::<Task>(&id.record_name()).filter(|task| task.waits > 0);
+        let is_rival = |other: &Task| records.repository_of(&other.work) == records.repository_of(&task.work);
+        if task.waits > 0 && !task.cancel && self.running.keys().filter_map(waiting).any(is_rival) {
+            return false;
+        }
         let limit =
             usize::from(self.daemon.options.max_tasks) * if is_background(&task.work) { 1 } else { 2 };
         // Commands cannot take the slots of scheduled work.
         let competes =
             |running: &&Running| !running.is_short && (running.is_background || !is_background(&task.work));
-        let used = self.running.values().filter(competes).count();
+        let working = self.running.iter().filter(|(id, _)| waiting(id).is_none());
+        let used = working.map(|(_, running)| running).filter(competes).count();
         !self.running.contains_key(&task.id) && (is_short(task) || used < limit)
     }
 
@@ -226,16 +295,43 @@ async fn renew(job: &Job, until_cancelled: bool) -> Result<()> {
     Ok(())
 }
 
+/// Returns as soon as the records show that the attempt must end. A short task would be over before its next renewal.
+async fn interruption(job: &Job) -> Error {
+    let task = job.task().clone();
+    let mut changes = job.daemon.records.subscribe();
+    let address = |records: &Records| {
+        let config = records.find::<RepositoryConfig>(records.repository_of(&task.work)?)?;
+        Some((config.url.clone(), config.endpoint.clone()))
+    };
+    let first_address = address(&job.daemon.records());
+    loop {
+        let records = changes.borrow_and_update().clone();
+        if records
+            .find::<Task>(&task.id.record_name())
+            .is_some_and(|stored| stored.cancel && stored.created_ms == task.created_ms)
+        {
+            return Error::cancelled();
+        }
+        // This daemon may have missed the whole change while it was cut off from metad.
+        let is_moving = records.must_yield(&task.work) || address(&records) != first_address;
+        if is_moving && !matches!(task.work, Work::Connect { .. }) {
+            return Error::interrupted(Kind::Stopping, "the address of the repository is changing");
+        }
+        changes.changed().await.expect("the daemon outlives its jobs");
+    }
+}
+
 /// Runs one attempt of a task, and records its result.
 async fn attempt(job: &Job) -> Result<()> {
     let Task { work, failures, claims, done_bytes, .. } = job.task().clone();
-    if claims > CLAIMS_MAX || failures > 2 * failures_max(&work) {
+    if !has_attempts_left(&job.task()) || failures > 2 * failures_max(&work) {
         return give_up(job, &work, Some(Error::abandoned(claims - 1))).await;
     }
     let result = tokio::select! {
         biased;
         cancelled = renew(job, true) => cancelled.map(|()| None),
         () = job.daemon.stopping() => Err(Error::interrupted(Kind::Stopping, "the daemon is shutting down")),
+        error = interruption(job) => Err(error),
         outcome = tasks::run(job, &work) => outcome.map(Some),
     };
     let error = match result {
@@ -253,15 +349,40 @@ async fn attempt(job: &Job) -> Result<()> {
         Ok(())
     } else if error.is_stopping() {
         job.write(Commit::new(), |task| task.state = TaskState::Queued).await
+    } else if error.is_cancelled() {
+        give_up(job, &work, None).await
+    } else if error.is_outage() && outlasts_outages(&work) {
+        wait_out(job, &error).await
     } else if error.is_temporary() && failures < failures_max(&work) {
         tracing::warn!(task = %job.id(), %error, "task will be retried");
         let failure = Some(error.failure().clone());
         let requeue = |task: &mut Task| {
             (task.state, task.failures, task.failure) = (TaskState::Queued, failures, failure.clone());
+            task.waits = 0;
         };
         job.write(Commit::new(), requeue).await
     } else {
         give_up(job, &work, Some(error)).await
+    }
+}
+
+/// Returns a task to the queue with its checkpoints. If metad is the one that is away, this waits for it.
+async fn wait_out(job: &Job, error: &Error) -> Result<()> {
+    if job.task().waits == 0 {
+        tracing::warn!(task = %job.id(), %error, "task waits for the end of an outage");
+    }
+    let requeue = |task: &mut Task| {
+        task.state = TaskState::Queued;
+        task.failure = Some(error.failure().clone());
+        task.failures = 0;
+        task.waits += 1;
+        task.outages += 1;
+    };
+    loop {
+        match job.write(Commit::new(), requeue).await {
+            Err(error) if error.is_outage() => sleep(RENEW_INTERVAL).await,
+            result => return result,
+        }
     }
 }
 
@@ -303,7 +424,7 @@ async fn give_up(job: &Job, work: &Work, error: Option<Error>) -> Result<()> {
     let commit = match cleaned {
         Ok(commit) => commit,
         Err(error) if error.failure().code == ErrorCode::VOLUME_FROZEN => return postpone(job, &error).await,
-        Err(error) if error.is_lost() || (error.is_temporary() && job.task().claims <= CLAIMS_MAX) => {
+        Err(error) if error.is_lost() || (error.is_temporary() && has_attempts_left(&job.task())) => {
             // Without a pause, this daemon would claim the task again at once.
             sleep(RENEW_INTERVAL).await;
             return Err(error);
@@ -351,6 +472,16 @@ mod tests {
     }
 
     #[test]
+    fn a_rename_lets_no_backup_overtake() {
+        let tasks = [(1, "old"), (2, "new")].map(|(id, name)| {
+            let mut task = backup(id, &[name], TaskState::Queued);
+            task.value.volume_ids.insert(name.into(), 7);
+            task
+        });
+        assert_eq!(Vec::from_iter(unblocked(tasks.to_vec()).iter().map(|task| task.value.id.0)), [1]);
+    }
+
+    #[test]
     fn a_node_resumes_its_own_task_at_once_but_retries_it_last() {
         let running = Task { node: "n1".into(), ..backup(1, &["a"], TaskState::Running).value };
         assert_eq!(
@@ -359,5 +490,36 @@ mod tests {
         );
         let failed = Task { state: TaskState::Queued, failures: 1, ..running };
         assert!(claim_delay(&failed, "n1") > claim_delay(&failed, "n2"));
+    }
+
+    #[test]
+    fn only_the_backups_to_other_repositories_overtake_a_waiting_one() {
+        let ids = |tasks: &[Stored<Task>]| {
+            Vec::from_iter(unblocked(tasks.to_vec()).iter().map(|task| task.value.id.0))
+        };
+        let mut tasks = [1, 2, 3].map(|id| backup(id, &["a"], TaskState::Queued));
+        tasks[2].value.work = Work::Backup(BackupWork {
+            repository: "other".into(),
+            volumes: vec!["a".into()],
+            ..Default::default()
+        });
+        assert_eq!(ids(&tasks), [1]);
+        tasks[0].value.waits = 1;
+        assert_eq!(ids(&tasks), [1, 3]);
+        tasks[2].value.state = TaskState::Running;
+        assert_eq!(ids(&tasks), [3]);
+    }
+
+    #[test]
+    fn a_long_outage_uses_up_no_attempts_and_its_end_is_noticed_soon() {
+        let task = Task {
+            claims: 90_001,
+            waits: 90_000,
+            outages: 90_000,
+            ..backup(1, &["a"], TaskState::Queued).value
+        };
+        assert!(has_attempts_left(&task));
+        assert_eq!(claim_delay(&task, "n1"), Duration::from_secs(30));
+        assert!(!has_attempts_left(&Task { outages: 0, ..task }));
     }
 }

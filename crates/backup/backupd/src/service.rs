@@ -5,10 +5,11 @@ use backon::{ExponentialBuilder, Retryable};
 use backup::{DaemonStatus, Records};
 use client::control::Control;
 use client::records::{self, Watch};
+use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use tokio::time::sleep;
 
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -47,6 +48,10 @@ pub struct Daemon {
     /// The NBD socket of this node's blockd.
     pub nbd_socket: PathBuf,
     pub(crate) cache: Arc<cache::Cache>,
+    /// Bounds the unanswered attempts to open each URL. On a hung mount, each of them occupies a thread.
+    pub(crate) openings: Mutex<BTreeMap<String, Arc<Semaphore>>>,
+    /// The tables of the packs of each repository, by its name.
+    pub(crate) tables: Mutex<BTreeMap<String, repository::TableCache>>,
     pub(crate) records: watch::Sender<Arc<Records>>,
     pub(crate) stopping: watch::Sender<bool>,
     /// The cluster's clock, and when metad reported it.
@@ -65,6 +70,21 @@ impl Daemon {
     #[must_use]
     pub fn records(&self) -> Arc<Records> {
         self.records.borrow().clone()
+    }
+
+    /// Asks metad whether anything [may expire](Records::may_expire) now.
+    pub(crate) async fn may_expire(&self) -> Result<bool> {
+        let mut watch = Watch::new(backup::guard::PREFIX);
+        Ok(watch.next(&self.control).await?.is_some_and(|records| records.may_expire(watch.wall_ms)))
+    }
+
+    /// Returns whether a pin has been set more than `age_ms` ago, and may expire.
+    pub(crate) fn has_expired(&self, pin: &repository::Pin, age_ms: u64) -> bool {
+        let records = self.records();
+        // A pin that cannot be read has no time.
+        pin.time != 0
+            && records.may_expire(self.now_ms())
+            && records.age_ms(pin.time.saturating_mul(1000), self.now_ms()) > age_ms
     }
 
     /// Completes once the daemon has begun to shut down.

@@ -8,6 +8,7 @@ use api::v1::blockd_admin_client::BlockdAdminClient;
 use client::control::{Control, DEFAULT_TIMEOUT};
 use std::fs::{DirBuilder, File};
 use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::process::CommandExt;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
@@ -16,6 +17,8 @@ use tokio::time::{sleep, timeout};
 
 /// How long the daemon waits for its tasks to be handed back, and then for its last record to be written.
 const STOP_TIMEOUT: Duration = Duration::from_secs(4);
+/// How often the daemon checks whether its node has been renamed.
+const RENAME_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Waits until the local blockd responds, and returns its status.
 async fn wait_for_blockd(options: &Options) -> v1::BlockdStatus {
@@ -33,6 +36,22 @@ async fn wait_for_blockd(options: &Options) -> v1::BlockdStatus {
         }
         sleep(RETRY_INTERVAL).await;
     }
+}
+
+/// Completes once the local blockd reports another name than the one with which this daemon has started.
+async fn renamed(daemon: &Daemon) {
+    while wait_for_blockd(&daemon.options).await.name == daemon.node {
+        sleep(RENAME_INTERVAL).await;
+    }
+}
+
+/// Starts this program again in the same process, and returns only if that fails. The daemon's announcement and its
+/// claims carry the node's name, so it gives them up under the old name and takes them again under the new one.
+fn restart() -> anyhow::Result<()> {
+    tracing::info!("the node was renamed; restarting");
+    let mut arguments = std::env::args_os();
+    let program = arguments.next().context("the name of this program is unknown")?;
+    Err(std::process::Command::new(program).args(arguments).exec()).context("cannot restart blockd-backup")
 }
 
 /// Creates the state directory, and locks it so that no second daemon uses it.
@@ -75,6 +94,8 @@ pub async fn run(mut options: Options) -> anyhow::Result<()> {
         nbd_socket: options.blockd_socket.with_file_name("").join(blockd.nbd_socket),
         options,
         cache: Arc::default(),
+        openings: Default::default(),
+        tables: Default::default(),
         clock: watch::Sender::default(),
         records: watch::Sender::default(),
         stopping: watch::Sender::new(false),
@@ -86,19 +107,26 @@ pub async fn run(mut options: Options) -> anyhow::Result<()> {
         tokio::join!(
             daemon.follow_records(),
             cache::run(&daemon),
+            crate::checks::run(&daemon),
             runner.run(),
             crate::tiers::schedule(&daemon)
         );
     };
-    tokio::select! {
-        () = work => {}
-        _ = &mut stop => {}
+    let is_renamed = tokio::select! {
+        () = work => false,
+        () = renamed(&daemon) => true,
+        _ = &mut stop => false,
+    };
+    if !is_renamed {
+        platform::notify_stopping();
     }
-    platform::notify_stopping();
     daemon.stopping.send_replace(true);
     let _ = timeout(STOP_TIMEOUT, runner.wait_until_idle()).await;
     let _ = timeout(STOP_TIMEOUT, daemon.announce(|status| status.stopped = true)).await;
     let _ = std::fs::remove_file(&daemon.options.socket);
+    if is_renamed {
+        return restart();
+    }
     tracing::info!("blockd-backup stopped");
     Ok(())
 }

@@ -1,31 +1,34 @@
 //! Copies a snapshot into a repository, and a backup into a held volume.
 
 use crate::connection::Connection;
+use crate::history::History;
 use crate::repositories::Repo;
+use crate::space::{self, Reservation};
 use crate::volumes::{self, HeldVolume, VolumeSpec, wait_until_detached};
 use crate::{Daemon, Error, Job, Result};
 use api::v1::{self, Purpose};
 use backup::tiers::Start;
 use bytes::Bytes;
-use futures_util::{StreamExt, TryStreamExt, stream};
 use nbd::wire::{allocation, changed};
-use proto::checksum::xxh3;
 use proto::{ErrorCode, exit};
 use repository::cluster::{CLUSTER_NAME, ENCRYPTED, VOLUME_ID, VOLUME_SPEC};
 use repository::{BackupRequest, BoxFuture, Control, Manifest, RestoreOptions, Sink, Source};
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 /// The key in [`Manifest::properties`] of the volumes that were backed up as a group, with commas between them.
 pub const GROUP_MEMBERS: &str = "group_members";
+/// The key in [`Manifest::properties`] that is present if the backup replaces its snapshot. No retention deletes it.
+pub const ARCHIVED: &str = "archived";
+/// The key in [`Manifest::properties`] of the snapshot's branch and generation, which order the snapshots of a volume.
+const POSITION: &str = "position";
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 /// How often a restore flushes the volume and notes how far it has come.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(5);
 /// The checkpoint of [`apply`]: what is being restored where, and the offset below which that is durable.
-const RESTORED: &str = "restored";
+pub(crate) const RESTORED: &str = "restored";
 
 /// Runs an operation on a repository, and reports the progress of its `control` as that of the task.
 pub async fn with_progress<T>(job: &Job, control: &Control, operation: impl Future<Output = T>) -> T {
@@ -47,12 +50,14 @@ pub struct BackupOptions {
     pub policy: Option<String>,
     /// Whether to read all data, and to make a new backup even if the snapshot already has one.
     pub full: bool,
-    /// The limit on the bytes per second. The default is that of the repository.
+    /// The limit on the bytes per second. The repository's limit applies too.
     pub bwlimit: Option<u64>,
     /// The volumes that are backed up together with this one, by which a standby knows when the group is complete.
     pub members: Vec<String>,
     /// Whether the snapshot was taken for this backup, so that it is the volume's newest state whatever the clocks say.
     pub is_current: bool,
+    /// Whether the snapshot will be deleted, so that the backup is its only copy.
+    pub is_only_copy: bool,
 }
 
 /// Returns the backup that a snapshot is labelled to equal, if that still exists.
@@ -63,8 +68,7 @@ pub struct BackupOptions {
 pub async fn backup_of(repo: &Repo, snapshot: &v1::Snapshot) -> Result<Option<Manifest>> {
     let Some(id) = snapshot.marks().backups.remove(&repo.name) else { return Ok(None) };
     let manifest = repo.usable_manifest(&id).await?;
-    // The volume may have been renamed, and its backups remain under the old name.
-    Ok(manifest.filter(|found| found.volume == volumes::names(snapshot).0 && found.size == snapshot.size))
+    Ok(manifest.filter(|found| found.size == snapshot.size))
 }
 
 /// Returns the newest earlier snapshot that can be compared with `snapshot` and that has a backup, and that backup.
@@ -94,10 +98,26 @@ async fn is_unchanged(daemon: &Daemon, snapshot: &v1::Snapshot) -> Result<bool> 
 }
 
 /// Returns whether an existing snapshot must not become the volume's newest backup, which standbys and restores use.
-async fn is_outdated(repo: &Repo, snapshot: &v1::Snapshot, time: u64) -> Result<bool> {
-    let is_older_than_it_seems = snapshot.marks().recalled || snapshot.marks().purpose() == Purpose::Safety;
-    Ok(is_older_than_it_seems
-        || repo.latest(volumes::names(snapshot).0).await?.is_some_and(|newest| newest.time > time))
+async fn is_outdated(
+    daemon: &Daemon,
+    repo: &Repo,
+    snapshot: &v1::Snapshot,
+    newest: Option<&Manifest>,
+) -> Result<bool> {
+    if snapshot.marks().recalled || snapshot.marks().purpose() == Purpose::Safety {
+        return Ok(true);
+    }
+    let Some(newest) = newest.filter(|newest| !newest.is_historical()) else { return Ok(false) };
+    let position = |snapshot: &v1::Snapshot| (snapshot.branch, snapshot.generation);
+    let recorded = newest
+        .properties
+        .get(POSITION)
+        .filter(|_| newest.cluster == repo.cluster)
+        .and_then(|json| serde_json::from_str(json).ok());
+    let snapshots = volumes::snapshots(daemon, volumes::names(snapshot).0).await?;
+    let equal = snapshots.iter().find(|other| other.marks().backups.get(&repo.name) == Some(&newest.id));
+    // If the order is not known, the newest backup stays the newest.
+    Ok(recorded.or(equal.map(position)).is_none_or(|newest| newest > position(snapshot)))
 }
 
 /// Backs up a sealed snapshot, and labels it as equal to the backup. Only the changes are read if an earlier snapshot
@@ -124,14 +144,20 @@ pub async fn back_up(
     let base = if options.full { None } else { find_base(daemon, repo, snapshot).await? };
     let (source, base) = SnapshotSource::open(daemon, snapshot, base).await?;
     let spec = volumes::describe(daemon, volume).await?;
+    let id = volumes::show(daemon, volume).await?.id;
+    let history = History::extend(job, repo, id, volume).await?;
     let mut properties = BTreeMap::from([
+        (repository::cluster::LINEAGE.to_owned(), history.lineage.id.clone()),
+        (POSITION.to_owned(), serde_json::json!([snapshot.branch, snapshot.generation]).to_string()),
         (CLUSTER_NAME.to_owned(), repo.cluster_name.clone()),
-        (VOLUME_ID.to_owned(), volumes::show(daemon, volume).await?.id.to_string()),
+        (VOLUME_ID.to_owned(), id.to_string()),
         (VOLUME_SPEC.to_owned(), serde_json::json!(spec).to_string()),
+        (space::ALLOCATED.to_owned(), space::allocated(&source.data, volume).await?.to_string()),
     ]);
     properties.extend(spec.encrypted.then(|| (ENCRYPTED.to_owned(), "true".to_owned())));
     properties
         .extend((options.members.len() > 1).then(|| (GROUP_MEMBERS.to_owned(), options.members.join(","))));
+    properties.extend(options.is_only_copy.then(|| (ARCHIVED.to_owned(), "true".to_owned())));
     let time = snapshot.created_ms / 1000;
     let request = BackupRequest {
         volume: volume.into(),
@@ -144,7 +170,9 @@ pub async fn back_up(
         properties,
         base,
         resume: Some(job.tag()),
-        historical: !options.is_current && is_outdated(repo, snapshot, time).await?,
+        historical: !options.is_current
+            && is_outdated(daemon, repo, snapshot, history.backups.last()).await?,
+        after: history.backups.last().map_or(0, Manifest::sequence),
     };
     let control = repo.control(options.bwlimit);
     let manifest = with_progress(job, &control, repo.backup(&request, &source, &control)).await?;
@@ -227,19 +255,17 @@ pub struct Applied {
     pub written_bytes: u64,
     /// The bytes that were downloaded.
     pub downloaded_bytes: u64,
-    /// The sum of the checksums of all writes.
-    checksum: u64,
 }
 
 struct VolumeSink {
     connection: Connection,
-    checksum: AtomicU64,
+
+    space: Reservation,
 }
 
 impl Sink for VolumeSink {
     fn write(&self, offset: u64, data: Bytes) -> BoxFuture<'_, io::Result<()>> {
-        self.checksum.fetch_add(xxh3(offset, &data), Ordering::Relaxed);
-        Box::pin(self.connection.write(offset, data))
+        Box::pin(self.space.write(&self.connection, offset, data))
     }
 
     fn zero(&self, offset: u64, length: u64) -> BoxFuture<'_, io::Result<()>> {
@@ -251,8 +277,8 @@ impl Sink for VolumeSink {
     }
 }
 
-/// Makes the start of a held volume equal to a backup, flushes it, and disconnects. The volume must be at least as
-/// large as the backup. Only the difference from its previous `contents` is written.
+/// Makes the start of a held volume equal to a backup, flushes it, reads the changes back, and disconnects. The volume
+/// must be at least as large as the backup. Only the difference from its previous `contents` is written.
 ///
 /// A later attempt of the same task continues where this one stopped, if it passes the same arguments and the volume
 /// was not rolled back. After any other interruption, the volume's contents are [`Start::Unknown`].
@@ -283,7 +309,8 @@ pub async fn apply(
         let message = format!("volume {} is smaller than backup {}", volume.name, manifest.id);
         return Err(Error::new(ErrorCode::UNUSABLE_RESTORE_TARGET, message).temporary());
     }
-    let sink = VolumeSink { connection, checksum: AtomicU64::new(0) };
+    let space = Reservation::new(daemon, &volume.name, &connection, manifest, contents, start).await?;
+    let sink = VolumeSink { connection, space };
     let base = if let Start::Backup(id) = contents { Some(id.to_owned()) } else { None };
     let options = RestoreOptions { base, overwrite: *contents == Start::Unknown, start };
     let control = repo.control(bwlimit);
@@ -301,53 +328,46 @@ pub async fn apply(
     let result = tokio::select! {
         result = with_progress(job, &control, repo.restore(&manifest.id, &sink, &options, &control)) => result,
         error = checkpoints => Err(error),
+        error = sink.space.lost(daemon) => return Err(error),
     };
     if result.as_ref().is_err_and(|error| error.damage().is_some()) {
         repo.note_damage(daemon, std::slice::from_ref(&manifest.id), &[]).await?;
     }
     result?;
     job.note(RESTORED, (&what, manifest.size));
-    let (progress, checksum) = (control.progress(), sink.checksum.load(Ordering::Relaxed));
-    drop(sink);
+    let progress = control.progress();
+    sink.space.release(daemon).await;
+    let base = match &options.base {
+        Some(id) => repo.usable_manifest(id).await?,
+        None => None,
+    };
+    if let Some(offset) = compare(job, repo, manifest, base.as_ref(), sink.connection).await? {
+        job.note(RESTORED, (&what, 0));
+        return Err(mismatch(&volume.name, manifest, offset));
+    }
     wait_until_detached(daemon, &volume.name).await?;
-    Ok(Applied { written_bytes: progress.processed, downloaded_bytes: progress.transferred, checksum })
+    Ok(Applied { written_bytes: progress.processed, downloaded_bytes: progress.transferred })
 }
 
-/// Reads back what one uninterrupted [`apply`] has written to a new volume, and compares the checksums.
-pub(crate) async fn read_back(
+/// Returns the offset at which an export differs from a backup, outside the data that this shares with `base`.
+pub(crate) async fn compare(
     job: &Job,
     repo: &Repo,
     manifest: &Manifest,
-    volume: &HeldVolume,
-    applied: &Applied,
-) -> Result<()> {
-    job.step(format!("checking {}", volume.name));
-    let reader = repo.reader(&manifest.id, None).await?;
-    let (extents, chunk) = (reader.block_status(0, manifest.size).await?, reader.chunk_size());
-    let connection = Connection::open(&job.daemon, &volume.export(), allocation::NAME).await?;
-    let stored = extents.iter().filter(|extent| extent.allocated);
-    let offsets =
-        stored.flat_map(|extent| (0..extent.length.div_ceil(chunk)).map(move |i| extent.offset + i * chunk));
-    let read = async |offset: u64| {
-        let length = usize::try_from(chunk.min(manifest.size - offset)).map_err(io::Error::other)?;
-        let data = connection.read(offset, length).await?;
-        job.progress(offset, manifest.size);
-        io::Result::Ok(xxh3(offset, &data))
-    };
-    let sums = stream::iter(offsets).map(&read).buffered(8);
-    let checksum = sums.try_fold(0_u64, |sum, next| async move { Ok(sum.wrapping_add(next)) }).await;
-    let unreadable = |error: io::Error| {
-        Error::new(ErrorCode::TRANSFER_FAILED, format!("cannot read volume {}", volume.name))
-            .cause(error.to_string())
-    };
-    if checksum.map_err(|error| unreadable(error).temporary())? != applied.checksum {
-        return Err(Error::new(
-            ErrorCode::DRILL_MISMATCH,
-            format!("the restored volume differs from backup {}", manifest.id),
-        )
-        .cause("the cluster did not return the data that was written to it")
-        .fix("blockctl doctor"));
-    }
-    drop(connection);
-    wait_until_detached(&job.daemon, &volume.name).await
+    base: Option<&Manifest>,
+    data: Connection,
+) -> Result<Option<u64>> {
+    job.step(format!("comparing the data with backup {}", manifest.id));
+    let control = repo.control(None);
+    let image = SnapshotSource { data, changes: None };
+    Ok(with_progress(job, &control, repo.compare(manifest, base, &image, &control)).await?)
+}
+
+fn mismatch(volume: &str, manifest: &Manifest, offset: u64) -> Error {
+    Error::new(
+        ErrorCode::RESTORE_MISMATCH,
+        format!("volume {volume} differs from backup {} at offset {offset}", manifest.id),
+    )
+    .cause("the cluster did not return the data that was written to it")
+    .fix("blockctl doctor")
 }

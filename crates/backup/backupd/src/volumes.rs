@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 /// The timeout of requests that wait for a seal or for a new volume's replicas.
 const SLOW_TIMEOUT: Duration = Duration::from_secs(60);
+const READER_TIMEOUT: Duration = Duration::from_secs(5);
 const DETACH_TIMEOUT: Duration = Duration::from_secs(10);
 /// The checkpoint with the ID of the volume that a task has created.
 const CREATED: &str = "created_volume";
@@ -24,6 +25,13 @@ const CREATED: &str = "created_volume";
 /// Like every function of this module, fails if metad is unreachable or refuses a request.
 pub async fn list(daemon: &Daemon) -> Result<Vec<v1::VolumeSummary>> {
     Ok(daemon.control.call(v1::ListVolumesRequest {}, Rpc::list_volumes).await?.volumes)
+}
+
+/// Returns a new request ID with which a task may change the volume that it holds.
+#[must_use]
+pub fn holder_request_id() -> Vec<u8> {
+    let prefix = proto::RequestId::HOLDER_PREFIX;
+    prefix.into_iter().chain(request_id().into_iter().skip(prefix.len())).collect()
 }
 
 /// Returns the volume with this name, if there is one.
@@ -42,7 +50,7 @@ pub async fn snapshots(daemon: &Daemon, volume: &str) -> Result<Vec<v1::Snapshot
     let request = v1::ListSnapshotsRequest { volume: volume.into() };
     let mut snapshots = daemon.control.call(request, Rpc::list_snapshots).await?.snapshots;
     snapshots.retain(|snapshot| snapshot.sealed);
-    snapshots.sort_by_key(|snapshot| (snapshot.created_ms, snapshot.generation));
+    snapshots.sort_by_key(|snapshot| (snapshot.branch, snapshot.generation));
     Ok(snapshots)
 }
 
@@ -57,7 +65,7 @@ pub async fn sealed_snapshot(daemon: &Daemon, volume: &str, name: &str) -> Resul
     let found = snapshot(daemon, volume, name).await?;
     let error =
         Error::new(ErrorCode::TRANSFER_FAILED, format!("snapshot {volume}@{name} is still being created"));
-    if found.sealed { Ok(found) } else { Err(error.with_exit(exit::STATE).temporary()) }
+    if found.sealed { Ok(found) } else { Err(error.with_exit(exit::STATE).outage()) }
 }
 
 /// Returns the name of a snapshot's volume, and its own.
@@ -109,15 +117,39 @@ pub async fn change_marks(
     unmark: Option<Marks>,
 ) -> Result<()> {
     let name = snapshot.name.clone();
-    let request =
-        v1::LabelSnapshotRequest { name, marks, unmark, request_id: request_id(), ..Default::default() };
+    let request = v1::LabelSnapshotRequest {
+        name,
+        marks,
+        unmark,
+        request_id: holder_request_id(),
+        ..Default::default()
+    };
     Ok(daemon.control.call(request, Rpc::label_snapshot).await.map(drop)?)
+}
+
+/// Repeats a request for a while if its object is in use. metad may not know yet that the task's own reader has left.
+pub(crate) async fn after_readers<T, F>(request: impl Fn() -> F) -> std::result::Result<T, ControlError>
+where
+    F: Future<Output = std::result::Result<T, ControlError>>,
+{
+    let start = Instant::now();
+    loop {
+        match request().await {
+            Err(error) if error.is(ErrorCode::VOLUME_ATTACHED) && start.elapsed() < READER_TIMEOUT => {}
+            result => return result,
+        }
+        tokio::time::sleep(crate::service::RETRY_INTERVAL).await;
+    }
 }
 
 /// Deletes a snapshot. Returns false if metad refuses, as it does for one that is protected, has clones or is gone.
 pub async fn try_delete_snapshot(daemon: &Daemon, snapshot: &v1::Snapshot) -> Result<bool> {
-    let request = v1::DeleteSnapshotRequest { name: snapshot.name.clone(), request_id: request_id() };
-    match daemon.control.call(request, Rpc::delete_snapshot).await {
+    let delete = || {
+        let request =
+            v1::DeleteSnapshotRequest { name: snapshot.name.clone(), request_id: holder_request_id() };
+        daemon.control.call(request, Rpc::delete_snapshot)
+    };
+    match after_readers(delete).await {
         Err(ControlError::Refused(_)) => Ok(false),
         result => Ok(result.map(|_| true)?),
     }
@@ -255,8 +287,12 @@ pub fn created_by(job: &Job) -> Option<Marks> {
 /// Changes the labels or the marks of a volume.
 pub async fn configure(daemon: &Daemon, name: &str, config: v1::VolumeConfig) -> Result<()> {
     let config = Some(config);
-    let request =
-        v1::SetVolumeRequest { name: name.into(), request_id: request_id(), config, ..Default::default() };
+    let request = v1::SetVolumeRequest {
+        name: name.into(),
+        request_id: holder_request_id(),
+        config,
+        ..Default::default()
+    };
     Ok(daemon.control.call(request, Rpc::set_volume).await.map(drop)?)
 }
 
@@ -281,7 +317,7 @@ pub async fn wait_until_ready(daemon: &Daemon, name: &str) -> Result<()> {
         return Ok(());
     }
     let error = Error::new(ErrorCode::UNUSABLE_RESTORE_TARGET, format!("volume {name} did not become ready"));
-    Err(error.fix("blockctl cluster status").temporary())
+    Err(error.fix("blockctl cluster status").outage())
 }
 
 /// Gives the session time to close cleanly. If it does not, the next change of the hold ends it.
@@ -308,12 +344,12 @@ pub fn deletion(name: &str) -> v1::DeleteVolumeRequest {
 
 /// Starts to move a volume to `pool`.
 pub async fn start_move(daemon: &Daemon, name: String, pool: String) -> Result<Option<v1::Job>> {
-    let request = v1::MoveVolumeRequest { name, pool, request_id: request_id(), ..Default::default() };
+    let request = v1::MoveVolumeRequest { name, pool, request_id: holder_request_id(), ..Default::default() };
     Ok(daemon.control.call(request, Rpc::move_volume).await?.job)
 }
 
 /// Erases the volume that [`create_held`] has created for this task, and returns whether there was one. A volume
-/// that a guest has used is never erased. After the first attempt, the volume goes to the trash instead.
+/// that a guest has used is never erased.
 pub async fn erase_created(job: &Job, name: &str) -> Result<bool> {
     let Some(volume) = created_volume(job, name).await?.filter(|volume| !was_used(volume)) else {
         return Ok(false);
@@ -321,8 +357,8 @@ pub async fn erase_created(job: &Job, name: &str) -> Result<bool> {
     let request = v1::DeleteVolumeRequest {
         // Only the task's own connection can be attached to a held volume.
         force: volume.hold.map(|_| format!("job {} has ended", job.id())).unwrap_or_default(),
-        // A later attempt may follow a restore of the metadata, which has forgotten the volume's guests.
-        now: job.task().claims == 1,
+        // In the trash, the incomplete data would keep its space.
+        now: true,
         ..deletion(name)
     };
     Ok(job.daemon.control.call(request, Rpc::delete_volume).await.map(|_| true)?)
@@ -334,7 +370,7 @@ pub fn forget_created(job: &Job) {
 }
 
 fn was_used(volume: &v1::VolumeSummary) -> bool {
-    volume.usage.as_ref().is_some_and(|usage| usage.last_used_ms != 0)
+    volume.usage.as_ref().is_some_and(|usage| !usage.attaches_ms.is_empty())
 }
 
 /// Returns the volume `name` if this task has created it.
@@ -351,8 +387,15 @@ async fn create(job: &Job, new: &NewVolume<'_>) -> Result<u64> {
     let request = |properties: &BTreeMap<String, String>| {
         let has_own_copies = properties.contains_key("copies") && !overrides.contains_key("copies");
         let encryption = spec.encrypted.then(|| ("encryption".to_owned(), "on".to_owned()));
-        let properties: BTreeMap<_, _> =
-            properties.clone().into_iter().chain(encryption).chain(overrides.clone()).collect();
+        // A copy that exists for safety must not expire because of its class or project.
+        let lifetime = [("expires_after".to_owned(), "none".to_owned())];
+        let properties: BTreeMap<_, _> = properties
+            .clone()
+            .into_iter()
+            .chain(encryption)
+            .chain(lifetime)
+            .chain(overrides.clone())
+            .collect();
 
         v1::CreateVolumeRequest {
             name: new.name.into(),

@@ -1,29 +1,36 @@
 //! Writing a backup.
 //!
 //! A backup never refers to an object that was condemned when it began, not even through its base. It stores the
-//! same content under the next generation instead.
+//! same content under the next generation, or in a new pack, instead.
 
 use std::collections::{BTreeMap, HashSet};
 use std::io;
 use std::ops::Range;
-use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use tokio::sync::Semaphore;
+use tokio::sync::{OnceCell, Semaphore};
 
 use crate::error::split_damage;
 use crate::format::index::{Counted, Ref, encode_counted, encode_page, page_at};
+use crate::format::lists::Condemned;
+use crate::format::pack::Packs;
 use crate::format::seal::Domain;
-use crate::format::{DAMAGED, DATA, path};
+use crate::format::{DAMAGED, DATA, PACKS, path};
+use crate::object_lock::{NewIndex, expiry_ms};
+use crate::packer::Packer;
 use crate::run::Run;
 use crate::{
-    BoxFuture, CONCURRENCY, Control, Error, Kind, Manifest, Repository, Result, blocking, lock, now_ms,
+    BoxFuture, CONCURRENCY, Control, Error, Format, Kind, Manifest, Repository, Result, blocking, lock,
     to_usize,
 };
 
 /// The number of index pages in progress. It hides the latency of the storage when the changes are scattered.
 const PAGE_CONCURRENCY: usize = 8;
+/// A backup with this many new packs saves their tables, so that a restore need not read them one by one.
+const MANY_PACKS: usize = 64;
 
 /// An image that does not change while it is backed up. Calls run concurrently and stay within its size.
 pub trait Source: Send + Sync {
@@ -66,6 +73,8 @@ pub struct BackupRequest {
     pub resume: Option<String>,
     /// Whether the image is known to be an outdated state of the volume. See [`Manifest::is_historical`].
     pub historical: bool,
+    /// The backup's [`Manifest::sequence()`] will exceed this one, such as that of a backup under an earlier name.
+    pub after: u64,
 }
 
 impl Repository {
@@ -103,8 +112,7 @@ impl Repository {
         control.check()?;
         control.start(request.size);
         let run = Run::register(self, request).await?;
-        let upload =
-            async { Upload::prepare(self, &run, request, source, control).await?.image(&run, kind).await };
+        let upload = async { Upload::prepare(self, request, source, control).await?.image(&run, kind).await };
         let result = tokio::select! {
             result = control.run(upload) => result,
             error = run.heartbeat() => Err(error),
@@ -113,8 +121,10 @@ impl Repository {
             Ok(manifest) => run.commit(&manifest).await.map(|()| manifest),
             Err(error) => Err(error),
         };
-        // The registration of a failed attempt protects its uploads until the next attempt.
-        let retry = request.resume.is_some() && result.as_ref().is_err_and(Error::is_transient);
+        // The registration of a failed attempt protects its uploads until the next attempt. If the storage is
+        // full, it would also keep a prune from making room.
+        let retry = request.resume.is_some()
+            && result.as_ref().is_err_and(|error| error.is_transient() && !error.is_full());
         if !retry {
             run.end().await;
         }
@@ -142,6 +152,7 @@ struct Base {
     id: String,
     size: u64,
     root: Vec<Counted>,
+    locked_until_ms: Option<u64>,
 }
 
 /// The state of one backup between its registration and its commit.
@@ -152,7 +163,14 @@ struct Upload<'a> {
     control: &'a Control,
     started_ms: u64,
     base: Option<Base>,
-    condemned: HashSet<u64>,
+    condemned: Condemned,
+    /// The packs, which are listed only if a chunk must be looked up, and only after `condemned` was read.
+    packs: OnceCell<Arc<Packs>>,
+    packer: Packer<'a>,
+    /// Whether a chunk was added to a pack. The index is then new too, so it is not looked for.
+    has_new_chunks: AtomicBool,
+    /// The damaged chunks that were added to a pack.
+    repaired: Mutex<Vec<Ref>>,
     /// Objects that must be written again although they may exist.
     damaged: Mutex<HashSet<Ref>>,
     /// The folders in which an object was found. Its writer may have died before it synced the folder.
@@ -164,13 +182,12 @@ struct Upload<'a> {
 impl<'a> Upload<'a> {
     async fn prepare(
         repository: &'a Repository,
-        run: &Run<'_>,
         request: &'a BackupRequest,
         source: &'a dyn Source,
         control: &'a Control,
     ) -> Result<Self> {
-        let started_ms = now_ms();
-        let condemned = run.condemned().await?;
+        let started_ms = repository.now_ms();
+        let condemned = repository.condemned().await?;
         let damaged = repository.storage.names(DAMAGED, "").await?;
         let mut upload = Self {
             repository,
@@ -180,12 +197,19 @@ impl<'a> Upload<'a> {
             started_ms,
             base: None,
             condemned,
+            packs: OnceCell::new(),
+            packer: Packer::new(repository, control),
+            has_new_chunks: AtomicBool::new(false),
+            repaired: Mutex::default(),
             damaged: Mutex::new(damaged.iter().filter_map(|name| Ref::parse(name)).collect()),
             unsynced: Mutex::default(),
             buffers: Semaphore::new(CONCURRENCY),
         };
         // The base must be seen to exist after the condemned objects were read.
         upload.base = upload.load_base().await?;
+        if upload.condemned.has_packs {
+            upload.packs().await?;
+        }
         Ok(upload)
     }
 
@@ -196,23 +220,32 @@ impl<'a> Upload<'a> {
         if root.is_err() {
             lock(&self.damaged).insert(manifest.root_ref()?);
         }
-        Ok(root.ok().map(|root| Base { id: manifest.id, size: manifest.size, root }))
+        Ok(root.ok().map(|root| Base {
+            id: manifest.id,
+            size: manifest.size,
+            root,
+            locked_until_ms: manifest.locked_until_ms,
+        }))
     }
 
     async fn image(&self, run: &Run<'_>, kind: Kind) -> Result<Manifest> {
         let (request, geometry) = (self.request.clone(), self.repository.geometry);
+        let time = if request.time == 0 { self.started_ms / 1000 } else { request.time };
+        let sequence = self.next_sequence(time).await?;
         let mut root = vec![Counted::ZERO; to_usize(geometry.pages(request.size))];
         let store = |number: u64| async move { self.page(number).await.map(|page| (number, page)) };
         let mut pages = stream::iter(0..root.len() as u64).map(store).buffer_unordered(PAGE_CONCURRENCY);
         while let Some((number, page)) = pages.try_next().await? {
             root[to_usize(number)] = page;
         }
+        self.finish_packs().await?;
         let root_ref = self.store(Domain::Root, encode_counted(&root), Ref::ZERO).await?;
         let unsynced = std::mem::take(&mut *lock(&self.unsynced));
         for folder in unsynced {
             self.repository.storage.sync_folder(&folder).await?;
         }
         self.repository.storage.sync_folder(DATA).await?;
+        let locked_until_ms = self.lock_objects(run, root_ref, &root).await?;
         let chunks: u64 = root.iter().map(|page| u64::from(page.count)).sum();
         let progress = self.control.progress();
         Ok(Manifest {
@@ -220,9 +253,9 @@ impl<'a> Upload<'a> {
             kind,
             volume: request.volume,
             size: request.size,
-            time: if request.time == 0 { self.started_ms / 1000 } else { request.time },
+            time,
             started_ms: self.started_ms,
-            finished_ms: now_ms(),
+            finished_ms: self.repository.now_ms(),
             snapshot: request.snapshot,
             cluster: request.cluster,
             term: if request.historical { 0 } else { run.term },
@@ -234,13 +267,68 @@ impl<'a> Upload<'a> {
             bytes_uploaded: progress.transferred,
             properties: request.properties,
             root: root_ref.file_name(),
+            sequence: Some(sequence),
+            locked_until_ms,
         })
+    }
+
+    /// The date is only a lower bound, which keeps the order among the backups of release 0.1.0.
+    async fn next_sequence(&self, time: u64) -> Result<u64> {
+        let earlier = self.repository.list(Some(&self.request.volume)).await?.backups;
+        self.repository.save_summary(&self.request.volume).await?;
+        let highest = earlier.iter().map(Manifest::sequence).fold(self.request.after, u64::max);
+        Ok(time.saturating_mul(1000).max(highest.saturating_add(1)))
+    }
+
+    async fn finish_packs(&self) -> Result<()> {
+        if self.packer.finish().await? >= MANY_PACKS {
+            self.repository.list_packs().await?;
+        }
+        // The storage may run full before the next prune has enlarged the reserve.
+        if let Some(packs) = self.packs.get() {
+            let packed = packs.size() + self.control.progress().transferred;
+            if self.repository.is_large(packed) {
+                self.repository.fill_reserve(packed).await?;
+            }
+        }
+        let markers = lock(&self.repaired).iter().map(|chunk| path(DAMAGED, &chunk.file_name())).collect();
+        self.repository.storage.delete_all(markers).await?;
+        self.repository.storage.sync_folder(PACKS).await
+    }
+
+    /// Applies S3 Object Lock if the location asks for it, and returns when the lock expires.
+    async fn lock_objects(&self, run: &Run<'_>, root: Ref, pages: &[Counted]) -> Result<Option<u64>> {
+        let Some(duration_ms) = self.repository.storage.lock_ms() else { return Ok(None) };
+        let until_ms = expiry_ms(run.storage_time_ms().await?, duration_ms);
+        // A repair stores a new copy under a reference that the base has too.
+        let is_intact = lock(&self.damaged).is_empty();
+        let base = self.base.as_ref().filter(|base| is_intact && base.locked_until_ms >= Some(until_ms));
+        let index =
+            NewIndex { root, pages, locked: base.map(|base| &base.root[..]), condemned: &self.condemned };
+        let result = self.repository.lock_data(index, until_ms).await;
+        if let Err(Error::Damaged(damage)) = &result {
+            self.repository.record_damage(damage).await;
+        }
+        result.map(|()| Some(until_ms))
+    }
+
+    async fn packs(&self) -> Result<&Arc<Packs>> {
+        self.packs.get_or_try_init(|| self.repository.list_packs()).await
+    }
+
+    fn has_safe_copy(&self, packs: &Packs, chunk: Ref) -> bool {
+        packs.places(chunk).iter().any(|place| !self.condemned.contains(place.pack))
     }
 
     /// Whether the backup may refer to an object of its base without looking at it.
     fn can_inherit(&self, object: Ref) -> bool {
-        object.is_zero()
-            || !(self.condemned.contains(&object.fingerprint()) || lock(&self.damaged).contains(&object))
+        let is_safe = if object.is_packed() {
+            !self.condemned.has_packs
+                || self.packs.get().is_some_and(|packs| self.has_safe_copy(packs, object))
+        } else {
+            !self.condemned.contains(object)
+        };
+        object.is_zero() || (is_safe && !lock(&self.damaged).contains(&object))
     }
 
     /// Stores one index page and its chunks.
@@ -333,6 +421,24 @@ impl<'a> Upload<'a> {
 
     async fn chunk(&self, offset: u64, length: u64, old: Ref) -> Result<Ref> {
         let _buffer = self.buffers.acquire().await.map_err(|_| Error::Cancelled)?;
+        let chunk = if self.repository.format == Format::Packed {
+            // Queuing before the read keeps the chunks in the order of the image, so that a restore reads long ranges.
+            let turn = async { Ok(self.packer.turn().await) };
+            let prepare = async { self.prepare_chunk(self.read(offset, length).await?, old).await };
+            let (turn, (chunk, sealed)) = futures_util::future::try_join(turn, prepare).await?;
+            if let Some(sealed) = sealed {
+                self.packer.add(turn, chunk, sealed).await?;
+            }
+            chunk
+        } else {
+            self.store(Domain::Chunk, self.read(offset, length).await?, old).await?
+        };
+        self.control.update(|progress| progress.done += length);
+        Ok(chunk)
+    }
+
+    /// Reads a chunk from the source, and pads it.
+    async fn read(&self, offset: u64, length: u64) -> Result<Bytes> {
         let mut data = self.source.read(offset, to_usize(length)).await.map_err(source_error(offset))?;
         if data.len() as u64 != length {
             return Err(Error::Source {
@@ -346,27 +452,59 @@ impl<'a> Upload<'a> {
             padded[..data.len()].copy_from_slice(&data);
             data = padded.into();
         }
-        let chunk = self.store(Domain::Chunk, data, old).await?;
-        self.control.update(|progress| progress.done += length);
-        Ok(chunk)
+        Ok(data)
+    }
+
+    /// Returns `None` for a chunk of zeros.
+    async fn identify(&self, domain: Domain, content: Bytes) -> Result<Option<[u8; 32]>> {
+        let keys = self.repository.keys.clone();
+        blocking(move || {
+            Ok((domain != Domain::Chunk || !is_zero(&content)).then(|| keys.hash(domain, &content)))
+        })
+        .await
+    }
+
+    /// Returns the reference for a chunk, and the sealed chunk if it must be added to a pack.
+    async fn prepare_chunk(&self, data: Bytes, old: Ref) -> Result<(Ref, Option<Bytes>)> {
+        let Some(id) = self.identify(Domain::Chunk, data.clone()).await? else {
+            return Ok((Ref::ZERO, None));
+        };
+        if id == old.id && self.can_inherit(old) {
+            return Ok((old, None));
+        }
+        let loose = if id == old.id && !old.is_packed() { old } else { Ref { id, generation: 0 } };
+        if lock(&self.damaged).contains(&loose) {
+            // Only an object of its own repairs the backups from before the upgrade of the format.
+            return Ok((self.store(Domain::Chunk, data, loose).await?, None));
+        }
+        let chunk = Ref::packed(id);
+        let is_damaged = lock(&self.damaged).contains(&chunk);
+        if is_damaged {
+            lock(&self.repaired).push(chunk);
+        } else if self.has_safe_copy(self.packs().await?, chunk) {
+            return Ok((chunk, None));
+        }
+        self.has_new_chunks.store(true, Ordering::Relaxed);
+        Ok((chunk, Some(self.repository.seal(&chunk.name(), data).await?)))
     }
 
     /// Makes sure that the repository holds `content`. `old` is the base's object in the same position.
     async fn store(&self, domain: Domain, content: Bytes, old: Ref) -> Result<Ref> {
-        let (repository, keys, input) = (self.repository, self.repository.keys.clone(), content.clone());
-        let hash =
-            move || Ok((domain != Domain::Chunk || !is_zero(&input)).then(|| keys.hash(domain, &input)));
-        let Some(id) = blocking(hash).await? else { return Ok(Ref::ZERO) };
+        let repository = self.repository;
+        let Some(id) = self.identify(domain, content.clone()).await? else { return Ok(Ref::ZERO) };
         if id == old.id && self.can_inherit(old) {
             return Ok(old);
         }
         // A damaged object is overwritten under its own name, which also repairs the older backups.
-        let mut object = if id == old.id { old } else { Ref { id, generation: 0 } };
-        while self.condemned.contains(&object.fingerprint()) {
+        let mut object = if id == old.id && !old.is_packed() { old } else { Ref { id, generation: 0 } };
+        while self.condemned.contains(object) {
             object.generation += 1;
         }
         let (name, damaged) = (object.name(), lock(&self.damaged).contains(&object));
-        if !damaged && repository.storage.exists(&name).await? {
+        if !damaged
+            && !self.has_new_chunks.load(Ordering::Relaxed)
+            && repository.storage.exists(&name).await?
+        {
             lock(&self.unsynced).insert(object.folder());
             return Ok(object);
         }

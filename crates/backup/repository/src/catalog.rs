@@ -11,7 +11,7 @@ use crate::format::index::Ref;
 use crate::format::manifest::is_id;
 use crate::format::seal::Domain;
 use crate::format::{COMMITS, DAMAGED, DATA, DELETIONS, MANIFESTS, PINS, RUNS, path, unique};
-use crate::{CONCURRENCY, Damage, DamagedBackup, Error, Manifest, Repository, Result, now_ms};
+use crate::{CONCURRENCY, Damage, DamagedBackup, Error, Manifest, Repository, Result};
 
 /// The backups in a repository.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -49,17 +49,14 @@ fn no_such_backup(id: &str) -> Error {
 }
 
 impl Repository {
-    /// Lists the backups of one volume or blob, or all backups. Pass a name if you can: it saves a request for
-    /// each backup of the other volumes.
+    /// Lists the backups of one volume or blob, or all backups. It takes two listings and about two reads for each
+    /// volume, and the reads only once for each handle.
     pub async fn list(&self, volume: Option<&str>) -> Result<Listing> {
         let prefix = volume.map(|volume| self.id_prefix(volume)).unwrap_or_default();
-        let load =
-            |id: String| async move { split_damage(self.load_manifest(&id).await).map(|found| (id, found)) };
-        let mut manifests = stream::iter(self.ids(COMMITS, &prefix).await?).map(load).buffered(CONCURRENCY);
         let mut listing = Listing::default();
-        while let Some((backup, found)) = manifests.try_next().await? {
+        for (backup, found) in self.committed_manifests(&prefix).await? {
             match found {
-                Ok(Some(manifest)) if volume.is_none_or(|volume| volume == manifest.volume) => {
+                Ok(manifest) if volume.is_none_or(|volume| volume == manifest.volume) => {
                     listing.backups.push(manifest);
                 }
                 Ok(_) => {}
@@ -102,7 +99,7 @@ impl Repository {
         }
     }
 
-    /// Adds up the stored data. It lists every object, which takes one request per 1,000 chunks.
+    /// Adds up the stored data. It lists every object, which takes one request per 1,000 objects.
     pub async fn usage(&self) -> Result<Usage> {
         let mut usage = Usage::default();
         let count = |entry: crate::storage::Entry| {
@@ -136,7 +133,7 @@ impl Repository {
         let prefix = self.pin_prefix(id, name);
         let earlier = self.storage.names(PINS, &prefix).await?;
         let object = path(PINS, &format!("{prefix}{}", unique()));
-        let pin = Pin { backup: id.into(), name: name.into(), note: note.into(), time: now_ms() / 1000 };
+        let pin = Pin { backup: id.into(), name: name.into(), note: note.into(), time: self.now_ms() / 1000 };
         self.put_json(&object, &pin).await?;
         let outcome = if self.storage.names(DELETIONS, id).await?.is_empty() {
             self.manifest(id).await.map(drop)
@@ -212,7 +209,7 @@ impl Repository {
         // The first check only avoids announcing a deletion that is bound to fail.
         self.check_unpinned(id).await?;
         let announcement = path(DELETIONS, &format!("{id}.{}", unique()));
-        self.put_marker(&announcement).await?;
+        self.put_from_reserve(&announcement, bytes::Bytes::new()).await?;
         let outcome = self.check_unpinned(id).await;
         if outcome.is_ok() {
             self.storage.delete(&path(COMMITS, id)).await?;

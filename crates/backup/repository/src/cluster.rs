@@ -14,6 +14,8 @@ use std::collections::BTreeSet;
 pub const CLUSTER_NAME: &str = "cluster_name";
 /// The key in [`Manifest::properties`] of the volume's ID in its cluster, which tells volumes of one name apart.
 pub const VOLUME_ID: &str = "volume_id";
+/// The key in [`Manifest::properties`] of the [`lineage`]. Release 0.1.0 did not store it.
+pub const LINEAGE: &str = "lineage";
 /// The key in [`Manifest::properties`] that is present if the volume was encrypted.
 pub const ENCRYPTED: &str = "encrypted";
 /// The key in [`Manifest::properties`] of the volume's settings and labels, in JSON.
@@ -36,6 +38,8 @@ pub fn access(config: &RepositoryConfig, secret: &RepositorySecret) -> Result<(L
         secret_access_key: unless_empty(&secret.secret_access_key),
         ca_pem: config.ca_pem.clone(),
         allow_http: config.allow_http,
+        lock_ms: config.lock_ms,
+        as_of_ms: config.as_of_ms,
     };
     Ok((location, Key::new(&secret.key)?))
 }
@@ -81,6 +85,13 @@ impl From<Error> for Failure {
     }
 }
 
+/// Returns the [ID](backup::Lineage::id) that the backups of one volume share, whatever its names were.
+#[must_use]
+pub fn lineage(manifest: &Manifest) -> String {
+    let volume = manifest.properties.get(VOLUME_ID).unwrap_or(&manifest.volume);
+    manifest.properties.get(LINEAGE).cloned().unwrap_or_else(|| format!("{}/{volume}", manifest.cluster))
+}
+
 /// Describes a backup.
 #[must_use]
 pub fn entry(manifest: &Manifest, pinned: bool) -> CatalogEntry {
@@ -97,6 +108,8 @@ pub fn entry(manifest: &Manifest, pinned: bool) -> CatalogEntry {
         encrypted: manifest.properties.contains_key(ENCRYPTED),
         pinned,
         cluster_id: manifest.cluster.clone(),
+        sequence: if manifest.is_historical() { 0 } else { manifest.sequence() },
+        lineage: backup::Lineage::hash(&lineage(manifest)),
         volume_id: manifest.properties.get(VOLUME_ID).and_then(|id| id.parse().ok()).unwrap_or(0),
     }
 }

@@ -7,10 +7,13 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::{Error, Result, lock};
+use crate::threads::lock;
+use crate::{Error, Result};
 
 /// Unused bandwidth is saved up for at most this long.
 const BURST: Duration = Duration::from_millis(100);
+/// How soon a waiting transfer notices a new limit.
+const LIMIT_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How far an operation has come. All values are bytes, except that a prune counts objects in `done` and `total`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,16 +30,39 @@ pub struct Progress {
 }
 
 /// A handle on one operation. Pass it to the operation, and keep a clone to watch or cancel it.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub struct Control(Arc<State>);
 
-#[derive(Debug)]
+impl std::fmt::Debug for Control {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("Control").field(&self.progress()).finish()
+    }
+}
+
 struct State {
     progress: Mutex<Progress>,
     cancelled: watch::Sender<bool>,
-    bytes_per_second: Option<u64>,
-    /// When the bytes transferred so far will have been paid for.
-    paid_until: Mutex<Instant>,
+    bytes_per_second: Box<dyn Fn() -> Option<u64> + Send + Sync>,
+    budget: Mutex<Budget>,
+}
+
+/// A token bucket. It counts bytes rather than time, so that a new limit also applies to transfers that are waiting.
+struct Budget {
+    /// The bytes of all transfers so far, including the waiting ones.
+    requested: f64,
+    /// The bytes that the limit has allowed until `updated`.
+    allowed: f64,
+    updated: Instant,
+}
+
+impl Budget {
+    fn refill(&mut self, rate: Option<f64>) {
+        let now = Instant::now();
+        let seconds = (now - std::mem::replace(&mut self.updated, now)).as_secs_f64();
+        self.allowed = rate.map_or(self.requested, |rate| {
+            (self.allowed + rate * seconds).min(self.requested + rate * BURST.as_secs_f64())
+        });
+    }
 }
 
 impl Default for Control {
@@ -48,12 +74,22 @@ impl Default for Control {
 impl Control {
     /// Creates a handle that limits transfers to and from the repository. `None` and 0 mean no limit.
     pub fn new(bytes_per_second: Option<u64>) -> Self {
+        Self::with_live_limit(move || bytes_per_second)
+    }
+
+    /// Like [`Control::new`], for a limit that changes. Each transfer asks for it, and again while it waits.
+    pub fn with_live_limit(bytes_per_second: impl Fn() -> Option<u64> + Send + Sync + 'static) -> Self {
         Self(Arc::new(State {
             progress: Mutex::default(),
             cancelled: watch::Sender::new(false),
-            bytes_per_second: bytes_per_second.filter(|&limit| limit > 0),
-            paid_until: Mutex::new(Instant::now()),
+            bytes_per_second: Box::new(bytes_per_second),
+            budget: Mutex::new(Budget { requested: 0.0, allowed: 0.0, updated: Instant::now() }),
         }))
+    }
+
+    /// The bandwidth limit in bytes per second.
+    pub(crate) fn limit(&self) -> Option<u64> {
+        (self.0.bytes_per_second)().filter(|&limit| limit > 0)
     }
 
     /// The operation's progress.
@@ -97,16 +133,35 @@ impl Control {
 
     /// Counts a transfer, and waits as long as the bandwidth limit requires.
     pub(crate) async fn transfer(&self, bytes: usize) {
-        if let Some(limit) = self.0.bytes_per_second {
-            let deadline = {
-                let mut paid_until = lock(&self.0.paid_until);
-                let now = Instant::now();
-                let start = (*paid_until).max(now.checked_sub(BURST).unwrap_or(now));
-                *paid_until = start + Duration::from_secs_f64(bytes as f64 / limit as f64);
-                *paid_until
+        let mut position: Option<f64> = None;
+        loop {
+            let rate = self.limit().map(|limit| limit as f64);
+            let missing = {
+                let mut budget = lock(&self.0.budget);
+                budget.refill(rate);
+                if position.is_none() && rate.is_some() {
+                    budget.requested += bytes as f64;
+                }
+                *position.get_or_insert(budget.requested) - budget.allowed
             };
-            tokio::time::sleep_until(deadline).await;
+            let Some(rate) = rate.filter(|_| missing >= 1.0) else { break };
+            tokio::time::sleep(Duration::from_secs_f64(missing / rate).min(LIMIT_INTERVAL)).await;
         }
         self.update(|progress| progress.transferred += bytes as u64);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_new_limit_applies_to_a_waiting_transfer() {
+        let (limit, current) = watch::channel(Some(1_u64));
+        let control = Control::with_live_limit(move || *current.borrow());
+        let mut transfer = std::pin::pin!(control.transfer(1 << 20));
+        assert!(futures_util::FutureExt::now_or_never(&mut transfer).is_none());
+        limit.send_replace(Some(1 << 30));
+        tokio::time::timeout(Duration::from_secs(60), transfer).await.unwrap();
     }
 }

@@ -25,10 +25,7 @@ pub enum Error {
     WrongKey { location: String },
     #[error("the backup repository at {location} has format {format}. Upgrade blockd to read it")]
     UnsupportedFormat { location: String, format: u64 },
-    #[error(
-        "cannot {action} {object} in {location}: {reason}. Check that the storage is reachable and has free \
-         space, then try again"
-    )]
+    #[error("cannot {action} {object} in {location}: {reason}. {}", Obstacle::of(.reason).advice())]
     Storage { location: String, action: &'static str, object: String, reason: String },
     #[error(
         "access to {object} in {location} was denied: {reason}. Check the credentials, their permissions and \
@@ -79,7 +76,25 @@ pub enum Error {
 impl Error {
     /// Whether the same operation may succeed later without any change by the operator.
     pub fn is_transient(&self) -> bool {
-        matches!(self, Self::Storage { .. } | Self::Fenced { .. } | Self::Source { .. } | Self::Sink { .. })
+        match self {
+            Self::Storage { .. } => self.is_outage(),
+            _ => matches!(self, Self::Fenced { .. } | Self::Source { .. } | Self::Sink { .. }),
+        }
+    }
+
+    /// Whether the storage is absent or unreachable, so that waiting for it is the remedy.
+    pub fn is_outage(&self) -> bool {
+        match self {
+            Self::Storage { reason, .. } => {
+                matches!(Obstacle::of(reason), Obstacle::Outage | Obstacle::Clock)
+            }
+            _ => matches!(self, Self::NoRepository { .. }),
+        }
+    }
+
+    /// Whether the storage refused a write for lack of space or quota.
+    pub(crate) fn is_full(&self) -> bool {
+        matches!(self, Self::Storage { reason, .. } if Obstacle::of(reason) == Obstacle::Full)
     }
 
     /// The damaged object, if one caused the error.
@@ -99,6 +114,75 @@ impl Error {
 
     pub(crate) fn corrupt(object: &str) -> Self {
         Self::Damaged(Damage { object: object.to_owned(), problem: Problem::Corrupt })
+    }
+}
+
+/// The cause of an [`Error::Storage`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Obstacle {
+    Full,
+    Certificate,
+    Clock,
+    Denied,
+    Rejected,
+    Outage,
+}
+
+impl Obstacle {
+    /// Classifies by text, because object_store keeps the types with the HTTP status and the S3 code private. An unknown
+    /// cause counts as an outage, so that it never costs a job its progress.
+    pub fn of(reason: &str) -> Self {
+        let has = |signs: &[&str]| signs.iter().any(|sign| reason.contains(*sign));
+        // The errors of the operating system are ENOSPC and EDQUOT, and below, EPERM, EACCES and EROFS.
+        if has(&[
+            "os error 28)",
+            "os error 122)",
+            "code: 507",
+            "QuotaExceeded",
+            "quota is reached",
+            "cap exceeded",
+        ]) {
+            Self::Full
+        } else if has(&["invalid peer certificate"]) {
+            Self::Certificate
+        } else if has(&["RequestTimeTooSkewed", "Date is too old"]) {
+            Self::Clock
+        } else if has(&[
+            "os error 1)",
+            "os error 13)",
+            "os error 30)",
+            "code: 401",
+            "code: 403",
+            "AccessDenied",
+        ]) {
+            Self::Denied
+        } else if has(&[
+            "code: 400",
+            "code: 405",
+            "code: 413",
+            "code: 501",
+            "Received redirect",
+            "corrupt message",
+        ]) && !has(&["RequestTimeout", "IncompleteBody"])
+        {
+            Self::Rejected
+        } else {
+            Self::Outage
+        }
+    }
+
+    fn advice(self) -> &'static str {
+        match self {
+            Self::Full => "The storage is full, so enlarge it, or delete backups and prune",
+            Self::Certificate => {
+                "Give the certificate of the server or of its authority with --ca-file, and check that it \
+                 names the endpoint's host and has not expired"
+            }
+            Self::Clock => "Correct the clock of this host or of the server",
+            Self::Denied => "Check the credentials and permissions, and that the storage is not read-only",
+            Self::Rejected => "Check the endpoint, the region and the settings of the bucket",
+            Self::Outage => "Check that the storage is running and reachable",
+        }
     }
 }
 
@@ -130,5 +214,30 @@ pub(crate) fn split_damage<T>(result: Result<T>) -> Result<Result<T, Damage>> {
         Ok(value) => Ok(Ok(value)),
         Err(Error::Damaged(damage)) => Ok(Err(damage)),
         Err(error) => Err(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_causes_that_can_pass_are_outages() {
+        let os = |code| std::io::Error::from_raw_os_error(code).to_string();
+        let untrusted = rustls::Error::from(rustls::CertificateError::UnknownIssuer).to_string();
+        for (reason, is_outage, advice) in [
+            (os(28), false, "is full"),
+            (os(30), false, "read-only"),
+            (os(111), true, "reachable"),
+            (os(116), true, "reachable"),
+            (untrusted, false, "--ca-file"),
+            ("non-2xx status code: 503 Service Unavailable".into(), true, "reachable"),
+            ("non-2xx status code: 400 Bad Request: RequestTimeout".into(), true, "reachable"),
+            ("non-2xx status code: 403 Forbidden: QuotaExceeded".into(), false, "is full"),
+        ] {
+            let error = Error::Storage { location: "/r".into(), action: "write", object: "x".into(), reason };
+            assert_eq!(error.is_outage(), is_outage, "{error}");
+            assert!(proto::error::Failure::from(error).fix.contains(advice), "{advice}");
+        }
     }
 }

@@ -16,29 +16,42 @@
 #![warn(missing_docs)]
 
 mod backup;
+mod bucket;
 mod catalog;
 pub mod cluster;
+mod compare;
 mod control;
 mod error;
 mod format;
+pub mod metadata;
+mod object_lock;
 mod owner;
+mod packer;
 mod prune;
 mod reader;
+mod renewal;
 mod restore;
 mod run;
 mod storage;
+mod summary;
 #[cfg(test)]
 mod tests;
+mod threads;
+mod tls;
 mod verify;
+mod witness;
 
-use std::sync::Arc;
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
 
 pub use backup::{BackupRequest, Source};
 pub use catalog::{Listing, Pin, Usage};
 pub use control::{Control, Progress};
 pub use error::{Damage, Error, Problem, Result};
-pub use format::config::{Geometry, Key};
+pub use format::config::{Format, Geometry, Key};
 pub use format::manifest::{Kind, Manifest};
+pub use format::pack::TableCache;
 pub use futures_util::future::BoxFuture;
 pub use owner::Owner;
 pub use prune::{PruneOptions, PruneReport};
@@ -50,6 +63,7 @@ pub use verify::{DamagedBackup, Depth, VerifyReport};
 use format::config::{self, Config};
 use format::seal::Keys;
 use storage::Storage;
+use threads::{blocking, lock};
 
 /// The number of chunks that one operation has in flight. It bounds the memory of backups and restores.
 const CONCURRENCY: usize = 16;
@@ -61,6 +75,20 @@ pub struct Repository {
     keys: Arc<Keys>,
     id: String,
     geometry: Geometry,
+    format: Format,
+    /// A time in milliseconds since 1970, and the instant at which it was current.
+    clock: (u64, Instant),
+    tables: TableCache,
+    seen: Arc<Mutex<Seen>>,
+}
+
+/// Objects that never change and that a handle has read. A listing must still show that they exist.
+#[derive(Default)]
+struct Seen {
+    /// By the prefix of the backups' IDs.
+    summaries: HashMap<String, format::manifest::Summary>,
+    /// By the name of the record.
+    owners: HashMap<String, Owner>,
 }
 
 impl Repository {
@@ -71,12 +99,19 @@ impl Repository {
     /// [`Error::AlreadyExists`] if the location holds a repository, and [`Error::NotEmpty`] if it holds
     /// anything else.
     pub async fn init(location: &Location, key: &Key) -> Result<Self> {
-        Self::init_with(location, key, Geometry::default()).await
+        Self::init_with(location, key, Geometry::default(), Format::Packed).await
     }
 
-    /// Like [`Repository::init`], with other sizes of chunks and index pages.
-    pub async fn init_with(location: &Location, key: &Key, geometry: Geometry) -> Result<Self> {
-        Self::init_on(Storage::connect(location, true).await?, key, geometry).await
+    /// Like [`Repository::init`], with another format or other sizes of chunks and index pages.
+    pub async fn init_with(
+        location: &Location,
+        key: &Key,
+        geometry: Geometry,
+        format: Format,
+    ) -> Result<Self> {
+        let storage = Storage::connect(location, true).await?;
+        storage.check_lock().await?;
+        Self::init_on(storage, key, geometry, format).await
     }
 
     /// Opens a repository. It writes nothing, so read-only credentials are enough.
@@ -88,14 +123,21 @@ impl Repository {
         Self::open_on(Storage::connect(location, false).await?, key).await
     }
 
-    async fn init_on(storage: Storage, key: &Key, geometry: Geometry) -> Result<Self> {
+    async fn init_on(storage: Storage, key: &Key, geometry: Geometry, format: Format) -> Result<Self> {
         let key = key.clone();
-        let (config, keys) = blocking(move || Config::create(&key, geometry)).await?;
+        let (config, keys) = blocking(move || Config::create(&key, geometry, format)).await?;
         config::write(&storage, &config).await?;
-        Ok(Self::new(storage, config, keys))
+        let repository = Self::new(storage, config, keys);
+        repository.fill_reserve(0).await?;
+        Ok(repository)
     }
 
     async fn open_on(storage: Storage, key: &Key) -> Result<Self> {
+        if storage.is_past()
+            && let Some((config, keys)) = config::recover(&storage, key).await?
+        {
+            return Ok(Self::new(storage, config, keys));
+        }
         let config = config::read(&storage).await?;
         let (key, locked) = (key.clone(), config.clone());
         let keys = blocking(move || Ok(locked.unlock(&key))).await?;
@@ -105,7 +147,63 @@ impl Repository {
 
     fn new(mut storage: Storage, config: Config, keys: Keys) -> Self {
         storage.require_one_of([config::NAME.to_owned(), config::copy_name(&config.id)]);
-        Self { storage: Arc::new(storage), keys: Arc::new(keys), geometry: config.geometry(), id: config.id }
+        Self {
+            storage: Arc::new(storage),
+            keys: Arc::new(keys),
+            geometry: config.geometry(),
+            format: config.format(),
+            id: config.id,
+            clock: (now_ms(), Instant::now()),
+            tables: TableCache::default(),
+            seen: Arc::default(),
+        }
+    }
+
+    /// Sets the current time in milliseconds since 1970, by which backups, pins and owners are dated from now on.
+    /// A caller that writes must pass its cluster's clock. Without this call, the host's clock counts.
+    #[must_use]
+    pub fn with_time(self, now_ms: u64) -> Self {
+        Self { clock: (now_ms, Instant::now()), ..self }
+    }
+
+    /// Shares the tables of the packs with other handles, so that a process downloads and holds them only once.
+    #[must_use]
+    pub fn with_tables(self, tables: TableCache) -> Self {
+        Self { tables, ..self }
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.clock.0.saturating_add(u64::try_from(self.clock.1.elapsed().as_millis()).unwrap_or(u64::MAX))
+    }
+
+    /// The format that the repository had when it was opened.
+    pub fn format(&self) -> Format {
+        self.format
+    }
+
+    /// Changes the format to [`Format::Packed`] for the handles that are opened from now on. Release 0.1.0 then
+    /// refuses the repository. The existing backups stay as they are. The call may be repeated.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::WrongKey`], among others.
+    pub async fn upgrade(&self, key: &Key) -> Result<()> {
+        let config = config::read(&self.storage).await?;
+        let key = key.clone();
+        let config = blocking(move || Ok(config.upgraded(&key))).await?;
+        let config = config.ok_or_else(|| Error::WrongKey { location: self.url().to_owned() })?;
+        // Release 0.1.0 falls back to the copy, so the copy must have changed before any pack is written.
+        self.storage.put(&config::copy_name(&config.id), config.to_json()).await?;
+        self.storage.put(config::NAME, config.to_json()).await
+    }
+
+    /// Checks that the storage can lock objects, if [`Location::lock_ms`] asks for that.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Invalid`] if the bucket does not have Object Lock.
+    pub async fn check_lock(&self) -> Result<()> {
+        self.storage.check_lock().await
     }
 
     /// The random ID that the repository got when it was created. It is the same for every cluster.
@@ -130,21 +228,7 @@ impl std::fmt::Debug for Repository {
     }
 }
 
-/// Runs CPU-bound or blocking work off the async threads.
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
-    #[cfg(test)]
-    if tests::is_single_stepped() {
-        return work();
-    }
-    match tokio::task::spawn_blocking(work).await {
-        Ok(result) => result,
-        Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-        // The runtime is shutting down.
-        Err(_) => Err(Error::Cancelled),
-    }
-}
-
-/// The wall clock in milliseconds since 1970. No decision about safety depends on it.
+/// The wall clock in milliseconds since 1970. It only stands in for [`Repository::with_time`].
 fn now_ms() -> u64 {
     let elapsed = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
     u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX)
@@ -153,9 +237,4 @@ fn now_ms() -> u64 {
 /// Converts a length or an index that the geometry bounds.
 fn to_usize(value: u64) -> usize {
     usize::try_from(value).expect("the geometry bounds this value")
-}
-
-/// Locks a mutex whose data stays valid if a thread panics.
-fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::format::seal::Domain;
 use crate::format::{OWNERS, is_hex, path, unique};
-use crate::{Error, Repository, Result, now_ms};
+use crate::{Error, Repository, Result, lock};
 
 /// The term of a record that only announces a first claim.
 const ANNOUNCED: u64 = 0;
@@ -38,7 +38,7 @@ impl Repository {
     pub async fn owner(&self, volume: &str) -> Result<Option<Owner>> {
         match self.owner_records(volume).await?.pop() {
             Some((term, name)) if term > ANNOUNCED => {
-                self.get_json(&name).await?.ok_or_else(|| Error::missing(&name)).map(Some)
+                self.load_owner(&name).await?.ok_or_else(|| Error::missing(&name)).map(Some)
             }
             _ => Ok(None),
         }
@@ -78,8 +78,7 @@ impl Repository {
         // Of two clusters that announce a claim, at least one sees the other's announcement and withdraws.
         let announcement = self.put_owner(volume, cluster, ANNOUNCED).await?;
         for (_, name) in self.owner_records(volume).await? {
-            if let Some(rival) = self.get_json::<Owner>(&name).await?.filter(|other| other.cluster != cluster)
-            {
+            if let Some(rival) = self.load_owner(&name).await?.filter(|other| other.cluster != cluster) {
                 self.storage.delete(&announcement).await?;
                 return Err(rival.refusal());
             }
@@ -106,8 +105,20 @@ impl Repository {
 
     async fn put_owner(&self, volume: &str, cluster: &str, term: u64) -> Result<String> {
         let name = path(&self.owner_folder(volume), &format!("{term:016x}-{}", unique()));
-        let owner = Owner { volume: volume.into(), cluster: cluster.into(), term, time: now_ms() / 1000 };
+        let owner =
+            Owner { volume: volume.into(), cluster: cluster.into(), term, time: self.now_ms() / 1000 };
         self.put_json(&name, &owner).await?;
+        lock(&self.seen).owners.insert(name.clone(), owner);
         Ok(name)
+    }
+
+    /// Reads a record that a listing has just shown.
+    async fn load_owner(&self, name: &str) -> Result<Option<Owner>> {
+        if let Some(owner) = lock(&self.seen).owners.get(name) {
+            return Ok(Some(owner.clone()));
+        }
+        let owner: Option<Owner> = self.get_json(name).await?;
+        lock(&self.seen).owners.extend(owner.clone().map(|owner| (name.to_owned(), owner)));
+        Ok(owner)
     }
 }

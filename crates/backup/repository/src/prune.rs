@@ -4,6 +4,9 @@
 //! Once the backups that began earlier have ended, any prune may delete the listed objects that no manifest refers
 //! to. It announces each *batch* of deletions, and only that prune withdraws the announcement, so a deletion that
 //! is delayed for any length of time never hits an object that has come back into use.
+//!
+//! A pack is listed when enough of it is unused. Before it is deleted, each chunk that a manifest refers to is read
+//! from a pack that is not condemned, or copied to a new one.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -12,9 +15,11 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
 
 use crate::error::split_damage;
-use crate::format::index::{Counted, Ref, encode_counted};
+use crate::format::index::{Counted, Ref};
+use crate::format::lists::{Condemned, List};
+use crate::format::pack::{NewPack, Pack, Packs};
 use crate::format::{
-    BATCHES, DAMAGED, DATA, DELETIONS, GARBAGE, MANIFESTS, RUNS, WAITS, is_hex, path, unique,
+    BATCHES, DAMAGED, DATA, DELETIONS, GARBAGE, HEARTBEATS, MANIFESTS, PACKS, RUNS, WAITS, path, unique,
 };
 use crate::storage::Entry;
 use crate::{CONCURRENCY, Control, Error, Repository, Result};
@@ -23,6 +28,8 @@ use crate::{CONCURRENCY, Control, Error, Repository, Result};
 const LIST_LENGTH: usize = 100_000;
 /// The objects in one batch. S3 deletes this many in one request.
 const BATCH_LENGTH: usize = 1000;
+/// A pack is rewritten when at least this percentage of it is unused.
+const WASTE_PERCENT: u64 = 20;
 
 /// The options of a prune.
 #[derive(Debug, Clone)]
@@ -51,12 +58,14 @@ pub struct PruneReport {
     pub fenced: Vec<String>,
     /// The number of objects that were deleted.
     pub freed_objects: u64,
-    /// Their size.
+    /// Their size, less that of the packs that replace them.
     pub freed_bytes: u64,
     /// The size of the unused objects that a later prune will delete, once `waiting_for` have ended.
     pub deferred_bytes: u64,
     /// The running backups that may still use those objects.
     pub waiting_for: Vec<String>,
+    /// The unused bytes in packs that could not be rewritten, because the storage is full or a chunk is damaged.
+    pub stranded_bytes: u64,
 }
 
 impl Repository {
@@ -68,8 +77,11 @@ impl Repository {
     /// [`Error::PruneBlocked`] if the manifest or the index of a remaining backup is damaged, among others.
     pub async fn prune(&self, options: &PruneOptions, control: &Control) -> Result<PruneReport> {
         control.start(0);
+        let repository = self.without_cached_tables();
         let mut prune = Prune {
-            repository: self,
+            repository: &repository,
+            written_bytes: 0,
+            deferred: Condemned::default(),
             control,
             report: PruneReport::default(),
             marked_manifests: HashSet::new(),
@@ -77,6 +89,9 @@ impl Repository {
             live: HashSet::new(),
         };
         Box::pin(prune.run(options)).await?;
+        prune.report.freed_bytes = prune.report.freed_bytes.saturating_sub(prune.written_bytes);
+        prune.report.waiting_for.sort();
+        prune.report.waiting_for.dedup();
         Ok(prune.report)
     }
 }
@@ -90,6 +105,10 @@ struct Prune<'a> {
     marked_pages: HashSet<Ref>,
     /// The fingerprints of the objects that a manifest was seen to refer to.
     live: HashSet<u64>,
+    /// The objects in the garbage lists that must wait.
+    deferred: Condemned,
+    /// The size of the new packs.
+    written_bytes: u64,
 }
 
 impl Prune<'_> {
@@ -104,14 +123,38 @@ impl Prune<'_> {
                 Err(error) => return Err(error),
             }
         }
-        self.report.fenced = repository.fence_stale(options.stale_after).await?;
+        // On full storage, an interrupted backup can neither resume nor end, and would hold the space for an hour.
+        let stale_after = if self.is_full().await? { Duration::ZERO } else { options.stale_after };
+        self.report.fenced = repository.fence_stale(stale_after).await?;
         repository.erase_uncommitted("").await?;
         // Earlier lists come first, so that their objects are not listed twice.
-        let deferred = self.collect().await?;
-        if self.condemn(&deferred).await? {
-            self.collect().await?;
+        for nonce in repository.list_names(GARBAGE).await? {
+            if let Some(list) = repository.load_list(GARBAGE, &nonce).await? {
+                self.collect(&list).await?;
+            }
         }
-        self.tidy().await
+        // The packs that could not be rewritten are listed again.
+        self.report.stranded_bytes = 0;
+        let garbage = self.find_garbage().await?;
+        let mut rest = &garbage[..];
+        while !rest.is_empty() {
+            let list = repository.put_list(GARBAGE, &rest[..rest.len().min(LIST_LENGTH)]).await?;
+            rest = &rest[list.entries.len()..];
+            self.collect(&list).await?;
+        }
+        self.tidy().await?;
+        repository.delete_unused_summaries().await?;
+        repository.fill_reserve(repository.tables.latest().size()).await
+    }
+
+    /// Whether the storage refuses even a tiny object.
+    async fn is_full(&self) -> Result<bool> {
+        let probe = path(HEARTBEATS, &unique());
+        match self.repository.put_marker(&probe).await {
+            Ok(()) => self.repository.storage.delete(&probe).await.map(|()| false),
+            Err(error) if error.is_full() => Ok(true),
+            Err(error) => Err(error),
+        }
     }
 
     /// Adds the objects of all manifests, committed or not, to `live`.
@@ -155,97 +198,212 @@ impl Prune<'_> {
         self.live.contains(&object.fingerprint())
     }
 
-    /// Publishes garbage lists for the unused objects that are not in `listed`. Returns whether there were any.
-    async fn condemn(&mut self, listed: &HashSet<u64>) -> Result<bool> {
+    /// The size of the chunks in a pack that are in use and have no newer copy.
+    fn needed_bytes(&self, packs: &Packs, pack: &Pack) -> u64 {
+        pack.chunks()
+            .filter(|(chunk, place)| self.is_live(*chunk) && packs.places(*chunk).first() == Some(place))
+            .map(|(_, place)| place.range.end - place.range.start)
+            .sum()
+    }
+
+    fn is_wasteful(&self, packs: &Packs, pack: &Pack) -> bool {
+        self.needed_bytes(packs, pack) * 100 <= pack.payload() * (100 - WASTE_PERCENT)
+    }
+
+    /// The objects that are worth deleting and not listed yet. Those that free most at the least cost come first.
+    async fn find_garbage(&mut self) -> Result<Vec<Counted>> {
         let repository = self.repository;
         self.mark().await?;
         let mut unused = Vec::new();
         let visit = |entry: Entry| {
             if let Some(object) = Ref::parse(&entry.name)
+                && !object.is_pack()
                 && !self.is_live(object)
-                && !listed.contains(&object.fingerprint())
             {
-                let count = u32::try_from(entry.size).unwrap_or(u32::MAX);
-                unused.push((Counted { object, count }, entry.modified_ms));
+                unused.push((sized(object, entry.size), entry.modified_ms, 0));
             }
         };
         self.control.run(repository.storage.scan(DATA, visit)).await?;
-        if unused.is_empty() {
-            return Ok(false);
-        }
+        let packs = self.control.run(repository.list_packs()).await?;
         // Listing the uploads of a running backup would be safe, but its successor would upload them again.
         let cutoff = repository.oldest_run_ms().await?.unwrap_or(i64::MAX);
         self.mark().await?;
-        unused.retain(|(entry, modified_ms)| *modified_ms < cutoff && !self.is_live(entry.object));
-        for list in unused.chunks(LIST_LENGTH) {
-            let entries: Vec<Counted> = list.iter().map(|(entry, _)| *entry).collect();
-            repository.put_sealed(&path(GARBAGE, &unique()), encode_counted(&entries)).await?;
+        for pack in packs.all.iter().filter(|pack| self.is_wasteful(&packs, pack)) {
+            unused.push((sized(pack.object, pack.size), pack.modified_ms, self.needed_bytes(&packs, pack)));
         }
-        Ok(!unused.is_empty())
+        unused.retain(|(entry, modified_ms, _)| {
+            *modified_ms < cutoff && !self.is_live(entry.object) && !self.deferred.contains(entry.object)
+        });
+        unused.sort_by_key(|(entry, _, needed)| (*needed, std::cmp::Reverse(entry.count)));
+        Ok(unused.into_iter().map(|(entry, ..)| entry).collect())
     }
 
-    /// Processes all garbage lists. Returns the fingerprints of the objects in those that must wait.
-    async fn collect(&mut self) -> Result<HashSet<u64>> {
+    /// Deletes the unused objects of a garbage list and then the list, unless it must wait for running backups.
+    async fn collect(&mut self, list: &List) -> Result<()> {
         let repository = self.repository;
-        let mut deferred = HashSet::new();
-        self.report.deferred_bytes = 0;
-        self.report.waiting_for.clear();
-        for list in repository.storage.names(GARBAGE, "").await? {
-            if !is_hex(&list, 32) {
-                continue;
-            }
-            let name = path(GARBAGE, &list);
-            // A corrupt list is simply removed. Its objects are then listed again.
-            let mut entries =
-                split_damage(repository.load_list(&name).await)?.ok().flatten().unwrap_or_default();
-            let waiting_for = self.waiting_for(&list).await?;
-            self.mark().await?;
-            entries.retain(|entry| !self.is_live(entry.object));
-            if waiting_for.is_empty() || entries.is_empty() {
-                self.sweep(&name, &entries).await?;
-                repository.storage.delete(&name).await?;
-            } else {
-                deferred.extend(entries.iter().map(|entry| entry.object.fingerprint()));
-                self.report.deferred_bytes += total_size(&entries);
-                self.report.waiting_for.extend(waiting_for);
+        let waiting_for = self.waiting_for(list).await?;
+        self.mark().await?;
+        let mut unused = list.entries.clone();
+        unused.retain(|entry| !entry.object.is_pack() && !self.is_live(entry.object));
+        let listed: HashSet<Ref> =
+            list.entries.iter().map(|entry| entry.object).filter(|object| object.is_pack()).collect();
+        let packs = if listed.is_empty() {
+            Default::default()
+        } else {
+            self.control.run(repository.list_packs()).await?
+        };
+        let mut partly_used = Vec::new();
+        for pack in packs.all.iter().filter(|pack| listed.contains(&pack.object)) {
+            if !pack.chunks().any(|(chunk, _)| self.is_live(chunk)) {
+                unused.push(sized(pack.object, pack.size));
+            } else if self.is_wasteful(&packs, pack) {
+                partly_used.push((pack, self.needed_bytes(&packs, pack)));
             }
         }
-        self.report.waiting_for.sort();
-        self.report.waiting_for.dedup();
-        Ok(deferred)
+        if waiting_for.is_empty() || (unused.is_empty() && partly_used.is_empty()) {
+            self.sweep(list, &unused).await?;
+            self.repack(list, &packs, partly_used).await?;
+            return repository.delete_list(list).await;
+        }
+        self.deferred.extend(&list.entries);
+        self.report.deferred_bytes += total_size(&unused) + waste(&partly_used);
+        self.report.waiting_for.extend(waiting_for);
+        Ok(())
+    }
+
+    /// Replaces packs of a garbage list, each given with its needed bytes. The old packs are deleted after each new
+    /// one, so the storage needs room for only one.
+    async fn repack(&mut self, list: &List, packs: &Packs, mut old: Vec<(&Pack, u64)>) -> Result<()> {
+        if old.is_empty() {
+            return Ok(());
+        }
+        let repository = self.repository;
+        // Two prunes must not each rely on a copy that the other deletes. Each has published its list before this.
+        let mut condemned = repository.condemned().await?;
+        condemned.extend(&list.entries);
+        // The writer of a copy may have died before it synced the folder.
+        repository.storage.sync_folder(PACKS).await?;
+        old.sort_by_key(|(_, needed)| std::cmp::Reverse(*needed));
+        // The first new pack is as small as possible, and the later ones grow with the room that was made.
+        let mut room = self.report.freed_bytes.saturating_sub(self.written_bytes);
+        let mut copied = HashSet::new();
+        while !old.is_empty() {
+            let mut new = NewPack::default();
+            new.reserve(repository.geometry.pack_capacity());
+            let limit = room.min(repository.geometry.pack_size());
+            let mut replaced = Vec::new();
+            while let Some((pack, needed)) =
+                old.pop_if(|(_, needed)| new.size() == 0 || new.size() + *needed <= limit)
+            {
+                let rescue = self.rescue(packs, pack, &condemned, &mut new, &mut copied);
+                if self.control.run(rescue).await? {
+                    replaced.push((pack, needed));
+                } else {
+                    self.report.stranded_bytes += waste(&[(pack, needed)]);
+                }
+            }
+            if !self.put_pack(new).await? {
+                self.report.stranded_bytes += waste(&replaced) + waste(&old);
+                break;
+            }
+            let entries = Vec::from_iter(replaced.iter().map(|(pack, _)| sized(pack.object, pack.size)));
+            self.sweep(list, &entries).await?;
+            room += waste(&replaced);
+        }
+        Ok(())
+    }
+
+    /// Adds to `new` the live chunks of `pack` that are neither in `copied` nor intact in a pack that stays. Returns
+    /// false if one of them is unreadable. The pack must then stay, because the fault may be temporary.
+    async fn rescue(
+        &self,
+        packs: &Packs,
+        pack: &Pack,
+        condemned: &Condemned,
+        new: &mut NewPack,
+        copied: &mut HashSet<u128>,
+    ) -> Result<bool> {
+        let repository = self.repository;
+        let mut live = Vec::from_iter(pack.chunks().map(|(chunk, _)| chunk));
+        live.retain(|&chunk| self.is_live(chunk) && !copied.contains(&chunk.short_name()));
+        let places = |chunk: Ref, is_condemned: bool| {
+            let mut places = packs.places(chunk);
+            places.retain(|place| condemned.contains(place.pack) == is_condemned);
+            (chunk, places)
+        };
+        let mut is_complete = true;
+        for group in live.chunks(repository.group_length(self.control)) {
+            let staying = Vec::from_iter(group.iter().map(|&chunk| places(chunk, false)));
+            let found = repository.load_copies(&staying, self.control).await?;
+            let moving = Vec::from_iter(
+                group
+                    .iter()
+                    .zip(found)
+                    .filter(|(_, found)| found.is_err())
+                    .map(|(&chunk, _)| places(chunk, true)),
+            );
+            for ((chunk, _), found) in moving.iter().zip(repository.load_copies(&moving, self.control).await?)
+            {
+                is_complete &= found.is_ok();
+                if let Ok(found) = found {
+                    self.control.transfer(found.sealed.len()).await;
+                    new.push(*chunk, &found.sealed);
+                    copied.insert(chunk.short_name());
+                }
+            }
+        }
+        Ok(is_complete)
+    }
+
+    /// Returns false if the storage has no room for the pack.
+    async fn put_pack(&mut self, pack: NewPack) -> Result<bool> {
+        if pack.size() > 0 {
+            let (object, bytes) = self.repository.seal_pack(pack).await?;
+            let size = bytes.len() as u64;
+            match self.repository.put_from_reserve(&object.name(), bytes).await {
+                Err(error) if error.is_full() => return Ok(false),
+                result => result?,
+            }
+            self.written_bytes += size;
+        }
+        Ok(true)
     }
 
     /// The runs that are still registered and may have begun before a garbage list was published.
-    async fn waiting_for(&self, list: &str) -> Result<Vec<String>> {
-        let (repository, name) = (self.repository, path(WAITS, list));
+    async fn waiting_for(&self, list: &List) -> Result<Vec<String>> {
+        let (repository, name) = (self.repository, list.name.replacen(GARBAGE, WAITS, 1));
         let earlier: Option<Vec<String>> = split_damage(repository.get_json(&name).await)?.ok().flatten();
         let mut running = repository.ids(RUNS, "").await?;
         match earlier {
             Some(earlier) => running.retain(|run| earlier.contains(run)),
             None if running.is_empty() => {}
-            None => repository.put_json(&name, &running).await?,
+            None => match repository.put_json(&name, &running).await {
+                // Without the record, the next prune waits for the runs that it finds.
+                Err(error) if error.is_full() => {}
+                result => result?,
+            },
         }
         Ok(running)
     }
 
     /// Deletes objects of the garbage list `list`, for as long as that list exists.
-    async fn sweep(&mut self, list: &str, entries: &[Counted]) -> Result<()> {
-        let storage = &self.repository.storage;
+    async fn sweep(&mut self, list: &List, mut entries: &[Counted]) -> Result<()> {
+        let repository = self.repository;
         self.control.update(|progress| progress.total += entries.len() as u64);
-        for batch in entries.chunks(BATCH_LENGTH) {
+        while !entries.is_empty() {
             self.control.check()?;
-            let announcement = path(BATCHES, &unique());
-            self.repository.put_sealed(&announcement, encode_counted(batch)).await?;
-            if !storage.exists(list).await? {
-                return storage.delete(&announcement).await;
+            let batch = repository.put_list(BATCHES, &entries[..entries.len().min(BATCH_LENGTH)]).await?;
+            entries = &entries[batch.entries.len()..];
+            if !repository.storage.exists(&list.name).await? {
+                return repository.delete_list(&batch).await;
             }
-            // After an error the announcement stays, because the request may still take effect.
-            let names = batch.iter().map(|entry| entry.object.name()).collect();
-            storage.delete_all(names).await?;
-            storage.delete(&announcement).await?;
-            self.report.freed_objects += batch.len() as u64;
-            self.report.freed_bytes += total_size(batch);
-            self.control.update(|progress| progress.done += batch.len() as u64);
+            // After an error the batch stays, because the request may still take effect.
+            let names = batch.entries.iter().map(|entry| entry.object.name()).collect();
+            repository.storage.delete_all(names).await?;
+            repository.delete_list(&batch).await?;
+            self.report.freed_objects += batch.entries.len() as u64;
+            self.report.freed_bytes += total_size(&batch.entries);
+            self.control.update(|progress| progress.done += batch.entries.len() as u64);
         }
         Ok(())
     }
@@ -263,6 +421,7 @@ impl Prune<'_> {
         }
         for name in storage.names(DAMAGED, "").await? {
             if let Some(object) = Ref::parse(&name).filter(|&object| !self.is_live(object))
+                && self.repository.tables.latest().places(object).is_empty()
                 && !storage.exists(&object.name()).await?
             {
                 storage.delete(&path(DAMAGED, &name)).await?;
@@ -274,4 +433,13 @@ impl Prune<'_> {
 
 fn total_size(entries: &[Counted]) -> u64 {
     entries.iter().map(|entry| u64::from(entry.count)).sum()
+}
+
+fn sized(object: Ref, size: u64) -> Counted {
+    Counted { object, count: u32::try_from(size).unwrap_or(u32::MAX) }
+}
+
+/// The unused bytes of packs, each given with its needed bytes.
+fn waste(packs: &[(&Pack, u64)]) -> u64 {
+    packs.iter().map(|(pack, needed)| pack.size.saturating_sub(*needed)).sum()
 }

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 
+use crate::format::chunks::Chunk;
 use crate::format::index::{Counted, Ref, page_at};
 use crate::{BoxFuture, CONCURRENCY, Control, Error, Manifest, Repository, Result, lock, to_usize};
 
@@ -199,7 +200,9 @@ impl Reader {
 
     async fn chunk(&self, chunk: Ref) -> Result<Bytes> {
         let repository = &self.repository;
-        let Some(cache) = &self.cache else { return repository.load_chunk(chunk, &self.control).await };
+        let Some(cache) = &self.cache else {
+            return repository.load_chunk(chunk, &self.control).await.map(|chunk| chunk.data);
+        };
         let key = format!("{}/{}", repository.id, chunk.file_name());
         let _fetching = self.fetching[usize::from(chunk.id[0])].lock().await;
         if let Some(data) = cache.get_decoded(&key).filter(|data| data.len() as u64 == self.chunk_size()) {
@@ -211,8 +214,7 @@ impl Reader {
             cache.put_decoded(&key, data.clone());
             return Ok(data);
         }
-        let sealed = repository.download(chunk, &self.control).await?;
-        let data = repository.unseal_chunk(chunk, sealed.clone()).await?;
+        let Chunk { sealed, data } = repository.load_chunk(chunk, &self.control).await?;
         cache.put_decoded(&key, data.clone());
         cache.put_sealed(&key, sealed).await;
         Ok(data)

@@ -13,9 +13,10 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 
 use crate::backup::is_zero;
 use crate::error::split_damage;
+use crate::format::chunks::GROUP_CONCURRENCY;
 use crate::format::index::{Counted, Ref, page_at};
 use crate::format::unique;
-use crate::{BoxFuture, CONCURRENCY, Control, Error, Manifest, Repository, Result, blocking, to_usize};
+use crate::{BoxFuture, Control, Error, Manifest, Repository, Result, blocking, to_usize};
 
 /// The number of index pages that are fetched together.
 const PAGE_CONCURRENCY: usize = 8;
@@ -50,7 +51,8 @@ pub struct RestoreOptions {
 
 /// Brings a range of the sink up to date.
 enum Step {
-    Write(Range<u64>, Ref),
+    /// A group of chunks, which are read together.
+    Write(Vec<(Range<u64>, Ref)>),
     Zero(Range<u64>),
     /// Everything below this offset needs no further step.
     Reached(u64),
@@ -140,7 +142,7 @@ impl Restore<'_> {
             |plans: Vec<Vec<Step>>| stream::iter(plans.into_iter().flatten()).map(Ok::<Step, Error>);
         let steps = plans.map_ok(flatten).try_flatten().boxed();
         // Steps are reported in order, so that the progress is an offset from which a restore can resume.
-        let mut offsets = steps.map_ok(|step| self.apply(step)).try_buffered(CONCURRENCY).boxed();
+        let mut offsets = steps.map_ok(|step| self.apply(step)).try_buffered(GROUP_CONCURRENCY).boxed();
         while let Some(offset) = offsets.try_next().await? {
             self.control.update(|progress| progress.done = progress.done.max(offset));
         }
@@ -162,6 +164,7 @@ impl Restore<'_> {
             None => None,
         };
         let mut steps = Vec::new();
+        let group_length = repository.group_length(self.control);
         for (slot, chunk) in repository.load_page(new, self.control).await?.into_iter().enumerate() {
             let offset = start + slot as u64 * geometry.chunk_size;
             let range = offset..(offset + geometry.chunk_size).min(end);
@@ -170,7 +173,10 @@ impl Restore<'_> {
                 continue;
             }
             match steps.last_mut() {
-                _ if !chunk.is_zero() => steps.push(Step::Write(range, chunk)),
+                Some(Step::Write(group)) if !chunk.is_zero() && group.len() < group_length => {
+                    group.push((range, chunk));
+                }
+                _ if !chunk.is_zero() => steps.push(Step::Write(vec![(range, chunk)])),
                 Some(Step::Zero(last)) if last.end == range.start => last.end = range.end,
                 _ => steps.push(Step::Zero(range)),
             }
@@ -179,15 +185,25 @@ impl Restore<'_> {
         Ok(steps)
     }
 
+    async fn write(&self, range: Range<u64>, chunk: Bytes) -> Result<u64> {
+        let length = range.end - range.start;
+        self.sink.write(range.start, chunk.slice(..to_usize(length))).await.map_err(sink_error)?;
+        self.control.update(|progress| progress.processed += length);
+        Ok(range.end)
+    }
+
     /// Returns the offset at which the step ends.
     async fn apply(&self, step: Step) -> Result<u64> {
         match step {
-            Step::Write(range, chunk) => {
-                let length = range.end - range.start;
-                let data = self.repository.load_chunk(chunk, self.control).await?.slice(..to_usize(length));
-                self.sink.write(range.start, data).await.map_err(sink_error)?;
-                self.control.update(|progress| progress.processed += length);
-                Ok(range.end)
+            Step::Write(group) => {
+                let (ranges, chunks): (Vec<_>, Vec<_>) = group.into_iter().unzip();
+                let mut writes = Vec::new();
+                for (range, found) in
+                    ranges.into_iter().zip(self.repository.load_chunks(&chunks, self.control).await?)
+                {
+                    writes.push(self.write(range, found.map_err(Error::Damaged)?.data));
+                }
+                Ok(try_join_all(writes).await?.pop().unwrap_or(0))
             }
             Step::Zero(range) => {
                 self.sink.zero(range.start, range.end - range.start).await.map_err(sink_error)?;

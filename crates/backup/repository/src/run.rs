@@ -3,14 +3,13 @@
 //! A run's record is written once. Deleting it *fences* the run, which then cannot commit. Anyone may do that at
 //! any time without harm to the repository, so clocks only influence how often work is wasted.
 
-use std::collections::HashSet;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use crate::error::split_damage;
 use crate::format::manifest::is_id;
-use crate::format::{BATCHES, COMMITS, GARBAGE, HEARTBEATS, MANIFESTS, RUNS, is_hex, path, unique};
+use crate::format::{COMMITS, HEARTBEATS, MANIFESTS, RUNS, path, unique};
 use crate::{BackupRequest, Error, Manifest, Repository, Result};
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(60);
@@ -64,29 +63,6 @@ impl<'a> Run<'a> {
         Ok(Self { repository, request, id, term })
     }
 
-    /// The fingerprints of all objects that a prune may delete without waiting for this run.
-    pub async fn condemned(&self) -> Result<HashSet<u64>> {
-        let repository = self.repository;
-        let mut condemned = HashSet::new();
-        // Garbage lists come first: once a list is gone, no further batch is taken from it.
-        for folder in [GARBAGE, BATCHES] {
-            for name in repository.storage.names(folder, "").await? {
-                if !is_hex(&name, 32) {
-                    continue;
-                }
-                let name = path(folder, &name);
-                match split_damage(repository.load_list(&name).await)? {
-                    Ok(list) => {
-                        condemned.extend(list.iter().flatten().map(|entry| entry.object.fingerprint()))
-                    }
-                    Err(_) if folder == GARBAGE => repository.storage.delete(&name).await?,
-                    Err(damage) => return Err(Error::DamagedBatch(damage)),
-                }
-            }
-        }
-        Ok(condemned)
-    }
-
     /// Shows that the run is alive. It returns only when the run can no longer commit.
     pub async fn heartbeat(&self) -> Error {
         loop {
@@ -100,6 +76,14 @@ impl<'a> Run<'a> {
                 tracing::warn!(%error, backup = %self.id, "cannot write the heartbeat of a backup");
             }
         }
+    }
+
+    /// Reads the storage's clock, in milliseconds since 1970.
+    pub async fn storage_time_ms(&self) -> Result<u64> {
+        let name = path(HEARTBEATS, &self.id);
+        self.repository.put_marker(&name).await?;
+        let written = self.repository.storage.head(&name).await?.ok_or_else(|| self.fenced())?;
+        Ok(written.modified_ms.max(0).cast_unsigned())
     }
 
     fn fenced(&self) -> Error {
@@ -124,9 +108,15 @@ impl<'a> Run<'a> {
             storage.delete(&name).await?;
             return Err(error);
         }
+        if let Some(until_ms) = manifest.locked_until_ms {
+            storage.lock(&name, until_ms).await?;
+        }
         self.repository.put_marker(&path(COMMITS, &self.id)).await?;
         // If it is still registered now, no prune has taken the manifest for abandoned.
         if self.is_registered().await? {
+            if let Some(until_ms) = manifest.locked_until_ms {
+                storage.lock(&path(COMMITS, &self.id), until_ms).await?;
+            }
             return Ok(());
         }
         if !storage.exists(&name).await? {
@@ -162,8 +152,8 @@ impl Repository {
     }
 
     async fn fence(&self, id: &str) -> Result<()> {
-        self.storage.delete(&path(RUNS, id)).await?;
-        self.storage.delete(&path(HEARTBEATS, id)).await
+        self.storage.delete_all(vec![path(RUNS, id), path(HEARTBEATS, id)]).await?;
+        self.storage.sync_folder(RUNS).await
     }
 
     /// When the oldest running backup began, by the storage's clock.
@@ -197,7 +187,7 @@ impl Repository {
         }
         // The ages are measured on the storage's clock, so a host with a wrong clock does not fence live runs.
         let probe = path(HEARTBEATS, &unique());
-        self.put_marker(&probe).await?;
+        self.put_from_reserve(&probe, bytes::Bytes::new()).await?;
         let now = self.storage.head(&probe).await?;
         self.storage.delete(&probe).await?;
         let Some(now) = now else { return Ok(fenced) };

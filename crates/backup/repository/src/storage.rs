@@ -3,23 +3,29 @@
 //! A write or a deletion is durable when it returns. In a directory, every result that says "absent" is confirmed
 //! by checking that the repository is still there, so that an unmounted file system does not look empty.
 
+use std::collections::BTreeMap;
+use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use object_store::aws::AmazonS3Builder;
+use object_store::aws::{AmazonS3Builder, AwsCredential};
+use object_store::client::{HttpConnector, ReqwestConnector};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
-use object_store::{Certificate, ClientOptions, ObjectMeta, ObjectStore, ObjectStoreExt, RetryConfig};
+use object_store::{ClientOptions, GetOptions, ObjectMeta, ObjectStore, ObjectStoreExt, RetryConfig};
 use serde::{Deserialize, Serialize};
 
-use crate::{Error, Result, blocking};
+use crate::bucket::{Bucket, Version};
+use crate::error::Obstacle;
+use crate::threads::blocking;
+use crate::{Error, Result};
 
-/// Long enough for all chunks in flight to share an uplink of 1 Mbit/s.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
+/// Long enough for the packs in flight to share an uplink of 1 Mbit/s.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
 /// A failed request is repeated for this long, which covers the restart of a server.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -41,6 +47,11 @@ pub struct Location {
     pub ca_pem: Option<String>,
     /// Whether the endpoint may use plain HTTP.
     pub allow_http: bool,
+    /// For how many milliseconds S3 Object Lock protects each new backup.
+    pub lock_ms: Option<u64>,
+    /// Shows a versioned bucket read-only, with everything that was written up to this time and that the bucket still
+    /// holds, even if it was deleted or overwritten. In milliseconds since 1970 by the storage's clock.
+    pub as_of_ms: Option<u64>,
 }
 
 impl Location {
@@ -62,7 +73,7 @@ impl Location {
             .ok_or_else(|| self.invalid("give s3://BUCKET/PREFIX or the absolute path of a directory"))
     }
 
-    fn s3(&self, bucket_and_prefix: &str) -> Result<Arc<dyn ObjectStore>> {
+    fn s3(&self, bucket_and_prefix: &str) -> Result<(Arc<dyn ObjectStore>, Option<Bucket>)> {
         let (bucket, prefix) = bucket_and_prefix.split_once('/').unwrap_or((bucket_and_prefix, ""));
         if bucket.is_empty() || !bucket.bytes().all(|c| c.is_ascii_alphanumeric() || b".-_".contains(&c)) {
             return Err(self.invalid("the bucket name is not valid. Give s3://BUCKET/PREFIX"));
@@ -76,14 +87,14 @@ impl Location {
                 self.invalid("the access key ID or the region contains a space or a special character")
             );
         }
-        let mut options = ClientOptions::new().with_allow_http(self.allow_http).with_timeout(REQUEST_TIMEOUT);
-        if let Some(pem) = &self.ca_pem {
-            let certificates = Certificate::from_pem_bundle(pem.as_bytes()).unwrap_or_default();
-            if certificates.is_empty() {
-                return Err(self.invalid("the CA file contains no certificate in PEM format"));
-            }
-            options = certificates.into_iter().fold(options, ClientOptions::with_root_certificate);
-        }
+        let options = ClientOptions::new().with_allow_http(self.allow_http).with_timeout(REQUEST_TIMEOUT);
+        let connector =
+            self.ca_pem.as_ref().map(|pem| crate::tls::Connector::new(pem, self.allow_http, REQUEST_TIMEOUT));
+        let connector = connector.transpose().map_err(|reason| self.invalid(reason))?;
+        let client = self.needs_versions().then(|| match &connector {
+            Some(connector) => connector.connect(&options),
+            None => ReqwestConnector::default().connect(&options),
+        });
         let mut builder = AmazonS3Builder::new()
             .with_bucket_name(bucket)
             .with_region(region)
@@ -91,6 +102,9 @@ impl Location {
             .with_secret_access_key(secret)
             .with_client_options(options)
             .with_retry(RetryConfig { retry_timeout: RETRY_TIMEOUT, ..RetryConfig::default() });
+        if let Some(connector) = connector {
+            builder = builder.with_http_connector(connector);
+        }
         let mut tls = true;
         if let Some(endpoint) = &self.endpoint {
             let url = url::Url::parse(endpoint).ok().filter(|url| matches!(url.scheme(), "http" | "https"));
@@ -104,7 +118,20 @@ impl Location {
         // TLS already protects an upload from corruption in transit, so hashing it again would only cost CPU time.
         let store = builder.with_unsigned_payload(tls).build().map_err(|error| self.invalid(error))?;
         let prefix = Path::parse(prefix).map_err(|error| self.invalid(error))?;
-        Ok(Arc::new(PrefixStore::new(store, prefix)))
+        let endpoint = self.endpoint.clone().unwrap_or_else(|| format!("https://s3.{region}.amazonaws.com"));
+        let bucket = client.transpose().map_err(|error| self.invalid(error))?.map(|client| Bucket {
+            client,
+            credential: AwsCredential { key_id: id.clone(), secret_key: secret.clone(), token: None },
+            region: region.into(),
+            address: format!("{}/{bucket}", endpoint.trim_end_matches('/')),
+            prefix: prefix.clone(),
+            location: self.url.clone(),
+        });
+        Ok((Arc::new(PrefixStore::new(store, prefix)), bucket))
+    }
+
+    fn needs_versions(&self) -> bool {
+        self.lock_ms.is_some() || self.as_of_ms.is_some()
     }
 }
 
@@ -117,6 +144,23 @@ impl std::fmt::Debug for Location {
     }
 }
 
+/// Whether a directory still holds the repository whose ID is the name of `copy`. Any other has a `config` too.
+fn is_present(config: &std::path::Path, copy: &std::path::Path) -> bool {
+    let id = copy.file_name().unwrap_or_default().to_string_lossy();
+    copy.exists() || std::fs::read_to_string(config).is_ok_and(|json| json.contains(&*id))
+}
+
+/// Whether a version of an object belongs to the repository as of `time_ms`.
+fn is_shown(name: &str, modified_ms: i64, time_ms: u64) -> bool {
+    match name.split('/').next() {
+        // Data is checked against its hash, so its date does not matter. A prune may have moved it to a later pack.
+        Some("data") => true,
+        Some("config" | "config-copy" | "manifests" | "commits") => modified_ms.cast_unsigned() <= time_ms,
+        // A restore needs nothing else. The caches may be forged, and removed pins would count again.
+        _ => false,
+    }
+}
+
 /// An object in a listing.
 #[derive(Debug, Clone)]
 pub(crate) struct Entry {
@@ -125,6 +169,13 @@ pub(crate) struct Entry {
     pub size: u64,
     /// When the object was written, by the storage's clock.
     pub modified_ms: i64,
+}
+
+impl Entry {
+    fn of_version(name: &str, version: &Version) -> Self {
+        let name = name.rsplit('/').next().unwrap_or_default().to_owned();
+        Self { name, size: version.size, modified_ms: version.modified_ms }
+    }
 }
 
 impl From<ObjectMeta> for Entry {
@@ -141,19 +192,49 @@ pub(crate) struct Storage {
     directory: Option<PathBuf>,
     /// Files of which at least one exists while the directory is mounted.
     sentinels: Vec<PathBuf>,
+    /// Present if the location asks for a lock or for an earlier time.
+    bucket: Option<Bucket>,
+    lock_ms: Option<u64>,
+    /// With [`Location::as_of_ms`], the versions of each object that may be genuine. Listings show the first.
+    past: Option<BTreeMap<String, Vec<Version>>>,
 }
 
 impl Storage {
     pub fn new(store: Arc<dyn ObjectStore>, url: &str) -> Self {
-        Self { store, url: url.to_owned(), directory: None, sentinels: Vec::new() }
+        Self {
+            store,
+            url: url.to_owned(),
+            directory: None,
+            sentinels: Vec::new(),
+            bucket: None,
+            lock_ms: None,
+            past: None,
+        }
     }
 
     /// With `create`, a missing directory is created. Its parents are not, because they may be a missing mount.
     pub async fn connect(location: &Location, create: bool) -> Result<Self> {
-        let location = location.clone();
+        let mut storage = Self::connect_current(location.clone(), create).await?;
+        if let Some((bucket, time_ms)) = storage.bucket.as_ref().zip(location.as_of_ms) {
+            let mut past = bucket.versions().await?;
+            past.retain(|name, versions| {
+                versions.retain(|version| is_shown(name, version.modified_ms, time_ms));
+                versions.sort_by_key(|version| version.modified_ms.cast_unsigned() > time_ms);
+                !versions.is_empty()
+            });
+            storage.past = Some(past);
+        }
+        Ok(storage)
+    }
+
+    async fn connect_current(location: Location, create: bool) -> Result<Self> {
         blocking(move || {
             if let Some(rest) = location.url.strip_prefix("s3://") {
-                return Ok(Self::new(location.s3(rest)?, &location.url));
+                let (store, bucket) = location.s3(rest)?;
+                return Ok(Self { bucket, lock_ms: location.lock_ms, ..Self::new(store, &location.url) });
+            }
+            if location.needs_versions() {
+                return Err(location.invalid("a directory has neither locks nor versions. Use an S3 bucket"));
             }
             let directory = location.directory()?;
             if create && !directory.exists() {
@@ -163,11 +244,17 @@ impl Storage {
                         location.invalid(format!("{error}. Check that its parent is mounted and writable"))
                     })?;
             }
-            if !directory.try_exists().map_err(|error| location.invalid(error))? {
-                return Err(Error::NoRepository { location: location.url });
+            let failed = |reason: String| Error::Storage {
+                location: location.url.clone(),
+                action: "open",
+                object: "the top level".into(),
+                reason,
+            };
+            if !directory.try_exists().map_err(|error| failed(error.to_string()))? {
+                return Err(Error::NoRepository { location: location.url.clone() });
             }
             let store =
-                LocalFileSystem::new_with_prefix(&directory).map_err(|error| location.invalid(error))?;
+                LocalFileSystem::new_with_prefix(&directory).map_err(|error| failed(error.to_string()))?;
             Ok(Self {
                 directory: Some(directory),
                 ..Self::new(Arc::new(store.with_fsync(true)), &location.url)
@@ -180,7 +267,7 @@ impl Storage {
         &self.url
     }
 
-    /// From now on, the repository counts as unmounted unless one of these objects exists.
+    /// From now on, the repository counts as unmounted unless its configuration or the copy, named in this order, exists.
     pub fn require_one_of(&mut self, names: [String; 2]) {
         if let Some(directory) = &self.directory {
             self.sentinels = names.iter().map(|name| directory.join(name)).collect();
@@ -192,7 +279,7 @@ impl Storage {
             return Ok(());
         }
         let sentinels = self.sentinels.clone();
-        let mounted = blocking(move || Ok(sentinels.iter().any(|path| path.exists()))).await?;
+        let mounted = blocking(move || Ok(is_present(&sentinels[0], &sentinels[1]))).await?;
         if mounted { Ok(()) } else { Err(Error::NoRepository { location: self.url.clone() }) }
     }
 
@@ -205,8 +292,12 @@ impl Storage {
         if let Some(cause) = causes.last().map(ToString::to_string).filter(|cause| !reason.contains(cause)) {
             reason = format!("{reason}: {cause}");
         }
+        // Servers also answer 403 if a quota is exceeded or a clock is wrong.
+        let has_other_cause = matches!(Obstacle::of(&reason), Obstacle::Full | Obstacle::Clock);
         match error {
-            PermissionDenied { .. } | Unauthenticated { .. } => Error::Denied { location, object, reason },
+            PermissionDenied { .. } | Unauthenticated { .. } if !has_other_cause => {
+                Error::Denied { location, object, reason }
+            }
             _ => Error::Storage { location, action, object, reason },
         }
     }
@@ -220,11 +311,89 @@ impl Storage {
     }
 
     pub async fn get(&self, name: &str) -> Result<Option<Bytes>> {
-        let result = async { self.store.get(&Path::from(name)).await?.bytes().await }.await;
+        self.get_version(name, 0).await
+    }
+
+    /// Whether the storage is shown as of an earlier time.
+    pub fn is_past(&self) -> bool {
+        self.past.is_some()
+    }
+
+    /// The versions of an object that a reader tries in turn. Unless [`Storage::is_past`], only the current one counts.
+    pub fn versions(&self, name: &str) -> Range<usize> {
+        0..self.past.as_ref().and_then(|past| past.get(name)).map_or(1, Vec::len)
+    }
+
+    /// Describes one of [`Storage::versions`], if [`Storage::is_past`].
+    pub fn past_version(&self, name: &str, version: usize) -> Option<&Version> {
+        self.past.as_ref()?.get(name)?.get(version)
+    }
+
+    pub async fn get_version(&self, name: &str, version: usize) -> Result<Option<Bytes>> {
+        self.read(name, version, GetOptions::default()).await
+    }
+
+    /// The result is shorter than `range` if the object ends earlier.
+    pub async fn get_range(&self, name: &str, version: usize, range: Range<u64>) -> Result<Option<Bytes>> {
+        if range.is_empty() || self.past_version(name, version).is_some_and(|found| found.size <= range.start)
+        {
+            return Ok(Some(Bytes::new()));
+        }
+        let options = GetOptions { range: Some(range.clone().into()), ..GetOptions::default() };
+        let result = self.read(name, version, options).await;
+        // A range beyond the end is refused like any other request, but means damage and not an outage.
+        if result.is_err()
+            && !self.is_past()
+            && self.head(name).await?.is_some_and(|entry| entry.size <= range.start)
+        {
+            return Ok(Some(Bytes::new()));
+        }
+        result
+    }
+
+    async fn read(&self, name: &str, version: usize, mut options: GetOptions) -> Result<Option<Bytes>> {
+        if self.is_past() {
+            let Some(version) = self.past_version(name, version) else { return Ok(None) };
+            options.version = Some(version.version_id.clone());
+        }
+        let result = async { self.store.get_opts(&Path::from(name), options).await?.bytes().await }.await;
         self.optional(name, result).await
     }
 
+    fn check_writable(&self, name: &str) -> Result<()> {
+        if self.past.is_none() {
+            return Ok(());
+        }
+        let reason = "the repository is read-only, because it was opened as of an earlier time".into();
+        Err(Error::Denied { location: self.url.clone(), object: name.into(), reason })
+    }
+
+    pub fn lock_ms(&self) -> Option<u64> {
+        self.lock_ms
+    }
+
+    /// Fails if the location asks for a lock that the bucket cannot provide.
+    pub async fn check_lock(&self) -> Result<()> {
+        match &self.bucket {
+            Some(bucket) if self.lock_ms.is_some() && !bucket.can_lock().await? => {
+                Err(Error::Invalid(format!(
+                    "the bucket of {} does not have Object Lock. Create a bucket with Object Lock enabled",
+                    self.url
+                )))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Locks an object. Only for storage that has [`Storage::lock_ms`].
+    pub async fn lock(&self, name: &str, until_ms: u64) -> Result<()> {
+        self.bucket.as_ref().expect("only a bucket has a lock duration").lock(name, until_ms).await
+    }
+
     pub async fn head(&self, name: &str) -> Result<Option<Entry>> {
+        if let Some(past) = &self.past {
+            return Ok(past.get(name).map(|versions| Entry::of_version(name, &versions[0])));
+        }
         let result = self.store.head(&Path::from(name)).await;
         Ok(self.optional(name, result).await?.map(Entry::from))
     }
@@ -234,6 +403,7 @@ impl Storage {
     }
 
     pub async fn put(&self, name: &str, content: Bytes) -> Result<()> {
+        self.check_writable(name)?;
         self.check_mounted().await?;
         let result = self.store.put(&Path::from(name), content.into()).await;
         result.map_err(|error| self.error("write", name, &error))?;
@@ -248,7 +418,8 @@ impl Storage {
 
     /// Deletes objects with few requests. In a directory, they may reappear after a power failure.
     pub async fn delete_all(&self, names: Vec<String>) -> Result<()> {
-        let first = names.first().cloned().unwrap_or_default();
+        let Some(first) = names.first().cloned() else { return Ok(()) };
+        self.check_writable(&first)?;
         let paths: Vec<_> = names.into_iter().map(|name| Ok(Path::from(name))).collect();
         let mut results = self.store.delete_stream(stream::iter(paths).boxed());
         while let Some(result) = results.next().await {
@@ -277,6 +448,13 @@ impl Storage {
 
     /// Visits each object below a folder, in no particular order.
     pub async fn scan(&self, folder: &str, mut visit: impl FnMut(Entry)) -> Result<()> {
+        if let Some(past) = &self.past {
+            // In ASCII, `0` follows `/`.
+            for (name, versions) in past.range(format!("{folder}/")..format!("{folder}0")) {
+                visit(Entry::of_version(name, &versions[0]));
+            }
+            return Ok(());
+        }
         self.check_mounted().await?;
         let mut objects = self.store.list(Some(&Path::from(folder)));
         while let Some(object) = objects.next().await {

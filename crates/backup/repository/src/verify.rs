@@ -6,11 +6,12 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
 
 use crate::error::split_damage;
+use crate::format::chunks::GROUP_CONCURRENCY;
 use crate::format::index::Ref;
 use crate::format::seal::Domain;
 use crate::format::{COMMITS, DAMAGED, DATA, MANIFESTS, config, path};
 use crate::storage::Entry;
-use crate::{CONCURRENCY, Control, Damage, Error, Manifest, Repository, Result, blocking};
+use crate::{CONCURRENCY, Control, Damage, Error, Manifest, Problem, Repository, Result, blocking};
 
 /// How thoroughly chunks are checked. Manifests and indexes are always read and authenticated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -66,8 +67,9 @@ impl Repository {
         depth: Depth,
         control: &Control,
     ) -> Result<VerifyReport> {
+        let repository = self.without_cached_tables();
         let mut verify = Verify {
-            repository: self,
+            repository: &repository,
             control,
             depth,
             suspects: HashSet::new(),
@@ -85,17 +87,11 @@ struct Verify<'a> {
     depth: Depth,
     /// The objects that are marked as damaged in the repository.
     suspects: HashSet<Ref>,
-    /// The chunks that passed, by [`short_name`].
+    /// The chunks that passed, by [`Ref::short_name`].
     good: HashSet<u128>,
     bad: HashMap<Ref, Damage>,
     /// The damage in and below each page that was checked.
     pages: HashMap<Ref, Vec<Damage>>,
-}
-
-/// Half of the ID, which saves memory and is still too long to collide.
-fn short_name(object: Ref) -> u128 {
-    let half = object.id.first_chunk().expect("an ID has 32 bytes");
-    u128::from_le_bytes(*half).wrapping_add(object.generation.into())
 }
 
 impl Verify<'_> {
@@ -119,10 +115,11 @@ impl Verify<'_> {
             // One listing replaces a request for each chunk.
             let visit = |entry: Entry| {
                 let object = Ref::parse(&entry.name).filter(|object| !self.suspects.contains(object));
-                self.good.extend(object.filter(|_| entry.size > 0).map(short_name));
+                self.good.extend(object.filter(|_| entry.size > 0).map(Ref::short_name));
             };
             repository.storage.scan(DATA, visit).await?;
         }
+        repository.packs_after(&repository.tables.latest()).await?;
         let mut recorded = HashSet::new();
         for (backup, manifest) in manifests {
             let (volume, damage) = match manifest {
@@ -192,26 +189,26 @@ impl Verify<'_> {
 
     async fn page(&mut self, page: Ref) -> Result<Vec<Damage>> {
         let (repository, control) = (self.repository, self.control);
-        let chunks: BTreeSet<Ref> = match split_damage(repository.load_page(page, control).await)? {
-            Ok(chunks) => chunks.into_iter().filter(|chunk| !chunk.is_zero()).collect(),
+        // The chunks stay in the order of the image, which is also their order in the packs.
+        let mut distinct = HashSet::from([Ref::ZERO]);
+        let chunks: Vec<Ref> = match split_damage(repository.load_page(page, control).await)? {
+            Ok(chunks) => chunks.into_iter().filter(|&chunk| distinct.insert(chunk)).collect(),
             Err(damage) => return Ok(vec![damage]),
         };
         self.clear_suspicion(page).await;
         let unchecked: Vec<(Ref, bool)> = chunks
             .iter()
-            .filter(|&&chunk| !self.good.contains(&short_name(chunk)) && !self.bad.contains_key(&chunk))
+            .filter(|&&chunk| !self.good.contains(&chunk.short_name()) && !self.bad.contains_key(&chunk))
             .map(|&chunk| (chunk, self.depth == Depth::Data || self.suspects.contains(&chunk)))
             .collect();
-        let check = |(chunk, read): (Ref, bool)| async move {
-            split_damage(check_chunk(repository, chunk, read, control).await).map(|outcome| (chunk, outcome))
-        };
-        let outcomes: Vec<_> =
-            stream::iter(unchecked).map(check).buffer_unordered(CONCURRENCY).try_collect().await?;
+        let check = |group: Vec<(Ref, bool)>| check_group(repository, group, control);
+        let groups = stream::iter(unchecked).chunks(repository.group_length(control));
+        let outcomes = groups.map(check).buffer_unordered(GROUP_CONCURRENCY).try_concat().await?;
         for (chunk, outcome) in outcomes {
             if let Err(damage) = outcome {
                 self.bad.insert(chunk, damage);
             } else {
-                self.good.insert(short_name(chunk));
+                self.good.insert(chunk.short_name());
                 self.clear_suspicion(chunk).await;
             }
         }
@@ -228,19 +225,44 @@ impl Verify<'_> {
     }
 }
 
-async fn check_chunk(repository: &Repository, chunk: Ref, read: bool, control: &Control) -> Result<()> {
-    let name = chunk.name();
-    if !read {
-        return match repository.storage.head(&name).await? {
-            None => Err(Error::missing(&name)),
-            Some(entry) if entry.size == 0 => Err(Error::corrupt(&name)),
-            Some(_) => Ok(()),
-        };
+/// Checks a group of chunks, each with whether it must be read.
+async fn check_group(
+    repository: &Repository,
+    group: Vec<(Ref, bool)>,
+    control: &Control,
+) -> Result<Vec<(Ref, Result<(), Damage>)>> {
+    let mut outcomes = Vec::new();
+    let mut reads = Vec::new();
+    for (chunk, must_read) in group {
+        // Reading a chunk that seems absent looks for it more thoroughly, and names the problem.
+        if must_read || !is_present(repository, chunk).await? {
+            reads.push(chunk);
+        } else {
+            outcomes.push((chunk, Ok(())));
+        }
     }
-    let (data, keys) = (repository.load_chunk(chunk, control).await?, repository.keys.clone());
-    control.update(|progress| progress.processed += data.len() as u64);
-    blocking(
-        move || if keys.hash(Domain::Chunk, &data) == chunk.id { Ok(()) } else { Err(Error::corrupt(&name)) },
-    )
+    let found = repository.load_chunks(&reads, control).await?;
+    let bytes: usize = found.iter().flatten().map(|chunk| chunk.data.len()).sum();
+    control.update(|progress| progress.processed += bytes as u64);
+    let keys = repository.keys.clone();
+    blocking(move || {
+        for (chunk, found) in reads.into_iter().zip(found) {
+            let outcome = match found {
+                Ok(found) if keys.hash(Domain::Chunk, &found.data) != chunk.id => {
+                    Err(Damage { object: chunk.name(), problem: Problem::Corrupt })
+                }
+                found => found.map(drop),
+            };
+            outcomes.push((chunk, outcome));
+        }
+        Ok(outcomes)
+    })
     .await
+}
+
+async fn is_present(repository: &Repository, chunk: Ref) -> Result<bool> {
+    if chunk.is_packed() {
+        return Ok(!repository.tables.latest().places(chunk).is_empty());
+    }
+    Ok(repository.storage.head(&chunk.name()).await?.is_some_and(|entry| entry.size > 0))
 }

@@ -103,7 +103,8 @@ pub struct Add {
     /// Path of blockd's admin socket.
     #[arg(long, value_name = "PATH", default_value = local::DEFAULT_SOCKET)]
     socket: PathBuf,
-    /// Add a drive that is already formatted for this node, and keep its data.
+    /// Add a drive that is already formatted, and keep its data. The drive may come from another node of the
+    /// cluster that is down.
     #[arg(long)]
     no_format: bool,
     /// Format the drive even if it holds a file system or other known data. The reason is logged.

@@ -28,8 +28,8 @@ pub enum Command {
     /// Exits with 0 if the job succeeded, and with 1 if it failed or was cancelled.
     #[command(after_help = examples!("job wait j3 --timeout 12h"))]
     Wait {
-        /// ID of the job.
-        job: String,
+        /// ID of the job [default: all jobs that are queued or running now]
+        job: Option<String>,
         /// Maximum time to wait. The job continues after a timeout.
         #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = values::duration)]
         timeout: Duration,
@@ -59,7 +59,10 @@ impl Command {
                     .await?;
                 Ok(Output::new("job.show/2", json::of(&job), summary(&job)))
             }
-            Command::Wait { job, timeout } => wait(&context.control()?, parse_id(&job)?, timeout).await,
+            Command::Wait { job: None, timeout } => wait_for_all(&context.control()?, timeout).await,
+            Command::Wait { job: Some(job), timeout } => {
+                wait(&context.control()?, parse_id(&job)?, timeout).await
+            }
             Command::Cancel { job } => {
                 let id = parse_id(&job)?;
                 let change = context.change(&format!("cancel job j{id}"))?;
@@ -213,12 +216,26 @@ pub async fn succeed(control: &Control, id: u64) -> Result<v1::Job> {
 /// Waits for a job, and returns the output of `job wait`.
 pub async fn wait(control: &Control, id: u64, timeout: Duration) -> Result<Output> {
     let job = follow(control, id, timeout).await?;
+    Ok(Output::new("job.wait/2", json::of(&job), summary(&job)).fail_unless(has_succeeded(&job)))
+}
+
+fn has_succeeded(job: &v1::Job) -> bool {
     // A verification is done even if it has found damage.
     let is_damaged = job.kind() == v1::JobKind::Verify
         && serde_json::from_str(&job.result)
             .is_ok_and(|found: repository::cluster::Verification| !found.is_ok());
-    Ok(Output::new("job.wait/2", json::of(&job), summary(&job))
-        .fail_unless(job.state() == v1::JobState::Done && !is_damaged))
+    job.state() == v1::JobState::Done && !is_damaged
+}
+
+async fn wait_for_all(control: &Control, timeout: Duration) -> Result<Output> {
+    let start = Instant::now();
+    let mut listed = control.call(v1::ListJobsRequest {}, Rpc::list_jobs).await?;
+    listed.jobs.retain(|job| !job.has_ended());
+    for job in &mut listed.jobs {
+        *job = follow(control, job.id, timeout.saturating_sub(start.elapsed())).await?;
+    }
+    let have_succeeded = listed.jobs.iter().all(has_succeeded);
+    Ok(list(control, listed).await?.fail_unless(have_succeeded))
 }
 
 /// Follows job `id` until it ends, and reports its progress meanwhile.

@@ -238,16 +238,16 @@ async fn export(context: &Context, path: &Path) -> Result<Output> {
         eprintln!("{text}");
         return Ok(Output::default());
     }
-    write_new(path, &export.text).map_err(io_error)?;
+    write_new(path, export.text.as_bytes()).map_err(io_error)?;
     Ok(Output::new("key.export/1", json!({"file": file, "keys": export.keys}), text))
 }
 
 /// Creates a file that only its owner can read. It appears under its name only when it is complete.
-fn write_new(path: &Path, text: &str) -> std::io::Result<()> {
+pub fn write_new(path: &Path, content: &[u8]) -> std::io::Result<()> {
     let path = std::path::absolute(path)?;
     let dir = path.parent().unwrap_or(&path);
     let mut partial = NamedTempFile::with_prefix_in("blockctl-partial-", dir)?;
-    partial.write_all(text.as_bytes())?;
+    partial.write_all(content)?;
     partial.as_file().sync_all()?;
     partial.persist_noclobber(&path)?;
     File::open(dir)?.sync_all()

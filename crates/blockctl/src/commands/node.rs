@@ -64,6 +64,17 @@ pub enum Command {
         #[command(flatten)]
         drain: DrainOptions,
     },
+    /// Rename a node, and the metad on its host.
+    ///
+    /// The node may be running, and its guests are not interrupted. The new name takes precedence over the host name
+    /// and over `name` in blockd.toml, so no file has to change.
+    #[command(after_help = examples!("node rename pve3 storage3"))]
+    Rename {
+        /// Name or ID of the node.
+        node: String,
+        /// New name.
+        to: String,
+    },
     /// Let a reinstalled host take back its name and its drives.
     ///
     /// The node must be down. The next blockd that joins under this name with an empty state directory becomes
@@ -116,6 +127,7 @@ impl Command {
                 drain.run(context, "node.drain/2", &target, request, Rpc::drain_node).await
             }
             Command::Reset(args) => args.run(context).await,
+            Command::Rename { node, to } => rename(context, node, to).await,
             Command::Readmit { node } => readmit(context, node).await,
             Command::Revoke { node } => revoke(context, node).await,
             Command::Remove { node } => remove(context, node).await,
@@ -337,6 +349,13 @@ async fn revoke(context: &Context, node: String) -> Result<Output> {
         false => change.send(v1::CancelTokensRequest {}, Rpc::cancel_tokens).await?,
     };
     Ok(change.done("node.revoke/1", text))
+}
+
+async fn rename(context: &Context, node: String, to: String) -> Result<Output> {
+    let change = context.change(&format!("rename node {node} to {to}"))?;
+    let text = format!("Renamed node {node} to {to}");
+    change.send(v1::RenameNodeRequest { node, to, request_id: request_id() }, Rpc::rename_node).await?;
+    Ok(change.done("node.rename/1", text))
 }
 
 async fn readmit(context: &Context, node: String) -> Result<Output> {

@@ -92,8 +92,8 @@ pub enum Command {
     /// Import a stream that `snapshot export` wrote.
     ///
     /// A full stream creates a new volume with the snapshot. An incremental stream adds its snapshot to an
-    /// existing volume, which must be detached and unmodified since the stream's base snapshot. The entire
-    /// stream is validated before anything is changed.
+    /// existing volume, which must be detached and unmodified since the last import. The volume takes the
+    /// stream's size. The entire stream is validated before anything is changed.
     #[command(after_help = examples!(
         "snapshot import monday.blkd copy",
         "snapshot import tuesday.blkd copy",
@@ -103,9 +103,9 @@ pub enum Command {
         file: PathBuf,
         /// Volume to create, or to update from an incremental stream.
         volume: String,
-        /// Number of replicas of the volume that a full stream creates, from 1 to 5.
-        #[arg(long, value_name = "N", default_value_t = 3)]
-        copies: u32,
+        /// Number of replicas of the volume that a full stream creates, from 1 to 5 [default: as in `volume create`]
+        #[arg(long, value_name = "N")]
+        copies: Option<u32>,
         /// Encrypt the volume that a full stream creates. An incremental stream is refused with this option unless
         /// the volume is encrypted.
         #[arg(long)]
@@ -128,7 +128,7 @@ impl Command {
             Command::Diff { from, to, socket } => transfer::diff(context, &socket.nbd, &from, &to),
             Command::Export(args) => args.run(context),
             Command::Import { file, volume, copies, encrypt, socket } => {
-                transfer::import(context, &socket.nbd, &file, &volume, copies, encrypt)
+                transfer::import(context, &socket.nbd, &file, &volume, copies.unwrap_or(0), encrypt)
             }
         }
     }

@@ -3,6 +3,7 @@
 //! The handlers hold no state. They combine a status snapshot from the shard with the cluster information
 //! that [`Member`] has cached.
 
+use super::adoption;
 use super::health::{self, SHARD_UNRESPONSIVE};
 use super::member::Member;
 use super::mount::{self, MountError};
@@ -140,11 +141,10 @@ impl BlockdAdmin for Admin {
             volume: export.volume.clone(),
             clients: u32::try_from(export.clients).unwrap_or(u32::MAX),
         });
-        let listed = snapshot.nodes.iter().find(|n| n.node == self.member.node);
         let metad = self.member.metad.last_response();
         Ok(Response::new(BlockdStatus {
             node: self.member.node.0,
-            name: listed.map_or(&self.member.registration.name, |node| &node.name).clone(),
+            name: self.member.name(),
             cluster: self.member.cluster.0.to_be_bytes().to_vec(),
             process: self.member.process.0,
             data_address: self.member.registration.data_address.clone(),
@@ -182,12 +182,22 @@ impl BlockdAdmin for Admin {
             force: !request.force.is_empty(),
         });
         if is_dry_run {
-            self.blocking(move |member| mount::check(member, &path, options.as_ref())).await?;
+            self.blocking(move |member| match mount::check(member, &path, options.as_ref()) {
+                Err(error) if adoption::is_needed(member, &error) => adoption::adopt(member, &path, true),
+                result => result,
+            })
+            .await?;
             return Err(api::dry_run::passed());
         }
         let added = self.blocking(move |member| {
             member.mounts.claims().wait_until_released(&path);
-            mount::add(member, &path, options.as_ref(), &request.force, &request.pool)
+            let add = || mount::add(member, &path, options.as_ref(), &request.force, &request.pool);
+            match add() {
+                Err(error) if adoption::is_needed(member, &error) => {
+                    adoption::adopt(member, &path, false).and_then(|()| add())
+                }
+                result => result,
+            }
         });
         let mount::Mounted { drive, size, slices } = added.await?;
         if !self.member.is_accepted(drive).await {

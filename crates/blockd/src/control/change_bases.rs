@@ -45,7 +45,7 @@ fn view_in(response: MetaResponse) -> Option<Option<View>> {
 pub fn lookup_of(name: &str) -> MetaRequest {
     match name.split_once('@') {
         Some((volume, snapshot)) => {
-            MetaRequest::Snapshot { volume: volume.into(), snapshot: snapshot.into() }
+            MetaRequest::Snapshot { volume: volume.into(), snapshot: snapshot.into(), view: None }
         }
         None => MetaRequest::Volumes { name: Some(name.into()) },
     }
@@ -67,6 +67,7 @@ mod tests {
         let snapshot = |branch, generation| {
             let level = Level { branch: BranchId(branch), generation: Generation(generation), size: 1 << 30 };
             MetaResponse::Snapshot(Box::new(SnapshotInfo {
+                id: None,
                 keys: None,
                 volume: VolumeId(1),
                 geometry: geometry(),
@@ -84,7 +85,7 @@ mod tests {
                 }])
             }
             MetaRequest::Volumes { .. } => MetaResponse::Volumes(vec![]),
-            MetaRequest::Snapshot { volume, snapshot: s } if volume == "v" => match s.as_str() {
+            MetaRequest::Snapshot { volume, snapshot: s, .. } if volume == "v" => match s.as_str() {
                 "old" => snapshot(1, 3),
                 "a" => snapshot(2, 4),
                 "b" => snapshot(2, 6),

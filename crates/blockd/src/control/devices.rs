@@ -12,7 +12,7 @@ use proto::exit;
 use shard::export::Exports;
 use shard::export::handle::Handle;
 use shard::export::mapping::State;
-use shard::export::vhost_user::Options;
+use shard::export::vhost_user::{Options, Target};
 use shard::ring::Ring;
 use shard::ring::tag::Tag;
 use std::sync::Arc;
@@ -56,12 +56,18 @@ pub(super) async fn on_shards<T: Send + 'static>(
 }
 
 impl Devices {
-    /// Checks that a volume or snapshot exists, which also ensures that its name is safe in a path.
-    async fn check_exists(&self, name: &str) -> Result<()> {
+    /// Looks up a volume or snapshot, which also ensures that its name is safe in a path.
+    async fn identify(&self, name: &str) -> Result<Target> {
         let kind = if name.contains('@') { "snapshot" } else { "volume" };
         match self.member.look_up(&lookup_of(name)).await {
-            MetaResponse::Snapshot(_) => Ok(()),
-            MetaResponse::Volumes(volumes) if volumes.iter().any(|volume| volume.name == name) => Ok(()),
+            MetaResponse::Snapshot(ref found) if let Some(level) = found.levels.first() => {
+                Ok(Target::Snapshot(level.branch, level.generation))
+            }
+            MetaResponse::Volumes(ref volumes)
+                if let Some(found) = volumes.iter().find(|volume| volume.name == name) =>
+            {
+                Ok(Target::Volume(found.volume))
+            }
             MetaResponse::Volumes(_)
             | MetaResponse::Refused(MetaRefusal::NoSuchVolume | MetaRefusal::NoSuchSnapshot) => {
                 let message = format!("{kind} {name} does not exist");
@@ -93,9 +99,12 @@ impl BlockdDevices for Devices {
             let fix = "use at most 20 printable ASCII characters, without spaces";
             return Err(error(ErrorCode::USAGE, format!("invalid serial number {serial:?}"), fix));
         }
-        self.check_exists(&volume).await?;
+        let target = Some(self.identify(&volume).await?);
         let read_only = read_only || volume.contains('@');
-        self.sockets.attach(Options { volume, serial, read_only }, is_dry_run).await.map(Response::new)
+        self.sockets
+            .attach(Options { volume, serial, read_only, target }, is_dry_run)
+            .await
+            .map(Response::new)
     }
 
     async fn detach_vhost_user(

@@ -145,7 +145,8 @@ async fn renew(member: &Member, hosts: &Hosts) -> anyhow::Result<()> {
         Attempt::NoToken => {}
     }
     let current = Some(api::enroll::certificates_of(&old));
-    let request = RenewRequest { current, hosts: hosts.current(), ..RenewRequest::default() };
+    let hosts = hosts.current().into_iter().chain([member.name()]).collect();
+    let request = RenewRequest { current, hosts, ..RenewRequest::default() };
     let certificates = match member.metad.renew(&request).await {
         Ok(response) => response.certificates,
         Err(CallError::Unavailable) if old.certificate().expires() < SystemTime::now() => {

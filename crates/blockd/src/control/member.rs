@@ -10,11 +10,14 @@ use crate::state_dir::{StateDir, StateError};
 use api::v1::{DeviceHealth, RegisterDrive, RegisterRequest, WatchRequest};
 use node::{Combined, Combiner};
 use platform::locked;
+use proto::compat::FeatureLevel;
+use proto::control::clients::ClientReport;
 use proto::control::health::{FileSystemSpace, Stall};
 use proto::control::{
     DriveStatus, MetaRefusal, MetaRequest, MetaResponse, NodeSummary, SessionStatus, WatchUpdate,
 };
 use proto::{ClusterId, DriveId, NodeId, ProcessNumber};
+use shard::clients::SharedClients;
 use shard::group::Group;
 use shard::mailbox::Sender;
 use shard::placement::Placement;
@@ -39,6 +42,11 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// A shutdown is reported only if metad has responded within this time.
 const METAD_ALIVE_WITHIN: Duration = Duration::from_secs(2);
 
+/// How often blockd checks whether a client that it expects to reconnect has exited.
+const CLIENT_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// The number of checks after which an unchanged report is repeated. metad may have been restored from a backup, or
+/// have given up this node's clients while it was unreachable.
+const CHECKS_PER_REPORT: u64 = 8;
 /// How long a query waits for the shard.
 pub const SHARD_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -62,7 +70,7 @@ pub struct ClusterSnapshot {
     /// The number of shards that the node would run after a restart, or 0 if that is not known yet.
     pub shards_after_restart: u8,
     /// The cluster's feature level, once the watch stream has reported it.
-    pub level: Option<proto::compat::FeatureLevel>,
+    pub level: Option<FeatureLevel>,
 }
 
 impl ClusterSnapshot {
@@ -108,6 +116,8 @@ pub struct Member {
     drives: Mutex<(BTreeMap<u64, RegisterDrive>, u64)>,
     /// Wakes the registration task.
     registration_needed: Notify,
+    /// Wakes the task that reports the clients.
+    clients_changed: Notify,
     /// The value of the addition counter at the last successful registration, or `None` if a registration is
     /// needed.
     registered: watch::Sender<Option<u64>>,
@@ -143,6 +153,7 @@ impl Member {
             members: watch::Sender::default(),
             drives: Mutex::default(),
             registration_needed: Notify::new(),
+            clients_changed: Notify::new(),
             registered: watch::Sender::new(None),
             snapshot: Mutex::default(),
         }
@@ -152,6 +163,14 @@ impl Member {
     #[must_use]
     pub fn snapshot(&self) -> ClusterSnapshot {
         locked(&self.snapshot).clone()
+    }
+
+    /// Returns the node's current name, or its last known one until metad has listed the nodes.
+    #[must_use]
+    pub fn name(&self) -> String {
+        let snapshot = locked(&self.snapshot);
+        let listed = snapshot.nodes.iter().find(|listed| listed.node == self.node);
+        listed.map_or(&self.registration.name, |listed| &listed.name).clone()
     }
 
     /// Replaces the health data in the snapshot.
@@ -206,7 +225,8 @@ impl Member {
             (drives.0.values().cloned().collect(), drives.1)
         };
         let count = drives.len();
-        match self.metad.register(&RegisterRequest { drives, ..self.registration.clone() }).await {
+        let request = RegisterRequest { drives, name: self.name(), ..self.registration.clone() };
+        match self.metad.register(&request).await {
             Ok(response) => {
                 self.shards.broadcast(|| ToShard::NodeName(response.name.clone()));
                 tracing::info!(node = response.name, drives = count, "registered with metad");
@@ -263,6 +283,22 @@ impl Member {
         }
     }
 
+    /// Keeps metad informed of the volumes and snapshots that the node's clients have open. Never returns.
+    pub async fn report_clients(self: Arc<Self>, clients: SharedClients) {
+        let mut accepted = None;
+        for number in 0..u64::MAX {
+            let _ = tokio::time::timeout(CLIENT_CHECK_INTERVAL, self.clients_changed.notified()).await;
+            let level = locked(&self.snapshot).level;
+            let views = clients.open_views();
+            let is_due = accepted.as_ref() != Some(&views) || number.is_multiple_of(CHECKS_PER_REPORT);
+            if is_due && level >= Some(FeatureLevel::PROPERTIES) {
+                let report = ClientReport { sequence: (self.process, number), views: views.clone() };
+                let response = self.call(&MetaRequest::Clients { node: self.node, report }).await;
+                accepted = (response == MetaResponse::Ok).then_some(views);
+            }
+        }
+    }
+
     /// Reports a clean shutdown to metad and waits for the response, but not for a metad that was already
     /// unreachable. `runtime` is that of the control thread. Call this from another thread.
     pub fn report_stopped(self: Arc<Self>, runtime: &tokio::runtime::Handle) {
@@ -312,6 +348,7 @@ impl Member {
                         let names = nodes.iter().map(|n| (n.node.to_string(), n.name.clone()));
                         platform::logging::set_node_names(names);
                         locked(&self.snapshot).nodes.clone_from(nodes);
+                        self.shards.broadcast(|| ToShard::NodeName(self.name()));
                     }
                     WatchUpdate::FeatureLevel(level) => locked(&self.snapshot).level = Some(*level),
                     WatchUpdate::Access(list) => drop(self.members.send_replace(list.nodes.clone())),
@@ -382,6 +419,7 @@ impl Member {
             }
             ToControl::Audit(record) => self.metad.report_access(&record).await,
             ToControl::SaveClients { text } => {
+                self.clients_changed.notify_one();
                 let save = move |state: &StateDir| state.dir.write(shard::clients::FILE, &text);
                 let result = self.update_state_dir(save).await.map_err(|error| error.to_string());
                 if let Err(error) = &result {

@@ -30,6 +30,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The time limit of a call that has none of its own.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time limit for adopting a drive, which outlasts an election.
+const ADOPT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time limit of a call for monitoring.
 const MONITORING_TIMEOUT: Duration = Duration::from_secs(4);
 
@@ -290,6 +292,25 @@ impl MetadClient {
         let call =
             |channel| async move { EnrollmentServiceClient::new(channel).renew(request.clone()).await };
         self.with_leader(CALL_TIMEOUT, call).await
+    }
+
+    /// Asks for the drive of another node. Returns the leader's refusal, if any, with its error code intact.
+    ///
+    /// # Errors
+    /// Fails if no leader responds within ten seconds, or if its release lacks the call.
+    pub async fn adopt_drive(&self, request: &v1::AdoptDriveRequest) -> Result<Option<Status>, CallError> {
+        let is_final =
+            |detail: ErrorDetail| detail.error_code() != ErrorCode::NOT_LEADER && detail.leader.is_none();
+        let call = |channel| async move {
+            match node_service(channel).adopt_drive(request.clone()).await {
+                Ok(_) => Ok(tonic::Response::new(None)),
+                Err(status) if api::error::detail(&status).is_some_and(is_final) => {
+                    Ok(tonic::Response::new(Some(status)))
+                }
+                Err(status) => Err(status),
+            }
+        };
+        self.with_leader(ADOPT_TIMEOUT, call).await
     }
 
     /// Returns those of `drives` that were removed from the cluster, or none if no leader responds.

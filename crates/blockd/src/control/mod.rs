@@ -6,6 +6,7 @@
 //! combines the shards' heartbeats and status.
 
 pub mod admin;
+mod adoption;
 pub(crate) mod cache;
 mod change_bases;
 mod devices;

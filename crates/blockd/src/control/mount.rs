@@ -7,6 +7,7 @@
 //! The slices of a drive are claimed and locked once, and then registered and mounted like separate drives.
 
 use super::member::Member;
+use super::metad_client::CallError;
 use super::pools;
 use crate::state_dir::StateError;
 use crate::tools::format::{self, FormatError, SuperblockError, remedy};
@@ -80,6 +81,14 @@ pub enum MountError {
     /// The state directory could not be read or written.
     #[error(transparent)]
     State(#[from] StateError),
+    /// metad does not let this node adopt the drive.
+    #[error("{}", .0.message())]
+    AdoptionRefused(Box<tonic::Status>),
+    /// metad has not decided whether this node may adopt the drive.
+    #[error(
+        "{path}: cannot adopt the drive: {source}. Check blockctl cluster status, and run the command again"
+    )]
+    AdoptionUndecided { path: PathBuf, source: CallError },
 }
 
 /// A drive that cannot be mounted.

@@ -43,12 +43,17 @@ fn error_code(error: &MountError) -> ErrorCode {
         MountError::Stopping(_) => ErrorCode::BLOCKD_UNREACHABLE,
         MountError::Removed(_) => ErrorCode::DRIVE_REMOVED,
         MountError::State(_) => ErrorCode::OS_ERROR,
+        MountError::AdoptionRefused(_) => ErrorCode::DRIVE_ON_OTHER_NODE,
+        MountError::AdoptionUndecided { .. } => ErrorCode::NO_LEADER,
     }
 }
 
 /// Builds the gRPC status for `error`. The first sentence of its text becomes the message and the rest the
 /// remedy.
 pub fn refusal(error: &MountError) -> Status {
+    if let MountError::AdoptionRefused(status) = error {
+        return Status::clone(status);
+    }
     let code = error_code(error);
     let text = error.to_string();
     let default_fix = match code {

@@ -62,6 +62,15 @@ fn shorten(name: &str, max: usize) -> String {
     format!("{start}-{:08x}", crc32c::crc32c(name.as_bytes()))
 }
 
+/// Returns why an `existing` socket is not the `wanted` one, as the end of a sentence.
+fn conflict(existing: &Options, wanted: &Options) -> Option<&'static str> {
+    if existing.target.is_some() && existing.target != wanted.target {
+        return Some("that belongs to an earlier volume or snapshot of this name");
+    }
+    (existing.serial != wanted.serial || existing.read_only != wanted.read_only)
+        .then_some("with other options")
+}
+
 /// Returns whether the socket has no connection, allowing some time for one that is ending.
 async fn becomes_idle(activity: &watch::Sender<Activity>) -> bool {
     let mut activity = activity.subscribe();
@@ -123,8 +132,8 @@ impl Sockets {
             let default = || shorten(&volume, shard::virtio::SERIAL_MAX);
             options.serial = existing.map_or_else(default, |socket| socket.options.serial.clone());
         }
-        if existing.is_some_and(|socket| socket.options != options) {
-            let message = format!("volume {volume} already has a vhost-user socket with other options");
+        if let Some(conflict) = existing.and_then(|socket| conflict(&socket.options, &options)) {
+            let message = format!("volume {volume} already has a vhost-user socket {conflict}");
             return Err(error(
                 ErrorCode::SOCKET_EXISTS,
                 message,
@@ -134,11 +143,19 @@ impl Sockets {
         if is_dry_run {
             return Err(api::dry_run::passed());
         }
-        if existing.is_none_or(|socket| socket.listener.is_none()) {
+        if existing.is_none_or(|socket| socket.listener.is_none() || socket.options != options) {
             let others = all.values().map(|socket| &socket.options).filter(|other| other.volume != volume);
             self.save(others.chain([&options])).await?;
-            let socket = Socket { options, activity: watch::Sender::default(), listener: None };
-            let socket = all.entry(volume.clone()).or_insert(socket);
+            let mut activity = watch::Sender::default();
+            // A socket from release 0.1.0 gets its target here. Its hypervisor stays connected.
+            if let Some(previous) = all.remove(&volume) {
+                activity = previous.activity;
+                if let Some(listener) = previous.listener {
+                    listener.abort();
+                    let _ = listener.await;
+                }
+            }
+            let socket = all.entry(volume.clone()).or_insert(Socket { options, activity, listener: None });
             let result = self.listen(socket).await;
             let cause = result.as_ref().err().map(ToString::to_string).unwrap_or_default();
             socket.activity.send_modify(|activity| activity.last_error.clone_from(&cause));
@@ -195,7 +212,7 @@ impl Sockets {
     }
 
     fn describe(&self, socket: &Socket, states: &BTreeMap<String, State>) -> VhostUserExport {
-        let Options { volume, serial, read_only } = socket.options.clone();
+        let Options { volume, serial, read_only, .. } = socket.options.clone();
         let last_error = socket.activity.borrow().last_error.clone();
         let (state, last_error) = match states.get(&volume) {
             None if socket.listener.is_none() => (SocketState::Failed, last_error),
@@ -206,6 +223,9 @@ impl Sockets {
                 SocketState::Fenced,
                 "the volume has changed behind the guest, which must be restarted".into(),
             ),
+            Some(State::Failed(fault @ shard::virtio::Fault::MemoryLost)) => {
+                (SocketState::Failed, format!("the hypervisor must be restarted: {fault}"))
+            }
             Some(State::Failed(fault)) => {
                 (SocketState::Failed, format!("the guest must reset the device: {fault}"))
             }

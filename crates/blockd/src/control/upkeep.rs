@@ -17,6 +17,7 @@ pub fn spawn(member: &Arc<Member>, shard_policy: Policy) {
     tokio::spawn(forget_removed_drives(member.clone()));
     tokio::spawn(store_metad_addresses(member.clone()));
     tokio::spawn(store_members(member.clone()));
+    tokio::spawn(store_name(member.clone()));
     tokio::spawn(plan_shards(member.clone(), shard_policy));
 }
 
@@ -54,7 +55,7 @@ async fn forget_removed_drives(member: Arc<Member>) {
             member.metad.removed_drives(missing.iter().map(|missing| missing.drive.0).collect()).await;
         for missing in missing.into_iter().filter(|missing| removed.contains(&missing.drive.0)) {
             let drive = missing.drive;
-            tracing::info!(%drive, "the missing drive was removed from the cluster");
+            tracing::info!(%drive, "the missing drive was removed from the cluster, or is on another node");
             member.mounts.clear_missing(drive, &missing.path);
             member.shards().broadcast(|| ToShard::ForgetDrive(drive));
             member.clone().handle(0, ToControl::Removed { drive }).await;
@@ -74,6 +75,22 @@ async fn store_metad_addresses(member: Arc<Member>) {
                 tracing::warn!(%error, "cannot record the metads' addresses in state_dir");
             }
         }
+    }
+}
+
+/// Stores the node's name, so that the next start reports it to local clients even before metad responds.
+async fn store_name(member: Arc<Member>) {
+    let mut stored = String::new();
+    loop {
+        let name = member.name();
+        if name != stored {
+            let new = name.clone();
+            match member.update_state_dir(move |state| state.set_name(new)).await {
+                Ok(()) => stored = name,
+                Err(error) => tracing::warn!(%error, "cannot record the node's name in state_dir"),
+            }
+        }
+        tokio::time::sleep(INTERVAL).await;
     }
 }
 

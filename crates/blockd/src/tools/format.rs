@@ -225,7 +225,11 @@ pub enum SuperblockError {
 #[must_use]
 pub fn remedy(failure: &Failure) -> &'static str {
     match failure {
-        Failure::NoSuperblock | Failure::Foreign(_) => {
+        Failure::Foreign(_) => {
+            "Nothing was changed. Check that the path names the intended disk. To adopt a drive from another \
+             node of this cluster: blockctl drive add --no-format"
+        }
+        Failure::NoSuperblock => {
             "Nothing was changed. Check that the path names the intended disk, because device names can \
              change at boot"
         }
@@ -283,9 +287,13 @@ pub fn checked_slices(drive: Drive, first: &Superblock) -> Result<Vec<(Drive, Su
         let source = Failure::Shrunk { formatted: first.device_bytes(), current: drive.size };
         return Err(SuperblockError::Bad { path, source });
     }
+    // An interrupted adoption leaves slices with different owners. Each store checks its own when it is mounted.
+    let is_slice = |found: &Superblock, index| {
+        Superblock { node: first.node, ..found.clone() }.is_slice_of(first, index)
+    };
     let check = |(index, slice): (u8, Drive)| {
         let found = match drive_superblock(&slice) {
-            Ok(found) if first.slice.is_none() || found.is_slice_of(first, index) => {
+            Ok(found) if first.slice.is_none() || is_slice(&found, index) => {
                 return Ok((slice, found));
             }
             Ok(found) => format!("the superblock of {}", found.drive),
@@ -297,6 +305,23 @@ pub fn checked_slices(drive: Drive, first: &Superblock) -> Result<Vec<(Drive, Su
     let slices =
         slices::split(drive, first).map_err(|source| SuperblockError::Io { path: path.clone(), source })?;
     (0..).zip(slices).map(check).collect()
+}
+
+/// Durably makes `node` the owner of a drive or slice. The next mount treats it as after a power failure.
+pub(crate) fn set_owner(slice: &Drive, node: NodeId) -> io::Result<()> {
+    let reader = Reader::new(slice)?;
+    let pages = usize::try_from(SUPERBLOCK_PAGES).expect("a small constant");
+    let read = |slot| reader.read_pages(Layout::superblock(slot), pages);
+    let newest = superblock::newest([read(0)?.bytes(), read(1)?.bytes()]);
+    let (current, old) = newest.map_err(|failure| io::Error::other(failure.to_string()))?;
+    let mut new = Superblock { node, trusted: false, boot_id: [0; 16], ..old };
+    // The older copy goes first, so that a torn write never destroys the only current one.
+    for slot in [1 - current, current] {
+        new.sequence += 1;
+        reader.file.write_all_at(new.encode().bytes(), reader.start + Layout::superblock(slot))?;
+        reader.file.sync_data()?;
+    }
+    Ok(())
 }
 
 /// Executes one step of the plan. Zeroes are really written, even to a file, so that a journal write never

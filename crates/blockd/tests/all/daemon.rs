@@ -133,6 +133,12 @@ impl NodeService for FakeMetad {
         let response = postcard::to_stdvec(&MetaResponse::Volumes(vec![summary])).unwrap();
         Ok(Response::new(NodeResponse { response, metad: Vec::new() }))
     }
+    async fn adopt_drive(
+        &self,
+        _: Request<api::v1::AdoptDriveRequest>,
+    ) -> Result<Response<api::v1::Done>, Status> {
+        Err(Status::unimplemented("the fake cluster has one node"))
+    }
     async fn removed_drives(
         &self,
         _: Request<api::v1::DriveIds>,

@@ -103,6 +103,7 @@ fn volumes(query: &VolumeQuery) -> MetaResponse {
         if name == "mem@s" {
             let (volume, geometry) = (VolumeId(1), Geometry { size: SIZE / 2, ..geometry });
             return MetaResponse::Snapshot(Box::new(SnapshotInfo {
+                id: None,
                 volume,
                 geometry,
                 levels: vec![],

@@ -37,6 +37,7 @@ impl Records {
         let problem = match &task.failure {
             _ if task.cancel && !task.state.has_ended() => "it is being cancelled".into(),
             Some(failure) if task.state.has_ended() => failure.summary(),
+            Some(failure) if task.waits > 0 => format!("it is waiting: {}", failure.summary()),
             Some(failure) => format!("an earlier attempt failed: {}", failure.summary()),
             None => String::new(),
         };

@@ -8,22 +8,32 @@
 #![warn(missing_docs)]
 
 pub mod cache;
+pub mod guard;
 pub mod health;
 mod jobs;
 mod messages;
+mod needs;
+mod pattern;
 mod policy;
 mod record;
 mod repository;
 pub mod retention;
+mod sharing;
 mod status;
 mod task;
 pub mod tiers;
 
+pub use pattern::check_pattern;
 pub use policy::{Drills, Hooks, PRESETS, Policy, PolicyStatus, Preset, is_valid_name, matches_pattern};
 pub use record::{Object, Record, Records, Stored};
-pub use repository::{Catalog, CatalogEntry, RepositoryConfig, RepositorySecret, RepositoryStatus};
+pub use repository::{
+    Catalog, CatalogEntry, Lineage, MetadataKey, ProposedAccess, RepositoryConfig, RepositorySecret,
+    RepositoryStatus,
+};
 pub use schedule::{Retention, Schedule};
-pub use status::{ChunkCacheStats, DaemonStatus, DrillResult, Incident, VolumeStatus, volume_record_name};
+pub use status::{
+    ChunkCacheStats, DaemonStatus, DrillResult, HostCheck, Incident, Need, VolumeStatus, volume_record_name,
+};
 pub use task::{
     BackupWork, DrillWork, PruneWork, Receipt, RestoreWork, Task, TaskCounter, TaskId, TaskState, VerifyWork,
     Work, volume_lock,

@@ -100,12 +100,20 @@ impl RepositoryConfig {
     /// Splits `access` into the part that viewers may see, and the secrets.
     #[must_use]
     pub fn from_api(access: v1::RepositoryAccess) -> (RepositoryConfig, RepositorySecret) {
-        let v1::RepositoryAccess { url, key, ca_pem, allow_http, credentials, .. } = access;
+        let v1::RepositoryAccess { url, key, ca_pem, allow_http, credentials, as_of_ms, .. } = access;
         let (endpoint, region) = (access.s3_endpoint, access.s3_region);
         let v1::S3Credentials { access_key_id, secret_access_key } = credentials.unwrap_or_default();
         (
-            RepositoryConfig { url, endpoint, region, ca_pem, allow_http, ..RepositoryConfig::default() },
-            RepositorySecret { key, access_key_id, secret_access_key },
+            RepositoryConfig {
+                url,
+                endpoint,
+                region,
+                ca_pem,
+                allow_http,
+                as_of_ms,
+                ..RepositoryConfig::default()
+            },
+            RepositorySecret { key, access_key_id, secret_access_key, proposed: None },
         )
     }
 }
@@ -126,6 +134,8 @@ impl CatalogEntry {
             uploaded_bytes: self.uploaded_bytes,
             encrypted: self.encrypted,
             pinned: self.pinned,
+            predecessor: false,
+            lineage: self.lineage.clone(),
             damaged: damaged.contains(&self.id),
         }
     }

@@ -1,5 +1,6 @@
 //! Backup policies: which volumes are backed up when, and for how long the backups are retained.
 
+use crate::guard::is_in_future;
 use schedule::{Retention, Schedule};
 use schema::selector::Selector;
 use schema::v1;
@@ -30,7 +31,7 @@ pub struct Policy {
     pub hooks: Option<Hooks>,
     /// The restore drills.
     pub drills: Option<Drills>,
-    /// The limit on the bytes per second of each task. The default is that of the repository.
+    /// The limit on the bytes per second of each task. The repository's limit applies too.
     pub bwlimit: Option<u64>,
     /// When the policy was created, in Unix milliseconds. It first runs at the next scheduled time.
     pub created_ms: u64,
@@ -71,6 +72,8 @@ pub struct PolicyStatus {
     pub volumes: Vec<String>,
     /// How many of them, counting from the end, still need a task. One Raft command holds only so many.
     pub unsubmitted: usize,
+    /// The IDs of the volumes that any run has selected. The cluster warns if no policy selects one of them any more.
+    pub covered: std::collections::BTreeSet<u64>,
 }
 
 impl Policy {
@@ -102,16 +105,22 @@ impl Policy {
         selected.map(|volume| volume.name.clone()).collect()
     }
 
+    /// Returns the later of `date_ms` and the policy's creation. A date in the future is ignored, because it would
+    /// postpone the policy by the error of the clock that gave it.
+    pub(crate) fn latest(&self, date_ms: u64, now_ms: u64) -> u64 {
+        [date_ms, self.created_ms].into_iter().filter(|date| !is_in_future(*date, now_ms)).max().unwrap_or(0)
+    }
+
     /// Returns when the next backups are due. The time is in the past if they are late.
     #[must_use]
-    pub fn next_run_ms(&self, status: &PolicyStatus) -> Option<u64> {
-        self.schedule.next_after(status.run_ms.max(self.created_ms))
+    pub fn next_run_ms(&self, status: &PolicyStatus, now_ms: u64) -> Option<u64> {
+        self.schedule.next_after(self.latest(status.run_ms, now_ms))
     }
 
     /// Returns when the next drills are due, if the policy has any.
     #[must_use]
-    pub fn next_drill_ms(&self, status: &PolicyStatus) -> Option<u64> {
-        self.drills.as_ref()?.schedule.next_after(status.drill_ms.max(self.created_ms))
+    pub fn next_drill_ms(&self, status: &PolicyStatus, now_ms: u64) -> Option<u64> {
+        self.drills.as_ref()?.schedule.next_after(self.latest(status.drill_ms, now_ms))
     }
 
     /// Returns whether a volume's name matches the policy's patterns. The selector must match as well.

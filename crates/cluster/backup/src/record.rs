@@ -1,12 +1,15 @@
 //! The kinds of record, and a typed set of them.
 
 use crate::cache::{Secret, Settings};
+use crate::guard::{Pause, Timeline};
+use crate::repository::Lineage;
 use crate::tiers::{AgeReset, ColdVolume, LifecycleStatus, Rule, Standby, StandbySource, TierConfig};
 use crate::{
-    Catalog, DaemonStatus, DrillResult, Policy, PolicyStatus, Receipt, RepositoryConfig, RepositorySecret,
-    RepositoryStatus, Task, TaskCounter, VolumeStatus,
+    Catalog, DaemonStatus, DrillResult, MetadataKey, Policy, PolicyStatus, Receipt, RepositoryConfig,
+    RepositorySecret, RepositoryStatus, Task, TaskCounter, VolumeStatus,
 };
 use proto::error::{ErrorCode, Failure};
+use proto::limits::JUMP_HOLD_MS;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -67,6 +70,8 @@ kinds! {
     ColdVolume = "backup/cold/",
     DaemonStatus = "backup/daemon/",
     DrillResult = "backup/drill/",
+    Pause = "backup/guard/pause",
+    Timeline = "backup/guard/timeline",
     Rule = "backup/lifecycle-rule/",
     LifecycleStatus = "backup/lifecycle-status",
     PolicyStatus = "backup/policy-status/",
@@ -81,8 +86,10 @@ kinds! {
     VolumeStatus = "backup/volume/",
     Settings = "cache/settings",
     Catalog = "catalog/",
+    Lineage = "lineage/",
     Receipt = "receipt/",
     Secret = "secret/cache",
+    MetadataKey = "secret/metadata-key",
     RepositorySecret = "secret/repository/",
 }
 
@@ -231,5 +238,27 @@ impl Records {
     #[must_use]
     pub fn all<T: Record>(&self) -> Vec<Stored<T>> {
         self.named::<T>().filter_map(|(name, _)| self.get(name)).collect()
+    }
+}
+
+impl Records {
+    /// Returns whether the [`Pause`] exists.
+    #[must_use]
+    pub fn is_paused(&self) -> bool {
+        self.find::<Pause>("").is_some()
+    }
+
+    /// Returns whether backups, their snapshots and their pins may expire. They may not during a [`Pause`], or within
+    /// an hour after a jump of the clock.
+    #[must_use]
+    pub fn may_expire(&self, now_ms: u64) -> bool {
+        let is_steady = |timeline: &Timeline| now_ms.saturating_sub(timeline.start_ms) >= JUMP_HOLD_MS;
+        !self.is_paused() && self.find("").is_none_or(is_steady)
+    }
+
+    /// Returns [`Timeline::age_ms`] for the recorded jumps.
+    #[must_use]
+    pub fn age_ms(&self, date_ms: u64, now_ms: u64) -> u64 {
+        self.find("").unwrap_or(&Timeline::default()).age_ms(date_ms, now_ms)
     }
 }

@@ -14,16 +14,29 @@ pub struct RepositoryConfig {
     pub endpoint: Option<String>,
     /// The S3 region.
     pub region: Option<String>,
-    /// The certificate of the S3 server's authority in PEM encoding, unless the hosts trust it already.
+    /// The certificate of the S3 server or of its authority in PEM encoding, unless the hosts trust it already.
     pub ca_pem: Option<String>,
     /// Whether the endpoint may use plain HTTP.
     pub allow_http: bool,
-    /// The default limit on the bytes per second that each task transfers.
+    /// The limit on the bytes per second of all jobs together.
     pub bwlimit: Option<u64>,
     /// When it was added, in Unix milliseconds.
     pub added_ms: u64,
     /// Whether a daemon has opened it. Until then, only [`Work::Connect`](crate::Work::Connect) uses it.
     pub connected: bool,
+    /// The ID that the repository at this address must have. Empty until a daemon of a release after 0.1.0 has opened it.
+    pub id: String,
+    /// The counter that a daemon last wrote into the directory, or 0. A node that reads less sees only a copy.
+    pub witness: u64,
+    /// Whether the cluster's feature level allowed packs when it was added. A new repository then gets format 2.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub create_packed: bool,
+    /// For how many milliseconds S3 Object Lock protects each new backup.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lock_ms: Option<u64>,
+    /// The time in Unix milliseconds as of which a versioned bucket is read. The repository is then read-only.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub as_of_ms: Option<u64>,
 }
 
 /// The secrets of a repository. The record has the name of its [`RepositoryConfig`].
@@ -36,11 +49,39 @@ pub struct RepositorySecret {
     pub access_key_id: String,
     /// The secret of the S3 access key.
     pub secret_access_key: String,
+    /// The change that a [`Work::Connect`](crate::Work::Connect) is checking.
+    pub proposed: Option<Box<ProposedAccess>>,
+}
+
+/// A new address or new credentials. They count only once a daemon has found the same repository with them.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ProposedAccess {
+    /// The new settings.
+    pub config: RepositoryConfig,
+    /// The new secrets.
+    pub secret: RepositorySecret,
+    /// Whether backups may be missing at the new address.
+    pub force: bool,
 }
 
 impl std::fmt::Debug for RepositorySecret {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("RepositorySecret").finish_non_exhaustive()
+    }
+}
+
+/// The key of the backups of the metadata, which hold all the cluster's secrets. The record's name is empty.
+#[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct MetadataKey {
+    /// The key, as it is written in a key file.
+    pub key: String,
+    /// Whether an administrator has stored it outside the cluster.
+    pub exported: bool,
+}
+
+impl std::fmt::Debug for MetadataKey {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("MetadataKey").finish_non_exhaustive()
     }
 }
 
@@ -115,6 +156,10 @@ pub struct CatalogEntry {
     pub cluster_id: String,
     /// The ID of the volume in that cluster, or 0 if it is not known.
     pub volume_id: u64,
+    /// Orders the backups of one volume, whatever the clocks have shown. It is 0 for the backup of an outdated state.
+    pub sequence: u64,
+    /// A short hash of its [`Lineage::id`]. Empty in the entries of release 0.1.0.
+    pub lineage: String,
 }
 
 impl CatalogEntry {
@@ -125,5 +170,24 @@ impl CatalogEntry {
         [&self.id, &self.volume].iter().any(|own| *own == name)
             || name.split_once('@') == Some((&self.volume, &self.snapshot))
             || (name == METADATA_PREFIX && self.volume.starts_with(METADATA_PREFIX))
+    }
+}
+
+/// Ties a volume to its backups. The record is named by the volume's ID in decimal, and lasts through the trash.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Lineage {
+    /// The ID that the backups carry: `CLUSTER/VOLUME`, with the IDs of the first volume that had this data. A standby
+    /// inherits it, so it survives a failover.
+    pub id: String,
+    /// The names under which backups were made.
+    pub names: std::collections::BTreeSet<String>,
+}
+
+impl Lineage {
+    /// Returns the [`CatalogEntry::lineage`] for the lineage with this ID.
+    #[must_use]
+    pub fn hash(id: &str) -> String {
+        format!("{:012x}", proto::checksum::xxh3(0, id.as_bytes()) >> 16)
     }
 }

@@ -28,16 +28,26 @@ pub fn expired_snapshots<'a>(
     snapshots.iter().rev().filter(is_expired).collect()
 }
 
-/// Returns the indexes of the backups that expire. Each backup has its time in Unix milliseconds and its origin, which
-/// is its cluster and its volume's ID. They are in the order in which they were made.
-pub fn expired_backups(backups: &[(u64, impl Ord)], keep: &Retention) -> Vec<usize> {
-    let retained = keep.retained(&Vec::from_iter(backups.iter().map(|(time, _)| *time)));
-    // After a failover, the newest backup need not have the latest time. The name may also have passed to a new
-    // volume, whose backups must not displace the last one of its predecessor.
-    let newest = BTreeMap::from_iter(backups.iter().enumerate().map(|(index, (_, origin))| (origin, index)));
-    (0..backups.len())
-        .filter(|index| !retained.contains(index) && newest[&backups[*index].1] != *index)
-        .collect()
+/// Returns the indexes of the backups that expire. `dates` has the times of one volume's backups in Unix milliseconds,
+/// in the order in which the backups were made. That order decides which are the newest.
+pub fn expired_backups(dates: &[u64], keep: &Retention) -> Vec<usize> {
+    // Where the clock was set back, the later dates are shifted so that they continue from the earlier ones.
+    let mut ordered = dates.to_vec();
+    for index in 1..dates.len() {
+        ordered[index] = ordered[index - 1].saturating_add(dates[index].saturating_sub(dates[index - 1]));
+    }
+    let mut retained = keep.retained(&ordered);
+    // A backup that is dated after a later one must not take the place of a real day, week or month.
+    let mut credible = Vec::<usize>::new();
+    for (index, date) in dates.iter().enumerate() {
+        credible.retain(|earlier| dates[*earlier] <= *date);
+        credible.push(index);
+    }
+    if *keep != (Retention { last: keep.last, ..Retention::default() }) {
+        let credible_dates = Vec::from_iter(credible.iter().map(|index| dates[*index]));
+        retained.extend(keep.retained(&credible_dates).into_iter().map(|index| credible[index]));
+    }
+    (0..dates.len()).filter(|index| !retained.contains(index)).collect()
 }
 
 #[cfg(test)]
@@ -45,9 +55,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_backup_of_each_origin_is_retained() {
-        let backups = [(1, "old"), (2, "old"), (4, "new"), (5, "new"), (3, "new")];
-        assert_eq!(expired_backups(&backups, &Retention { last: 1, ..Retention::default() }), [0, 2]);
+    fn the_order_and_not_the_date_decides_which_backups_are_the_newest() {
+        assert_eq!(expired_backups(&[7, 900, 8, 2], &Retention { last: 2, ..Retention::default() }), [0, 1]);
+    }
+
+    #[test]
+    fn a_backup_from_the_future_displaces_no_day_and_expires_in_its_turn() {
+        let dates = [1, 2, 500, 3, 4, 5].map(|day| day * schedule::calendar::DAY);
+        let keep = Retention { daily: 3, ..Retention::default() };
+        assert!(!expired_backups(&dates[..4], &keep).contains(&0));
+        assert_eq!(expired_backups(&dates, &keep), [0, 1, 2]);
     }
 
     #[test]

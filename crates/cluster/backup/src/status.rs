@@ -80,6 +80,41 @@ pub struct DaemonStatus {
     pub socket: String,
     /// The state of its cache of chunks. It is written when it has changed, at most every few seconds.
     pub cache: ChunkCacheStats,
+    /// The latest check of everything that its node needs.
+    pub checks: Vec<HostCheck>,
+}
+
+/// Something outside the cluster that must work on every node.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Need {
+    /// The repository with this name.
+    Repository(String),
+    /// The hook with this name.
+    Hook(String),
+    /// The Redis server at this address.
+    Redis(String),
+}
+
+impl std::fmt::Display for Need {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Need::Repository(name) => write!(f, "repository {name}"),
+            Need::Hook(name) => write!(f, "hook {name}"),
+            Need::Redis(address) => write!(f, "Redis server {address}"),
+        }
+    }
+}
+
+/// The result of checking a [`Need`] on one node.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct HostCheck {
+    /// The object of the check.
+    pub need: Need,
+    /// The version of the record that named it.
+    pub version: u64,
+    /// Why the node cannot use it. `None` means that it can.
+    pub failure: Option<proto::error::Failure>,
 }
 
 /// The state of a daemon's cache of chunks. The fields are those of `CacheStats` in `records.proto`.

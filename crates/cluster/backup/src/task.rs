@@ -92,7 +92,7 @@ pub struct BackupWork {
     pub full: bool,
     /// Whether to become the owner of the volumes' names in the repository, if another cluster is.
     pub take_over: bool,
-    /// The limit on the bytes per second. The default is that of the repository.
+    /// The limit on the bytes per second. The repository's limit applies too.
     pub bwlimit: Option<u64>,
 }
 
@@ -106,11 +106,13 @@ pub struct RestoreWork {
     pub backup: String,
     /// The name of the new volume.
     pub volume: String,
+    /// The ID of the volume whose [`Lineage`](crate::Lineage) it continues.
+    pub replaces: Option<u64>,
     /// Its size in bytes. The default is that of the backup.
     pub size: Option<u64>,
     /// Properties that replace those in the backup.
     pub properties: BTreeMap<String, String>,
-    /// The limit on the bytes per second. The default is that of the repository.
+    /// The limit on the bytes per second. The repository's limit applies too.
     pub bwlimit: Option<u64>,
 }
 
@@ -126,7 +128,7 @@ pub struct DrillWork {
     pub command: Option<String>,
     /// How long it may run, in milliseconds.
     pub timeout_ms: u64,
-    /// The limit on the bytes per second. The default is that of the repository.
+    /// The limit on the bytes per second. The repository's limit applies too.
     pub bwlimit: Option<u64>,
 }
 
@@ -140,7 +142,7 @@ pub struct VerifyWork {
     pub backup: Option<String>,
     /// Whether to check only that the data exists, without reading it.
     pub quick: bool,
-    /// The limit on the bytes per second. The default is that of the repository.
+    /// The limit on the bytes per second. The repository's limit applies too.
     pub bwlimit: Option<u64>,
 }
 
@@ -154,6 +156,9 @@ pub struct PruneWork {
     pub volume: Option<String>,
     /// The backups to retain. If no rule is set, all are.
     pub keep: Retention,
+    /// Whether the repository is first upgraded to the newest format.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub upgrade_format: bool,
 }
 
 /// Returns the lock that keeps tasks from working on the same volume at the same time.
@@ -215,6 +220,17 @@ impl Work {
             | Work::Verify(VerifyWork { repository, .. })
             | Work::Prune(PruneWork { repository, .. }) => Some(repository),
             Work::Tier(_) => None,
+        }
+    }
+
+    /// Returns the names of the existing volumes that the work reads or changes.
+    #[must_use]
+    pub fn volumes(&self) -> &[String] {
+        match self {
+            Work::Backup(work) => &work.volumes,
+            Work::Tier(work) => work.volumes(),
+            Work::Prune(work) => work.volume.as_slice(),
+            _ => &[],
         }
     }
 
@@ -306,9 +322,43 @@ pub struct Task {
     pub result: Value,
     /// Why it has failed, or why its latest attempt has.
     pub failure: Option<Failure>,
+    /// The IDs that the volumes named in the work had at its submission. A name can pass to another volume.
+    #[serde(default)]
+    pub volume_ids: BTreeMap<String, u64>,
+    /// Whether a restore of the metadata has brought it back. It may have ended before, so it must change no data.
+    #[serde(default)]
+    pub revived: bool,
+    /// How many attempts an outage has ended since the task last made progress. Unless this is 0, the task is waiting.
+    #[serde(default)]
+    pub waits: u32,
+    /// How many attempts an outage has ended in all. They do not count against the limit on attempts.
+    #[serde(default)]
+    pub outages: u32,
 }
 
 impl Task {
+    /// Returns the failure of a task that was pending in a backup of the metadata, once that has been restored.
+    #[must_use]
+    pub fn revival() -> Failure {
+        Failure::new(
+            proto::ErrorCode::TASK_INTERRUPTED,
+            "the job was stopped, because the metadata was restored",
+        )
+        .cause("it may have ended after the metadata was backed up, and guests may have written since")
+        .fix("blockctl cluster review")
+    }
+
+    /// Returns a pending task as it must be after a restore of the metadata at `now_ms`.
+    #[must_use]
+    pub fn after_restore(self, now_ms: u64) -> Task {
+        match self.work {
+            Work::Connect { .. } | Work::Scan { .. } | Work::Verify(_) => self,
+            // A daemon finds out whether the new volume is complete.
+            Work::Restore(_) => Task { revived: true, state: TaskState::Queued, failures: 0, ..self },
+            _ => Task { state: TaskState::Failed, ended_ms: now_ms, failure: Some(Task::revival()), ..self },
+        }
+    }
+
     /// Returns a queued task.
     #[must_use]
     pub fn new(id: TaskId, work: Work, created_ms: u64) -> Task {
@@ -329,6 +379,10 @@ impl Task {
             checkpoint: BTreeMap::new(),
             result: Value::Null,
             failure: None,
+            volume_ids: BTreeMap::new(),
+            revived: false,
+            waits: 0,
+            outages: 0,
         }
     }
 }

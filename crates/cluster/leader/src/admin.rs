@@ -69,6 +69,8 @@ pub enum AdminRequest {
     NodeRemove { node: String },
     /// Lets a host with a new state directory register as a node that is down.
     NodeReadmit { node: String },
+    /// Renames a node, and the metad on its host.
+    NodeRename { node: String, to: String },
     /// Starts or ends the maintenance of a node, during which its replicas are not rebuilt.
     NodeMaintenance { node: String, on: bool },
     /// Reports how stopping the node would affect volumes. Changes nothing.
@@ -83,6 +85,8 @@ pub enum AdminRequest {
     DriveRetire { drive: DriveId, retire: bool },
     /// Removes an empty drive.
     DriveRemove { drive: DriveId },
+    /// Gives a drive to node `to`, which has found these mount histories on its slices. With `check_only`, nothing changes.
+    DriveMove { drive: DriveId, to: NodeId, mounts: BTreeMap<DriveId, Vec<proto::MountId>>, check_only: bool },
 
     // Volumes.
     /// Creates a volume.
@@ -182,6 +186,8 @@ pub enum AdminRequest {
     VolumeVerify { name: String, request: RequestId, repair: bool },
     /// Starts measuring a volume's space usage, or returns the progress of the measurement `request`.
     VolumeSpace { name: String, request: RequestId },
+    /// Reserves space for the `bytes` that a job has yet to write to a volume. 0 ends the reservation.
+    VolumeReserve { name: String, bytes: u64 },
 
     /// Publishes, claims or retires a volume for a container orchestrator.
     Provision { name: String, action: meta::provisioning::Action },
@@ -328,6 +334,7 @@ pub(crate) fn objects(request: &AdminRequest) -> Option<Vec<Object<'_>>> {
         | AdminRequest::VolumeAcceptStale { name, .. }
         | AdminRequest::VolumeVerify { name, .. }
         | AdminRequest::VolumeSpace { name, .. }
+        | AdminRequest::VolumeReserve { name, .. }
         | AdminRequest::VolumeFlatten { name }
         | AdminRequest::VolumeQuota { name, .. }
         | AdminRequest::Provision { name, .. }

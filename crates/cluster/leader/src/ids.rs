@@ -38,10 +38,14 @@ pub(crate) enum ProposalKey {
     Job(proto::JobId),
     /// The purge of an expired volume from the trash.
     Purge(proto::VolumeId),
+    /// The early purge of a volume whose space a guest needs.
+    Evict,
     /// The move of an expired volume to the trash.
     Expire(proto::VolumeId),
     /// A run of a policy on a volume.
     PolicyRun(proto::VolumeId, PolicyId),
+    /// Giving up a client of a failed node.
+    Clients(NodeId),
     /// A plan of the scheduler of backups.
     Backups,
     /// The start of an automatic balance job.

@@ -13,7 +13,8 @@
 //! | `planner` | placement, healing, draining and balancing |
 //! | `pacing` | the share of the time that resyncs get |
 //! | `snapshot`, `clone`, `space` | requests that take several steps |
-//! | `pools` | checking that a move fits |
+//! | `reservations`, `pools` | the space that jobs may take, and checking that a move fits |
+//! | `eviction` | erasing the trash when a guest's write needs its space |
 //! | `verify` | comparisons of replicas |
 //! | `consolidate` | freeing the hidden layers that rollbacks leave behind |
 //! | `closing` | requests that wait for a guest or node that has just stopped |
@@ -34,7 +35,9 @@ mod clone;
 mod closing;
 mod consolidate;
 mod corruption;
+mod drive_move;
 mod dry_run;
+mod eviction;
 mod ids;
 mod limits;
 mod liveness;
@@ -45,6 +48,7 @@ mod policy;
 mod pools;
 mod recovery;
 mod requests;
+mod reservations;
 mod scope;
 pub mod service;
 mod snapshot;

@@ -2,6 +2,7 @@
 
 use crate::lookup::{Decided, find_volume};
 use crate::service::Service;
+use backup::tiers::{Tier, TierConfig};
 use meta::command::Op;
 use meta::model::JobKind;
 use meta::pools::rules::Placements;
@@ -15,7 +16,7 @@ use schema::v1::{Health, HealthCheck};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Returns `bytes * part / whole`.
-fn share(bytes: u64, part: u64, whole: u64) -> u64 {
+pub(crate) fn share(bytes: u64, part: u64, whole: u64) -> u64 {
     u64::try_from(u128::from(bytes) * u128::from(part) / u128::from(whole.max(1))).unwrap_or(u64::MAX)
 }
 
@@ -123,8 +124,7 @@ impl Service {
         let mut domains: BTreeMap<_, u64> = BTreeMap::new();
         for (drive, row) in state.drives() {
             if state.is_in_service(row) && state.allows(placement, *drive) && !excluded.contains(drive) {
-                let (capacity, used) = self.space(state, *drive);
-                let free = share(capacity, state.settings().full_percent, 100).saturating_sub(used);
+                let free = self.ungranted(state, *drive);
                 let sum = domains.entry(state.domain_of(placement, *drive)).or_default();
                 *sum = sum.saturating_add(free);
             }
@@ -151,7 +151,7 @@ impl Service {
     }
 
     /// Estimates the size of one copy of all branches of a volume.
-    fn estimate_copy(&self, state: &MetaState, volume: VolumeId) -> u64 {
+    pub(crate) fn estimate_copy(&self, state: &MetaState, volume: VolumeId) -> u64 {
         let of_branch = |branch| {
             let drives = state.drives_of(branch).into_iter();
             let raw = total(drives.map(|(drive, _)| self.estimate_on(state, drive, branch)));
@@ -193,6 +193,25 @@ pub(crate) fn misplaced_check(state: &MetaState, placements: &Placements) -> Opt
         action: format!("move them with blockctl volume move {}", names.first()?),
         text: format!(
             "{} with replicas in the wrong pool or zone: {}",
+            counted(names.len(), "volume"),
+            abbreviate(&names)
+        ),
+        since_ms: None,
+    })
+}
+
+/// Warns of volumes that are on hard disks against their class or project. The warm tier is meant to be slow.
+pub(crate) fn media_check(state: &MetaState) -> Option<HealthCheck> {
+    let warm = state.backups().find::<TierConfig>(Tier::Warm.as_str());
+    let mut volumes = state.volumes_on_slow_media();
+    volumes.retain(|volume| warm.is_none_or(|warm| warm.location != state.placement(*volume).pool));
+    let names = Vec::from_iter(volumes.iter().map(|volume| state.volumes()[volume].name.clone()));
+    Some(HealthCheck {
+        health: Health::Warn.into(),
+        code: health_codes::VOLUME_ON_SLOW_MEDIA.into(),
+        action: format!("run blockctl volume move {} --pool POOL, or choose another class", names.first()?),
+        text: format!(
+            "{} for fast media in a pool with hard disks: {}",
             counted(names.len(), "volume"),
             abbreviate(&names)
         ),

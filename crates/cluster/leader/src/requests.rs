@@ -70,7 +70,7 @@ impl Service {
         let MetaRequest::Heartbeat {
             node,
             process,
-            drives,
+            mut drives,
             reachable,
             sessions,
             stalls,
@@ -84,7 +84,9 @@ impl Service {
         if node != from || state.nodes().get(&node).is_none_or(|row| process < row.process) {
             return MetaResponse::Refused(MetaRefusal::UnknownNode);
         }
-        let missing = drives.iter().any(|d| state.may_be_added_since(d.drive));
+        let has_moved_since = |drive| state.is_on_other_node(drive, node) && state.awaits_inventory(drive);
+        let missing = drives.iter().any(|d| state.may_be_added_since(d.drive) || has_moved_since(d.drive));
+        drives.retain(|d| !state.is_on_other_node(d.drive, node));
         let removed = drives.iter().map(|d| d.drive).find(|d| state.was_removed(*d));
         let now = self.now;
         self.resyncs.observe(now, state);
@@ -116,9 +118,17 @@ impl Service {
             } => {
                 let branch = state.resolve(&volume);
                 let holder_unreachable = self.is_holder_unreachable(state, branch);
-                let guest_seen = branch.and_then(|branch| self.guest_last_seen(state, branch));
+                let guest_age = branch.and_then(|branch| self.guest_age(state, branch));
                 let op = Op::Attach { volume, node, process, kind, force, holder_unreachable, after };
-                self.propose_attach(token, request, op, guest_seen.map(|at| self.now.since(at)));
+                self.propose_attach(token, request, op, guest_age);
+            }
+            MetaRequest::Clients { node, report } => {
+                let known = state.client_report(node);
+                if known.map_or(report.views.is_empty(), |known| known.views == report.views) {
+                    self.respond_to_node(token, MetaResponse::Ok);
+                } else {
+                    self.propose_for_node(token, None, Op::Clients { node, report });
+                }
             }
             MetaRequest::Stopped { node, process } => {
                 self.propose_for_node(token, None, Op::NodeStopped { node, process })
@@ -152,12 +162,16 @@ impl Service {
             | MetaRequest::WritesLost { .. }
             | MetaRequest::Flattened { .. }
             | MetaRequest::Shrunk { .. } => self.propose_for_node(token, None, session_command(request)),
+            MetaRequest::NeedSpace { branch, epoch, drives } => {
+                let response = self.need_space(state, branch, epoch, &drives);
+                self.respond_to_node(token, response);
+            }
             MetaRequest::ReserveSpace { branch, job, bytes } => {
                 let response = self.reserve_space(state, branch, job, bytes);
                 self.respond_to_node(token, response);
             }
-            MetaRequest::Snapshot { volume, snapshot } => {
-                self.respond_to_node(token, state.find_snapshot(&volume, &snapshot));
+            MetaRequest::Snapshot { volume, snapshot, view } => {
+                self.respond_to_node(token, state.find_snapshot(&volume, &snapshot, view));
             }
             MetaRequest::Created { branch, epoch, placement, failed } => {
                 let replacements = self.replacements(state, branch, &failed);
@@ -199,13 +213,13 @@ impl Service {
         }
     }
 
-    /// Returns whether no live node reaches the node that holds the branch's session. A new leader returns
+    /// Returns whether no live node reaches the node of the branch's guest. A new leader returns
     /// false until it has listened for a full heartbeat timeout.
     fn is_holder_unreachable(&self, state: &MetaState, branch: Option<BranchId>) -> bool {
-        let session = branch.and_then(|b| state.branches().get(&b)).and_then(|b| b.session);
+        let holder = branch.and_then(|branch| state.guest_node(branch));
         let silent =
             |node| self.has_listened_full_period(state) && !self.liveness.is_reached(self.now, state, node);
-        session.is_none_or(|s| silent(s.node))
+        holder.is_none_or(silent)
     }
 
     /// Chooses other drives for the uncreated chunks that were placed on a failed drive.
@@ -301,6 +315,7 @@ impl Service {
         token: Token,
         request: AdminRequest,
     ) -> Result<Decided, AdminRefusal> {
+        self.reserve_for_copies(state, token, &request)?;
         let op = match request {
             AdminRequest::ClusterInit { cluster, name } => Op::ClusterInit { cluster, name },
             AdminRequest::Audit(entry) => Op::AuditAppend(entry),
@@ -328,6 +343,10 @@ impl Service {
             AdminRequest::NodeDrain { node, drain } => {
                 Op::NodeDrain { node: find_node(state, &node)?, drain }
             }
+            AdminRequest::NodeRename { node, to } => {
+                let node = find_node(state, &node)?;
+                Op::NodeRename { node, from: state.node_name(node), to }
+            }
             AdminRequest::NodeReadmit { node } => Op::NodeReadmit { node: find_node(state, &node)? },
             AdminRequest::NodeMaintenance { node, on } => {
                 Op::NodeMaintenance { node: find_node(state, &node)?, on }
@@ -337,6 +356,14 @@ impl Service {
                 Op::DriveAdd { node, drive, capacity, path }
             }
             AdminRequest::DriveRetire { drive, retire } => Op::DriveRetire { drive, retire },
+            AdminRequest::DriveMove { drive, to, mounts, check_only } => {
+                self.check_drive_move(state, drive, to, &mounts)?;
+                // A drive that the metadata lacks, as after a restore, is added when its new node registers it.
+                if check_only || !state.is_on_other_node(drive, to) {
+                    return Ok(Decided::Answer(AdminResponse::Done));
+                }
+                Op::DriveMove { drive, to, mounts }
+            }
             AdminRequest::DriveRemove { drive } => Op::DriveRemove { drive },
             AdminRequest::VolumeCreate { name, size, chunk_shift, class, prefer, config } => {
                 let chunk_shift = chunk_shift.unwrap_or(CHUNK_SHIFT_DEFAULT);
@@ -387,6 +414,10 @@ impl Service {
             }
             AdminRequest::Provision { name, action } => {
                 Op::Provision { volume: find_volume(state, &name)?, action }
+            }
+            AdminRequest::VolumeReserve { name, bytes } => {
+                self.reserve_for_writer(state, token, find_volume(state, &name)?, bytes)?;
+                return Ok(Decided::Answer(AdminResponse::Done));
             }
             AdminRequest::VolumeFlatten { name } => flatten(state, &name)?,
             AdminRequest::JobCancel { job } => Op::JobCancel { job },

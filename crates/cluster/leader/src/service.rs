@@ -19,12 +19,14 @@ use crate::clone::CloneTracker;
 use crate::closing::{Arrival, DelayedRequests};
 use crate::consolidate::Consolidations;
 use crate::dry_run::DryRuns;
+use crate::eviction::Shortages;
 use crate::ids::{Caller, Proposal, ProposalKey, Token};
 use crate::liveness::Liveness;
 use crate::pacing::Pacing;
 use crate::planner::Planner;
 use crate::policy::PolicyScheduler;
 use crate::recovery::InventoryRequests;
+use crate::reservations::Reservations;
 use crate::scope::Scope;
 use crate::snapshot::SealTracker;
 use crate::space::SpaceMeasurements;
@@ -197,6 +199,8 @@ pub struct Service {
     pub(crate) clones: CloneTracker,
     pub(crate) dry_runs: DryRuns,
     pub(crate) consolidations: Consolidations,
+    pub(crate) reservations: Reservations,
+    pub(crate) shortages: Shortages,
     pub(crate) delayed: DelayedRequests,
     pub(crate) trash_timer: TrashTimer,
     pub(crate) expiries: ExpiryTimer,
@@ -255,6 +259,8 @@ impl Service {
                 self.planner = Planner::default();
                 self.pacing = Pacing::default();
                 self.consolidations = Consolidations::default();
+                self.reservations = Reservations::default();
+                self.shortages = Shortages::default();
                 self.trash_timer = TrashTimer::default();
                 self.expiries = ExpiryTimer::default();
                 self.runs = PolicyScheduler::default();

@@ -35,7 +35,9 @@ impl Service {
         let uptime_ms = self.uptime_ms();
         let next = state.trash().values().map(|t| t.until_uptime_ms).filter(|until| *until > uptime_ms).min();
         self.trash_timer.next = next.map_or(Time::NEVER, |until| self.now + Span::millis(until - uptime_ms));
-        let is_retained = |id: VolumeId, t: &Trashed| t.until_uptime_ms > uptime_ms || state.has_frozen(id);
+        let is_retained = |id: VolumeId, t: &Trashed| {
+            t.until_uptime_ms > uptime_ms || state.has_frozen(id) || state.is_paused()
+        };
         let expired = state.trash().iter().filter(|(id, t)| !is_retained(**id, t)).map(|(id, _)| *id);
         let expired: Vec<VolumeId> = expired.filter(|id| state.clones_of_volume(*id).is_empty()).collect();
         for volume in expired {

@@ -116,7 +116,8 @@ impl Parameters {
         let class = self.class.clone().or_else(|| self.project.is_none().then(|| "none".into()));
         // `off` would override the class and the project, and metad would refuse it for an encrypted source.
         let encryption = self.encrypted.then(|| "on".into());
-        let own = [("class", class), ("encryption", encryption)];
+        // Kubernetes decides when the volume is deleted, unless the StorageClass itself sets a lifetime.
+        let own = [("class", class), ("encryption", encryption), ("expires_after", Some("none".into()))];
         let own = own.into_iter().filter_map(|(key, value)| Some((key.into(), value?)));
         meta::VolumeConfig {
             properties: own.chain(self.properties.clone()).chain(mutable.clone()).collect(),

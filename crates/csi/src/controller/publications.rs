@@ -8,7 +8,7 @@ use super::cluster::{Cluster, found};
 use crate::access::Access;
 use crate::{Result, names, required, v1};
 use api::v1 as meta;
-use tonic::Status;
+use tonic::{Code, Status};
 
 pub async fn publish(
     cluster: Cluster,
@@ -31,13 +31,15 @@ pub async fn publish(
     }
     cluster.publish(name, host, read_only).await?;
     let volume = cluster.volume(name).await?;
-    release_unused_snapshots(&cluster, &volume).await?;
+    release_idle_snapshots(&cluster, &volume).await?;
     let mut response = v1::ControllerPublishVolumeResponse::default();
     if read_only {
         let snapshot = readers_snapshot(&volume)
             .ok_or_else(|| Status::aborted(format!("volume {name} was unpublished during the call")))?;
         ensure_snapshot(&cluster, name, &snapshot).await?;
         response.publish_context.insert(names::SNAPSHOT_KEY.into(), snapshot);
+    } else if volume.untouched {
+        response.publish_context.insert(names::UNTOUCHED_KEY.into(), "true".into());
     }
     Ok(response)
 }
@@ -62,8 +64,17 @@ pub async fn unpublish(
     if publication.read_only {
         volume = cluster.volume(name).await?;
     }
-    release_unused_snapshots(&cluster, &volume).await?;
+    release_idle_snapshots(&cluster, &volume).await?;
     Ok(v1::ControllerUnpublishVolumeResponse {})
+}
+
+/// Like [`release_unused_snapshots`], but leaves a refused deletion to a later call. A host that Kubernetes has given
+/// up may still have its snapshot open, which must not keep the volume from other hosts.
+async fn release_idle_snapshots(cluster: &Cluster, volume: &meta::Volume) -> Result<()> {
+    match release_unused_snapshots(cluster, volume).await {
+        Err(error) if error.code() == Code::FailedPrecondition => Ok(()),
+        result => result,
+    }
 }
 
 /// Deletes the snapshots of earlier read-only publications.

@@ -61,7 +61,8 @@ impl<'a> Staging<'a> {
             snapshot: publish_context.get(names::SNAPSHOT_KEY),
             formatting: Formatting {
                 mkfs_options: volume_context.get(names::MKFS_OPTIONS_KEY).map_or("", String::as_str),
-                created_empty: volume_context.contains_key(names::CREATED_EMPTY_KEY),
+                created_empty: volume_context.contains_key(names::CREATED_EMPTY_KEY)
+                    && publish_context.contains_key(names::UNTOUCHED_KEY),
             },
         };
         if !names::is_volume(volume) {

@@ -70,10 +70,14 @@ fn foreign_data_is_not_formatted(controller: &Plugin, worker: &Worker) -> Result
         anyhow::Ok(previous[0])
     };
     controller.call(raw.claim.create(320))?;
-    controller.call(raw.attach())?;
+    assert!(controller.call(raw.attach())?.publish_context.contains_key("untouched"));
     for offset in [5000, BETWEEN_SAMPLES, LAST_BYTE] {
         set(offset, 7)?;
-        worker.plugin.refuses(mounted.stage(), Code::FailedPrecondition, "contains data")?;
+        // That the driver has created the volume empty proves nothing once a client has opened it.
+        let mut stage = mounted.stage();
+        stage.volume_context.insert("createdEmpty".into(), "true".into());
+        stage.publish_context = controller.call(mounted.attach())?.publish_context;
+        worker.plugin.refuses(stage, Code::FailedPrecondition, "contains data")?;
         assert!(worker.mapped().is_empty(), "a failed call has left a device");
         assert_eq!(set(offset, 0)?, 7);
     }

@@ -215,12 +215,15 @@ pub enum ResumePoint {
         /// The epoch of the session.
         epoch: Epoch,
     },
-    /// The client may continue if the snapshot's name still denotes this view.
+    /// The client may continue if this view is unchanged, and its former name has not passed to another snapshot.
     Snapshot {
         /// The branch that stores the snapshot.
         branch: BranchId,
         /// The snapshot's generation.
         generation: Generation,
+        /// The snapshot's ID, if metad has reported it.
+        #[serde(default)]
+        id: Option<u128>,
     },
     /// The client's export was broken, so the client may never continue.
     Fenced,

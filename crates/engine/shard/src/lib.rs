@@ -5,7 +5,7 @@
 //! ([`export`]), its links to other shards ([`net`]) and its [`drives`]. The shards of one node reach each other over
 //! links, as they reach other nodes. See `docs/decisions/0042-shards.md`.
 //!
-//! Start reading at [`Shard::run`]. Unsafe code is confined to [`ring`] and [`sys`].
+//! Start reading at [`Shard::run`]. Unsafe code is confined to [`ring`], [`sys`] and `shared_memory`.
 #![warn(missing_docs)]
 
 pub mod clients;
@@ -23,6 +23,7 @@ mod notice;
 pub mod placement;
 pub mod ring;
 mod shared_cache;
+mod shared_memory;
 pub mod siblings;
 pub mod status;
 pub mod sys;

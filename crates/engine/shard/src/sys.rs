@@ -43,6 +43,15 @@ pub fn eventfd() -> io::Result<OwnedFd> {
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
+/// Returns whether a write to the file would return without waiting.
+#[must_use]
+pub fn is_writable(file: &File) -> bool {
+    let mut request = libc::pollfd { fd: file.as_raw_fd(), events: libc::POLLOUT, revents: 0 };
+    // SAFETY: the pointer refers to one local `pollfd`, and the borrow keeps the descriptor open.
+    unsafe { libc::poll(&raw mut request, 1, 0) };
+    request.revents & libc::POLLOUT != 0
+}
+
 /// Takes the sockets that systemd has passed to this process. Later calls return none.
 pub fn inherited_sockets() -> io::Result<Vec<OwnedFd>> {
     // SAFETY: systemd has opened these descriptors for this process, and nothing else in it knows them.

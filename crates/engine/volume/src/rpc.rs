@@ -94,8 +94,10 @@ pub(crate) enum MetaPurpose {
     Detach,
     /// Get the branch's views, and optionally report a generation as drained and flushed.
     Views(Option<Generation>),
-    /// Request the space for a consolidation. Holds the number of the job's round.
+    /// Request the space for a flatten or a consolidation. Holds the number of the job's round.
     Space(u64),
+    /// Ask whether a write should wait for space on these drives.
+    NeedSpace(Vec<proto::DriveId>),
     /// Detach a flattened clone from its parent, which completes this job.
     DetachParent(JobId),
     /// Report the outcome of a shrink.

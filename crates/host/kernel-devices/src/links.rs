@@ -89,6 +89,13 @@ fn live_target(link: &Path) -> Option<String> {
     })
 }
 
+/// Returns whether udev would give the link `name` to a partition of the device with the link `disk`.
+fn is_partition_link(name: &Path, disk: &Path) -> bool {
+    name.to_string_lossy()
+        .rsplit_once("-part")
+        .is_some_and(|(stem, number)| Path::new(stem) == disk && number.parse::<u32>().is_ok())
+}
+
 /// One mapping's link.
 pub struct Link {
     path: PathBuf,
@@ -107,6 +114,17 @@ impl Link {
     pub fn check_free(&self) -> Result<()> {
         if let Some(target) = live_target(&self.path) {
             bail!("{} already leads to /dev/{target}, which belongs to another mapping", self.path.display());
+        }
+        // Partitions can appear at any time, so the names conflict even if the disk has none yet.
+        let siblings = self.path.parent().and_then(|dir| dir.read_dir().ok()).into_iter().flatten().flatten();
+        for other in siblings.map(|entry| entry.path()) {
+            let collides = is_partition_link(&self.path, &other) || is_partition_link(&other, &self.path);
+            ensure!(
+                !collides || live_target(&other).is_none(),
+                "{} and {} would look like a disk and its partition; rename this volume, or unmap the other",
+                self.path.display(),
+                other.display()
+            );
         }
         let has_links = |dir: &&PathBuf| dir.read_dir().is_ok_and(|mut entries| entries.next().is_some());
         let taken_dir = self.project_dir.as_ref().filter(|dir| live_target(dir).is_some());
@@ -153,6 +171,20 @@ impl Link {
         if let Some(dir) = &self.project_dir {
             // This fails while the project has other links.
             let _ = fs::remove_dir(dir);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_numbered_suffix_collides_with_a_partition() {
+        let collides = |name: &str| is_partition_link(Path::new(name), Path::new("/dev/blockd/data"));
+        assert!(collides("/dev/blockd/data-part1") && collides("/dev/blockd/data-part12"));
+        for name in ["data", "data-part", "data-partner", "data2-part1", "data-part1-part1"] {
+            assert!(!collides(&format!("/dev/blockd/{name}")), "{name}");
         }
     }
 }

@@ -25,6 +25,7 @@ pub mod metrics;
 pub mod priority;
 pub mod process;
 pub mod redis;
+pub mod reserve;
 pub mod state_dir;
 
 pub use address::{Address, OptionalPort, Resolver};

@@ -1,6 +1,6 @@
 //! A daemon's state directory: its lock, its files and the recorded listen addresses.
 
-use crate::files;
+use crate::{files, reserve};
 use std::fs::{DirBuilder, File, OpenOptions};
 use std::io;
 use std::net::SocketAddr;
@@ -73,12 +73,13 @@ impl LockedDir {
         files::read_optional(&path).map_err(|source| StateError::Io { path, source })
     }
 
-    /// Atomically replaces a file. The new content is durable when this returns.
+    /// Atomically replaces a file. The new content is durable when this returns. On a full file system, the space
+    /// comes from the [`reserve`].
     ///
     /// # Errors
     /// Fails on an I/O error.
     pub fn write(&self, name: &str, text: &str) -> Result<(), StateError> {
-        files::replace(&self.path, name, text)
+        reserve::retry(&self.path, || files::replace(&self.path, name, text))
             .map_err(|source| StateError::Io { path: self.path.join(name), source })
     }
 

@@ -68,7 +68,7 @@ pub struct Upstream {
 /// Records the voters in the state directory `dir`.
 pub fn store_voters(dir: &Path, voters: &[MetadMember]) -> io::Result<()> {
     let text: String = voters.iter().map(|voter| format!("{} {}\n", voter.id, voter.address)).collect();
-    platform::files::replace(dir, VOTERS_FILE, &text)
+    platform::reserve::retry(dir, || platform::files::replace(dir, VOTERS_FILE, &text))
 }
 
 /// Issues the credential of metad `id`, whose own state holds the authority.

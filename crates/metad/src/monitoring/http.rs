@@ -32,7 +32,8 @@ impl LocalMetad for Members {
     }
 
     fn check_token(&self, hash: &[u8]) -> Option<CheckApiTokenResponse> {
-        self.is_voter().then(|| settings::check_token(&self.driver.roster(), hash))
+        let is_informed = self.is_voter() && self.leadership.state_age() < api::tokens::OUTAGE_GRACE;
+        is_informed.then(|| settings::check_token(&self.driver.roster(), hash))
     }
 
     fn audit(&self, record: api::v1::AuditRecord) {

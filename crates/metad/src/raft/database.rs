@@ -10,6 +10,7 @@
 //! - Changed rows and the applied index are written in one transaction.
 //! - The rows of a snapshot replace all previous rows in one transaction.
 
+use super::database_file::DatabaseFile;
 use super::encoding::{self, DecodeError};
 use super::types::{LogId, StoredMembership, Vote};
 use meta::{KeyChange, Row, Table};
@@ -121,7 +122,7 @@ impl Drop for Writer {
 fn create(path: &Path) -> Result<Database, redb::DatabaseError> {
     let deadline = Instant::now() + OPEN_WAIT;
     loop {
-        match Database::create(path) {
+        match Database::builder().create_with_backend(DatabaseFile::open(path)?) {
             Err(redb::DatabaseError::DatabaseAlreadyOpen) if Instant::now() < deadline => {
                 std::thread::sleep(Duration::from_millis(10));
             }

@@ -5,6 +5,7 @@
 
 pub(crate) mod addresses;
 pub(crate) mod database;
+mod database_file;
 pub(crate) mod election;
 mod encoding;
 mod log_store;

@@ -76,6 +76,22 @@ impl SnapshotFile {
     }
 }
 
+impl Write for &SnapshotFile {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        with_reserve(&self.path, || (&*self.file).write(bytes))
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Lets a write to the snapshot at `path` use the reserve of the state directory, which is two levels up. Raft stops
+/// if a snapshot cannot be written.
+fn with_reserve<T>(path: &Path, write: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    platform::reserve::retry(path.ancestors().nth(2).unwrap_or(path), write)
+}
+
 /// The directory that holds the snapshots.
 #[derive(Clone, Debug)]
 pub struct Snapshots {
@@ -109,7 +125,8 @@ impl Snapshots {
     pub fn begin(&self) -> Result<SnapshotFile, SnapshotError> {
         let n = self.next.fetch_add(1, Ordering::Relaxed);
         let path = self.dir.join(format!("{CURRENT}.{n}{PART}"));
-        let file = File::options().read(true).write(true).create_new(true).open(&path)?;
+        let file =
+            with_reserve(&path, || File::options().read(true).write(true).create_new(true).open(&path))?;
         Ok(SnapshotFile { path, file: Arc::new(file) })
     }
 
@@ -157,7 +174,7 @@ impl Snapshots {
         rows: impl Iterator<Item = Row>,
     ) -> Result<SnapshotFile, SnapshotError> {
         let target = self.begin()?;
-        let mut out = Checksummed { inner: BufWriter::new(&*target.file), crc: 0 };
+        let mut out = Checksummed { inner: BufWriter::new(&target), crc: 0 };
         out.begin(meta)?;
         let mut count = 0_u64;
         for row in rows {
@@ -176,7 +193,7 @@ impl Snapshots {
     }
 
     fn write(&self, db: &Db, target: &SnapshotFile) -> Result<SnapshotMeta, SnapshotError> {
-        let out = std::cell::RefCell::new(Checksummed { inner: BufWriter::new(&*target.file), crc: 0 });
+        let out = std::cell::RefCell::new(Checksummed { inner: BufWriter::new(target), crc: 0 });
         let unique = self.next.fetch_add(1, Ordering::Relaxed);
         let to_meta = |a: &Applied| {
             let at = a.last.map_or_else(|| "0".into(), |l| format!("{}-{}", l.leader_id.term, l.index));

@@ -1,6 +1,6 @@
 //! Tracks the free space under each metad's state directory, for the health checks on the leader.
 //!
-//! A metad whose file system is full cannot store the Raft log and exits. Followers report their space in
+//! A metad whose file system is full exits once its reserve is used up. Followers report their space in
 //! their responses to the leader's heartbeats.
 
 use super::types::MetadId;

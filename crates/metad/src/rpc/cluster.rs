@@ -354,6 +354,11 @@ impl ClusterService for ClusterRpc {
         self.perform(&args.request_id, AdminRequest::NodeRemove { node: args.node }).await
     }
 
+    async fn rename_node(&self, request: Request<v1::RenameNodeRequest>) -> RpcResult<Done> {
+        let v1::RenameNodeRequest { node, to, request_id } = request.into_inner();
+        self.perform(&request_id, AdminRequest::NodeRename { node, to }).await
+    }
+
     async fn readmit_node(&self, request: Request<v1::ReadmitNodeRequest>) -> RpcResult<Done> {
         let args = request.into_inner();
         self.perform(&args.request_id, AdminRequest::NodeReadmit { node: args.node }).await
@@ -435,6 +440,11 @@ impl ClusterService for ClusterRpc {
 
     async fn set_drive_media(&self, request: Request<v1::SetDriveMediaRequest>) -> RpcResult<Done> {
         self.set_media(request.into_inner()).await
+    }
+
+    async fn reserve_space(&self, request: Request<v1::ReserveSpaceRequest>) -> RpcResult<Done> {
+        let args = request.into_inner();
+        self.perform(&[], AdminRequest::VolumeReserve { name: args.name, bytes: args.remaining_bytes }).await
     }
 
     async fn move_volume(&self, request: Request<v1::MoveVolumeRequest>) -> RpcResult<v1::DrainResponse> {

@@ -11,7 +11,7 @@ use crate::raft::types::{MetadId, Metrics, Raft};
 use api::error;
 use openraft::ServerState;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tonic::Status;
 
@@ -31,10 +31,23 @@ pub struct Leadership {
     quorum_timeout: Duration,
     /// Whether the driver is acting as the leader. Requests are forwarded to it only then.
     acting: Arc<watch::Sender<bool>>,
+    /// When this process last applied an entry, or else when it started.
+    applied_at: watch::Receiver<Instant>,
 }
 
 fn applied(metrics: &Metrics) -> u64 {
     metrics.last_applied.map_or(0, |l| l.index)
+}
+
+/// Publishes the time of each advance of the applied index, until Raft stops.
+async fn time_entries(mut metrics: watch::Receiver<Metrics>, applied_at: watch::Sender<Instant>) {
+    loop {
+        let index = applied(&metrics.borrow());
+        if metrics.wait_for(|metrics| applied(metrics) > index).await.is_err() {
+            return;
+        }
+        applied_at.send_replace(Instant::now());
+    }
 }
 
 /// Lists the voters and the learners.
@@ -58,7 +71,23 @@ impl Leadership {
     ) -> Leadership {
         let metrics = raft.metrics();
         let acting = Arc::new(watch::Sender::new(false));
-        Leadership { id: transport.id, raft, metrics, transport, elections, quorum_timeout, acting }
+        let (sender, applied_at) = watch::channel(Instant::now());
+        tokio::spawn(time_entries(metrics.clone(), sender));
+        Leadership {
+            id: transport.id,
+            raft,
+            metrics,
+            transport,
+            elections,
+            quorum_timeout,
+            acting,
+            applied_at,
+        }
+    }
+
+    /// Returns for how long this process has applied no entry. A leader commits one at least once a minute.
+    pub fn state_age(&self) -> Duration {
+        self.applied_at.borrow().elapsed()
     }
 
     pub fn metrics(&self) -> Metrics {

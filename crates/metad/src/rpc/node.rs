@@ -18,7 +18,7 @@ use leader::AdminRequest;
 use meta::{AdminRefusal, AdminResponse};
 use proto::compat::{self, Build};
 use proto::control::{MetaRequest, MetaResponse};
-use proto::{BranchId, ClusterId, DriveId, Epoch, NodeId, ProcessNumber};
+use proto::{BranchId, ClusterId, DriveId, Epoch, MountId, NodeId, ProcessNumber};
 use std::pin::Pin;
 use std::sync::Arc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -47,6 +47,7 @@ fn claim(request: &MetaRequest) -> Claim {
     match request {
         MetaRequest::Heartbeat { node, .. }
         | MetaRequest::Stopped { node, .. }
+        | MetaRequest::Clients { node, .. }
         | MetaRequest::Attach { node, .. }
         | MetaRequest::DriveMounted { node, .. }
         | MetaRequest::Inventory { node, .. }
@@ -60,6 +61,7 @@ fn claim(request: &MetaRequest) -> Claim {
         | MetaRequest::Propose { branch, epoch, .. }
         | MetaRequest::Created { branch, epoch, .. }
         | MetaRequest::Sealed { branch, epoch, .. }
+        | MetaRequest::NeedSpace { branch, epoch, .. }
         | MetaRequest::Flattened { branch, epoch, .. }
         | MetaRequest::Shrunk { branch, epoch, .. }
         | MetaRequest::WritesLost { branch, epoch, .. } => Claim::HolderOf(*branch, *epoch),
@@ -152,6 +154,18 @@ impl NodeRpc {
         }
     }
 
+    /// Returns whether the drive is new or belongs to `node`, after repeating a move that a restored backup lacks.
+    /// Any other drive stays unconfirmed, but must not keep the node and its other drives out of the cluster.
+    async fn may_register(&self, node: NodeId, drive: DriveId) -> Result<bool, Status> {
+        if !self.driver.read(move |state| state.is_on_other_node(drive, node)).await? {
+            return Ok(true);
+        }
+        let request =
+            AdminRequest::DriveMove { drive, to: node, mounts: Default::default(), check_only: false };
+        let is_awaited = self.driver.read(move |state| state.awaits_inventory(drive)).await?;
+        Ok(is_awaited && self.admin(request).await.is_ok())
+    }
+
     async fn admin(&self, request: AdminRequest) -> Result<AdminResponse, Status> {
         match self.driver.handle_admin_request(None, None, request).await? {
             None => Err(self.leadership.check().err().unwrap_or_else(|| api::error::not_leader(None))),
@@ -183,7 +197,7 @@ impl NodeService for NodeRpc {
         for drive in &request.drives {
             let id = DriveId(drive.drive);
             // Skip a removed drive. The node learns of the removal when it asks metad to confirm the mount.
-            if self.driver.read(move |s| s.was_removed(id)).await? {
+            if self.driver.read(move |s| s.was_removed(id)).await? || !self.may_register(node, id).await? {
                 continue;
             }
             self.admin(pools::registration(node, drive)).await?;
@@ -193,12 +207,26 @@ impl NodeService for NodeRpc {
         Ok(Response::new(response.await?))
     }
 
+    async fn adopt_drive(&self, request: Request<v1::AdoptDriveRequest>) -> RpcResult<v1::Done> {
+        self.leadership.confirm().await?;
+        let v1::AdoptDriveRequest { drive, slices, check_only } = request.into_inner();
+        let history = |slice: v1::MountHistory| {
+            (DriveId(slice.drive), Vec::from_iter(slice.mounts.into_iter().map(MountId)))
+        };
+        let mounts = slices.into_iter().map(history).collect();
+        let to = gate::node()?;
+        self.admin(AdminRequest::DriveMove { drive: DriveId(drive), to, mounts, check_only }).await?;
+        Ok(Response::new(v1::Done {}))
+    }
+
     async fn removed_drives(&self, request: Request<DriveIds>) -> RpcResult<DriveIds> {
-        // A removal is permanent, so even outdated state gives no wrong answer.
-        self.leadership.check()?;
+        self.leadership.confirm().await?;
+        let node = gate::node()?;
         let mut drives = request.into_inner().drives;
         let removed = self.driver.read(move |state| {
-            drives.retain(|id| state.was_removed(DriveId(*id)));
+            // Restored metadata knows where a drive is only once the drive has reported.
+            let has_moved = |id| state.is_on_other_node(id, node) && !state.awaits_inventory(id);
+            drives.retain(|id| state.was_removed(DriveId(*id)) || has_moved(DriveId(*id)));
             DriveIds { drives }
         });
         Ok(Response::new(removed.await?))

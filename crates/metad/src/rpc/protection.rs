@@ -68,6 +68,7 @@ impl ClusterRpc {
                     Ok(AdminResponse::Committed { .. })
                     | Err(AdminRefusal::Record(RecordRefusal::Conflict { .. })),
                 ) => {}
+                Some(Ok(AdminResponse::Done | AdminResponse::Trashed { .. })) => return Ok(Vec::new()),
                 Some(Ok(AdminResponse::DryRunPassed)) => return Err(api::dry_run::passed()),
                 Some(Ok(other)) => return Err(unexpected(&other)),
                 Some(Err(refusal)) => return Err(refused(&refusal)),
@@ -80,18 +81,17 @@ impl ClusterRpc {
     async fn inputs(&self, call: &Call) -> Result<Inputs, Status> {
         let mut inputs = Inputs::default();
         getrandom::fill(&mut inputs.random).map_err(internal)?;
-        if let Call::ListTiers(_) | Call::ListVolumeTiers(_) | Call::MoveToTier(_) | Call::PlanLifecycle(_) =
-            call
+        if let Call::ListTiers(_)
+        | Call::ListVolumeTiers(_)
+        | Call::MoveToTier(_)
+        | Call::PlanLifecycle(_)
+        | Call::DeleteByRule(_) = call
         {
             let space = self.members.observer.space();
             let used = self.driver.read(move |state| {
                 state.volumes().keys().filter_map(|id| Some((*id, space.of_volume(state, *id)?))).collect()
             });
             inputs.used = used.await.map_err(shutting_down)?;
-        }
-        if let Call::PlanLifecycle(_) = call {
-            let open = self.members.observer.sample(&self.members).await?.volumes;
-            inputs.being_read = open.into_iter().map(|sample| sample.name).collect();
         }
         Ok(inputs)
     }

@@ -103,14 +103,14 @@ impl RaftRpc {
 }
 
 /// Writes the received chunks to `file`. Fails unless the stream ends with a matching tail.
-async fn receive_chunks(file: &SnapshotFile, parts: &mut Streaming<SnapshotPart>) -> Result<(), Status> {
+async fn receive_chunks(mut file: &SnapshotFile, parts: &mut Streaming<SnapshotPart>) -> Result<(), Status> {
     let (mut length, mut crc) = (0_u64, 0);
     while let Some(part) = parts.message().await? {
         match part.part {
             Some(Part::Chunk(chunk)) => {
                 length += chunk.len() as u64;
                 crc = crc32c::crc32c_append(crc, &chunk);
-                (&*file.file).write_all(&chunk).map_err(internal)?;
+                file.write_all(&chunk).map_err(internal)?;
             }
             Some(Part::Tail(tail)) if tail.length == length && tail.crc32c == crc => return Ok(()),
             Some(Part::Tail(_)) => return Err(Status::data_loss("the snapshot was corrupted in transit")),

@@ -56,6 +56,21 @@ impl Cluster {
         self.runtime.block_on(self.control.wait_for(volume, v1::WaitFor::Ready, Cluster::TIMEOUT))
     }
 
+    /// Resizes a volume, and waits until it has the new size.
+    pub(crate) fn resize(&self, request: &v1::ResizeVolumeRequest) -> Result<()> {
+        let mut job = self.call(request.clone(), Rpc::resize_volume)?.job;
+        while let Some(shrink) = job.filter(|job| job.state() != v1::JobState::Done) {
+            if shrink.has_ended() {
+                let message = format!("job j{} did not shrink volume {}", shrink.id, request.name);
+                return Err(Failure::new(ErrorCode::IMPORT_FAILED, message).cause(shrink.problem));
+            }
+            crate::interrupt::check()?;
+            std::thread::sleep(Duration::from_millis(100));
+            job = Some(self.call(v1::ShowJobRequest { id: shrink.id }, Rpc::show_job)?);
+        }
+        self.wait_until_ready(&request.name)
+    }
+
     /// Warns if `volume` is encrypted, because the copy that goes to `destination` is not.
     pub(crate) fn warn_of_plaintext(&self, volume: &v1::Volume, destination: &str) {
         if !volume.key.is_empty() {
@@ -174,17 +189,15 @@ pub fn local_nbd_error(export: &str) -> impl Fn(Error) -> Failure + Copy {
     move |error| nbd_error(export)(error).fix("check blockctl cluster status, and run the command again")
 }
 
-/// Checks that `older` precedes `newer` on the same branch of the same volume.
+/// Checks that `older` precedes `newer` in the history of one volume. A rollback starts a higher branch.
 pub fn check_comparable(older: &v1::Snapshot, newer: &v1::Snapshot) -> Result<()> {
     let (from, to) = (SnapshotName::of(older), SnapshotName::of(newer));
     let error = Failure::new(ErrorCode::NOT_EXPORTABLE, format!("cannot compare {from} with {to}"));
     if from.volume != to.volume {
         Err(error.cause("they belong to different volumes").fix("give two snapshots of the same volume"))
-    } else if older.branch != newer.branch {
-        Err(error.cause("the volume was rolled back between them"))
     } else if older.id == newer.id {
         Err(error.cause("they are the same snapshot"))
-    } else if older.generation > newer.generation {
+    } else if (older.branch, older.generation) > (newer.branch, newer.generation) {
         Err(error.cause("the first is newer than the second").fix(format!("give {to} first, then {from}")))
     } else {
         Ok(())
@@ -230,24 +243,6 @@ pub fn parse_snapshot_id(text: &str) -> Option<Vec<u8>> {
     hex::decode(text).ok().filter(|id| id.len() == 16)
 }
 
-/// Returns the ranges that have changed between two snapshots, and the size of the second in bytes.
-///
-/// # Errors
-///
-/// Fails unless `from` precedes `to` on the same branch of one volume.
-pub fn diff(cluster: &Cluster, from: &SnapshotName, to: &SnapshotName) -> Result<(Ranges, u64)> {
-    let (older, newer) = (cluster.snapshot(from)?, cluster.snapshot(to)?);
-    check_comparable(&older, &newer)?;
-    let export = to.to_string();
-    let mut client = cluster.connect_for_changes(&export, &from.snapshot)?;
-    cluster.check_unchanged(&[&older, &newer])?;
-    let size = client.size();
-    let changed = changed_ranges(&mut client, &export, size);
-    let changed = changed.map_err(|error| cluster.diagnose(&[&older, &newer], error))?;
-    client.disconnect();
-    Ok((changed, newer.size))
-}
-
 /// Returns the cookie and the data of the next read that completes. No other requests may be in flight.
 pub fn next_read(client: &mut Client, deadline: Instant) -> Result<(u64, Vec<u8>), Error> {
     let (cookie, result) = client.next_completion(deadline)?.ok_or(Error::Timeout)?;
@@ -274,7 +269,7 @@ mod tests {
         assert!(check(("v", 1, 2), ("v", 1, 1)).unwrap_err().contains("newer"));
         assert!(check(("v", 1, 1), ("v", 1, 1)).unwrap_err().contains("same"));
         assert!(check(("v", 1, 1), ("w", 1, 2)).unwrap_err().contains("different volumes"));
-        assert!(check(("v", 1, 1), ("v", 2, 2)).unwrap_err().contains("rolled back"));
+        assert_eq!(check(("v", 1, 5), ("v", 2, 2)), Ok(()));
     }
 
     #[test]

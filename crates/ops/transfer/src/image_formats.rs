@@ -6,9 +6,11 @@
 
 use crate::Result;
 use crate::image::unreadable;
+use crate::truncation::{self, Mapping};
 use client::nbd_client::{Client, Error, Settings};
 use client::uri::Uri;
 use proto::error::{ErrorCode, Failure};
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 use std::fs::File;
 use std::io::{self, Read, Seek};
@@ -19,8 +21,8 @@ use std::time::{Duration, Instant};
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const START_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// An exit status of `qemu-img check`. The others mean leaked space, or that the format has no check.
-const CHECK_FOUND_CORRUPTION: i32 = 2;
+/// The exit statuses of `qemu-img check` for an intact image, for leaked space, and for a format without a check.
+const CHECK_PASSED: [i32; 3] = [0, 3, 63];
 
 /// The format of a disk image.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -46,6 +48,34 @@ const MAGIC: [(Format, usize, &[u8]); 7] = [
     (Format::Vmdk, 0, b"# Disk DescriptorFile"),
 ];
 
+/// The same for archives, compressed files and other containers that cannot be imported as images.
+const OTHER_MAGIC: [(&str, usize, &[u8]); 12] = [
+    ("gzip", 0, b"\x1f\x8b\x08"),
+    ("bzip2", 4, b"1AY&SY"),
+    ("xz", 0, b"\xfd7zXZ\0"),
+    ("zstd", 0, b"\x28\xb5\x2f\xfd"),
+    ("lz4", 0, b"\x04\x22\x4d\x18"),
+    ("lzop", 0, b"\x89LZO"),
+    ("zip", 0, b"PK\x03\x04"),
+    ("7z", 0, b"7z\xbc\xaf"),
+    ("tar or OVA", 257, b"ustar"),
+    ("Proxmox VMA", 0, b"VMA\0"),
+    ("VMDK delta", 0, b"COWD"),
+    ("snapshot stream", 0, b"BLKDSTRM"),
+];
+
+fn find_magic<T: Copy>(table: &[(T, usize, &[u8])], head: &[u8]) -> Option<T> {
+    let found = table
+        .iter()
+        .find(|(_, offset, magic)| head.get(*offset..).is_some_and(|rest| rest.starts_with(magic)));
+    found.map(|found| found.0)
+}
+
+/// Returns the name of the image format or archive format that begins with the bytes `head`.
+pub fn container_of(head: &[u8]) -> Option<&'static str> {
+    find_magic(&MAGIC, head).map(Format::name).or_else(|| find_magic(&OTHER_MAGIC, head))
+}
+
 impl Format {
     /// All formats.
     pub const ALL: [Format; 7] =
@@ -58,11 +88,7 @@ impl Format {
         }
         let mut header = Vec::new();
         file.take(512).read_to_end(&mut header)?;
-        let matches = |offset, magic| header.get(offset..).is_some_and(|rest: &[u8]| rest.starts_with(magic));
-        Ok(MAGIC
-            .iter()
-            .find(|(_, offset, magic)| matches(*offset, magic))
-            .map_or(Format::Raw, |found| found.0))
+        Ok(find_magic(&MAGIC, &header).unwrap_or(Format::Raw))
     }
 
     /// Returns the usual file extension.
@@ -96,12 +122,8 @@ impl Image {
     pub fn inspect(path: &Path, format: Format, allow_other_files: bool) -> Result<Image> {
         let path = std::path::absolute(path).map_err(|error| Failure::io(path.display(), &error))?;
         let mut image = Image { path, format, size: 0 };
-        let mut command = Command::new("qemu-img");
-        command.args(["info", "--output=json", "-f", format.qemu_driver()]).arg(&image.path);
-        let output = command.stdin(Stdio::null()).output().map_err(|e| image.cannot_run("qemu-img", &e))?;
-        let info: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
-        let size = info["virtual-size"].as_u64();
-        image.size = size.ok_or_else(|| image.rejected(&String::from_utf8_lossy(&output.stderr)))?;
+        let info: Value = image.query(&["info"])?;
+        image.size = info["virtual-size"].as_u64().ok_or_else(|| image.rejected("it has no size"))?;
         if let Some(other) = other_file(&info).filter(|_| !allow_other_files) {
             let message = format!("{} refers to the file {other:?}", image.path.display());
             return Err(Failure::new(ErrorCode::IMAGE_HAS_REFERENCES, message)
@@ -114,14 +136,35 @@ impl Image {
 
     /// QEMU reads the missing part of a truncated image as zeroes, so an import would not notice the damage.
     fn check_consistency(&self) -> Result<()> {
-        let mut command = Command::new("qemu-img");
-        command.args(["check", "-f", self.format.qemu_driver()]).arg(&self.path);
-        let output = command.stdin(Stdio::null()).output().map_err(|e| self.cannot_run("qemu-img", &e))?;
-        if output.status.code() == Some(CHECK_FOUND_CORRUPTION) {
-            return Err(unreadable(&self.description(), &"it is truncated or corrupt")
-                .fix("copy the image again, or repair a copy with `qemu-img check -r all`"));
+        let damaged = |cause: String| {
+            unreadable(&self.description(), &cause)
+                .fix("copy the image again; to accept it as it is, rewrite it with `qemu-img convert`")
+        };
+        let chain: Vec<Value> = self.query(&["info", "--backing-chain"])?;
+        let map: Vec<Mapping> = self.query(&["map"])?;
+        for (depth, info) in chain.iter().enumerate() {
+            let [format, file] = ["format", "filename"].map(|key| info[key].as_str().unwrap_or_default());
+            let mut command = Command::new("qemu-img");
+            command.args(["check", "-f", format, "--", file]);
+            let output =
+                command.stdin(Stdio::null()).output().map_err(|e| self.cannot_run("qemu-img", &e))?;
+            if output.status.code().is_none_or(|code| !CHECK_PASSED.contains(&code)) {
+                return Err(damaged(format!("`qemu-img check` finds {file} truncated or corrupt")));
+            }
+            truncation::check(info, depth, &map).map_err(|error| damaged(error.to_string()))?;
         }
         Ok(())
+    }
+
+    /// Runs a command of `qemu-img` on the image, and parses its output.
+    fn query<T: DeserializeOwned>(&self, arguments: &[&str]) -> Result<T> {
+        let mut command = Command::new("qemu-img");
+        command.args(arguments).args(["--output=json", "-f", self.format.qemu_driver()]).arg(&self.path);
+        let output = command.stdin(Stdio::null()).output().map_err(|e| self.cannot_run("qemu-img", &e))?;
+        if !output.status.success() {
+            return Err(self.rejected(&String::from_utf8_lossy(&output.stderr)));
+        }
+        serde_json::from_slice(&output.stdout).map_err(|error| self.rejected(&error.to_string()))
     }
 
     /// Starts a server for the image and connects to it.

@@ -2,8 +2,10 @@
 
 use crate::cluster::{Cluster, local_nbd_error};
 use crate::image::{Copied, Reader, Source, unreadable};
-use crate::image_formats::{Format, Image, Server};
+use crate::image_formats::{Format, Image, Server, container_of};
+use crate::reservation::Reservation;
 use crate::stream_import::{QUEUE_DEPTH, drain};
+use crate::truncation::{has_vhd_footer, partitioned_size};
 use crate::{Result, interrupt};
 use api::v1;
 use client::control::{Rpc, request_id};
@@ -17,8 +19,11 @@ use proto::text::exact_size;
 use std::fs::File;
 use std::io::{Seek, SeekFrom};
 use std::os::fd::AsFd;
-use std::os::unix::fs::FileTypeExt;
+use std::os::unix::fs::{FileExt, FileTypeExt};
 use std::path::{Path, PathBuf};
+
+/// Covers the header of a GPT on a disk with 4 KiB sectors.
+const HEAD_BYTES: usize = 8192;
 
 /// The import of a disk image.
 pub struct ImageImport {
@@ -58,20 +63,56 @@ impl ImageImport {
     ///
     /// Fails if the volume cannot be created or filled. In the second case, it is deleted.
     pub fn run(&self, cluster: &Cluster, Located(place): Located) -> Result<Copied> {
+        if let Place::Raw(Source { name, size, reader: Reader::Seekable(file) }) = &place {
+            let mut head = [0; HEAD_BYTES];
+            let len = file.read_at(&mut head, 0).map_err(|error| Failure::io(name, &error))?;
+            self.check_raw(cluster, &head[..len], *size, has_vhd_footer(file, *size))?;
+        }
         if cluster.dry_run {
             let request = self.volume_request(self.source_size(&place)?)?;
             let size = request.size;
             return cluster.check(request, Rpc::create_volume).map(|()| Copied { size, data_bytes: 0 });
         }
-        let (source, _server) = self.open(place)?;
+        let (source, server) = self.open(place)?;
         let request = self.volume_request(source.size)?;
         interrupt::defer();
         // If this fails, nothing must be deleted: the name may belong to an existing volume.
         cluster.call(request.clone(), Rpc::create_volume)?;
         let name = &request.name;
-        let data_bytes =
-            fill(cluster, name, source).map_err(|error| cluster.delete_incomplete(name, error))?;
+        // The first bytes of a pipe or an NBD export arrive only with the copy.
+        let is_checked = server.is_some() || matches!(source.reader, Reader::Seekable(_));
+        let size = source.size;
+        let check_head =
+            |head: &[u8]| if is_checked { Ok(()) } else { self.check_raw(cluster, head, size, false) };
+        let data_bytes = fill(cluster, name, source, check_head)
+            .map_err(|error| cluster.delete_incomplete(name, error))?;
         Ok(Copied { size: request.size, data_bytes })
+    }
+
+    /// Warns of a raw source that looks like a container, and refuses one that is evidently incomplete. `head` holds
+    /// its first bytes. A guest can write anything there, so an explicit format turns the refusal into a warning.
+    fn check_raw(&self, cluster: &Cluster, head: &[u8], size: u64, is_vhd: bool) -> Result<()> {
+        let name = self.source_name();
+        if let Some(container) = container_of(head).or(is_vhd.then_some("vhd")) {
+            cluster.observer.warn(&format!(
+                "{name} looks like a {container} file, but is copied byte for byte as a raw disk; \
+                 if it is not one, unpack it, or import it from a file with --source-format"
+            ));
+        }
+        let cause = match partitioned_size(head) {
+            Some(needed) if needed > size => {
+                format!("it has {size} bytes, but its partition table needs {needed}")
+            }
+            _ if size == 0 => "it is empty".into(),
+            _ => return Ok(()),
+        };
+        if self.source_format.is_some() {
+            cluster.observer.warn(&format!("{name} seems to be truncated: {cause}"));
+            return Ok(());
+        }
+        Err(Failure::new(ErrorCode::IMAGE_UNREADABLE, format!("{name} is truncated"))
+            .cause(cause)
+            .fix("copy the image again; to accept it as it is, add --source-format raw"))
     }
 
     /// Returns the name of the source in messages.
@@ -187,11 +228,22 @@ impl ImageImport {
 }
 
 /// Copies the source into the new volume and flushes it. Returns the number of bytes of data.
-fn fill(cluster: &Cluster, volume: &str, source: Source) -> Result<u64> {
+fn fill(
+    cluster: &Cluster,
+    volume: &str,
+    source: Source,
+    check_head: impl Fn(&[u8]) -> Result<()>,
+) -> Result<u64> {
     let failed = local_nbd_error(volume);
     cluster.wait_until_ready(volume)?;
     let mut client = cluster.connect_locally(volume)?;
+    // Only reading an image shows how much of it is zeroes.
+    let mut space = Reservation::new(cluster, volume, 0);
     let copied = source.copy(&*cluster.observer, |offset, data| {
+        if offset == 0 {
+            check_head(data)?;
+        }
+        space.take(data.len())?;
         let padded;
         let data = if data.len().is_multiple_of(SECTOR) {
             data
@@ -204,6 +256,7 @@ fn fill(cluster: &Cluster, volume: &str, source: Source) -> Result<u64> {
     });
     let flushed = copied.and_then(|bytes| {
         drain(&mut client, 0).and_then(|()| client.flush()).map_err(failed)?;
+        space.release();
         interrupt::check().map(|()| bytes)
     });
     client.disconnect();

@@ -20,6 +20,8 @@ pub struct ValidatedStream {
     pub header: Begin,
     /// The ranges of the volume that the stream writes or zeroes.
     pub ranges: Ranges,
+    /// The bytes of data in the stream, without its zeroes.
+    pub data_bytes: u64,
 }
 
 pub fn invalid_stream(error: &StreamError) -> Failure {
@@ -38,10 +40,14 @@ impl ValidatedStream {
             if file.metadata().map_err(io_error)?.is_file() { file } else { spool(&mut file)? }
         };
         let (mut header, mut ranges) = (None, Ranges::default());
+        let mut data_bytes = 0;
         read_items(&file, |item| {
             match item {
                 Item::Begin(begin) => header = Some(*begin),
-                Item::Data { offset, bytes } => ranges.push(offset, bytes.len() as u64),
+                Item::Data { offset, bytes } => {
+                    ranges.push(offset, bytes.len() as u64);
+                    data_bytes += bytes.len() as u64;
+                }
                 Item::Zero { offset, length } => ranges.push(offset, length),
                 Item::End(_) => {}
             }
@@ -53,7 +59,7 @@ impl ValidatedStream {
         if !ids_are_valid || !(12..64).contains(&header.chunk_shift) {
             return Err(invalid_stream(&StreamError::Malformed(0, "invalid snapshot ID or chunk size")));
         }
-        Ok(ValidatedStream { file, header, ranges })
+        Ok(ValidatedStream { file, header, ranges, data_bytes })
     }
 
     /// Reads the stream again. Checksums are verified again too, in case the file has changed.

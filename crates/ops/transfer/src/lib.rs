@@ -11,6 +11,7 @@
 #![warn(missing_docs)]
 
 mod cluster;
+mod compare;
 mod image;
 mod image_export;
 mod image_formats;
@@ -18,11 +19,14 @@ mod image_import;
 mod input;
 pub mod interrupt;
 mod ranges;
+mod reservation;
 pub mod stream;
 mod stream_export;
 mod stream_import;
+mod truncation;
 
-pub use cluster::{Cluster, Observer, diff};
+pub use cluster::{Cluster, Observer};
+pub use compare::diff;
 pub use image::Copied;
 pub use image_export::ImageExport;
 pub use image_formats::Format;

@@ -6,12 +6,12 @@
 use crate::cluster::{Cluster, check_comparable, nbd_error, next_read, ranges_with_flag, windows};
 use crate::input::invalid_stream;
 use crate::stream::{Begin, End, Item, Reader, ResumePoint, SnapshotRef, Writer};
-use crate::{Ranges, Result};
+use crate::{Ranges, Result, compare};
 use api::v1::{self, SnapshotName};
 use client::control::Rpc;
 use client::nbd_client::{Client, Error};
 use nbd::client::Command;
-use nbd::wire::{allocation, changed};
+use nbd::wire::allocation;
 use proto::error::{ErrorCode, Failure};
 use proto::exit;
 use proto::limits::BLOCK;
@@ -228,17 +228,18 @@ fn scan_existing(file: &mut File, path: &Path, header: &Begin) -> Result<(u64, E
     })
 }
 
-/// The NBD connections from which a snapshot is exported.
+/// The NBD connection from which a snapshot is exported.
 struct Source {
     export: String,
     size: u64,
     /// Provides the data and the location of holes.
     data: Client,
-    /// Provides the changed ranges of an incremental export. A connection has only one metadata context.
-    changes: Option<Client>,
+    /// The changed ranges of an incremental export.
+    changes: Option<Ranges>,
 }
 
 impl Source {
+    /// `snapshots` holds the snapshot `name`, followed by the base of an incremental export.
     fn connect(
         cluster: &Cluster,
         name: &SnapshotName,
@@ -248,7 +249,7 @@ impl Source {
         let export = name.to_string();
         let data = cluster.connect(&export)?;
         let changes =
-            header.from.as_ref().map(|base| cluster.connect_for_changes(&export, &base.name)).transpose()?;
+            snapshots.get(1).map(|base| compare::changes(cluster, base, snapshots[0])).transpose()?;
         cluster.check_unchanged(snapshots)?;
         Ok(Source { export, size: header.size, data, changes })
     }
@@ -259,8 +260,8 @@ impl Source {
         let resume_offset = writer.position();
         for window in windows(self.size).filter(|(offset, len)| offset + len > resume_offset) {
             let holes = ranges_with_flag(&mut self.data, &self.export, window, allocation::ZERO)?;
-            let wanted = match &mut self.changes {
-                Some(changes) => ranges_with_flag(changes, &self.export, window, changed::CHANGED)?,
+            let wanted = match &self.changes {
+                Some(changes) => Ranges::single(window.0, window.1).intersection(changes),
                 // In a full stream, ranges that are left out are zero.
                 None => Ranges::single(window.0, window.1).without(&holes),
             };

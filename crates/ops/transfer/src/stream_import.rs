@@ -5,27 +5,33 @@
 //! If a full import fails, its volume is deleted. An incremental import writes to the volume's head and
 //! cannot be undone, so it is repeatable instead: the head may differ from the base snapshot only in ranges
 //! that the stream overwrites anyway.
+//!
+//! The volume follows its source. It takes the stream's size, and if the source was rolled back to an older base, the
+//! import undoes the later streams in the head. Their snapshots remain, so no data is lost.
 
-use crate::cluster::{Cluster, changed_ranges, nbd_error, parse_snapshot_id};
+use crate::cluster::{Cluster, nbd_error, parse_snapshot_id};
+use crate::compare::{View, reads, tracked_changes};
 use crate::input::ValidatedStream;
+use crate::reservation::Reservation;
 use crate::stream::{Begin, Item, SnapshotRef};
-use crate::{Result, interrupt};
+use crate::stream_export::zero_runs;
+use crate::{Ranges, Result, interrupt};
 use api::v1::{self, SnapshotName};
 use client::control::{Rpc, request_id};
 use client::nbd_client::{Client, Error};
 use nbd::client::Command;
 use proto::error::{ErrorCode, Failure};
-use proto::limits::BLOCK;
-use proto::text::{count, exact_size, text_if};
+use proto::limits::SECTOR;
+use proto::text::{count, text_if};
 use std::time::{Duration, Instant};
 
+/// The label that tells imported snapshots from those that may hold the writes of a local guest.
+const IMPORTED: &str = "blockd.imported";
 /// The number of writes in flight.
 pub const QUEUE_DEPTH: usize = 16;
 const WRITE_TIMEOUT: Duration = Duration::from_secs(120);
 /// The longest range that one request zeroes, in bytes.
 const ZERO_BYTES_MAX: u32 = 1 << 30;
-/// The number of bytes that are read at once to compare the head with the base snapshot.
-const COMPARE_BYTES: usize = 8 << 20;
 /// The time allowed for a closing session to end, such as that of a previous import.
 const DETACH_TIMEOUT: Duration = Duration::from_secs(10);
 /// A session that is not reported as closing after this long is in use.
@@ -60,6 +66,18 @@ fn import_failed(error: &Failure) -> Failure {
         .fix(&error.fix)
 }
 
+/// The state of the volume to which an incremental stream applies. Its names may differ from those in the stream.
+struct Target {
+    /// The stream's base.
+    base: SnapshotName,
+    /// The snapshot that the head should equal: the base, or one that was imported after it.
+    latest: SnapshotName,
+    /// Whether the base is the newest snapshot of the head's branch.
+    is_direct: bool,
+    /// The request that gives the volume the stream's size, if it has another.
+    resize: Option<v1::ResizeVolumeRequest>,
+}
+
 struct Import<'a> {
     cluster: &'a Cluster,
     stream: &'a ValidatedStream,
@@ -75,8 +93,7 @@ impl Import<'_> {
     /// Makes all checks except the comparison of the volume with its base snapshot, which would attach it.
     fn dry_run(&self) -> Result<()> {
         if let Some(base) = &self.stream.header.from {
-            self.find_base(base)?;
-            self.wait_until_detached()?;
+            self.prepare(base)?;
             self.cluster.query(self.volume)?;
             self.cluster.check(self.snapshot_request(), Rpc::create_snapshots)
         } else {
@@ -102,6 +119,7 @@ impl Import<'_> {
         let to = &self.stream.header.to;
         v1::CreateSnapshotsRequest {
             names: vec![SnapshotName::new(self.volume, &to.name)],
+            labels: [(IMPORTED.into(), "true".into())].into(),
             ids: vec![parse_snapshot_id(&to.id).expect("the ID was validated with the stream")],
             request_id: request_id(),
             ..Default::default()
@@ -122,13 +140,13 @@ impl Import<'_> {
 
     fn incremental(&self, base: &SnapshotRef) -> Result<()> {
         let volume = self.volume;
-        let base = self.find_base(base)?;
-        self.wait_until_detached()?;
+        let target = self.prepare(base)?;
+        let base = &target.base;
         // While this connection is open, no other node can attach the volume.
-        let mut head = self.cluster.connect(volume)?;
-        self.check_unmodified(&mut head, &base)?;
+        let mut head = View::open(self.cluster, volume)?;
+        let stale = self.stale_ranges(&mut head, &target)?;
         interrupt::defer();
-        self.write_and_snapshot(head).map_err(|error| {
+        self.rewind(head, &target, stale).and_then(|head| self.write_and_snapshot(head)).map_err(|error| {
             // Only an exceeded quota needs action first. Other failures are transient.
             let first = text_if(error.code == ErrorCode::SNAPSHOT_QUOTA, format!("{}; then ", error.fix));
             import_failed(&error)
@@ -144,50 +162,71 @@ impl Import<'_> {
         Failure::new(ErrorCode::STREAM_MISMATCH, message).cause(cause)
     }
 
-    /// Checks that the stream's base is the volume's newest snapshot and that the new snapshot can be
-    /// created. Returns the base's name in this cluster, which may differ from its name in the stream.
-    fn find_base(&self, base: &SnapshotRef) -> Result<SnapshotName> {
+    /// Makes the checks of an incremental import that need no data.
+    fn prepare(&self, base: &SnapshotRef) -> Result<Target> {
         let (name, Begin { to, size, .. }) = (self.volume, &self.stream.header);
         let request = v1::ListSnapshotsRequest { volume: name.into() };
         let snapshots = self.cluster.call(request, Rpc::list_snapshots)?.snapshots;
         let volume = self.cluster.volume(name)?;
-        let on_branch = snapshots.iter().filter(|snapshot| snapshot.branch == volume.branch);
-        let newest = on_branch.max_by_key(|snapshot| snapshot.generation);
-        let wrong_base = |found: &str| {
-            self.mismatch(format!("its newest snapshot must be {} (ID {}), but {found}", base.name, base.id))
+        let find = |id: &str| snapshots.iter().find(|snapshot| hex::encode(&snapshot.id) == id);
+        if find(&to.id).is_some() {
+            return Err(self.mismatch("this stream has already been imported"));
+        }
+        let found = find(&base.id).ok_or_else(|| {
+            self.mismatch(format!("it lacks the stream's base, the snapshot {} (ID {})", base.name, base.id))
                 .fix("import the streams in order, starting with the full one")
+        })?;
+        let on_branch = snapshots.iter().filter(|snapshot| snapshot.branch == volume.branch);
+        let newest = on_branch.max_by_key(|snapshot| snapshot.generation).unwrap_or(found);
+        let base = SnapshotName::of(found);
+        let latest = SnapshotName::of(newest);
+        if newest.id != found.id && !newest.labels.contains_key(IMPORTED) {
+            return Err(self
+                .mismatch(format!(
+                    "its newest snapshot {latest} is not the stream's base, and may hold local changes"
+                ))
+                .fix(format!("to give those up, run blockctl volume rollback {base}, and import again")));
+        }
+        self.check_settings(&volume, &snapshots)?;
+        self.wait_until_detached()?;
+        let resize = || {
+            (volume.size != *size).then(|| v1::ResizeVolumeRequest {
+                name: name.into(),
+                size: *size,
+                shrink: *size < volume.size,
+                request_id: request_id(),
+                ..Default::default()
+            })
         };
-        let base_name = match newest.map(|snapshot| (SnapshotName::of(snapshot), hex::encode(&snapshot.id))) {
-            Some((_, id)) if id == to.id => {
-                return Err(self.mismatch("this stream has already been imported"));
-            }
-            Some((newest, id)) if id == base.id => newest,
-            Some((newest, id)) => return Err(wrong_base(&format!("it is {} (ID {id})", newest.snapshot))),
-            None if snapshots.iter().any(|snapshot| hex::encode(&snapshot.id) == base.id) => {
-                let cause = format!("it was rolled back after {} and has had no snapshot since", base.name);
-                return Err(self
-                    .mismatch(cause)
-                    .fix("import the streams into a new volume, starting with the full one"));
-            }
-            None => return Err(wrong_base("it has none")),
-        };
+        if let Some(request) = resize() {
+            self.cluster.check(request, Rpc::resize_volume)?;
+        }
+        let is_direct = newest.id == found.id && found.branch == volume.branch;
+        Ok(Target { base, latest, is_direct, resize: resize() })
+    }
+
+    /// Checks that the volume agrees with the user's options, and that the new snapshot can be created.
+    fn check_settings(&self, volume: &v1::Volume, snapshots: &[v1::Snapshot]) -> Result<()> {
+        let name = self.volume;
+        let to = &self.stream.header.to;
         let quota = volume.snapshot_quota.filter(|_| !volume.quota_manual_only);
+        let charged = snapshots.iter().filter(|snapshot| !snapshot.is_system()).count();
         if self.encrypt && volume.key.is_empty() {
             Err(self
                 .mismatch("it is not encrypted")
                 .fix("import the full stream with --encrypt, or omit that option"))
-        } else if volume.size != *size {
-            let cause =
-                format!("its size is {}, but the stream's is {}", exact_size(volume.size), exact_size(*size));
-            Err(self.mismatch(cause).fix(format!("blockctl volume resize {name} --size {size}")))
+        } else if self.copies != 0 && self.copies != volume.copies {
+            Err(self
+                .mismatch(format!("it has copies={}", volume.copies))
+                .fix("omit --copies, or change them with blockctl volume set"))
         } else if snapshots.iter().any(|snapshot| SnapshotName::of(snapshot).snapshot == to.name) {
             let cause = format!("it already has a different snapshot named {}", to.name);
             Err(self.mismatch(cause).fix(format!("blockctl snapshot rename {name}@{} NEW_NAME", to.name)))
-        } else if let Some(quota) = quota.filter(|quota| snapshots.len() >= *quota as usize) {
-            let cause = format!("it has {}, and its quota is {quota}", count(snapshots.len(), "snapshot"));
+        } else if let Some(quota) = quota.filter(|quota| charged >= *quota as usize) {
+            let cause = format!("it has {}, and its quota is {quota}", count(charged, "snapshot"));
             Err(self.mismatch(cause).fix(format!("blockctl volume quota {name} --snapshots {}", quota + 1)))
         } else {
-            Ok(base_name)
+            Ok(())
         }
     }
 
@@ -205,37 +244,64 @@ impl Import<'_> {
         Ok(())
     }
 
-    /// Checks that the head equals the snapshot `base` everywhere outside the ranges that the stream
-    /// overwrites.
-    fn check_unmodified(&self, head: &mut Client, base: &SnapshotName) -> Result<()> {
-        let mut changes = self.cluster.connect_for_changes(self.volume, &base.snapshot)?;
-        let suspect =
-            changed_ranges(&mut changes, self.volume, self.stream.header.size)?.without(&self.stream.ranges);
-        changes.disconnect();
-        if suspect.bytes() == 0 {
-            return Ok(());
-        }
+    /// Returns the ranges in which the head differs from the base, and which the stream does not overwrite. Data beyond
+    /// the stream's size counts too. Fails unless the latest snapshot preserves all of them.
+    fn stale_ranges(&self, head: &mut View, target: &Target) -> Result<Ranges> {
+        let mut base = View::open(self.cluster, &target.base.to_string())?;
+        base.size = base.size.min(self.stream.header.size);
+        let tracked = if target.is_direct { head.size.min(base.size) } else { 0 };
+        let mut suspect = match tracked {
+            0 => Ranges::default(),
+            _ => tracked_changes(self.cluster, self.volume, &target.base, tracked)?,
+        };
+        suspect.extend(&Ranges::single(tracked, head.size - tracked));
         // The block status may report unchanged data as changed, so compare the contents.
-        let export = base.to_string();
-        let mut snapshot = self.cluster.connect(&export)?;
-        for (start, len) in suspect.iter() {
-            for offset in (start..start + len).step_by(COMPARE_BYTES) {
-                let len =
-                    usize::try_from(start + len - offset).map_or(COMPARE_BYTES, |n| n.min(COMPARE_BYTES));
-                let current = head.read(offset, len).map_err(nbd_error(self.volume))?;
-                let original = snapshot.read(offset, len).map_err(nbd_error(&export))?;
-                if let Some(block) =
-                    current.chunks(BLOCK).zip(original.chunks(BLOCK)).position(|(a, b)| a != b)
-                {
-                    let offset = offset + (block * BLOCK) as u64;
-                    return Err(self
-                        .mismatch(format!("it was modified after {export}, first at byte {offset}"))
-                        .fix("import the streams into a new volume, and write only to clones of it"));
+        let stale = head.differences(&mut base, &suspect.without(&self.stream.ranges), SECTOR)?;
+        base.client.disconnect();
+        let mut latest = View::open(self.cluster, &target.latest.to_string())?;
+        let modified = head.differences(&mut latest, &stale, SECTOR)?;
+        latest.client.disconnect();
+        let Some((offset, _)) = modified.iter().next() else { return Ok(stale) };
+        Err(self.mismatch(format!("it was modified after {}, first at byte {offset}", target.latest)).fix(
+            format!(
+                "import into a new volume, or give up the changes: blockctl volume rollback {}",
+                target.base
+            ),
+        ))
+    }
+
+    /// Gives the head the stream's size, and the contents of the base in the `stale` ranges.
+    fn rewind(&self, mut head: View, target: &Target, mut stale: Ranges) -> Result<Client> {
+        let failed = nbd_error(self.volume);
+        if let Some(resize) = &target.resize {
+            // The shrink itself discards nothing, so it fails if a guest writes there once this connection has closed.
+            zero(&mut head.client, resize.size, head.size.saturating_sub(resize.size)).map_err(failed)?;
+            drain(&mut head.client, 0).and_then(|()| head.client.flush()).map_err(failed)?;
+            head.client.disconnect();
+            self.wait_until_detached()?;
+            self.cluster.resize(resize)?;
+            head = View::open(self.cluster, self.volume)?;
+            stale = self.stale_ranges(&mut head, target)?;
+        }
+        let mut base = View::open(self.cluster, &target.base.to_string())?;
+        for (mut offset, len) in reads(&stale) {
+            interrupt::check()?;
+            let bytes = base.read(offset, len)?;
+            let mut rest = &bytes[..];
+            for (len, is_zero) in zero_runs(&bytes) {
+                if is_zero {
+                    zero(&mut head.client, offset, len as u64).map_err(failed)?;
+                } else {
+                    head.client.submit(Command::Write { offset, data: &rest[..len], fua: false });
+                    drain(&mut head.client, QUEUE_DEPTH).map_err(failed)?;
                 }
+                offset += len as u64;
+                rest = &rest[len..];
             }
         }
-        snapshot.disconnect();
-        Ok(())
+        base.client.disconnect();
+        drain(&mut head.client, 0).map_err(failed)?;
+        Ok(head.client)
     }
 
     /// Writes the stream to the volume and then creates the snapshot.
@@ -254,33 +320,37 @@ impl Import<'_> {
         }
         let failed = nbd_error(self.volume);
         let mut written = 0;
+        let mut space = Reservation::new(self.cluster, self.volume, self.stream.data_bytes);
         self.stream.for_each_item(|item| {
             match item {
                 Item::Data { offset, bytes } => {
+                    space.take(bytes.len())?;
                     client.submit(Command::Write { offset, data: &bytes, fua: false });
                     written += bytes.len() as u64;
                     self.cluster.observer.progress(offset, *size, written);
                 }
                 // The new volume of a full import already reads as zeroes.
                 Item::Zero { offset: start, length } if from.is_some() => {
-                    for offset in (start..start + length).step_by(ZERO_BYTES_MAX as usize) {
-                        let len = (start + length - offset).min(ZERO_BYTES_MAX.into());
-                        client.submit(Command::WriteZeroes {
-                            offset,
-                            len,
-                            fua: false,
-                            no_hole: false,
-                            fast: false,
-                        });
-                        drain(client, QUEUE_DEPTH).map_err(failed)?;
-                    }
+                    zero(client, start, length).map_err(failed)?;
                 }
                 _ => {}
             }
             drain(client, QUEUE_DEPTH).map_err(failed)
         })?;
-        drain(client, 0).and_then(|()| client.flush()).map_err(failed)
+        drain(client, 0).and_then(|()| client.flush()).map_err(failed)?;
+        space.release();
+        Ok(())
     }
+}
+
+/// Submits the requests that zero `length` bytes at `start`.
+fn zero(client: &mut Client, start: u64, length: u64) -> Result<(), Error> {
+    for offset in (start..start + length).step_by(ZERO_BYTES_MAX as usize) {
+        let len = (start + length - offset).min(ZERO_BYTES_MAX.into());
+        client.submit(Command::WriteZeroes { offset, len, fua: false, no_hole: false, fast: false });
+        drain(client, QUEUE_DEPTH)?;
+    }
+    Ok(())
 }
 
 /// Sends the submitted requests and waits until at most `limit` are in flight. Fails if any of them failed.

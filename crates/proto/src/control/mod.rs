@@ -7,6 +7,7 @@
 //! Postcard encodes by position, so these types may only grow at their ends, as [`compat`](crate::compat) describes.
 
 pub mod access;
+pub mod clients;
 pub mod health;
 pub mod inventory;
 pub mod rebuild;
@@ -451,7 +452,7 @@ pub enum MetaRequest {
         /// The list's commit index.
         index: CommitIndex,
     },
-    /// Requests permission for a consolidation to use space. The response is [`MetaResponse::Ok`], or
+    /// Requests space for a flatten or a consolidation. The response is [`MetaResponse::Ok`], or
     /// [`MetaRefusal::NoSpace`].
     ReserveSpace {
         /// The branch that the message concerns.
@@ -500,6 +501,9 @@ pub enum MetaRequest {
         volume: String,
         /// The name of the snapshot.
         snapshot: String,
+        /// The snapshot to return if the names denote none, as after a rename. It is set only for a snapshot whose
+        /// [`SnapshotInfo::id`] is known, which shows that every metad understands it.
+        view: Option<(BranchId, Generation)>,
     },
     /// Lists volumes, for NBD export lists and sizes. The response is [`MetaResponse::Volumes`].
     Volumes {
@@ -557,6 +561,24 @@ pub enum MetaRequest {
     Unlock {
         /// The keys to unwrap.
         keys: Vec<DataKeyId>,
+    },
+    /// Reports what the node's clients have open, from feature level 4 on. The response is [`MetaResponse::Ok`].
+    Clients {
+        /// The sender.
+        node: NodeId,
+        /// The report, which replaces the node's previous one.
+        report: clients::ClientReport,
+    },
+    /// Reports that a client's write is about to fail for lack of space. The response is [`MetaResponse::Ok`] if the
+    /// write should wait because space may become free, and otherwise [`MetaRefusal::NoSpace`]. The session repeats the
+    /// request while the write waits. It is sent from feature level 4 on.
+    NeedSpace {
+        /// The branch that the message concerns.
+        branch: BranchId,
+        /// The epoch of the sender's session.
+        epoch: Epoch,
+        /// The full drives. The write needs space on all of them.
+        drives: Vec<DriveId>,
     },
 }
 
@@ -647,6 +669,8 @@ pub struct SnapshotInfo {
     pub levels: Vec<Level>,
     /// The keys of the branch and of its parents, or `None` if none of them is encrypted.
     pub keys: Option<BranchKeys>,
+    /// The snapshot's ID, from feature level 4 on. It changes when `volume accept-stale` changes the contents.
+    pub id: Option<u128>,
 }
 
 /// One volume in the response to [`MetaRequest::Volumes`].

@@ -85,8 +85,8 @@ error_codes! {
     /// cannot stop it, lock it out with `blockctl node revoke`.
     NODE_RUNNING = 1104, STATE, "Node is still running"
 
-    /// A drive cannot move between nodes. Return it to its original node, or reformat it with
-    /// `blockctl drive add PATH --force=REASON`, which erases it.
+    /// `blockctl drive add PATH --no-format` adopts the drive of another node only if that node is down or has
+    /// restarted without the drive. It never adopts a copy that was made before the drive's latest mount.
     DRIVE_ON_OTHER_NODE = 1105, CONFLICT, "Drive belongs to another node"
 
     /// The drive's mount history lacks the last mount that metad recorded. The drive may be missing
@@ -460,7 +460,7 @@ error_codes! {
     /// `blockctl snapshot export --resume`.
     INVALID_STREAM = 1941, FAILURE, "Invalid snapshot stream"
 
-    /// Both snapshots must belong to the same volume, with no rollback between them, and the older one
+    /// Both snapshots must belong to the same volume, and the older one
     /// must be named first. They must be complete, and must not be deleted while the command runs.
     NOT_EXPORTABLE = 1942, CONFLICT, "Snapshots cannot be compared or exported"
 
@@ -468,10 +468,9 @@ error_codes! {
     /// Check `--nbd` and the node's log.
     NBD_FAILED = 1943, FAILURE, "NBD request failed"
 
-    /// The volume's newest snapshot must be the base of the stream. It is matched by ID, so its name
-    /// may differ. The volume must also have the stream's size, be detached, and be unmodified since
-    /// that snapshot. Import streams in order, starting with the full one, and do not write to the
-    /// target volume.
+    /// The volume must have the snapshot that is the base of the stream. It is matched by ID, so its name
+    /// may differ. The volume must also be detached, and be unmodified since the last import. Import streams
+    /// in order, starting with the full one, and do not write to the target volume.
     STREAM_MISMATCH = 1944, PRECONDITION, "Incremental stream does not match the volume"
 
     /// After a failed full import, the new volume is deleted, unless the message reports otherwise.
@@ -834,12 +833,22 @@ error_codes! {
     /// with their drives, use `--keep-data`.
     DRIVES_NEEDED = 2735, PRECONDITION, "Drives are needed by their pool"
 
-    /// The replicas that would have to move do not fit below `full_percent` at their destination, beside
+    /// The replicas that would have to move do not fit into the space for jobs at their destination, beside
     /// the volumes that are already moving there. Nothing was changed. Free space there, or add drives.
     POOL_FULL = 2736, FULL, "Not enough space in the pool"
 
     /// The failure domain is `node` or `zone`. The media type is `nvme`, `ssd` or `hdd`.
     INVALID_PLACEMENT = 2737, USAGE, "Invalid failure domain or media type"
+
+    /// The volume, its class or its project asks for NVMe drives or SSDs, but its pool would have hard disks. Give
+    /// the fast drives a pool of their own, or create the volume with `--set media=none`. Virtual disks often claim
+    /// to be hard disks; `blockctl drive media` corrects that.
+    SLOW_MEDIA = 2742, PRECONDITION, "Volume would be stored on hard disks"
+
+    /// Jobs may fill a drive only to five percent below `full_percent`, so that guests can still write. This job needs
+    /// more than is left beside the reservations of other jobs. Free space, add drives, or wait for those jobs. A job never
+    /// displaces the trash, so purge that yourself. See `docs/guides/capacity.md`.
+    NO_SPACE_FOR_JOB = 2747, FULL, "Not enough space for the job"
 
     /// A record does not match its hash, records are missing or out of order, or the log does not end at the expected
     /// head. The `cause` line names the first defect. An export also fails in this way once the cluster has newer
@@ -896,8 +905,8 @@ error_codes! {
     /// repository, `blockctl repository key NAME` prints it. Without the key, no backup can be read.
     WRONG_REPOSITORY_KEY = 2822, PERMISSION, "Wrong repository key"
 
-    /// The S3 server or the directory is unreachable or full, or refuses the credentials. Jobs retry a temporary
-    /// failure several times, on different nodes. `blockctl repository set` replaces the credentials.
+    /// The S3 server or the directory is unreachable or full, or refuses the credentials. Jobs wait while it is
+    /// unreachable, and fail for the other causes. `blockctl repository set` replaces the credentials.
     REPOSITORY_UNAVAILABLE = 2823, FAILURE, "Cannot access the repository"
 
     /// A backup is named by its ID, by its volume for the newest one, or by `VOLUME@SNAPSHOT`. It may have expired.
@@ -949,9 +958,13 @@ error_codes! {
     /// needs it.
     REPOSITORY_IN_USE = 2836, STATE, "Repository exists or is in use"
 
-    /// The backup is intact, but the scratch volume did not return what was written to it. This points to a fault of
-    /// the cluster or of a node's memory. Run `blockctl doctor`, and repeat the drill.
-    DRILL_MISMATCH = 2837, FAILURE, "Drill read back wrong data"
+    /// The backup is intact, but the restored volume did not return what was written to it. This points to a fault of
+    /// the cluster or of a node's memory. Run `blockctl doctor`, and repeat the job.
+    RESTORE_MISMATCH = 2837, FAILURE, "Restored data differs from its backup"
+
+    /// The cluster knows a repository by the ID that it got when it was created. The address leads to a repository with
+    /// another ID, or to an outdated or incomplete copy. `blockctl repository set NAME --url URL` corrects the address.
+    WRONG_REPOSITORY = 2838, CONFLICT, "Not the expected repository"
 
     /// `blockctl standby list` shows the standbys. A volume that was promoted is an ordinary volume.
     NOT_A_STANDBY = 2850, NOT_FOUND, "No such standby"

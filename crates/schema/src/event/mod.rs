@@ -205,6 +205,10 @@ events! {
         Pools(event: PoolEvent) as event.into() => event.to_string(),
         Keys(event: KeyEvent) as event.into() => event.to_string(),
         Record(event: RecordEvent) as event.kind.parse().unwrap_or_default() => event.text.clone(),
+        NodeRenamed { from: String, to: String } => format!("Renamed node {from} to {to}"),
+        DriveMoved { drive: DriveId, from: String, to: String } => {
+            format!("Drive {drive} has moved from node {from} to node {to}")
+        },
     }
 }
 

@@ -191,8 +191,8 @@ proto::refusals! {
         /// The drive is already registered on another node.
         DriveOnOtherNode { drive: DriveId, node: NodeId, name: String } => DRIVE_ON_OTHER_NODE {
             message: format!("Drive {drive} belongs to node {name}"),
-            cause: "drives cannot move between nodes",
-            fix: "return the drive to that node, or reformat it with --force",
+            cause: "that node may still be using the drive",
+            fix: "stop blockd on that node, wait until the node is down, and add the drive again",
         }
         /// The drive was removed, and must be reformatted before it is added again.
         DriveRemoved { drive: DriveId } => DRIVE_REMOVED {

@@ -1,4 +1,4 @@
-//! The refusals that concern records and holds.
+//! The refusals that concern records, holds and clients.
 
 proto::refusals! {
     /// A refusal. Variants are stored by position, so new ones go at the end.
@@ -20,6 +20,18 @@ proto::refusals! {
             message: format!("Volume {name} is on hold"),
             cause: format!("it is {reason}"),
             fix: format!("blockctl volume show {name}"),
+        }
+        /// A guest on `node` has the volume open, but has no session at present.
+        GuestExpected { name: String, node: String } => VOLUME_ATTACHED {
+            message: format!("Volume {name} is in use on node {node}"),
+            cause: "a guest has it open, and will reconnect with its next request",
+            fix: format!("stop that guest; if blockd is not running on node {node}, start it"),
+        }
+        /// A client on `node` has the snapshot `name` open.
+        BeingRead { name: String, node: String } => VOLUME_ATTACHED {
+            message: format!("Snapshot {name} is being read on node {node}"),
+            cause: "a guest, a mapped device, an export or a backup has it open",
+            fix: "stop the reader, or wait until it has finished; blockctl job list shows the backups",
         }
     }
 }

@@ -19,13 +19,14 @@ pub const CLEAN_ROOM: &str = "clean-room";
 /// The distance between the first simulator seeds of two consecutive days.
 const SEEDS_PER_DAY: u64 = 1_000_000;
 /// The simulator's runs: the number of seeds, and the option that forces one kind of scenario.
-const SIMULATOR_RUNS: [(u32, &str); 6] = [
+const SIMULATOR_RUNS: [(u32, &str); 7] = [
     (1000, ""),
     (200, "--snapshots"),
     (200, "--pools"),
     (200, "--shards"),
     (200, "--restores"),
     (200, "--full"),
+    (200, "--schedules"),
 ];
 
 /// A named group of checks that runs as a unit.
@@ -113,7 +114,7 @@ pub const SUITES: &[Suite] = &[
     },
     Suite {
         name: "simulator",
-        description: "2,000 simulator seeds that differ every day",
+        description: "2,200 simulator seeds that differ every day",
         needs_root: false,
         needs: &[],
         queue: Queue::Background,
@@ -153,9 +154,9 @@ pub const SUITES: &[Suite] = &[
     },
     Suite {
         name: "backups",
-        description: "Backups on a real S3 server, standby clusters and cold volumes",
+        description: "Backups on two real S3 servers, standby clusters and cold volumes",
         needs_root: false,
-        needs: &[Need::Programs, Need::Tool("garage")],
+        needs: &[Need::Programs, Need::Tool("garage"), Need::Tool("minio")],
         queue: Queue::Clusters,
         work: Work::Tests(&["e2e::backups::", "repository::tests::garage::"]),
     },

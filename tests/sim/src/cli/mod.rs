@@ -1,6 +1,7 @@
 //! The command line and its modes: a batch of seeds, a single seed, fingerprints, and the seeded bugs.
 
 mod bugs;
+mod schedules;
 
 use clap::{Parser, ValueEnum};
 use proto::bugs::Bug;
@@ -81,6 +82,9 @@ pub struct Cli {
     /// Run several shards per node in every scenario
     #[arg(long)]
     shards: bool,
+    /// Run days of schedules, retention and lifecycle rules instead, with wrong clocks and metadata restores
+    #[arg(long, conflicts_with_all = ["fingerprints", "bugs_mode", "bug", "scenario", "nodes", "focus", "shards", "watch"])]
+    schedules: bool,
     /// Print every step
     #[arg(long)]
     steps: bool,
@@ -100,6 +104,7 @@ impl Cli {
     pub fn run(&self) -> ExitCode {
         sim::run::catch_assertions();
         let passed = match (self.bugs_mode, self.seed) {
+            _ if self.schedules => self.run_schedules(),
             (None, Some(seed)) => self.run_one(seed),
             (None, None) if self.fingerprints => self.fingerprints(),
             (None, None) => self.run_batch(),

@@ -8,7 +8,7 @@ use crate::{Daemon, Job, Outcome, Result, hooks, volumes};
 use api::v1::{self, EventKind, Marks};
 use backup::{BackupWork, CatalogEntry, Incident, Policy, VolumeStatus, volume_record_name};
 use client::records;
-use proto::error::Failure;
+use proto::error::{ErrorCode, Failure};
 use proto::text::format_size;
 use serde_json::json;
 use std::time::Instant;
@@ -23,6 +23,10 @@ pub async fn run(job: &Job, work: &BackupWork) -> Result<Outcome> {
         // A volume may have been deleted or put on hold while the task was queued.
         let volumes = volumes::list(daemon).await?;
         names.retain(|name| volumes.iter().any(|volume| volume.name == *name && volume.hold.is_none()));
+    }
+    // Waiting for an absent repository would block a restore under the same name from another one.
+    if names.is_empty() {
+        return Ok(outcome(work, &[]));
     }
     let snapshots = take_snapshots(job, work, &names).await?;
     let repo = repositories::open(daemon, &work.repository).await?;
@@ -45,7 +49,9 @@ pub async fn run(job: &Job, work: &BackupWork) -> Result<Outcome> {
         expire_snapshots(daemon, &work.repository, volume).await?;
         let policy =
             work.policy.as_deref().and_then(|name| Some((name, daemon.records().value::<Policy>(name)?)));
-        if let Some((name, policy)) = policy.filter(|(_, policy)| policy.repository == work.repository) {
+        if let Some((name, policy)) = policy.filter(|(_, policy)| policy.repository == work.repository)
+            && daemon.may_expire().await?
+        {
             apply_retention(daemon, &repo, volume, Some(name), &policy.keep).await?;
         }
         repo.refresh_catalog(daemon, Some(volume)).await?;
@@ -82,7 +88,15 @@ async fn take_snapshots(job: &Job, work: &BackupWork, names: &[String]) -> Resul
                 let create = volumes::create_snapshots(daemon, names, &name, marks);
                 return match &work.hooks {
                     Some(hooks) => hooks::while_frozen(&daemon.options, hooks, (&tag, names), create).await,
-                    None => create.await,
+                    // With hooks, the attempts stay limited, because each one freezes the application.
+                    None => create.await.map_err(|error| {
+                        let unavailable = [
+                            ErrorCode::SNAPSHOT_ABORTED,
+                            ErrorCode::GROUP_NOT_READY,
+                            ErrorCode::VOLUME_NOT_READY,
+                        ];
+                        if unavailable.contains(&error.failure().code) { error.outage() } else { error }
+                    }),
                 };
             }
             Err(error) => return Err(error),
@@ -102,6 +116,7 @@ async fn back_up(job: &Job, repo: &Repo, work: &BackupWork, snapshot: &v1::Snaps
         full: work.full,
         bwlimit: work.bwlimit,
         is_current: work.snapshot.is_none(),
+        is_only_copy: false,
     };
     let manifest = transfer::back_up(job, repo, snapshot, &options).await?;
     let entry = repository::cluster::entry(&manifest, false);
@@ -111,7 +126,7 @@ async fn back_up(job: &Job, repo: &Repo, work: &BackupWork, snapshot: &v1::Snaps
     let (finished_ms, duration_ms) = (daemon.now_ms(), millis(start.elapsed()));
     let succeed = |status: &mut VolumeStatus| {
         // The backup of an old snapshot does not change the recovery point.
-        if work.snapshot.is_none() || status.last.as_ref().is_none_or(|last| last.taken_ms <= entry.taken_ms)
+        if work.snapshot.is_none() || status.last.as_ref().is_none_or(|last| last.sequence <= entry.sequence)
         {
             let (repository, volume, last) = (repo.name.clone(), volume.to_owned(), Some(entry.clone()));
             *status = VolumeStatus { repository, volume, last, finished_ms, duration_ms, failure: None };
@@ -123,7 +138,8 @@ async fn back_up(job: &Job, repo: &Repo, work: &BackupWork, snapshot: &v1::Snaps
 
 async fn expire_snapshots(daemon: &Daemon, repository: &str, volume: &str) -> Result<()> {
     let (snapshots, records) = (volumes::snapshots(daemon, volume).await?, daemon.records());
-    let keep_local = |policy: &str| Some(records.value::<Policy>(policy)?.keep_local);
+    let keep_local =
+        |policy: &str| Some(records.value::<Policy>(policy).filter(|_| !records.is_paused())?.keep_local);
     for snapshot in backup::retention::expired_snapshots(&snapshots, repository, keep_local) {
         volumes::try_delete_snapshot(daemon, snapshot).await?;
     }

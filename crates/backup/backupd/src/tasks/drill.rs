@@ -40,7 +40,7 @@ pub async fn run(job: &Job, work: &DrillWork) -> Result<Outcome> {
         result => result?,
     };
     let restore_ms = millis(start.elapsed());
-    transfer::read_back(job, &repo, &manifest, &volume, &applied).await?;
+
     if let Some(command) = &work.command {
         run_command(job, &volume, &manifest, command, work.timeout_ms).await?;
     }

@@ -39,12 +39,25 @@ pub async fn run(job: &Job, repository: &str, only_new_keys: bool) -> Result<Out
         resume: Some(job.tag()),
         ..BackupRequest::default()
     };
-    let manifest = repo.backup_blob(&request, download(daemon, &repo.cluster).await?.into()).await?;
+    // The key comes first, so that the backup contains it and a restored cluster goes on using it.
+    let key = repositories::metadata_key(daemon).await?;
+    let mut file = download(daemon, &repo.cluster).await?;
+    if let Some(key) = &key {
+        file = repository::metadata::seal(key, &file);
+    }
+    let manifest = repo.backup_blob(&request, file.into()).await?;
     let succeed = |status: &mut RepositoryStatus| {
         (status.metadata_ms, status.metadata_keys, status.metadata_failure) = (now, keys.clone(), None);
     };
     repo.update_status(daemon, succeed).await?;
-    apply_retention(daemon, &repo, &name, None, &RETENTION).await?;
+    // This task runs daily, so a node that was given a copy of the directory is found within a day.
+    if let Some(witness) = repo.advance_witness(&repo.cluster, repo.config.witness).await {
+        repositories::update_config(daemon, repository, &repo.config, |config| config.witness = witness)
+            .await?;
+    }
+    if daemon.may_expire().await? {
+        apply_retention(daemon, &repo, &name, None, &RETENTION).await?;
+    }
     repo.refresh_catalog(daemon, Some(&name)).await?;
     let message = format!("Backed up the cluster's metadata to {repository} as {}", manifest.id);
     Ok(Outcome::new(message, json!({"backups": [repository::cluster::entry(&manifest, false)]})))
@@ -56,7 +69,7 @@ async fn download(daemon: &Daemon, cluster: &str) -> Result<Vec<u8>> {
         Error::new(ErrorCode::TIMEOUT, "cannot read the metadata")
             .with_exit(exit::FAILURE)
             .cause(cause)
-            .temporary()
+            .outage()
     };
     let mut parts = daemon.control.call(v1::BackupRequest { allow_stale: false }, Rpc::backup).await?;
     let (mut file, mut header_bytes) = (Vec::new(), 0);

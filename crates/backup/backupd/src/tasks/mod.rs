@@ -1,20 +1,46 @@
 //! The code of each kind of task.
 
+mod address;
 mod backup;
 mod drill;
 mod metadata;
 mod restore;
 mod upkeep;
 
-use crate::{Job, Outcome, Result, tiers};
-use ::backup::Work;
+use crate::{Error, Job, Outcome, Result, tiers, volumes};
+use ::backup::{BackupWork, Work};
 use api::v1::{EventKind, JobKind};
 use client::records::Commit;
-use proto::error::Failure;
+use proto::error::{ErrorCode, Failure};
+
+/// Returns the work for the volumes that its names denoted at its submission. A backup follows a volume that was
+/// renamed, and a policy skips one that was deleted. Other work fails in both cases.
+async fn for_same_volumes(job: &Job, work: &Work) -> Result<Work> {
+    let ids = job.task().volume_ids.clone();
+    // A standby knows the ID of its volume.
+    if ids.is_empty() || matches!(work.kind(), JobKind::Sync | JobKind::Promote | JobKind::Remove) {
+        return Ok(work.clone());
+    }
+    let volumes = volumes::list(&job.daemon).await?;
+    let current =
+        |name: &String| Some(volumes.iter().find(|volume| ids.get(name) == Some(&volume.id))?.name.clone());
+    let names = Vec::from_iter(work.volumes().iter().filter_map(current));
+    match work {
+        Work::Backup(backup) if backup.policy.is_some() || names.len() == backup.volumes.len() => {
+            Ok(Work::Backup(BackupWork { volumes: names, ..backup.clone() }))
+        }
+        _ if names == work.volumes() => Ok(work.clone()),
+        _ => Err(Error::new(
+            ErrorCode::NOT_FOUND,
+            format!("{} was renamed or deleted after the job was queued", work.volumes().join(" or ")),
+        )
+        .fix("run the command again")),
+    }
+}
 
 /// Runs one attempt of a task.
 pub async fn run(job: &Job, work: &Work) -> Result<Outcome> {
-    match work {
+    match &for_same_volumes(job, work).await? {
         Work::Connect { repository, create } => Box::pin(upkeep::connect(job, repository, *create)).await,
         Work::Scan { repository } => Box::pin(upkeep::scan(job, repository)).await,
         Work::Backup(work) => Box::pin(backup::run(job, work)).await,

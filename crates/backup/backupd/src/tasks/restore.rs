@@ -4,7 +4,7 @@ use crate::repositories::{self, Repo};
 use crate::transfer;
 use crate::volumes::{self, NewVolume};
 use crate::{Daemon, Error, Job, Outcome, Result};
-use api::v1::EventKind;
+use api::v1::{self, EventKind};
 use backup::RestoreWork;
 use backup::tiers::Start;
 use client::records::Commit;
@@ -17,16 +17,17 @@ use serde_json::json;
 pub const BACKUP: &str = "backup";
 /// The checkpoint with the name of the backup's volume.
 pub const SOURCE: &str = "source";
-/// The checkpoint that is set once the backup has been pinned.
-const PINNED: &str = "pinned";
 /// The checkpoint that is set once the volume must no longer be deleted.
 const COMPLETE: &str = "complete";
-/// The checkpoint that is set once the task has found that it had already ended.
-const REVIVED: &str = "revived";
 
+/// The checkpoint that is set once the volume has the snapshot [`MARKER`].
+const MARKED: &str = "marked";
+/// An empty snapshot that exists while the volume is incomplete. The drives record its deletion, so it tells even after
+/// a loss of the metadata whether the restore has ended.
+const MARKER: &str = "restore-incomplete";
 const PIN_PREFIX: &str = "task ";
-/// The age in seconds at which the pin of a restore or a drill is taken to be abandoned. Each attempt renews it.
-const PIN_AGE_MAX: u64 = 30 * 86_400;
+/// The age at which the pin of a restore or a drill is taken to be abandoned. Each attempt renews it.
+const PIN_AGE_MAX_MS: u64 = 30 * schedule::calendar::DAY;
 
 fn pin_name(job: &Job) -> String {
     format!("{PIN_PREFIX}{}", job.tag())
@@ -37,7 +38,7 @@ pub async fn remove_abandoned_pins(daemon: &Daemon, repo: &Repo) -> Result<()> {
     let records = daemon.records();
     for pin in repo.pins().await? {
         if pin.name.starts_with(PIN_PREFIX)
-            && pin.time.saturating_add(PIN_AGE_MAX) < daemon.now_ms() / 1000
+            && daemon.has_expired(&pin, PIN_AGE_MAX_MS)
             && records.pending_tasks().all(|task| !pin.name.ends_with(&format!("-{}", task.id)))
         {
             repo.unpin(&pin.backup, &pin.name).await?;
@@ -49,7 +50,8 @@ pub async fn remove_abandoned_pins(daemon: &Daemon, repo: &Repo) -> Result<()> {
 /// Finds the backup of a volume, and pins it until [`unpin`], so that no retention deletes it meanwhile.
 pub async fn find_and_pin(job: &Job, repo: &Repo, name: &str) -> Result<Manifest> {
     let manifest =
-        repository::cluster::find(repo, &job.recall::<String>(BACKUP).unwrap_or_else(|| name.into())).await?;
+        crate::history::find(&job.daemon, repo, &job.recall::<String>(BACKUP).unwrap_or_else(|| name.into()))
+            .await?;
     if manifest.kind != Kind::Volume {
         return Err(Error::new(
             ErrorCode::BACKUP_NOT_FOUND,
@@ -68,29 +70,53 @@ pub async fn find_and_pin(job: &Job, repo: &Repo, name: &str) -> Result<Manifest
         Err(error @ (repository::Error::Denied { .. } | repository::Error::Storage { .. })) => {
             tracing::warn!(%error, "restoring without a pin");
         }
-        result => result.map(|()| job.note(PINNED, true))?,
+        result => result?,
     }
     Ok(manifest)
 }
 
-/// Fails if the task has already ended once. A restore of the cluster's metadata brings back the tasks that were
-/// running, and a guest may have written to the volume since. The pin tells, because it is not part of the metadata.
-async fn check_not_revived(job: &Job, repo: &Repo, volume: &str) -> Result<()> {
-    if job.recall(REVIVED) != Some(true)
-        && (job.recall(PINNED) != Some(true)
-            || job.recall(COMPLETE) == Some(true)
-            || repo.pins().await?.iter().any(|pin| pin.name == pin_name(job)))
-    {
-        return Ok(());
+/// Returns the volume's [`MARKER`], if it exists.
+async fn marker(job: &Job, volume: &str) -> Result<Option<v1::Snapshot>> {
+    match volumes::sealed_snapshot(&job.daemon, volume, MARKER).await {
+        Err(error) if error.is_not_found() => Ok(None),
+        found => found.map(Some),
     }
-    job.note(REVIVED, true);
-    job.remember(COMPLETE, true).await?;
-    Err(Error::new(
-        ErrorCode::UNUSABLE_RESTORE_TARGET,
-        format!("the restore of {volume} had ended before the metadata was restored"),
-    )
-    .cause("the volume was left as it is, because a guest may have used it since")
-    .fix("if that restore had not succeeded, delete the volume"))
+}
+
+async fn mark_incomplete(job: &Job, volume: &str) -> Result<()> {
+    if marker(job, volume).await?.is_none() {
+        // With the mark of a policy, deleting the volume needs no `--with-snapshots`.
+        let marks =
+            v1::Marks { policy: Some(String::new()), ..v1::Marks::for_purpose(v1::Purpose::Incomplete) };
+        match volumes::create_snapshots(&job.daemon, &[volume.into()], MARKER, marks).await {
+            // Below feature level 4, the snapshot counts against the volume's quota.
+            Err(error) if !error.is_temporary() => return Ok(()),
+            created => drop(created?),
+        }
+    }
+    job.remember(MARKED, true).await
+}
+
+async fn remove_marker(job: &Job, volume: &str) -> Result<()> {
+    match marker(job, volume).await? {
+        Some(marker) => volumes::try_delete_snapshot(&job.daemon, &marker).await.map(drop),
+        None => Ok(()),
+    }
+}
+
+/// Returns whether a restore that outdated metadata has brought back had completed its volume.
+async fn had_completed(job: &Job, name: &str) -> Result<bool> {
+    let volume = volumes::created_volume(job, name).await?.filter(|volume| volume.hold.is_some());
+    let Some(volume) = volume else { return Ok(false) };
+    let reason = "left over from a restore that may be incomplete; see: blockctl cluster review";
+    // This is refused until the drives have reported the volume, and with it the snapshots that it really has.
+    match volumes::hold(job, Commit::new(), (volume.id, name), v1::HoldKind::Restoring, reason).await {
+        Err(error) if error.failure().code == ErrorCode::VOLUME_FROZEN && job.task().cancel => {
+            return Ok(false);
+        }
+        held => drop(held?),
+    }
+    Ok(job.recall(MARKED) == Some(true) && marker(job, name).await?.is_none())
 }
 
 /// Removes the task's pin. A failure is only logged, because a pin that remains costs nothing but space.
@@ -104,8 +130,10 @@ pub async fn unpin(job: &Job, repository: &str) {
 }
 
 pub async fn run(job: &Job, work: &RestoreWork) -> Result<Outcome> {
+    if job.task().revived {
+        return Err(backup::Task::revival().into());
+    }
     let repo = repositories::open(&job.daemon, &work.repository).await?;
-    check_not_revived(job, &repo, &work.volume).await?;
     let manifest = find_and_pin(job, &repo, &work.backup).await?;
     let (name, size) = (&work.volume, work.size.unwrap_or(manifest.size));
     if size < manifest.size {
@@ -123,12 +151,15 @@ pub async fn run(job: &Job, work: &RestoreWork) -> Result<Outcome> {
         size,
         spec: &spec,
         overrides: &work.properties,
-        kind: api::v1::HoldKind::Restoring,
+        kind: v1::HoldKind::Restoring,
         reason: &reason,
     };
     let volume = volumes::create_held(job, &new).await?;
+    mark_incomplete(job, name).await?;
     let applied = transfer::apply(job, &repo, &manifest, &volume, &Start::Zeroes, work.bwlimit).await?;
+    job.check_cancelled().await?;
     job.remember(COMPLETE, true).await?;
+    remove_marker(job, name).await?;
     unpin(job, &work.repository).await;
     let omitted = volumes::omitted_properties(job);
     let mut message = format!(
@@ -144,15 +175,22 @@ pub async fn run(job: &Job, work: &RestoreWork) -> Result<Outcome> {
         "backup": manifest.id, "volume": name, "size_bytes": size, "written_bytes": applied.written_bytes,
         "downloaded_bytes": applied.downloaded_bytes, "omitted_properties": omitted,
     });
-    let commit = Commit::new().release(volume.id).event(EventKind::BackupRestored, &message);
+    let mut commit = Commit::new().release(volume.id).event(EventKind::BackupRestored, &message);
+    if let Some(old) = work.replaces {
+        commit = crate::history::hand_over(job, &repo, commit, &manifest, [old, volume.id]).await?;
+    }
     Ok(Outcome::new(message, result).with(commit))
 }
 
 pub async fn clean_up(job: &Job, work: &RestoreWork) -> Result<()> {
-    if job.recall(COMPLETE) != Some(true) {
-        volumes::erase_created(job, &work.volume).await?;
-    } else if let Some(volume) = volumes::created_volume(job, &work.volume).await? {
+    let is_revived = job.task().revived;
+    let is_complete =
+        job.recall(COMPLETE) == Some(true) || (is_revived && had_completed(job, &work.volume).await?);
+    if is_complete && let Some(volume) = volumes::created_volume(job, &work.volume).await? {
         job.commit(Commit::new().release(volume.id)).await?;
+        remove_marker(job, &work.volume).await?;
+    } else if !is_revived {
+        volumes::erase_created(job, &work.volume).await?;
     }
     unpin(job, &work.repository).await;
     Ok(())

@@ -1,15 +1,16 @@
 //! The tasks that concern a repository as a whole: connecting, listing, verifying, deleting and pruning.
 
+use crate::history::History;
 use crate::repositories::{self, Repo};
-use crate::transfer::with_progress;
+use crate::transfer::{ARCHIVED, with_progress};
 use crate::{Daemon, Error, Job, Outcome, Result, volumes};
 use api::v1::EventKind;
 use backup::{PruneWork, RepositoryConfig, RepositorySecret, RepositoryStatus, Retention, VerifyWork};
 use client::records::{self, Commit};
 use proto::ErrorCode;
 use proto::text::{count, format_size};
-use repository::cluster::VOLUME_ID;
-use repository::{Manifest, PruneOptions, Repository};
+use repository::cluster::lineage;
+use repository::{Format, Geometry, PruneOptions, Repository};
 use serde_json::json;
 use std::collections::BTreeSet;
 
@@ -19,8 +20,12 @@ const LISTED_MAX: usize = 1000;
 pub async fn connect(job: &Job, name: &str, create: bool) -> Result<Outcome> {
     let daemon = &*job.daemon;
     let (config, location, key) = repositories::access(daemon, name).await?;
+    if config.connected {
+        return super::address::change(job, name, config).await;
+    }
+    let format = if config.create_packed { Format::Packed } else { Format::Loose };
     let created = create
-        && match Repository::init(&location, &key).await {
+        && match Repository::init_with(&location, &key, Geometry::default(), format).await {
             // An earlier attempt may have created it.
             Err(error @ repository::Error::AlreadyExists { .. }) => {
                 match Repository::open(&location, &key).await {
@@ -32,18 +37,27 @@ pub async fn connect(job: &Job, name: &str, create: bool) -> Result<Outcome> {
             }
             result => result.map(|_| true)?,
         };
-    let found = repositories::open(daemon, name).await?.refresh_catalog(daemon, None).await?.len();
-    let message = match created {
+    let repo = repositories::open(daemon, name).await?;
+    let config = super::address::register(job, &repo).await?;
+    let found = repo.refresh_catalog(daemon, None).await?.len();
+    let mut message = match created {
         true => format!("Created repository {name} at {}", config.url),
         false => format!("Added repository {name} at {}, which holds {}", config.url, count(found, "backup")),
     };
+    if let Some(warning) = crate::checks::wait_for_nodes(daemon, name).await? {
+        message += &format!("\nWarning: {}\nFix: {}", warning.text, warning.action);
+    }
     let commit = Commit::new().put(name, &RepositoryConfig { connected: true, ..config });
     let result = json!({"created": created, "backups": found});
     Ok(Outcome::new(&message, result).with(commit.event(EventKind::RepositoryAdded, &message)))
 }
 
-/// Undoes a `repository add` that has failed.
+/// Undoes a `repository add` or a `repository set` that has failed.
 pub async fn forget_unconnected(job: &Job, name: &str) -> Result<Commit> {
+    let secret = records::get::<RepositorySecret>(&job.daemon.control, name).await?;
+    if let Some(secret) = secret.filter(|secret| secret.value.proposed.is_some()) {
+        return Ok(Commit::new().put(name, &RepositorySecret { proposed: None, ..secret.value }));
+    }
     let config = records::get::<RepositoryConfig>(&job.daemon.control, name).await?;
     Ok(config.filter(|config| !config.value.connected).map_or_else(Commit::new, |config| {
         Commit::new().remove(&config).delete::<RepositorySecret>(name).delete::<RepositoryStatus>(name)
@@ -83,8 +97,8 @@ pub async fn verify(job: &Job, work: &VerifyWork) -> Result<Outcome> {
 }
 
 /// Deletes those backups of a volume that `keep` does not retain, and returns their IDs. With a `policy`, only its
-/// backups count. Pinned backups, the newest one of each volume that has had the name, and all backups of a held
-/// volume are left.
+/// backups count. Pinned backups, archived snapshots and all backups of a held volume are left. If no volume has the
+/// name, `keep` applies separately to each one that has had it.
 pub async fn apply_retention(
     daemon: &Daemon,
     repo: &Repo,
@@ -92,21 +106,32 @@ pub async fn apply_retention(
     policy: Option<&str>,
     keep: &Retention,
 ) -> Result<Vec<String>> {
-    if keep.keeps_all() || volumes::find(daemon, volume).await?.is_some_and(|volume| volume.hold.is_some()) {
-        return Ok(Vec::new());
-    }
-    let mut backups = repo.list(Some(volume)).await?.backups;
-    backups.retain(|backup| policy.is_none() || backup.policy.as_deref() == policy);
-
-    let origin = |backup: &Manifest| (backup.cluster.clone(), backup.properties.get(VOLUME_ID).cloned());
-    let dated =
-        Vec::from_iter(backups.iter().map(|backup| (backup.time.saturating_mul(1000), origin(backup))));
+    let mut backups = match volumes::find(daemon, volume).await? {
+        _ if keep.keeps_all() => Vec::new(),
+        Some(found) if found.hold.is_none() => History::load(daemon, repo, found.id, volume).await?.backups,
+        None if policy.is_none() => repo.list(Some(volume)).await?.backups,
+        _ => Vec::new(),
+    };
+    backups.retain(|backup| {
+        (policy.is_none() || backup.policy.as_deref() == policy) && !backup.properties.contains_key(ARCHIVED)
+    });
+    backups.sort_by_cached_key(lineage);
     let mut deleted = Vec::new();
-    for backup in backup::retention::expired_backups(&dated, keep).into_iter().map(|index| &backups[index]) {
-        match repo.delete(&backup.id).await {
-            Err(repository::Error::Pinned { .. } | repository::Error::NoSuchBackup { .. }) => {}
-            result => result.map(|()| deleted.push(backup.id.clone()))?,
+    let mut former_names = BTreeSet::new();
+    for backups in backups.chunk_by(|a, b| lineage(a) == lineage(b)) {
+        let dates = Vec::from_iter(backups.iter().map(|backup| backup.time.saturating_mul(1000)));
+        for backup in
+            backup::retention::expired_backups(&dates, keep).into_iter().map(|index| &backups[index])
+        {
+            match repo.delete(&backup.id).await {
+                Err(repository::Error::Pinned { .. } | repository::Error::NoSuchBackup { .. }) => {}
+                result => result.map(|()| deleted.push(backup.id.clone()))?,
+            }
+            former_names.extend(Some(&*backup.volume).filter(|name| *name != volume));
         }
+    }
+    for name in former_names {
+        repo.refresh_catalog(daemon, Some(name)).await?;
     }
     repo.note_damage(daemon, &[], &deleted).await?;
     Ok(deleted)
@@ -115,6 +140,9 @@ pub async fn apply_retention(
 pub async fn prune(job: &Job, work: &PruneWork) -> Result<Outcome> {
     let daemon = &*job.daemon;
     let repo = repositories::open(daemon, &work.repository).await?;
+    if work.upgrade_format {
+        repo.upgrade(&repositories::access(daemon, &repo.name).await?.2).await?;
+    }
     super::restore::remove_abandoned_pins(daemon, &repo).await?;
     let mut deleted = Vec::new();
     if let Some(volume) = &work.volume {
@@ -130,7 +158,13 @@ pub async fn prune(job: &Job, work: &PruneWork) -> Result<Outcome> {
     }
     repo.refresh_catalog(daemon, None).await?;
     job.step("removing unused data");
-    let report = repo.prune(&PruneOptions::default(), &repo.control(None)).await?;
+    let report = repo.prune(&PruneOptions::default(), &repo.control(None)).await;
+    // The renewal comes second so that it does not lock the packs that the prune replaces. It runs even after a failure.
+    if repo.config.lock_ms.is_some() {
+        job.step("renewing the locks");
+        repo.renew_locks(None).await?;
+    }
+    let report = report?;
     let now = daemon.now_ms();
     repo.update_status(daemon, |status| status.pruned_ms = now).await?;
     let mut message = format!(
@@ -144,6 +178,15 @@ pub async fn prune(job: &Job, work: &PruneWork) -> Result<Outcome> {
             "; {} must wait until the running backups have ended, or for an hour after one was interrupted",
             format_size(report.deferred_bytes)
         );
+    }
+    if report.stranded_bytes > 0 {
+        message += &format!(
+            "; {} remain in packs that could not be rewritten. Make room for 34 MiB, or verify the backups",
+            format_size(report.stranded_bytes)
+        );
+    }
+    if work.upgrade_format {
+        message += "\nThe repository now has format 2, so new backups are packed";
     }
     deleted.truncate(LISTED_MAX);
     let result = json!({"deleted": deleted, "freed_bytes": report.freed_bytes, "deferred_bytes": report.deferred_bytes});

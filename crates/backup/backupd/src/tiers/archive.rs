@@ -2,6 +2,7 @@
 
 use super::cold_copy::{self, ColdCopy, ColdPins, ColdSnapshot};
 use super::held;
+use crate::connection::Connection;
 use crate::repositories::{self, Repo};
 use crate::transfer::{self, BackupOptions, with_progress};
 use crate::volumes::{self, HeldVolume};
@@ -39,14 +40,18 @@ fn refusal(name: &str, cause: impl AsRef<str>) -> Error {
 /// Refuses a volume that is attached or published, or has clones or a protected snapshot.
 async fn check_unneeded(daemon: &Daemon, name: &str) -> Result<()> {
     // A deletion has exactly these conditions, and metad also knows the clones that no snapshot lists.
-    let request = volumes::deletion(name);
-    let run = request_id().into_iter().fold(0, |id, byte| id << 8 | u128::from(byte));
-    let dry = async |rpc: &mut Rpc, request: v1::DeleteVolumeRequest| {
-        dry_run::outcome(rpc.delete_volume(dry_run::request(request, Some(run))).await)
+    let check = || async move {
+        let request =
+            v1::DeleteVolumeRequest { request_id: volumes::holder_request_id(), ..volumes::deletion(name) };
+        let run = request_id().into_iter().fold(0, |id, byte| id << 8 | u128::from(byte));
+        let dry = async |rpc: &mut Rpc, request: v1::DeleteVolumeRequest| {
+            dry_run::outcome(rpc.delete_volume(dry_run::request(request, Some(run))).await)
+        };
+        daemon.control.call(request, dry).await
     };
     let fix =
         "detach the volume, flatten or delete its clones, and wait until none of its snapshots is protected";
-    match daemon.control.call(request, dry).await {
+    match volumes::after_readers(check).await {
         Err(error @ ControlError::Refused(_)) => Err(refusal(name, Error::from(error).to_string()).fix(fix)),
         result => Ok(result.map(drop)?),
     }
@@ -72,6 +77,7 @@ pub async fn admit(daemon: &Daemon, tier: Tier, bytes: u64) -> Result<String> {
     let inventory = Inventory {
         records: records::read(&daemon.control, backup::WATCHED).await?,
         volumes: volumes::list(daemon).await?,
+        ..Inventory::default()
     };
     let unavailable = |cause| Error::new(ErrorCode::TIER_UNAVAILABLE, cause).fix("blockctl tier list");
     Ok(inventory.admit(tier, bytes).map_err(unavailable)?.location)
@@ -93,7 +99,7 @@ async fn begin(daemon: &Daemon, volume: &v1::VolumeSummary, old: Option<&ColdVol
         ColdPins::fetch(&repo).await?.release(&repo, cold_copy::id_of(old)).await?;
     }
     let (branch, state, since_ms) = (volume.branch, ColdState::Archiving, daemon.now_ms());
-    let record = ColdVolume { volume: name.clone(), branch, repository, state, bytes, since_ms };
+    let record = ColdVolume { volume: name.clone(), branch, repository, state, bytes, since_ms, size: 0 };
     let pins = ColdPins::fetch(&repositories::open(daemon, &record.repository).await?).await?;
     if old.is_some_and(|old| old.state == ColdState::Conflict) || pins.find(&record, branch).is_some() {
         return Err(refusal(name, "it has a cold copy from before a loss of metadata")
@@ -107,7 +113,7 @@ pub async fn volume(job: &Job, name: &str, rule: Option<&str>) -> Result<Outcome
     let (volume, stored) = load(daemon, name).await?;
     let version = stored.as_ref().map_or(0, |stored| stored.version);
     let record = match stored.map(|stored| stored.value) {
-        Some(record) if record.state == ColdState::Cold => {
+        Some(record) if matches!(record.state, ColdState::Cold | ColdState::Recalling) => {
             return Ok(Outcome::new(format!("Volume {name} is already cold"), json!({"volume": name})));
         }
         Some(record) if record.state == ColdState::Archiving || record.state.is_cold() => record,
@@ -126,6 +132,10 @@ pub async fn volume(job: &Job, name: &str, rule: Option<&str>) -> Result<Outcome
         None if record.state == ColdState::Archiving => make_copy(job, &repo, &held, record).await?,
         None => return Err(super::recall::missing_copy(name, &repo)),
     };
+    // The copy may reuse backups whose locks have expired, and its pins have none yet.
+    let mut ids = Vec::from_iter(copy.snapshots.iter().map(|snapshot| snapshot.backup.clone()));
+    ids.push(copy.contents.clone());
+    repo.renew_locks(Some(&ids)).await?;
     let mut commit = with_state(volume.id, &copy.record, ColdState::Freeing);
     // A cold volume is not backed up, so the results of its backups must not raise an alert.
     for repository in records::list::<RepositoryConfig>(&daemon.control).await? {
@@ -153,17 +163,36 @@ fn is_temporary(snapshot: &v1::Snapshot) -> bool {
 async fn back_up_fully(job: &Job, repo: &Repo, snapshot: &v1::Snapshot) -> Result<String> {
     let made: Option<String> = job.recall("full_backup");
     let full = made.is_none() || made.as_ref() != snapshot.marks().backups.get(&repo.name);
-    let options = BackupOptions { full, is_current: is_temporary(snapshot), ..Default::default() };
+    let options = BackupOptions {
+        full,
+        is_current: is_temporary(snapshot),
+        is_only_copy: !is_temporary(snapshot),
+        ..Default::default()
+    };
     let id = transfer::back_up(job, repo, snapshot, &options).await?.id;
     job.remember("full_backup", &id).await.map(|()| id)
 }
 
-/// Reads the backups of snapshots. After a failure, the next attempt backs up the affected snapshots again.
+/// Reads the backups of snapshots, and compares each with its snapshot. After a failure, the next attempt backs up the
+/// affected snapshots again.
 async fn verify(job: &Job, repo: &Repo, backups: &[(v1::Snapshot, String)]) -> Result<()> {
     job.step("verifying the cold copy");
     let (ids, control) = (Vec::from_iter(backups.iter().map(|(_, id)| id.clone())), repo.control(None));
     let report = with_progress(job, &control, repo.verify(Some(&ids), Depth::Data, &control)).await?;
-    let failed = Vec::from_iter(backups.iter().filter(|(_, id)| !report.intact.contains(id)));
+    let mut failed = Vec::new();
+    for backup @ (snapshot, id) in backups {
+        let data = Connection::open(
+            &job.daemon,
+            &<[_; 2]>::from(volumes::names(snapshot)).join("@"),
+            nbd::wire::allocation::NAME,
+        )
+        .await?;
+        if !report.intact.contains(id)
+            || transfer::compare(job, repo, &repo.manifest(id).await?, None, data).await?.is_some()
+        {
+            failed.push(backup);
+        }
+    }
     for (snapshot, _) in &failed {
         volumes::set_backup_of(&job.daemon, snapshot, &repo.name, None).await?;
     }
@@ -240,8 +269,8 @@ pub async fn clean_up(job: &Job, name: &str) -> Result<Commit> {
     for snapshot in volumes::snapshots(daemon, name).await?.iter().filter(|snapshot| is_temporary(snapshot)) {
         volumes::try_delete_snapshot(daemon, snapshot).await?;
     }
-    // If the copy was sealed after all, the volume is put on hold again once the repository can be read.
-    Ok(Commit::new().remove(&record).release(volume.id))
+    // The copy may have been sealed. In this state, it is released even then.
+    Ok(with_state(volume.id, &record.value, ColdState::Recalled).release(volume.id))
 }
 
 pub async fn snapshot(job: &Job, volume: &str, name: &str, rule: &str) -> Result<Outcome> {
@@ -254,6 +283,7 @@ pub async fn snapshot(job: &Job, volume: &str, name: &str, rule: &str) -> Result
     // An existing backup may belong to a policy, which would expire it.
     let id = back_up_fully(job, &repo, &snapshot).await?;
     verify(job, &repo, &[(snapshot.clone(), id.clone())]).await?;
+    repo.renew_locks(Some(std::slice::from_ref(&id))).await?;
     repo.refresh_catalog(daemon, Some(volume)).await?;
     let is_deleted = is_still_due(daemon, rule, &object).await?
         && volumes::snapshot(daemon, volume, name).await?.id == snapshot.id

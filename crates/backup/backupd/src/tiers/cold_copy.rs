@@ -92,6 +92,11 @@ impl ColdPins {
         self.0.keys().copied()
     }
 
+    /// Returns the pins of a copy.
+    pub fn of(&self, id: CopyId) -> impl Iterator<Item = &Pin> {
+        self.0.get(&id).into_iter().flatten()
+    }
+
     /// Returns the description of a copy, if it is sealed.
     pub fn sealed(&self, id: CopyId) -> Option<ColdCopy> {
         let seal = self.0.get(&id)?.iter().find(|pin| pin.name.ends_with(SEAL_SUFFIX))?;
@@ -115,7 +120,7 @@ impl ColdPins {
 
     /// Removes the pins of a copy. The seal goes first, so that no incomplete copy is sealed.
     pub async fn release(&self, repo: &Repo, id: CopyId) -> Result<()> {
-        let mut pins = Vec::from_iter(self.0.get(&id).into_iter().flatten());
+        let mut pins = Vec::from_iter(self.of(id));
         pins.sort_by_key(|pin| !pin.name.ends_with(SEAL_SUFFIX));
         for pin in pins {
             repo.unpin(&pin.backup, &pin.name).await?;

@@ -7,19 +7,20 @@ use crate::repositories::{self, Repo};
 use crate::service::millis;
 use crate::tiers::pending::{TICK, is_busy, log_failure, pending};
 use crate::transfer::GROUP_MEMBERS;
-use crate::{Daemon, Result, volumes};
+use crate::{Daemon, Result, history, volumes};
 use backup::tiers::{Standby, StandbySource, TierWork};
 use backup::{Records, RepositoryConfig, Stored, Work};
 use client::records::Commit;
+use repository::cluster::{LINEAGE, lineage};
 use repository::{Kind, Manifest};
-use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 /// After a failed update, the next one waits for this many intervals.
 const RETRY_INTERVALS: u64 = 5;
 
-/// The backups of some standbys, by volume and from old to new.
+/// The backups of some standbys, by standby and from old to new. They name the standbys instead of the originals.
 pub type Backups = BTreeMap<String, Vec<Manifest>>;
 
 /// Returns the volumes that were backed up together with this backup's.
@@ -53,6 +54,111 @@ pub fn current(standby: &Standby) -> Option<&str> {
     standby.point.as_ref().map(|point| point.backup.as_str())
 }
 
+/// The backups of volumes in a repository.
+pub struct Index<'a> {
+    /// By lineage, and from old to new.
+    lineages: BTreeMap<String, Vec<&'a Manifest>>,
+    /// The newest backup under each name.
+    newest: BTreeMap<&'a str, &'a Manifest>,
+}
+
+impl<'a> Index<'a> {
+    pub fn new(manifests: impl Iterator<Item = &'a Manifest>) -> Index<'a> {
+        let mut all = Vec::from_iter(manifests.filter(|manifest| manifest.kind == Kind::Volume));
+        all.sort_by_key(|manifest| manifest.order());
+        let newest = all.iter().map(|manifest| (&*manifest.volume, *manifest)).collect();
+        all.sort_by_key(|manifest| history::order(manifest));
+        let mut lineages = BTreeMap::<_, Vec<_>>::new();
+        all.into_iter().for_each(|manifest| lineages.entry(lineage(manifest)).or_default().push(manifest));
+        Index { lineages, newest }
+    }
+
+    /// Returns the backups of the volume that a standby follows. Until its first update, the name decides.
+    pub fn followed(&self, name: &str, standby: &Standby) -> &[&'a Manifest] {
+        let id = match &standby.point {
+            None => self.newest.get(name).map(|newest| lineage(newest)),
+            Some(point) if point.lineage.is_empty() => self
+                .lineages
+                .values()
+                .flatten()
+                .find(|manifest| manifest.id == point.backup)
+                .map(|held| lineage(held)),
+            Some(point) => Some(point.lineage.clone()),
+        };
+        id.and_then(|id| self.lineages.get(&id)).map_or(&[], Vec::as_slice)
+    }
+
+    /// Returns the name under which the standby's original was last backed up.
+    pub fn source<'s>(&'s self, standby: &'s Stored<Standby>) -> &'s str {
+        self.followed(&standby.name, &standby.value).last().map_or(&standby.name, |last| &last.volume)
+    }
+
+    /// Returns whether no other volume has been backed up under the standby's own name since its original.
+    pub fn has_name(&self, standby: &Stored<Standby>) -> bool {
+        self.newest
+            .get(&*standby.name)
+            .is_none_or(|newest| self.followed(&standby.name, &standby.value).contains(newest))
+    }
+
+    /// Returns whether the latest name of the standby's original has passed to another volume.
+    fn is_replaced(&self, name: &str, standby: &Standby) -> bool {
+        self.followed(name, standby)
+            .last()
+            .is_some_and(|last| lineage(self.newest[&*last.volume]) != lineage(last))
+    }
+
+    /// Returns the backups of these standbys.
+    pub fn backups(&self, standbys: &BTreeMap<String, Standby>) -> Backups {
+        let followed = || {
+            standbys.iter().flat_map(|(name, standby)| {
+                self.followed(name, standby).iter().map(move |backup| (name, *backup))
+            })
+        };
+        // A member without a backup in the group is known by the latest name of its original.
+        let latest = BTreeMap::from_iter(
+            standbys
+                .iter()
+                .filter(|(name, standby)| !self.is_replaced(name, standby))
+                .filter_map(|(name, standby)| Some((&*self.followed(name, standby).last()?.volume, &**name))),
+        );
+        let known =
+            BTreeMap::from_iter(followed().map(|(name, backup)| ((&backup.group, &*backup.volume), &**name)));
+        let mut backups = Backups::from_iter(standbys.keys().map(|name| (name.clone(), Vec::new())));
+        for (name, backup) in followed() {
+            let is_waiting =
+                |member: &&str| standbys.get(*member).is_some_and(|standby| standby.point.is_none());
+            let local = |member| {
+                known
+                    .get(&(&backup.group, member))
+                    .or(latest.get(member))
+                    .copied()
+                    .or(Some(member).filter(is_waiting))
+            };
+            let mut renamed = Manifest { volume: name.clone(), ..backup.clone() };
+            renamed.properties.insert(LINEAGE.into(), lineage(backup));
+            if let Some(list) = renamed.properties.get_mut(GROUP_MEMBERS) {
+                *list = Vec::from_iter(members(backup).filter_map(local)).join(",");
+            }
+            backups.entry(name.clone()).or_default().push(renamed);
+        }
+        backups
+    }
+
+    /// Returns the latest names of the volumes of other clusters that no standby follows.
+    fn unfollowed(&self, standbys: &BTreeMap<String, Standby>, cluster: &str) -> Vec<String> {
+        let followed = BTreeSet::from_iter(
+            standbys.iter().filter_map(|(name, standby)| Some(&self.followed(name, standby).last()?.id)),
+        );
+        let last = self.lineages.values().filter_map(|backups| backups.last());
+        let free = last.filter(|last| {
+            last.cluster != cluster
+                && !followed.contains(&last.id)
+                && self.newest[&*last.volume].id == last.id
+        });
+        free.map(|last| last.volume.clone()).collect()
+    }
+}
+
 /// What this daemon knows about one repository.
 #[derive(Default)]
 struct Watcher {
@@ -74,7 +180,7 @@ pub async fn schedule(daemon: &Daemon) {
                 || standbys.iter().any(|standby| standby.value.repository == source.name)
         });
         watchers.retain(|name, _| sources.iter().any(|source| source.name == *name));
-        for source in sources {
+        for source in sources.into_iter().filter(|_| !records.is_paused()) {
             let watcher = watchers.entry(source.name.clone()).or_default();
             if watcher.checked.is_none_or(|checked| millis(checked.elapsed()) >= source.value.interval_ms) {
                 watcher.checked = Some(Instant::now());
@@ -121,18 +227,11 @@ impl Watcher {
         cluster: &str,
     ) -> Result<()> {
         let (records, now) = (daemon.records(), daemon.now_ms());
-        let mut backups = Backups::new();
-        for manifest in self.manifests.values().filter(|manifest| manifest.kind == Kind::Volume) {
-            backups.entry(manifest.volume.clone()).or_default().push(manifest.clone());
-        }
-        backups.values_mut().for_each(|backups| backups.sort_by_key(Manifest::order));
+        let index = Index::new(self.manifests.values());
         let mut standbys: BTreeMap<_, _> =
             records.all::<Standby>().into_iter().map(|found| (found.name, found.value)).collect();
-        let is_foreign = |backups: &[Manifest]| backups.last().is_some_and(|last| last.cluster != cluster);
-        let mut new = Vec::from_iter(backups.keys().cloned());
-        new.retain(|name| {
-            !standbys.contains_key(name) && source.value.selects(name) && is_foreign(&backups[name])
-        });
+        let mut new = index.unfollowed(&standbys, cluster);
+        new.retain(|name| !standbys.contains_key(name) && source.value.selects(name));
         if !new.is_empty() {
             // A pattern never takes a volume that this cluster has.
             let local = volumes::list(daemon).await?;
@@ -142,16 +241,23 @@ impl Watcher {
         let fresh = Standby { repository, added_ms: now, max_lag_ms, ..Standby::default() };
         standbys.extend(new.into_iter().map(|name| (name, fresh.clone())));
         standbys.retain(|_, standby| standby.repository == source.name);
-        backups.retain(|name, _| standbys.contains_key(name));
+        let backups = index.backups(&standbys);
+        for (name, standby) in
+            standbys.iter().filter(|(name, standby)| standby.replaced != index.is_replaced(name, standby))
+        {
+            let changed = Standby { replaced: !standby.replaced, ..standby.clone() };
+            Commit::new()
+                .replace(name, records.version::<Standby>(name), &changed)
+                .try_send(&daemon.control)
+                .await?;
+        }
 
         let (pending, retry_ms) =
             (pending(&records), RETRY_INTERVALS.saturating_mul(source.value.interval_ms));
         let must_wait = |target: &&Manifest| {
             let standby = &standbys[&target.volume];
-            let has_just_failed = standby
-                .failure
-                .as_ref()
-                .is_some_and(|failure| now.saturating_sub(failure.time_ms) < retry_ms);
+            let has_just_failed =
+                standby.failure.as_ref().is_some_and(|failure| now.abs_diff(failure.time_ms) < retry_ms);
             standby.promoting || has_just_failed || is_busy(&pending, &target.volume)
         };
         let is_behind = |target: &&Manifest| {

@@ -7,7 +7,7 @@ use crate::volumes::{self, HeldVolume, wait_until_detached};
 use crate::{Daemon, Error, Job, Result};
 use api::v1::{self, Marks, Purpose};
 use backup::tiers::Start;
-use client::control::{Rpc, request_id};
+use client::control::Rpc;
 use client::records::Commit;
 use nbd::wire::{allocation, changed};
 use proto::{ErrorCode, exit};
@@ -141,10 +141,24 @@ pub async fn resize(job: &Job, volume: &HeldVolume, size: u64) -> Result<()> {
             shrink,
             discard: shrink,
             relative: false,
-            request_id: request_id(),
+            request_id: volumes::holder_request_id(),
         };
-        let resized = daemon.control.call(request, Rpc::resize_volume).await.map_err(retry_if_busy)?;
-        wait_for_job(daemon, resized.job).await?;
+        let mut resized = daemon.control.call(request.clone(), Rpc::resize_volume).await;
+        // A clone, or a volume that was rolled back, can shrink only once it no longer depends on its parent.
+        if resized.as_ref().is_err_and(|error| error.is(ErrorCode::CANNOT_SHRINK_CLONE)) {
+            let flatten = v1::FlattenVolumeRequest {
+                name: volume.name.clone(),
+                request_id: volumes::holder_request_id(),
+            };
+            wait_for_job(
+                daemon,
+                Some(daemon.control.call(flatten, Rpc::flatten_volume).await.map_err(retry_if_busy)?),
+            )
+            .await?;
+            let request = v1::ResizeVolumeRequest { request_id: volumes::holder_request_id(), ..request };
+            resized = daemon.control.call(request, Rpc::resize_volume).await;
+        }
+        wait_for_job(daemon, resized.map_err(retry_if_busy)?.job).await?;
     }
     volumes::wait_until_ready(daemon, &volume.name).await
 }
@@ -205,7 +219,11 @@ pub fn preserved(job: &Job) -> Vec<String> {
 pub async fn roll_back(job: &Job, volume: &HeldVolume, snapshot: &v1::Snapshot) -> Result<()> {
     job.commit(Commit::new()).await?;
     let name = snapshot.name.clone();
-    let request = v1::RollbackVolumeRequest { name, no_safety_snapshot: true, request_id: request_id() };
+    let request = v1::RollbackVolumeRequest {
+        name,
+        no_safety_snapshot: true,
+        request_id: volumes::holder_request_id(),
+    };
     job.daemon.control.call(request, Rpc::rollback_volume).await.map_err(retry_if_busy)?;
     volumes::wait_until_ready(&job.daemon, &volume.name).await
 }

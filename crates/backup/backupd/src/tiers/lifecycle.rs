@@ -5,7 +5,7 @@ use crate::{Daemon, Job, Outcome, Result, volumes};
 use api::v1::{self, EventKind};
 use backup::Work;
 use backup::tiers::plan::Step;
-use backup::tiers::{Action, AgeReset, Tier, TierConfig, TierWork};
+use backup::tiers::{Action, Tier, TierConfig, TierWork};
 use client::control::{Rpc, request_id};
 use client::records::{self, Commit};
 use proto::JobId;
@@ -75,7 +75,7 @@ async fn archive(daemon: &Daemon, step: &Step) -> Result<Option<JobId>> {
 /// Takes a step that needs only a request to metad, and returns its description.
 async fn take(job: &Job, step: &Step) -> Result<String> {
     let (control, name, rule) = (&job.daemon.control, step.volume.clone(), &step.rule);
-    let mut commit = Commit::new();
+
     let (kind, text) = match (step.action, step.snapshot.clone()) {
         (Action::Move(tier), _) => {
             let pool =
@@ -85,19 +85,19 @@ async fn take(job: &Job, step: &Step) -> Result<String> {
             volumes::start_move(&job.daemon, name, pool).await?;
             (EventKind::LifecycleMoved, text)
         }
-        (Action::Delete, Some(snapshot)) => {
-            let name = Some(v1::SnapshotName { volume: name, snapshot });
-            control
-                .call(v1::DeleteSnapshotRequest { name, request_id: request_id() }, Rpc::delete_snapshot)
-                .await?;
-            (EventKind::LifecycleDeleted, format!("Deleted snapshot {} by rule {rule}", step.object()))
-        }
-        (Action::Delete, None) => {
-            control.call(volumes::deletion(&name), Rpc::delete_volume).await?;
-            // Otherwise the rule would delete the volume again as soon as it is restored.
-            commit = commit.put(&step.volume_id.to_string(), &AgeReset(job.daemon.now_ms()));
-            (EventKind::LifecycleDeleted, format!("Moved volume {name} to the trash by rule {rule}"))
+        (Action::Delete, snapshot) => {
+            let request = v1::DeleteByRuleRequest {
+                rule: rule.clone(),
+                object: step.object(),
+                request_id: request_id(),
+            };
+            control.call(request, Rpc::delete_by_rule).await?;
+            let text = match snapshot {
+                Some(_) => format!("Deleted snapshot {} by rule {rule}", step.object()),
+                None => format!("Moved volume {name} to the trash by rule {rule}"),
+            };
+            (EventKind::LifecycleDeleted, text)
         }
     };
-    job.commit(commit.event(kind, &text)).await.map(|()| text)
+    job.commit(Commit::new().event(kind, &text)).await.map(|()| text)
 }

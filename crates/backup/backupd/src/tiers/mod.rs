@@ -44,7 +44,9 @@ pub(crate) async fn run(job: &Job, work: &TierWork) -> Result<Outcome> {
         TierWork::ArchiveSnapshot { volume, snapshot, rule } => {
             Box::pin(archive::snapshot(job, volume, snapshot, rule)).await
         }
-        TierWork::Recall { volume, tier, abandon: false } => Box::pin(recall::run(job, volume, *tier)).await,
+        TierWork::Recall { volume, tier, abandon: false, skip_damaged } => {
+            Box::pin(recall::run(job, volume, *tier, *skip_damaged)).await
+        }
         TierWork::Recall { volume, abandon: true, .. } => Box::pin(recall::abandon(job, volume)).await,
         TierWork::Lifecycle => Box::pin(lifecycle::run(job)).await,
     }
@@ -58,6 +60,7 @@ pub(crate) async fn clean_up(job: &Job, work: &TierWork, failure: Option<&Failur
             standby::clean_up(job, volumes, failure).await.map(|()| Commit::new())
         }
         TierWork::Archive { volume, .. } => archive::clean_up(job, volume).await,
+        TierWork::Recall { volume, .. } => recall::clean_up(job, volume).await,
         _ => Ok(Commit::new()),
     }
 }

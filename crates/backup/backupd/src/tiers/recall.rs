@@ -7,7 +7,7 @@ use crate::repositories::{self, Repo};
 use crate::volumes::{self, HeldVolume};
 use crate::{Daemon, Error, Job, Outcome, Result};
 use api::v1::{self, EventKind, HoldKind, Marks, Purpose};
-use backup::tiers::{AgeReset, ColdState, ColdVolume, Start, Tier};
+use backup::tiers::{ColdState, ColdVolume, Start, Tier};
 use client::control::{Rpc, request_id};
 use client::records::Commit;
 use proto::ErrorCode;
@@ -49,21 +49,19 @@ async fn load_cold(daemon: &Daemon, name: &str) -> Result<(v1::VolumeSummary, Co
 }
 
 /// Returns the commit that ends the hold. The daemons then remove the pins.
-fn release(daemon: &Daemon, volume_id: u64, record: &ColdVolume) -> Commit {
-    with_state(volume_id, record, ColdState::Recalled)
-        .put(&volume_id.to_string(), &AgeReset(daemon.now_ms()))
-        .release(volume_id)
+fn release(volume_id: u64, record: &ColdVolume) -> Commit {
+    with_state(volume_id, record, ColdState::Recalled).release(volume_id)
 }
 
 pub async fn abandon(job: &Job, name: &str) -> Result<Outcome> {
     let (volume, record) = load_cold(&job.daemon, name).await?;
     let message =
         format!("Gave up the cold copy of volume {name}; its backups remain in {}", record.repository);
-    let commit = release(&job.daemon, volume.id, &record).warning(EventKind::LifecycleAbandoned, &message);
+    let commit = release(volume.id, &record).warning(EventKind::LifecycleAbandoned, &message);
     Ok(Outcome::new(message, json!({"volume": name})).with(commit))
 }
 
-pub async fn run(job: &Job, name: &str, tier: Option<Tier>) -> Result<Outcome> {
+pub async fn run(job: &Job, name: &str, tier: Option<Tier>, skip_damaged: bool) -> Result<Outcome> {
     let daemon = &*job.daemon;
     let (volume, record) = load_cold(daemon, name).await?;
     let repo = repositories::open(daemon, &record.repository).await?;
@@ -81,7 +79,7 @@ pub async fn run(job: &Job, name: &str, tier: Option<Tier>) -> Result<Outcome> {
         None => begin(job, &held, &volume, &record, &copy).await?,
     };
     for snapshot in copy.snapshots.iter().skip(progress.done) {
-        restore_snapshot(job, &repo, &held, snapshot, &mut progress).await?;
+        restore_snapshot(job, &repo, &held, snapshot, skip_damaged, &mut progress).await?;
         progress.done += 1;
         job.remember(PROGRESS, &progress).await?;
     }
@@ -93,13 +91,37 @@ pub async fn run(job: &Job, name: &str, tier: Option<Tier>) -> Result<Outcome> {
     let mut lines = vec![format!("Recalled volume {name} from {} (snapshots: {snapshots})", repo.name)];
     lines.extend(preserved.iter().map(|name| format!("The previous contents are in snapshot {name}")));
     lines.extend(progress.skipped.iter().map(|reason| format!("Left out snapshot {reason}")));
-    let commit = release(daemon, volume.id, &copy.record);
+    let commit = release(volume.id, &copy.record);
     let commit = match lines.len() {
         1 => commit.event(EventKind::LifecycleRecalled, &lines[0]),
         _ => commit.warning(EventKind::LifecycleRecalled, &lines.join(". ")),
     };
     let result = json!({"volume": name, "snapshots": snapshots, "skipped": progress.skipped, "safety_snapshots": preserved});
     Ok(Outcome::new(lines.join("\n"), result).with(commit))
+}
+
+/// Frees the data that an unfinished recall has written, so that the volume is cold as before.
+pub async fn clean_up(job: &Job, name: &str) -> Result<Commit> {
+    let Some(progress) = job.recall::<Progress>(PROGRESS) else { return Ok(Commit::new()) };
+    let (volume, record) = match load_cold(&job.daemon, name).await {
+        Err(error) if !error.is_temporary() => return Ok(Commit::new()),
+        found => found?,
+    };
+    let held =
+        volumes::hold(job, Commit::new(), (volume.id, name), HoldKind::Cold, &cold_copy::hold_reason(name))
+            .await?;
+    // If the cleanup is interrupted, the recall may run again, and must not rely on what it has written.
+    job.note(crate::transfer::RESTORED, ());
+    job.remember(
+        PROGRESS,
+        Progress { done: 0, start: Start::Unknown, skipped: Vec::new(), size: progress.size },
+    )
+    .await?;
+    held::discard(job, &held).await?;
+    if progress.size > 0 {
+        held::resize(job, &held, progress.size).await?;
+    }
+    Ok(with_state(volume.id, &record, ColdState::Cold))
 }
 
 /// Moves the volume into a tier's pool while it is empty, which copies nothing.
@@ -126,55 +148,73 @@ async fn begin(
         held::preserve(job, held, "before-recall").await?;
     }
     let start = if is_empty { Start::Zeroes } else { Start::Unknown };
-    let progress =
-        Progress { done: 0, start, size: if is_untouched { volume.size } else { 0 }, skipped: Vec::new() };
+    let progress = Progress {
+        done: 0,
+        start,
+        size: record.size.max(if record.state == ColdState::Recalling { 0 } else { volume.size }),
+        skipped: Vec::new(),
+    };
     job.note(PROGRESS, &progress);
-    job.commit(with_state(volume.id, &copy.record, ColdState::Recalling)).await.map(|()| progress)
+    job.commit(with_state(
+        volume.id,
+        &ColdVolume { size: progress.size, ..copy.record.clone() },
+        ColdState::Recalling,
+    ))
+    .await
+    .map(|()| progress)
 }
 
-/// Restores one snapshot. If that is impossible, it is left out, so that the volume's contents still come back.
+/// Restores one snapshot. Its backup is its only copy, so it is left out only on the administrator's request.
 async fn restore_snapshot(
     job: &Job,
     repo: &Repo,
     volume: &HeldVolume,
     snapshot: &ColdSnapshot,
+    skip_damaged: bool,
     progress: &mut Progress,
 ) -> Result<()> {
+    if let Some(existing) =
+        volumes::snapshots(&job.daemon, &volume.name).await?.iter().find(|other| other.id == snapshot.id)
+    {
+        // An earlier attempt may have written it without noting that.
+        progress.start = Start::Unknown;
+        return finish_snapshot(job, existing).await;
+    }
     let write = async {
         held::write(job, repo, &repo.manifest(&snapshot.backup).await?, volume, &progress.start).await
     };
-    let error = match write.await {
-        Ok(_) => {
-            progress.start = Start::Backup(snapshot.backup.clone());
-            match create_snapshot(job, repo, volume, snapshot).await {
-                // The volume's quota may be too small, because the snapshots of its policies now count as manual.
-                Err(error) if !error.is_temporary() && !error.is_lost() => error,
-                result => return result,
-            }
-        }
-        Err(error) if held::is_unusable_backup(&error) => {
-            progress.start = Start::Unknown;
-            error
-        }
-        Err(error) => return Err(error),
-    };
-    progress.skipped.push(format!(
-        "{} (backup {}): {}",
-        snapshot.name,
-        snapshot.backup,
-        error.failure().message
-    ));
-    Ok(())
+    match write.await {
+Ok(_) => {
+progress.start = Start::Backup(snapshot.backup.clone());
+create_snapshot(job, repo, volume, snapshot).await
+}
+Err(error) if !held::is_unusable_backup(&error) => Err(error),
+Err(error) if skip_damaged => {
+progress.start = Start::Unknown;
+progress.skipped.push(format!("{} (backup {}): {}", snapshot.name, snapshot.backup, error.failure().message));
+Ok(())
+}
+Err(error) => Err(error.cause(format!("snapshot {} needs it, so the volume stays cold", snapshot.name))
+.fix(format!("repair the repository and try again, or give the snapshot up: blockctl tier recall {} --skip-damaged", volume.name))),
+}
+}
+
+/// Removes the mark that has allowed a snapshot of the held volume.
+async fn finish_snapshot(job: &Job, snapshot: &v1::Snapshot) -> Result<()> {
+    if snapshot.marks().purpose() != Purpose::Recall {
+        return Ok(());
+    }
+    volumes::change_marks(&job.daemon, snapshot, None, Some(Marks::for_purpose(Purpose::Recall))).await
 }
 
 async fn create_snapshot(job: &Job, repo: &Repo, volume: &HeldVolume, cold: &ColdSnapshot) -> Result<()> {
     let daemon = &*job.daemon;
-    let existing =
-        volumes::snapshots(daemon, &volume.name).await?.into_iter().find(|snapshot| snapshot.id == cold.id);
+
     let mut marks = Marks { recalled: true, ..schema::marks::decode(&cold.labels).unwrap_or_default() };
     marks.backups.insert(repo.name.clone(), cold.backup.clone());
-    let temporary = (marks.purpose() == Purpose::Unspecified).then(|| Marks::for_purpose(Purpose::Recall));
-    marks.purpose = temporary.as_ref().unwrap_or(&marks).purpose;
+    if marks.purpose() == Purpose::Unspecified {
+        marks.set_purpose(Purpose::Recall);
+    }
     let request = v1::CreateSnapshotsRequest {
         names: vec![v1::SnapshotName { volume: volume.name.clone(), snapshot: cold.name.clone() }],
         labels: schema::marks::labels(&cold.labels),
@@ -184,21 +224,16 @@ async fn create_snapshot(job: &Job, repo: &Repo, volume: &HeldVolume, cold: &Col
         protect_until_ms: 0,
     };
     job.commit(Commit::new()).await?;
-    let snapshot = match existing {
-        Some(snapshot) => snapshot,
-        None => {
-            let created = daemon.control.call(request, Rpc::create_snapshots).await.map_err(Error::from);
-            // These codes say that the snapshot could not be sealed now.
-            let passing = [
-                ErrorCode::VOLUME_NOT_READY,
-                ErrorCode::SNAPSHOT_BUSY,
-                ErrorCode::SNAPSHOT_ABORTED,
-                ErrorCode::GROUP_NOT_READY,
-                ErrorCode::SNAPSHOT_NOT_READY,
-            ];
-            let classify = |error: Error| error.temporary_if(|failure| passing.contains(&failure.code));
-            created.map_err(classify)?.snapshots.into_iter().next().unwrap_or_default()
-        }
-    };
-    if temporary.is_none() { Ok(()) } else { volumes::change_marks(daemon, &snapshot, None, temporary).await }
+
+    let created = daemon.control.call(request, Rpc::create_snapshots).await.map_err(Error::from);
+    // These codes say that the snapshot could not be sealed now.
+    let passing = [
+        ErrorCode::VOLUME_NOT_READY,
+        ErrorCode::SNAPSHOT_BUSY,
+        ErrorCode::SNAPSHOT_ABORTED,
+        ErrorCode::GROUP_NOT_READY,
+        ErrorCode::SNAPSHOT_NOT_READY,
+    ];
+    let classify = |error: Error| error.temporary_if(|failure| passing.contains(&failure.code));
+    finish_snapshot(job, &created.map_err(classify)?.snapshots.pop().unwrap_or_default()).await
 }

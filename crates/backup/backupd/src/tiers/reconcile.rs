@@ -9,7 +9,6 @@ use crate::repositories::{self, Repo};
 use crate::tiers::pending::{TICK, is_busy, log_failure, pending};
 use crate::{Daemon, Error, Result, volumes};
 use api::v1::{self, EventKind, HoldKind};
-use backup::tiers::plan::is_in_use;
 use backup::tiers::{AgeReset, ColdState, ColdVolume, Standby};
 use backup::{Records, RepositoryConfig, Stored};
 use client::control::Rpc;
@@ -29,6 +28,8 @@ const VOLUMES_INTERVAL: Duration = Duration::from_secs(20);
 const UNHELD_INTERVAL: Duration = Duration::from_secs(3);
 /// For how long the way back after a failover stays incremental.
 const FAILBACK_MS: u64 = 90 * DAY;
+/// For how long the pins of a cold copy stay that has no seal, no record and no volume.
+const UNSEALED_MS: u64 = 30 * DAY;
 
 /// Returns the records on which pins depend. The pins are read again when one of them disappears or changes.
 fn anchors(records: &Records) -> BTreeSet<String> {
@@ -125,9 +126,7 @@ async fn check_volumes(daemon: &Daemon, records: &Records, unheld: &BTreeSet<u64
             Commit::new().delete::<AgeReset>(&reset.name).send(&daemon.control).await?;
         }
     }
-    Ok(live
-        .iter()
-        .any(|volume| unheld.contains(&volume.branch) && volume.hold.is_none() && !is_in_use(volume)))
+    Ok(live.iter().any(|volume| unheld.contains(&volume.branch) && volume.hold.is_none() && !volume.in_use))
 }
 
 async fn check_pins(daemon: &Daemon, name: &str, unheld: &mut BTreeSet<u64>) -> Result<()> {
@@ -149,7 +148,14 @@ async fn check_pins(daemon: &Daemon, name: &str, unheld: &mut BTreeSet<u64>) -> 
                 unheld.insert(id.0);
                 log_failure(hold_again(daemon, &repo, &after, &copy).await, "put a cold volume on hold");
             }
-            (None, None) | (Some(ColdState::Recalled), _) => cold_pins.release(&repo, id).await?,
+            // The seal may be missing for only a moment, and the metadata may have forgotten the copy.
+            (None, None)
+                if cold_pins.of(id).all(|pin| daemon.has_expired(pin, UNSEALED_MS))
+                    && volumes::list(daemon).await?.iter().all(|volume| volume.branch != id.0) =>
+            {
+                cold_pins.release(&repo, id).await?
+            }
+            (Some(ColdState::Recalled), _) => cold_pins.release(&repo, id).await?,
             _ => {}
         }
     }
@@ -177,12 +183,14 @@ fn unneeded_by_standby<'a>(daemon: &Daemon, repo: &Repo, records: &Records, pin:
     if let Some(volume) = pin.name.strip_prefix(&standby::pin_prefix(&repo.cluster)) {
         let is_needed =
             |standby: Standby| standby.update.is_some() || follow::current(&standby) == Some(&pin.backup);
-        return (!standby(volume).is_some_and(is_needed) && !is_busy(&pending(records), volume))
-            .then_some(volume);
+        return (!records.is_paused()
+            && !standby(volume).is_some_and(is_needed)
+            && !is_busy(&pending(records), volume))
+        .then_some(volume);
     }
     let (cluster, volume) = pin.name.strip_prefix("failback ")?.split_once(' ')?;
     let is_back = cluster == repo.cluster && standby(volume).is_some_and(|standby| standby.point.is_some());
-    (is_back || daemon.now_ms().saturating_sub(pin.time.saturating_mul(1000)) > FAILBACK_MS).then_some(volume)
+    (is_back || daemon.has_expired(pin, FAILBACK_MS)).then_some(volume)
 }
 
 /// Holds the volume of a sealed copy that the metadata has forgotten. That destroys nothing, because a recall keeps any
@@ -193,7 +201,7 @@ async fn hold_again(daemon: &Daemon, repo: &Repo, records: &Records, copy: &Cold
     let (key, name) = (volume.id.to_string(), &volume.name);
     let record = ColdVolume { repository: repo.name.clone(), ..copy.record.clone() };
     let state = records.value::<ColdVolume>(&key).map(|old| old.state);
-    let commit = if !is_in_use(&volume) {
+    let commit = if !volume.in_use {
         let ticket = platform::random_u64().map_err(|error| Error::io("the random source", &error))?;
         let text = format!("Volume {name} has its data in {}, and is on hold again", repo.name);
         let commit = archive::with_state(volume.id, &record, ColdState::Cold);

@@ -8,11 +8,11 @@
 //! - Contents that no update has written are kept in a snapshot before they are replaced. This covers the way back
 //!   after a failover, and records that are outdated.
 
-use super::follow::{self, Backups};
+use super::follow::{self, Backups, Index};
 use super::{held, pending};
 use crate::repositories::{self, Repo};
 use crate::volumes::{self, HeldVolume, NewVolume};
-use crate::{Daemon, Error, Job, Outcome, Result, transfer};
+use crate::{Daemon, Error, Job, Outcome, Result, history, transfer};
 use api::v1::{self, EventKind, HoldKind, Marks, Purpose};
 use backup::tiers::{RecoveryPoint, Standby, StandbySource, Start, Update};
 use backup::{Incident, Stored, VolumeStatus, volume_record_name};
@@ -20,7 +20,8 @@ use client::records::{self, Commit};
 use proto::error::{ErrorCode, Failure};
 use proto::exit;
 use proto::text::{format_date, format_size};
-use repository::{Kind, Manifest};
+use repository::Manifest;
+use repository::cluster::lineage;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
@@ -146,28 +147,14 @@ async fn is_owner(repo: &Repo, name: &str) -> Result<bool> {
     Ok(repo.owner(name).await?.is_some_and(|owner| owner.cluster == repo.cluster))
 }
 
-/// Lists the backups of `standbys`, and of the other standbys in their groups.
-async fn list_backups(daemon: &Daemon, repo: &Repo, standbys: &[Stored<Standby>]) -> Result<Backups> {
-    let list = async |name: &str| {
-        let mut backups = repo.list(Some(name)).await?.backups;
-        backups.retain(|manifest| manifest.kind == Kind::Volume);
-        Result::Ok(backups)
-    };
-    let mut backups = Backups::new();
-    for standby in standbys {
-        backups.insert(standby.name.clone(), list(&standby.name).await?);
-    }
-    let members: BTreeSet<String> =
-        backups.values().flatten().flat_map(follow::members).map(String::from).collect();
-    for peer in records::list::<Standby>(&daemon.control).await? {
-        if peer.value.repository == repo.name
-            && members.contains(&peer.name)
-            && !backups.contains_key(&peer.name)
-        {
-            backups.insert(peer.name.clone(), list(&peer.name).await?);
-        }
-    }
-    Ok(backups)
+/// Lists the backups of all standbys of a repository.
+async fn list_backups(daemon: &Daemon, repo: &Repo, index: &Index<'_>) -> Result<Backups> {
+    let standbys = records::list::<Standby>(&daemon.control)
+        .await?
+        .into_iter()
+        .filter(|standby| standby.value.repository == repo.name);
+    let standbys = standbys.map(|standby| (standby.name, standby.value)).collect();
+    Ok(index.backups(&standbys))
 }
 
 /// Holds the volume of a standby with a new ticket. It is created if it does not exist yet.
@@ -222,12 +209,21 @@ async fn acquire(job: &Job, repo: &Repo, standby: &Standby, target: &Manifest) -
 
 /// Brings a volume without an update in progress into a known state. Also returns the snapshot that it then equals, if
 /// it already did.
-async fn find_start(job: &Job, repo: &Repo, volume: &HeldVolume) -> Result<(Start, Option<v1::Snapshot>)> {
+async fn find_start(
+    job: &Job,
+    repo: &Repo,
+    volume: &HeldVolume,
+    target: &Manifest,
+) -> Result<(Start, Option<v1::Snapshot>)> {
     let daemon = &*job.daemon;
     let snapshots = volumes::snapshots(daemon, &volume.name).await?;
     let mut base = None;
     for snapshot in snapshots.iter().rev() {
-        base = transfer::backup_of(repo, snapshot).await?.map(|manifest| (snapshot, manifest.id));
+        // A volume that only shares the name must keep its contents, even if it has a backup of them.
+        let backup = transfer::backup_of(repo, snapshot).await?;
+        base = backup
+            .filter(|backup| lineage(backup) == lineage(target))
+            .map(|manifest| (snapshot, manifest.id));
         if base.is_some() {
             break;
         }
@@ -239,6 +235,11 @@ async fn find_start(job: &Job, repo: &Repo, volume: &HeldVolume) -> Result<(Star
     }
     if base.is_none() && held::is_empty(daemon, volume).await? {
         return Ok((Start::Zeroes, None));
+    }
+    if daemon.records().is_paused() && load(daemon, &volume.name).await?.value.point.is_some() {
+        return Err(Error::new(ErrorCode::CANNOT_BE_STANDBY, format!("standby {} has changed since the metadata was backed up", volume.name))
+.cause("it may have been promoted, and an update would replace its guest's data")
+.fix("to keep its contents, promote it with --offline; to update it, first run blockctl cluster resume"));
     }
     held::preserve(job, volume, "diverged").await?;
     let Some((snapshot, id)) = base else { return Ok((Start::Unknown, None)) };
@@ -276,7 +277,7 @@ async fn update(job: &Job, repo: &Repo, target: &Manifest) -> Result<(HeldVolume
     let at = position(daemon, name).await?;
     let (from, equal) = match standby.update.filter(|update| update.position == at) {
         Some(update) => (resume(job, repo, &volume, update, target).await?, None),
-        None => find_start(job, repo, &volume).await?,
+        None => find_start(job, repo, &volume, target).await?,
     };
     let is_done =
         |snapshot: &v1::Snapshot| is_update_snapshot(snapshot) && from == Start::Backup(target.id.clone());
@@ -284,6 +285,7 @@ async fn update(job: &Job, repo: &Repo, target: &Manifest) -> Result<(HeldVolume
         Some(snapshot) => (snapshot, 0),
         None => write(job, repo, &volume, from, target).await?,
     };
+    history::inherit(job, volume.id, &repo.manifest(&target.id).await?).await?;
     let point = RecoveryPoint {
         backup: target.id.clone(),
         snapshot: volumes::names(&snapshot).1.into(),
@@ -291,6 +293,7 @@ async fn update(job: &Job, repo: &Repo, target: &Manifest) -> Result<(HeldVolume
         group: target.group.clone(),
         taken_ms: target.time.saturating_mul(1000),
         synced_ms: daemon.now_ms(),
+        lineage: lineage(target),
     };
     Ok((volume, Report { volume: name.clone(), point: Some(point), downloaded_bytes }))
 }
@@ -402,11 +405,12 @@ fn names_of(targets: &[&Manifest]) -> Vec<String> {
 }
 
 /// Refuses a standby that would replace this cluster's own volume, and forgets it if it has not begun.
-async fn check_foreign(job: &Job, repo: &Repo, standby: &Stored<Standby>, has_backups: bool) -> Result<()> {
+async fn check_foreign(job: &Job, repo: &Repo, standby: &Stored<Standby>, index: &Index<'_>) -> Result<()> {
+    let has_backups = !index.followed(&standby.name, &standby.value).is_empty();
     let (daemon, name) = (&*job.daemon, &standby.name);
     let volume = volumes::find(daemon, name).await?;
     let is_held = volume.as_ref().is_some_and(is_standby);
-    let cause = match is_owner(repo, name).await? {
+    let cause = match is_owner(repo, index.source(standby)).await? {
         true => format!("this cluster owns its backups in {}", repo.name),
         false if !has_backups && volume.is_some() && !is_held => format!("{} has no backup of it", repo.name),
         false => return Ok(()),
@@ -428,10 +432,12 @@ pub async fn sync(job: &Job, repository: &str, names: &[String]) -> Result<Outco
     let repo = repositories::open(daemon, repository).await?;
     let mut standbys = load_all(daemon, names).await?;
     standbys.retain(|standby| !standby.value.promoting && standby.value.repository == repository);
-    let backups = list_backups(daemon, &repo, &standbys).await?;
+    let listing = repo.list(None).await?;
+    let index = Index::new(listing.backups.iter());
+    let backups = list_backups(daemon, &repo, &index).await?;
     let (mut failures, mut targets) = (Failures::default(), Vec::new());
     for standby in &standbys {
-        let checked = check_foreign(job, &repo, standby, !backups[&standby.name].is_empty()).await;
+        let checked = check_foreign(job, &repo, standby, &index).await;
         if failures.note(vec![standby.name.clone()], checked)?.is_some() {
             match follow::target(&backups, &standby.name, follow::current(&standby.value)) {
                 Some(target) => targets.push(target),
@@ -453,10 +459,10 @@ pub async fn sync(job: &Job, repository: &str, names: &[String]) -> Result<Outco
 }
 
 /// Records this cluster as the owner. Returns false if it had been the owner before this promotion.
-async fn take_over(job: &Job, repo: &Repo, standby: &Stored<Standby>) -> Result<bool> {
+async fn take_over(job: &Job, repo: &Repo, index: &Index<'_>, standby: &Stored<Standby>) -> Result<bool> {
     let name = &standby.name;
     if !standby.value.promoting {
-        match repo.owner(name).await {
+        match repo.owner(index.source(standby)).await {
             Ok(None) => return Err(nothing_to_promote(name)),
             Ok(Some(owner)) if owner.cluster == repo.cluster => return Ok(false),
             // A promotion supersedes a corrupt record.
@@ -464,7 +470,12 @@ async fn take_over(job: &Job, repo: &Repo, standby: &Stored<Standby>) -> Result<
             _ => store(job, name, |standby| standby.promoting = true).await?,
         }
     }
-    Ok(repo.promote(name, &repo.cluster).await.map(|_| true)?)
+    repo.promote(index.source(standby), &repo.cluster).await?;
+    // After a rename, the other cluster may use the standby's name for a volume whose backups must continue.
+    if index.source(standby) != name && index.has_name(standby) {
+        repo.promote(name, &repo.cluster).await?;
+    }
+    Ok(true)
 }
 
 fn nothing_to_promote(name: &str) -> Error {
@@ -493,9 +504,11 @@ async fn promote_online(job: &Job, repository: &str, names: &[String], latest: b
     let daemon = &*job.daemon;
     let repo = repositories::open(daemon, repository).await?;
     let (mut failures, mut taken) = (Failures::default(), Vec::new());
+    let listing = repo.list(None).await?;
+    let index = Index::new(listing.backups.iter());
     // All are taken over before any is listed, so that no further backup can complete a group.
     for standby in load_all(daemon, names).await? {
-        match failures.note(vec![standby.name.clone()], take_over(job, &repo, &standby).await)? {
+        match failures.note(vec![standby.name.clone()], take_over(job, &repo, &index, &standby).await)? {
             Some(true) => taken.push(standby),
             // The metadata is older than the promotion, so the volume is newer than any backup.
             Some(false) => {
@@ -504,10 +517,13 @@ async fn promote_online(job: &Job, repository: &str, names: &[String], latest: b
             None => {}
         }
     }
-    let (backups, mut targets) = (list_backups(daemon, &repo, &taken).await?, Vec::new());
+    let listing = repo.list(None).await?;
+    let (backups, mut targets) =
+        (list_backups(daemon, &repo, &Index::new(listing.backups.iter())).await?, Vec::new());
     for Stored { name, value, .. } in &taken {
         let complete = follow::target(&backups, name, follow::current(value)).filter(|_| !latest);
-        let target = complete.or(backups[name].last()).ok_or_else(|| nothing_to_promote(name));
+        let target =
+            complete.or(backups.get(name).and_then(|own| own.last())).ok_or_else(|| nothing_to_promote(name));
         targets.extend(failures.note(vec![name.clone()], target)?);
     }
     for group in follow::by_group(targets) {
@@ -520,7 +536,10 @@ async fn promote_group(job: &Job, repo: &Repo, targets: &[&Manifest]) -> Result<
     let volumes = update_group(job, repo, targets).await?;
     for target in targets {
         // The previous owner has a snapshot of its newest backup, and the retention here must not delete that.
-        let newest = repo.latest(&target.volume).await?.filter(|newest| newest.cluster == target.cluster);
+        let newest = repo
+            .latest(&target.volume)
+            .await?
+            .filter(|newest| newest.cluster == target.cluster && lineage(newest) == lineage(target));
         let pin = failback_pin_prefix(&target.cluster) + &target.volume;
         repo.pin(&newest.as_ref().unwrap_or(target).id, &pin, "the base for the way back after a failover")
             .await?;
@@ -532,7 +551,7 @@ async fn promote_group(job: &Job, repo: &Repo, targets: &[&Manifest]) -> Result<
     job.commit(forget(&job.daemon, commit, &repo.name, &names).await?).await
 }
 
-/// Returns a standby to its recovery point if an administrator has shrunk it, which a hold does not prevent.
+/// Returns a standby to its recovery point if an administrator has shrunk it, which a hold allows below level 4.
 async fn undo_shrink(job: &Job, standby: &Standby, volume: &HeldVolume) -> Result<()> {
     let size = volumes::show(&job.daemon, &volume.name).await?.size;
     let is_larger_point = |snapshot: &v1::Snapshot| {
@@ -589,6 +608,9 @@ async fn release(job: &Job, standby: &Stored<Standby>, is_promotion: bool) -> Re
                 .await?;
         undo_update(job, &standby.value, &volume).await?;
         commit = commit.release(volume.id);
+        if !is_promotion {
+            commit = history::leave(job, commit, volume.id).await?;
+        }
     }
     commit = match is_promotion {
         true => {

@@ -11,11 +11,13 @@ use super::seal::{Keys, random};
 use super::{is_hex, path, unique};
 use crate::error::split_damage;
 use crate::storage::Storage;
+use crate::threads::blocking;
 use crate::{Error, Result};
 
 pub const NAME: &str = "config";
 const COPIES: &str = "config-copy";
-const FORMAT: u64 = 1;
+/// The size of a pack, in uncompressed chunks.
+const PACK_CHUNKS: u64 = 32;
 const KEY_PREFIX: &str = "blockd-key-";
 /// OWASP's recommendation for PBKDF2 with SHA-256.
 const PASSPHRASE_ITERATIONS: u32 = 600_000;
@@ -62,6 +64,15 @@ impl std::fmt::Debug for Key {
     }
 }
 
+/// How new backups store their chunks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Format {
+    /// Each chunk is an object. Release 0.1.0 opens only this format.
+    Loose = 1,
+    /// Many chunks share an object.
+    Packed = 2,
+}
+
 /// How a repository divides images. It is fixed when the repository is created.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Geometry {
@@ -82,6 +93,16 @@ impl Geometry {
         self.chunk_size.is_power_of_two()
             && (512..=16 << 20).contains(&self.chunk_size)
             && (2..=65_536).contains(&self.page_entries)
+    }
+
+    /// The size in bytes at which a pack is closed.
+    pub(crate) fn pack_size(self) -> u64 {
+        self.chunk_size * PACK_CHUNKS
+    }
+
+    /// The bytes to set aside for a pack, including the chunk that fills it and the table.
+    pub(crate) fn pack_capacity(self) -> u64 {
+        self.pack_size() + 2 * self.chunk_size
     }
 
     /// The bytes of an image that one index page covers.
@@ -110,12 +131,12 @@ pub struct Config {
 }
 
 impl Config {
-    pub fn create(key: &Key, geometry: Geometry) -> Result<(Self, Keys)> {
+    pub fn create(key: &Key, geometry: Geometry, format: Format) -> Result<(Self, Keys)> {
         if !geometry.is_valid() {
             return Err(Error::Invalid(format!("{geometry:?} is out of range. Use the default")));
         }
         let mut config = Self {
-            format: FORMAT,
+            format: format as u64,
             id: unique(),
             chunk_size: geometry.chunk_size,
             page_entries: geometry.page_entries,
@@ -125,8 +146,7 @@ impl Config {
             checksum: String::new(),
         };
         let master_key = Zeroizing::new(random::<32>());
-        config.master_key = hex::encode(config.wrapping_keys(key).seal(&config.header(), &*master_key));
-        config.checksum = config.expected_checksum();
+        config.wrap(key, &*master_key);
         Ok((config, Keys::derive(&*master_key)))
     }
 
@@ -136,9 +156,33 @@ impl Config {
 
     /// Returns `None` if the key is wrong.
     pub fn unlock(&self, key: &Key) -> Option<Keys> {
+        Some(Keys::derive(&self.master_key(key)?))
+    }
+
+    pub fn format(&self) -> Format {
+        if self.format == Format::Packed as u64 { Format::Packed } else { Format::Loose }
+    }
+
+    /// The same configuration with the newest format. Returns `None` if the key is wrong.
+    pub fn upgraded(mut self, key: &Key) -> Option<Self> {
+        let master_key = self.master_key(key)?;
+        self.format = Format::Packed as u64;
+        self.wrap(key, &master_key);
+        Some(self)
+    }
+
+    pub fn to_json(&self) -> Bytes {
+        serde_json::to_vec_pretty(self).expect("the configuration is plain data").into()
+    }
+
+    fn master_key(&self, key: &Key) -> Option<Zeroizing<Vec<u8>>> {
         let sealed = hex::decode(&self.master_key).ok()?;
-        let master_key = self.wrapping_keys(key).unseal(&self.header(), sealed.into())?;
-        Some(Keys::derive(&Zeroizing::new(Vec::from(master_key))))
+        Some(Zeroizing::new(self.wrapping_keys(key).unseal(&self.header(), sealed.into())?.into()))
+    }
+
+    fn wrap(&mut self, key: &Key, master_key: &[u8]) {
+        self.master_key = hex::encode(self.wrapping_keys(key).seal(&self.header(), master_key));
+        self.checksum = self.expected_checksum();
     }
 
     /// The master key is sealed under this name, which authenticates the other fields.
@@ -182,7 +226,7 @@ pub async fn write(storage: &Storage, config: &Config) -> Result<()> {
         return Err(Error::NotEmpty { location, entry });
     }
     // The copy has a unique name and is written first. Of two concurrent calls, at most one finds its copy alone.
-    let json = Bytes::from(serde_json::to_vec_pretty(config).expect("the configuration is plain data"));
+    let json = config.to_json();
     storage.put(&copy_name(&config.id), json.clone()).await?;
     if storage.list(COPIES).await?.len() > 1 {
         storage.delete(&copy_name(&config.id)).await?;
@@ -212,11 +256,37 @@ pub async fn read(storage: &Storage) -> Result<Config> {
     Err(if missing && copies.is_empty() { Error::NoRepository { location } } else { error })
 }
 
+/// Finds a version of the configuration or of its copy that `key` opens.
+pub async fn recover(storage: &Storage, key: &Key) -> Result<Option<(Config, Keys)>> {
+    let mut names = vec![NAME.to_owned()];
+    for id in storage.names(COPIES, "").await? {
+        names.push(copy_name(&id));
+    }
+    for name in names {
+        for version in storage.versions(&name) {
+            let config = match read_version(storage, &name, version).await {
+                Err(Error::Damaged(_) | Error::UnsupportedFormat { .. }) => continue,
+                result => result?,
+            };
+            let key = key.clone();
+            let opened = blocking(move || Ok(config.unlock(&key).map(|keys| (config, keys)))).await?;
+            if opened.is_some() {
+                return Ok(opened);
+            }
+        }
+    }
+    Ok(None)
+}
+
 /// Reads one copy of the configuration.
 pub async fn read_one(storage: &Storage, name: &str) -> Result<Config> {
-    let json = storage.get(name).await?.ok_or_else(|| Error::missing(name))?;
+    read_version(storage, name, 0).await
+}
+
+async fn read_version(storage: &Storage, name: &str, version: usize) -> Result<Config> {
+    let json = storage.get_version(name, version).await?.ok_or_else(|| Error::missing(name))?;
     let value: serde_json::Value = serde_json::from_slice(&json).map_err(|_| Error::corrupt(name))?;
-    if let Some(format) = value["format"].as_u64().filter(|&format| format > FORMAT) {
+    if let Some(format) = value["format"].as_u64().filter(|&format| format > Format::Packed as u64) {
         return Err(Error::UnsupportedFormat { location: storage.url().to_owned(), format });
     }
     serde_json::from_value(value).ok().filter(Config::is_intact).ok_or_else(|| Error::corrupt(name))

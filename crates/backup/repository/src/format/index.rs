@@ -2,13 +2,20 @@
 
 use bytes::Bytes;
 
-use super::{DATA, is_hex};
-use crate::{Control, Error, Manifest, Repository, Result, to_usize};
+use super::seal::Domain;
+use super::{DATA, PACKS, is_hex};
+use crate::error::split_damage;
+use crate::{Control, Error, Manifest, Repository, Result, blocking, to_usize};
 
 const REF_SIZE: usize = 36;
 const COUNTED_SIZE: usize = REF_SIZE + 4;
 
-/// Names a data object.
+/// The generation of a chunk that is stored in packs.
+const PACKED: u32 = u32::MAX;
+/// The generation of a pack.
+const PACK: u32 = u32::MAX - 1;
+
+/// Names a data object, or a chunk in a pack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Ref {
     /// The keyed hash of the content.
@@ -21,25 +28,60 @@ impl Ref {
     /// Stands for a chunk or a page that holds only zeros. No such object is stored.
     pub const ZERO: Self = Self { id: [0; 32], generation: 0 };
 
+    pub fn packed(id: [u8; 32]) -> Self {
+        Self { id, generation: PACKED }
+    }
+
+    pub fn pack(id: [u8; 32]) -> Self {
+        Self { id, generation: PACK }
+    }
+
+    pub fn is_packed(self) -> bool {
+        self.generation == PACKED
+    }
+
+    pub fn is_pack(self) -> bool {
+        self.generation == PACK
+    }
+
+    /// Half of the ID, which saves memory and is still too long to collide.
+    pub fn short_name(self) -> u128 {
+        let half = self.id.first_chunk().expect("an ID has 32 bytes");
+        u128::from_le_bytes(*half).wrapping_add(self.generation.into())
+    }
+
     pub fn is_zero(self) -> bool {
         self.id == Self::ZERO.id
     }
 
     /// The last component of the object's name.
     pub fn file_name(self) -> String {
-        format!("{}-{}", hex::encode(self.id), self.generation)
+        let id = hex::encode(self.id);
+        match self.generation {
+            PACKED => format!("{id}-packed"),
+            PACK => format!("{id}-pack"),
+            generation => format!("{id}-{generation}"),
+        }
     }
 
     pub fn parse(file_name: &str) -> Option<Self> {
         let (digits, number) = file_name.split_once('-').filter(|(digits, _)| is_hex(digits, 64))?;
-        let generation = number.parse().ok().filter(|parsed: &u32| parsed.to_string() == number)?;
+        let generation = match number {
+            "packed" => PACKED,
+            "pack" => PACK,
+            _ => number.parse().ok().filter(|parsed: &u32| *parsed < PACK && parsed.to_string() == number)?,
+        };
         let mut id = [0; 32];
         hex::decode_to_slice(digits, &mut id).ok()?;
         Some(Self { id, generation })
     }
 
     pub fn folder(self) -> String {
-        format!("{DATA}/{:02x}", self.id[0])
+        match self.generation {
+            PACKED => "chunks".into(),
+            PACK => PACKS.into(),
+            _ => format!("{DATA}/{:02x}", self.id[0]),
+        }
     }
 
     pub fn name(self) -> String {
@@ -91,7 +133,7 @@ pub fn encode_counted(entries: &[Counted]) -> Bytes {
     out.into()
 }
 
-fn decode_counted(bytes: &[u8]) -> Option<Vec<Counted>> {
+pub fn decode_counted(bytes: &[u8]) -> Option<Vec<Counted>> {
     let decode = |entry: &[u8]| {
         let count = u32::from_le_bytes(entry.get(REF_SIZE..)?.try_into().ok()?);
         Some(Counted { object: Ref::decode(entry)?, count })
@@ -105,26 +147,41 @@ pub fn page_at(root: &[Counted], page: u64) -> Counted {
 }
 
 impl Repository {
-    /// Downloads a data object without decrypting it.
-    pub(crate) async fn download(&self, object: Ref, control: &Control) -> Result<Bytes> {
+    /// Downloads the first intact version of a data object, and returns it sealed and unsealed.
+    pub(crate) async fn download(
+        &self,
+        object: Ref,
+        domain: Domain,
+        control: &Control,
+    ) -> Result<(Bytes, Bytes)> {
         let name = object.name();
-        let sealed = self.storage.get(&name).await?.ok_or_else(|| Error::missing(&name))?;
-        control.transfer(sealed.len()).await;
-        Ok(sealed)
+        let mut error = Error::missing(&name);
+        for version in self.storage.versions(&name) {
+            let Some(sealed) = self.storage.get_version(&name, version).await? else { continue };
+            control.transfer(sealed.len()).await;
+            match split_damage(self.unseal_data(object, domain, sealed.clone()).await)? {
+                Ok(content) => return Ok((sealed, content)),
+                Err(damage) => error = Error::Damaged(damage),
+            }
+        }
+        Err(error)
     }
 
-    async fn load(&self, object: Ref, control: &Control) -> Result<Bytes> {
-        self.unseal(&object.name(), self.download(object, control).await?).await
+    async fn unseal_data(&self, object: Ref, domain: Domain, sealed: Bytes) -> Result<Bytes> {
+        let name = object.name();
+        let content = self.unseal(&name, sealed).await?;
+        let mut is_intact = domain != Domain::Chunk || content.len() as u64 == self.geometry.chunk_size;
+        // An attacker with the key can seal any content, but cannot give it the same hash.
+        if self.storage.is_past() {
+            let keys = self.keys.clone();
+            let content = content.clone();
+            is_intact &= blocking(move || Ok(keys.hash(domain, &content))).await? == object.id;
+        }
+        if is_intact { Ok(content) } else { Err(Error::corrupt(&name)) }
     }
 
     pub(crate) async fn unseal_chunk(&self, chunk: Ref, sealed: Bytes) -> Result<Bytes> {
-        let name = chunk.name();
-        let data = self.unseal(&name, sealed).await?;
-        if data.len() as u64 == self.geometry.chunk_size { Ok(data) } else { Err(Error::corrupt(&name)) }
-    }
-
-    pub(crate) async fn load_chunk(&self, chunk: Ref, control: &Control) -> Result<Bytes> {
-        self.unseal_chunk(chunk, self.download(chunk, control).await?).await
+        self.unseal_data(chunk, Domain::Chunk, sealed).await
     }
 
     pub(crate) async fn load_page(&self, page: Ref, control: &Control) -> Result<Vec<Ref>> {
@@ -133,20 +190,14 @@ impl Repository {
             return Ok(vec![Ref::ZERO; length]);
         }
         let entries: Option<Vec<Ref>> =
-            self.load(page, control).await?.chunks(REF_SIZE).map(Ref::decode).collect();
+            self.download(page, Domain::Page, control).await?.1.chunks(REF_SIZE).map(Ref::decode).collect();
         entries.filter(|entries| entries.len() == length).ok_or_else(|| Error::corrupt(&page.name()))
     }
 
     pub(crate) async fn load_root(&self, manifest: &Manifest, control: &Control) -> Result<Vec<Counted>> {
         let root = manifest.root_ref()?;
-        decode_counted(&self.load(root, control).await?)
+        decode_counted(&self.download(root, Domain::Root, control).await?.1)
             .filter(|pages| pages.len() as u64 == self.geometry.pages(manifest.size))
             .ok_or_else(|| Error::corrupt(&root.name()))
-    }
-
-    /// Reads a garbage list or a batch.
-    pub(crate) async fn load_list(&self, name: &str) -> Result<Option<Vec<Counted>>> {
-        let Some(bytes) = self.get_sealed(name).await? else { return Ok(None) };
-        decode_counted(&bytes).map(Some).ok_or_else(|| Error::corrupt(name))
     }
 }

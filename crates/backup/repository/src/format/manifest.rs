@@ -9,6 +9,9 @@ use super::seal::{Domain, random};
 use super::{MANIFESTS, is_hex, path};
 use crate::{Error, Repository, Result};
 
+/// The digits at the beginning of a backup's ID that depend on its volume's name.
+pub const PREFIX_LENGTH: usize = 6;
+
 /// The kind of a backup's contents.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -59,12 +62,24 @@ pub struct Manifest {
     pub properties: BTreeMap<String, String>,
     /// The root of the index.
     pub root: String,
+    /// See [`Manifest::sequence()`]. Release 0.1.0 did not store it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sequence: Option<u64>,
+    /// Until when S3 Object Lock protects the backup, in milliseconds since 1970 by the storage's clock.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub locked_until_ms: Option<u64>,
 }
 
 impl Manifest {
+    /// The backup's position among those of its name. It exceeds that of every backup that existed when this one
+    /// began, whatever the clocks say.
+    pub fn sequence(&self) -> u64 {
+        self.sequence.unwrap_or(self.time.saturating_mul(1000))
+    }
+
     /// Sorts backups of one volume from old to new. A later owner's backups are newer whatever its clock says.
     pub fn order(&self) -> (u64, u64, u64) {
-        (self.term, self.time, self.finished_ms)
+        (self.term, self.sequence(), self.finished_ms)
     }
 
     /// Whether the backup was made of an outdated state. It then sorts before all other backups, whatever its time.
@@ -77,9 +92,20 @@ impl Manifest {
     }
 }
 
+/// A copy of a manifest, with the size and the date of its object.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct Copied {
+    pub size: u64,
+    pub modified_ms: i64,
+    pub manifest: Manifest,
+}
+
+/// Copies of manifests by their IDs.
+pub(crate) type Summary = BTreeMap<String, Copied>;
+
 /// Whether `text` has the form of a backup's ID.
 pub fn is_id(text: &str) -> bool {
-    text.split_once('-').is_some_and(|(volume, random)| is_hex(volume, 6) && is_hex(random, 16))
+    text.split_once('-').is_some_and(|(volume, random)| is_hex(volume, PREFIX_LENGTH) && is_hex(random, 16))
 }
 
 impl Repository {

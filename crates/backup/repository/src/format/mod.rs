@@ -1,18 +1,24 @@
 //! The names and encodings of objects, as `docs/internals/backup-format.md` specifies them.
 
+pub mod chunks;
 pub mod config;
 pub mod index;
+pub mod lists;
 pub mod manifest;
+mod objects;
+pub mod pack;
 pub mod seal;
-
-use bytes::Bytes;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
-
-use crate::{Error, Repository, Result, blocking};
 
 /// Chunks, index pages and index roots.
 pub const DATA: &str = "data";
+/// The packs.
+pub const PACKS: &str = "data/packs";
+/// Copies of the tables of the packs.
+pub const TABLES: &str = "tables";
+/// Copies of the manifests of each volume.
+pub const SUMMARIES: &str = "summaries";
+/// Objects that are deleted to make room in storage that is full.
+pub const RESERVE: &str = "reserve";
 /// The manifest of each backup, committed or not.
 pub const MANIFESTS: &str = "manifests";
 /// The commit marker of each backup.
@@ -35,6 +41,8 @@ pub const WAITS: &str = "waits";
 pub const BATCHES: &str = "batches";
 /// A marker for each data object that was found damaged.
 pub const DAMAGED: &str = "damaged";
+/// The receipts for renewed locks, named after their date.
+pub const LOCKS: &str = "locks";
 
 /// The name of an object in a folder.
 pub fn path(folder: &str, name: &str) -> String {
@@ -49,42 +57,4 @@ pub fn is_hex(text: &str, length: usize) -> bool {
 /// A random string that makes a name unique.
 pub fn unique() -> String {
     hex::encode(seal::random::<16>())
-}
-
-impl Repository {
-    pub(crate) async fn seal(&self, name: &str, content: Bytes) -> Result<Bytes> {
-        let (keys, name) = (self.keys.clone(), name.to_owned());
-        blocking(move || Ok(keys.seal(&name, &content))).await
-    }
-
-    pub(crate) async fn unseal(&self, name: &str, sealed: Bytes) -> Result<Bytes> {
-        let (keys, name) = (self.keys.clone(), name.to_owned());
-        blocking(move || keys.unseal(&name, sealed).ok_or_else(|| Error::corrupt(&name))).await
-    }
-
-    pub(crate) async fn put_sealed(&self, name: &str, content: Bytes) -> Result<()> {
-        self.storage.put(name, self.seal(name, content).await?).await
-    }
-
-    pub(crate) async fn get_sealed(&self, name: &str) -> Result<Option<Bytes>> {
-        match self.storage.get(name).await? {
-            Some(sealed) => self.unseal(name, sealed).await.map(Some),
-            None => Ok(None),
-        }
-    }
-
-    /// Writes an object whose existence is its only meaning.
-    pub(crate) async fn put_marker(&self, name: &str) -> Result<()> {
-        self.storage.put(name, self.keys.seal(name, &[])).await
-    }
-
-    pub(crate) async fn put_json<T: Serialize + Sync>(&self, name: &str, value: &T) -> Result<()> {
-        let json = serde_json::to_vec(value).expect("the records have only strings as keys");
-        self.put_sealed(name, json.into()).await
-    }
-
-    pub(crate) async fn get_json<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>> {
-        let Some(json) = self.get_sealed(name).await? else { return Ok(None) };
-        serde_json::from_slice(&json).map(Some).map_err(|_| Error::corrupt(name))
-    }
 }

@@ -1,4 +1,4 @@
-//! Missing and corrupt objects.
+//! Missing and corrupt objects, where each chunk is one. The module `packs` damages packs.
 
 use std::collections::BTreeSet;
 
@@ -25,7 +25,7 @@ async fn objects(repository: &Repository, backup: &Manifest) -> Vec<String> {
 
 #[tokio::test]
 async fn verify_names_exactly_the_backups_that_need_a_damaged_object() {
-    let fixture = Fixture::new().await;
+    let fixture = Fixture::with(Format::Loose).await;
     let (repository, mut rng) = (&fixture.repository, Rng::new(7));
     let mut data = vec![0; 20 * CHUNK];
     let mut needs: Vec<(Manifest, Vec<String>)> = Vec::new();
@@ -66,7 +66,7 @@ async fn verify_names_exactly_the_backups_that_need_a_damaged_object() {
 
 #[tokio::test]
 async fn the_next_backup_repairs_what_verify_found() {
-    let fixture = Fixture::new().await;
+    let fixture = Fixture::with(Format::Loose).await;
     let (repository, mut rng) = (&fixture.repository, Rng::new(8));
     let data = rng.bytes(40 * CHUNK);
     let mut last = back_up(repository, "v", &data, None).await;
@@ -85,7 +85,7 @@ async fn the_next_backup_repairs_what_verify_found() {
 
 #[tokio::test]
 async fn prune_frees_nothing_while_an_index_is_unreadable() {
-    let fixture = Fixture::new().await;
+    let fixture = Fixture::with(Format::Loose).await;
     let (repository, mut rng) = (&fixture.repository, Rng::new(9));
     for damage_manifest in [false, true] {
         let backup = back_up(repository, "v", &rng.bytes(3 * CHUNK), None).await;
@@ -103,7 +103,7 @@ async fn prune_frees_nothing_while_an_index_is_unreadable() {
 
 #[tokio::test]
 async fn a_corrupt_pin_still_protects_its_backup() {
-    let fixture = Fixture::new().await;
+    let fixture = Fixture::with(Format::Loose).await;
     let repository = &fixture.repository;
     let backup = back_up(repository, "v", &[1; 100], None).await;
     repository.pin(&backup.id, "cold", "").await.unwrap();
@@ -116,7 +116,7 @@ async fn a_corrupt_pin_still_protects_its_backup() {
 
 #[tokio::test]
 async fn a_damaged_configuration_is_not_a_wrong_key() {
-    let fixture = Fixture::new().await;
+    let fixture = Fixture::with(Format::Loose).await;
     let corrupt = |name: &str| {
         let text = std::fs::read_to_string(fixture.file(name)).unwrap();
         std::fs::write(fixture.file(name), text.replace("\"iterations\": 1", "\"iterations\": 3")).unwrap();

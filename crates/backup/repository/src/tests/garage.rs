@@ -109,6 +109,26 @@ async fn backups_on_s3_restore_exactly() {
     one_percent(&repository, 100).await;
 }
 
+#[tokio::test]
+#[ignore = "needs garage"]
+async fn a_bucket_far_above_its_quota_can_be_pruned() {
+    let garage = Garage::new();
+    let location = garage.location("s3://backups");
+    let locked = Location { lock_ms: Some(60_000), ..location.clone() };
+    let error = Repository::init(&locked, &Key::generate()).await.unwrap_err();
+    assert!(error.to_string().contains("does not have Object Lock"), "{error}");
+    let repository = Repository::init(&location, &Key::generate()).await.unwrap();
+    let backup = back_up(&repository, "v", &Rng::new(1).bytes(4 << 20), None).await;
+    garage.admin("bucket set-quotas backups --max-size 1MiB");
+    // The server counts the usage in the background.
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while repository.put_marker(&format::unique()).await.is_ok() {
+        assert!(Instant::now() < deadline, "the quota is not enforced");
+    }
+    prune(&repository, &[&backup]).await.unwrap();
+    assert_eq!(repository.usage().await.unwrap(), Usage::default());
+}
+
 /// Backs up a changing image, and abandons some attempts. Returns the acknowledged backups with their content.
 async fn keep_backing_up(repository: &Repository, seed: u64, stop: &AtomicBool) -> Vec<(Manifest, Vec<u8>)> {
     let mut rng = Rng::new(seed);
@@ -150,7 +170,9 @@ async fn keep_pruning(repository: &Repository, seed: u64, stop: &AtomicBool) -> 
 async fn killing_the_s3_server_damages_no_backup() {
     let mut garage = Garage::new();
     let repository =
-        Repository::init_with(&garage.location("s3://backups"), &Key::generate(), SMALL).await.unwrap();
+        Repository::init_with(&garage.location("s3://backups"), &Key::generate(), SMALL, Format::Packed)
+            .await
+            .unwrap();
     let stop = std::sync::Arc::new(AtomicBool::new(false));
     let stopper = stop.clone();
     let killer = tokio::task::spawn_blocking(move || {

@@ -3,6 +3,7 @@
 mod damage;
 mod garage;
 mod operations;
+mod packs;
 mod races;
 mod stepper;
 
@@ -14,7 +15,6 @@ use std::sync::Mutex;
 use bytes::Bytes;
 use rand_xoshiro::Xoshiro256PlusPlus;
 use rand_xoshiro::rand_core::{RngCore, SeedableRng};
-pub(crate) use stepper::is_single_stepped;
 use tempfile::TempDir;
 
 use crate::backup::is_zero;
@@ -179,10 +179,14 @@ struct Fixture {
 
 impl Fixture {
     async fn new() -> Self {
+        Self::with(Format::Packed).await
+    }
+
+    async fn with(format: Format) -> Self {
         let temporary = TempDir::new().unwrap();
         let location = Location::new(temporary.path().join("repository").to_str().unwrap());
         let key = Key::generate();
-        let repository = Repository::init_with(&location, &key, SMALL).await.unwrap();
+        let repository = Repository::init_with(&location, &key, SMALL, format).await.unwrap();
         Self { repository, location, key, temporary }
     }
 

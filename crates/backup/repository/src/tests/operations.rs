@@ -9,7 +9,9 @@ use super::*;
 
 #[tokio::test]
 async fn survivors_of_twenty_pruned_backups_restore_exactly() {
-    twenty_backups(&Fixture::new().await.repository, 60).await;
+    for format in [Format::Loose, Format::Packed] {
+        twenty_backups(&Fixture::with(format).await.repository, 60).await;
+    }
 }
 
 #[tokio::test]
@@ -100,7 +102,8 @@ async fn an_interrupted_backup_resumes_despite_a_prune() {
     assert_eq!(prune(&repository, &[]).await.unwrap(), PruneReport::default());
 
     let backup = repository.backup(&request, &Image::new(&data, &[]), &Control::default()).await.unwrap();
-    assert!(backup.bytes_uploaded <= repository.usage().await.unwrap().bytes - stored);
+    // Only the index may be written twice.
+    assert!(stored > backup.size / 10 && backup.bytes_uploaded + stored < backup.size * 11 / 10);
     assert!(restored(&repository, &backup).await.unwrap() == data);
     // Neither attempt is still registered.
     prune(&repository, &[&backup]).await.unwrap();
@@ -260,6 +263,24 @@ async fn promotion_moves_the_right_to_back_up() {
     assert_eq!(repository.latest("v").await.unwrap(), Some(newest));
     repository.promote("v", "a").await.unwrap();
     assert_eq!(write("a", 1003).await.unwrap().term, 3);
+}
+
+#[tokio::test]
+async fn the_order_of_backups_does_not_follow_a_wrong_clock() {
+    let Fixture { repository, temporary: _temporary, .. } = Fixture::new().await;
+    let repository = repository.with_time(7_000_000);
+    for (time, after, sequence) in [(9000, 0, 9_000_000), (5, 0, 9_000_001), (0, 9_500_000, 9_500_001)] {
+        let request = BackupRequest { time, after, ..request("v", 0, None) };
+        let backup = repository.backup_blob(&request, Bytes::from("data")).await.unwrap();
+        assert_eq!(backup.sequence(), sequence);
+        assert_eq!(repository.latest("v").await.unwrap(), Some(backup));
+    }
+    let last = repository.latest("v").await.unwrap().unwrap();
+    repository.pin(&last.id, "pin", "").await.unwrap();
+    for time in [last.time, repository.pins().await.unwrap()[0].time] {
+        assert!((7000..8000).contains(&time), "the host's clock was used");
+    }
+    assert_eq!(Manifest { sequence: None, time: 3, ..last }.sequence(), 3000);
 }
 
 /// Callers spawn these futures. The compiler would otherwise report a missing `Send` only in their crates.

@@ -90,17 +90,24 @@ struct World {
     facts: Rc<RefCell<Facts>>,
     rng: Rng,
     trace: Vec<String>,
+    /// Whether the stepped processes can write only empty objects.
+    is_full: bool,
 }
 
 impl World {
     fn new(seed: u64) -> Self {
+        Self::with(seed, Format::Packed)
+    }
+
+    fn with(seed: u64, format: Format) -> Self {
         let memory = Arc::new(InMemory::new());
         let storage = Storage::new(memory.clone(), "memory");
-        let observer = complete(Repository::init_on(storage, &Key::generate(), TINY)).unwrap();
+        let observer = complete(Repository::init_on(storage, &Key::generate(), TINY, format)).unwrap();
         Self {
             memory,
             observer,
             facts: Rc::default(),
+            is_full: false,
             rng: Rng::new(seed),
             trace: vec![format!("seed {seed}")],
         }
@@ -124,7 +131,10 @@ impl World {
     }
 
     fn step(&mut self, name: usize, process: &mut Process, fate: Fate) {
-        let request = process.step(fate);
+        let request =
+            process.step_with(
+                |request| if self.is_full && request.starts_with("put ") { Fate::NoSpace } else { fate },
+            );
         let harmful =
             ["delete data/", "delete manifests/", "put commits/"].iter().any(|r| request.starts_with(r));
         self.trace.push(format!("{name}: {request}: {fate:?}"));
@@ -180,10 +190,20 @@ impl Drop for World {
 
 /// Stops `victim` before each of its requests in turn, runs `meanwhile`, and then resumes or kills it.
 fn interrupt_at_every_step(victim: Operation, meanwhile: &[Operation]) {
+    for format in [Format::Loose, Format::Packed] {
+        let prepare = |seed| {
+            let mut world = World::with(seed, format);
+            world.run(Backup("a", "123"));
+            world
+        };
+        interrupt(prepare, victim, meanwhile);
+    }
+}
+
+fn interrupt(prepare: impl Fn(u64) -> World, victim: Operation, meanwhile: &[Operation]) {
     for steps in 0.. {
         for kill in [false, true] {
-            let mut world = World::new(steps);
-            world.run(Backup("a", "123"));
+            let mut world = prepare(steps);
             let mut process = world.start(victim);
             for _ in 0..steps {
                 if process.is_finished() {
@@ -234,6 +254,113 @@ fn a_pin_or_a_promotion_may_stop_at_any_step() {
     });
 }
 
+const KEEP_ONE: Operation = Prune { keep: 1, fence: false };
+
+/// The newest backup needs only a third of the first pack.
+fn with_wasteful_pack(seed: u64) -> World {
+    let mut world = World::new(seed);
+    world.run(Backup("a", "123"));
+    world.run(Backup("a", "14"));
+    world
+}
+
+#[test]
+fn the_rewriting_of_a_pack_may_stop_at_any_step() {
+    single_stepped(|| {
+        for meanwhile in [&[Backup("a", "123")][..], &[KEEP_ONE, Backup("a", "12"), KEEP_ONE]] {
+            interrupt(with_wasteful_pack, KEEP_ONE, meanwhile);
+        }
+        interrupt(with_wasteful_pack, Backup("a", "12"), &[KEEP_ONE, PRUNE_ALL]);
+    });
+}
+
+/// Two packs hold chunk 1. Each of two prunes is about to delete one of them.
+#[test]
+fn two_prunes_do_not_rely_on_each_others_copy() {
+    single_stepped(|| {
+        for seed in 0..8 {
+            let mut world = World::new(seed);
+            let mut concurrent = world.start(Backup("a", "15"));
+            world.advance(0, &mut concurrent, Some("put data/packs"));
+            world.run(Backup("a", "123"));
+            world.advance(0, &mut concurrent, None);
+            world.run(Backup("a", "1"));
+            let repository = world.observer.clone();
+            let packs = complete(repository.list_packs()).unwrap();
+            assert_eq!(packs.all.len(), 2);
+            let publish = |index: usize| {
+                let entry = format::index::Counted { object: packs.all[index].object, count: 1 };
+                complete(repository.put_list(format::GARBAGE, &[entry])).unwrap()
+            };
+            let list = publish(0);
+            let mut first = world.start(KEEP_ONE);
+            world.advance(1, &mut first, Some("delete data/packs"));
+            // Any process may delete a garbage list, but the batch stays.
+            complete(repository.delete_list(&list)).unwrap();
+            publish(1);
+            let mut second = world.start(KEEP_ONE);
+            world.advance(2, &mut second, Some("delete garbage/"));
+            world.advance(1, &mut first, None);
+            world.finish();
+        }
+    });
+}
+
+#[test]
+fn a_restore_follows_a_chunk_into_its_new_pack() {
+    single_stepped(|| {
+        for steps in 0.. {
+            let mut world = with_wasteful_pack(steps);
+            let mut reader = Process::start(&world.observer, &world.memory, steps, async |repository| {
+                let backup = repository.latest("v").await.unwrap().unwrap();
+                assert!(restored(&repository, &backup).await.unwrap() == expand("14"));
+            });
+            for _ in 0..steps {
+                if reader.is_finished() {
+                    return;
+                }
+                reader.step(Fate::Succeeds);
+            }
+            world.run(KEEP_ONE);
+            world.advance(0, &mut reader, None);
+        }
+    });
+}
+
+#[test]
+fn a_prune_on_full_storage_may_stop_at_any_step() {
+    let prepare = |seed| {
+        let mut world = World::new(seed);
+        world.run(Backup("a", "12"));
+        world.is_full = true;
+        world
+    };
+    single_stepped(|| interrupt(prepare, PRUNE_ALL, &[PRUNE_ALL, Backup("a", "12")]));
+}
+
+#[test]
+fn freeing_space_needs_neither_bytes_nor_objects() {
+    single_stepped(|| {
+        for format in [Format::Loose, Format::Packed] {
+            let mut world = World::with(0, format);
+            world.run(Backup("a", "1234567"));
+            let mut interrupted = world.start(Backup("a", "89"));
+            world.advance(0, &mut interrupted, Some("put manifests/"));
+            let mut prune = world.start(PRUNE_ALL);
+            let objects = || complete(world.observer.storage.list("")).unwrap().len();
+            let quota = objects();
+            while !prune.is_finished() {
+                let refused = if objects() < quota { "put " } else { "put" };
+                prune.step_with(
+                    |request| if request.starts_with(refused) { Fate::NoSpace } else { Fate::Succeeds },
+                );
+            }
+            assert_eq!(complete(world.observer.usage()).unwrap(), Usage::default());
+            assert!(complete(world.observer.storage.list(format::BATCHES)).unwrap().is_empty());
+        }
+    });
+}
+
 /// Makes the existing objects older than the next run, so that a prune lists them as garbage.
 fn next_millisecond() {
     let start = now_ms();
@@ -244,9 +371,13 @@ fn next_millisecond() {
 /// just before it deletes them, and another finishes the list.
 #[test]
 fn a_backup_avoids_condemned_objects_even_in_its_base() {
+    [Format::Loose, Format::Packed].into_iter().for_each(avoid_condemned_objects);
+}
+
+fn avoid_condemned_objects(format: Format) {
     single_stepped(|| {
         for steps in 0.. {
-            let mut world = World::new(steps);
+            let mut world = World::with(steps, format);
             world.run(Backup("a", "12"));
             next_millisecond();
             let mut base = world.start(Backup("a", "12"));
@@ -306,7 +437,7 @@ fn random_operation(rng: &mut Rng, promoted: bool) -> Operation {
 
 /// Keeps up to four processes alive. Each runs for a while and then pauses, most often just before a write.
 fn interleave(seed: u64) {
-    let mut world = World::new(seed);
+    let mut world = World::with(seed, if seed.is_multiple_of(3) { Format::Loose } else { Format::Packed });
     world.run(Backup("a", "123"));
     let mut processes: Vec<(usize, Process)> = Vec::new();
     let (mut started, burst) = (0, 2 + world.rng.below(8));
@@ -316,6 +447,10 @@ fn interleave(seed: u64) {
             if started == 12 || index == 4 {
                 continue;
             }
+            if world.rng.one_in(20) {
+                // The format is upgraded under the running processes.
+                world.observer.format = Format::Packed;
+            }
             let operation = random_operation(&mut world.rng, world.facts.borrow().promoted);
             world.trace.push(format!("{started}: {operation:?}"));
             processes.push((started, world.start(operation)));
@@ -324,6 +459,7 @@ fn interleave(seed: u64) {
             // Preferring the youngest process gives the older ones long pauses.
             index = processes.len() - 1;
         }
+        world.is_full = seed.is_multiple_of(4) && world.rng.one_in(4);
         let (name, process) = &mut processes[index];
         loop {
             let fate = match world.rng.below(600) {

@@ -1,6 +1,5 @@
 //! Runs operations one request at a time, so that a test decides how they interleave.
 
-use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
@@ -17,14 +16,7 @@ use tokio::sync::oneshot;
 
 use super::{Mutex, Repository, Rng, Storage, lock};
 
-thread_local! {
-    static SINGLE_STEPPED: Cell<bool> = const { Cell::new(false) };
-}
-
-/// Whether blocking work must run inline, because this thread polls futures by hand.
-pub(crate) fn is_single_stepped() -> bool {
-    SINGLE_STEPPED.get()
-}
+use crate::threads::SINGLE_STEPPED;
 
 /// Runs a test that uses this module. Timers exist but never fire.
 pub fn single_stepped(test: impl FnOnce()) {
@@ -66,6 +58,8 @@ pub enum Fate {
     Fails,
     /// It takes effect, but the caller gets an error.
     LosesResponse,
+    /// A write is refused for lack of space.
+    NoSpace,
 }
 
 #[derive(Debug)]
@@ -80,6 +74,8 @@ struct Gate {
     memory: Arc<InMemory>,
     waiting: Arc<Mutex<Vec<Request>>>,
     rng: Arc<Mutex<Rng>>,
+    /// Whether listings report the true timestamps.
+    has_clock: Arc<AtomicBool>,
 }
 
 impl Gate {
@@ -90,6 +86,7 @@ impl Gate {
             Fate::Succeeds => return work.await,
             Fate::LosesResponse => drop(work.await),
             Fate::Fails => {}
+            Fate::NoSpace => return Err(Error::Generic { store: "gate", source: "QuotaExceeded".into() }),
         }
         Err(Error::Generic { store: "gate", source: "injected failure".into() })
     }
@@ -105,7 +102,7 @@ impl Gate {
             1 => objects = later,
             _ => objects.retain(|object| later.iter().any(|other| other.location == object.location)),
         }
-        for object in &mut objects {
+        for object in objects.iter_mut().filter(|_| !self.has_clock.load(Ordering::Relaxed)) {
             object.last_modified = (UNIX_EPOCH + Duration::from_secs(rng.below(1000) as u64)).into();
             // Mostly, uploads seem older than the runs. A prune then lists them as garbage.
             if object.location.as_ref().starts_with("data/") && !rng.one_in(8) {
@@ -132,7 +129,8 @@ impl std::fmt::Display for Gate {
 impl ObjectStore for Gate {
     async fn put_opts(&self, path: &Path, payload: PutPayload, options: PutOptions) -> Result<PutResult> {
         assert_eq!(options.mode, PutMode::Overwrite, "conditional writes are not available everywhere");
-        self.pass("put", path, self.memory.put_opts(path, payload, options)).await
+        let verb = if payload.content_length() == 0 { "put-empty" } else { "put" };
+        self.pass(verb, path, self.memory.put_opts(path, payload, options)).await
     }
 
     async fn get_opts(&self, path: &Path, options: GetOptions) -> Result<GetResult> {
@@ -180,9 +178,9 @@ impl Process {
         operation: impl AsyncFnOnce(Repository) + 'static,
     ) -> Self {
         let rng = Arc::new(Mutex::new(Rng::new(seed)));
-        let gate = Gate { memory: memory.clone(), waiting: Arc::default(), rng };
+        let gate = Gate { memory: memory.clone(), waiting: Arc::default(), rng, has_clock: Arc::default() };
         let storage = Arc::new(Storage::new(Arc::new(gate.clone()), "gate"));
-        let repository = Repository { storage, ..repository.clone() };
+        let repository = Repository { storage, seen: Arc::default(), ..repository.without_cached_tables() };
         let mut process = Self { future: Some(Box::pin(async move { operation(repository).await })), gate };
         process.advance();
         process
@@ -203,12 +201,17 @@ impl Process {
 
     /// Releases one of the waiting requests, runs until all wait again, and describes the request.
     pub fn step(&mut self, fate: Fate) -> String {
+        self.step_with(|_| fate)
+    }
+
+    /// Like [`Process::step`], with a fate that depends on the description.
+    pub fn step_with(&mut self, fate: impl FnOnce(&str) -> Fate) -> String {
         let mut waiting = lock(&self.gate.waiting);
         assert!(!waiting.is_empty(), "the operation is deadlocked");
         let index = lock(&self.gate.rng).below(waiting.len());
         let request = waiting.remove(index);
         drop(waiting);
-        request.release.send(fate).unwrap();
+        request.release.send(fate(&request.description)).unwrap();
         self.advance();
         request.description
     }
@@ -219,4 +222,19 @@ impl Process {
         }
         lock(&self.gate.waiting).retain(|request| !request.release.is_closed());
     }
+}
+
+/// Runs an operation in a new process, and returns the number of its requests.
+pub fn count_requests(
+    repository: &Repository,
+    memory: &Arc<InMemory>,
+    operation: impl AsyncFnOnce(Repository) + 'static,
+) -> usize {
+    let mut process = Process::start(repository, memory, 0, operation);
+    process.gate.has_clock.store(true, Ordering::Relaxed);
+    let mut requests = 0;
+    while !process.is_finished() {
+        requests += usize::from(!process.step(Fate::Succeeds).starts_with("end-list"));
+    }
+    requests
 }

@@ -18,7 +18,8 @@ pub fn rate_text(limit: Option<u64>) -> String {
     limit.map(|limit| format!("{}/s", format_size(limit))).unwrap_or_default()
 }
 
-fn read(path: &Path) -> Result<String> {
+/// Reads a text file.
+pub fn read(path: &Path) -> Result<String> {
     std::fs::read_to_string(path).map_err(|error| Failure::io(path.display(), &error))
 }
 
@@ -71,12 +72,15 @@ pub struct Access {
     /// S3 region [default: us-east-1]
     #[arg(long, value_name = "REGION", requires = "url")]
     s3_region: Option<String>,
-    /// File with the certificate of the S3 server's authority, in PEM encoding.
+    /// File with the certificate of the S3 server or of its authority, in PEM encoding.
     #[arg(long, value_name = "FILE", requires = "url")]
     ca_file: Option<PathBuf>,
     /// Allow an S3 server without TLS. The backups are encrypted in any case.
     #[arg(long, requires = "url")]
     allow_http: bool,
+    /// Read a versioned bucket as of this time in UTC, such as 2026-11-22T03:00, to undo later deletions and changes.
+    #[arg(long, value_name = "TIME", requires = "url", value_parser = proto::text::parse_date)]
+    as_of: Option<u64>,
 }
 
 impl Access {
@@ -91,6 +95,7 @@ impl Access {
             s3_region: self.s3_region.clone(),
             ca_pem: self.ca_file.as_deref().map(read).transpose()?,
             allow_http: self.allow_http,
+            as_of_ms: self.as_of,
             credentials: url
                 .starts_with("s3://")
                 .then(|| credentials(self.credentials_file.as_deref()))

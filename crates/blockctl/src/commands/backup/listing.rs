@@ -12,7 +12,12 @@ async fn find(control: &Control, choice: &Choice, name: &str) -> Result<(String,
 }
 
 fn notes(backup: &v1::VolumeBackup) -> String {
-    let notes = [(backup.damaged, "DAMAGED"), (backup.pinned, "pinned"), (backup.encrypted, "encrypted")];
+    let notes = [
+        (backup.damaged, "DAMAGED"),
+        (backup.predecessor, "earlier volume"),
+        (backup.pinned, "pinned"),
+        (backup.encrypted, "encrypted"),
+    ];
     list(&Vec::from_iter(notes.into_iter().filter_map(|(applies, note)| applies.then_some(note))))
 }
 

@@ -107,12 +107,14 @@ impl Prune {
         let change = match &self.volume {
             None => context.change(&action)?,
             Some(volume) => {
-                let catalog = self.choice.backups(&control, Some(volume)).await?;
-                let retained =
-                    keep.retained(&Vec::from_iter(catalog.backups.iter().map(|backup| backup.taken_ms)));
-                let older = catalog.backups.iter().enumerate().take(catalog.backups.len().saturating_sub(1));
-                let expired = older.filter(|(index, backup)| !retained.contains(index) && !backup.pinned);
-                let ids = Vec::from_iter(expired.map(|(_, backup)| &backup.id));
+                let mut catalog = self.choice.backups(&control, Some(volume)).await?;
+                catalog.backups.retain(|backup| !backup.predecessor);
+                catalog.backups.sort_by(|a, b| a.lineage.cmp(&b.lineage));
+                let expired = catalog.backups.chunk_by(|a, b| a.lineage == b.lineage).flat_map(|backups| {
+                    let dates = Vec::from_iter(backups.iter().map(|backup| backup.taken_ms));
+                    backup::retention::expired_backups(&dates, &keep).into_iter().map(|index| &backups[index])
+                });
+                let ids = Vec::from_iter(expired.filter(|backup| !backup.pinned).map(|backup| &backup.id));
                 let which = text_if(!ids.is_empty(), format!(" ({})", list(&ids)))
                     + &text_if(catalog.omitted > 0, format!(" and up to {} older ones", catalog.omitted));
                 let action =
@@ -124,6 +126,7 @@ impl Prune {
             repository: Some(repository),
             volume: self.volume,
             keep: Some(keep.into()),
+            upgrade_format: false,
             request_id: request_id(),
         };
         self.waiting.run(&change, "backup.prune/2", request, Rpc::prune_backups).await
@@ -160,8 +163,17 @@ impl Delete {
         let repository = self.choice.resolve(&control).await?;
         let mut what = list(&self.backups);
         if let Some(volume) = &self.volume {
-            let listed = self.choice.backups(&control, Some(volume)).await?.backups.into_iter();
-            self.backups = listed.filter(|backup| backup.volume == *volume).map(|backup| backup.id).collect();
+            let listed = self.choice.backups(&control, Some(volume)).await?.backups;
+            if listed.iter().any(|backup| backup.predecessor)
+                || listed.windows(2).any(|pair| pair[0].lineage != pair[1].lineage)
+            {
+                return Err(Failure::new(
+                    ErrorCode::BACKUP_IN_USE,
+                    format!("several volumes have had the name {volume}"),
+                )
+                .fix(format!("delete them by their IDs; see blockctl backup list {volume}")));
+            }
+            self.backups = listed.into_iter().map(|backup| backup.id).collect();
             if self.backups.is_empty() {
                 return Err(repository::Error::NoSuchBackup { backup: volume.clone() }.into());
             }

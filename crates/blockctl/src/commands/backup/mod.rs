@@ -64,8 +64,8 @@ impl Command {
 
 #[derive(clap::Args, Clone, Copy, Debug)]
 struct Limit {
-    /// Limit on the transfer rate to or from the repository, such as 20MB/s, or 0 for none
-    /// [default: that of the repository]
+    /// Limit on the transfer rate to or from the repository, such as 20MB/s. A job also keeps to its share of the
+    /// repository's limit.
     #[arg(long, value_name = "RATE", value_parser = access::rate)]
     bwlimit: Option<u64>,
 }

@@ -30,6 +30,12 @@ pub enum Command {
         #[command(flatten)]
         waiting: Waiting,
     },
+    /// Confirm that a volume which no policy selects any more needs no backups. This ends the warning about it.
+    #[command(after_help = examples!("backup policy release scratch"))]
+    Release {
+        /// Name of the volume.
+        volume: String,
+    },
     /// Delete a backup policy. Its backups and snapshots are kept, and no longer expire.
     #[command(visible_alias = "rm", after_help = examples!("backup policy delete vms"))]
     Delete {
@@ -48,6 +54,11 @@ impl Command {
                 let change = context.change(&format!("run backup policy {name}"))?;
                 let request = v1::NameRequest { name, request_id: request_id() };
                 waiting.run(&change, "backup.policy.run/1", request, Rpc::run_backup_policy).await
+            }
+            Command::Release { volume: name } => {
+                let change = context.change(&format!("release volume {name} from the backup policies"))?;
+                let request = v1::NameRequest { name, request_id: request_id() };
+                job::run(&change, "backup.policy.release/1", request, Rpc::release_from_backups).await
             }
             Command::Delete { policy: name } => {
                 fetch(&context.control()?, &name).await?;
@@ -72,6 +83,7 @@ impl Command {
     "backup policy create db --selector app=db --group --preset db-90d --freeze fs --thaw fs",
     "backup policy create all --volumes '*' --schedule '30 2 * * *' --keep-daily 7",
 ))]
+#[command(group(clap::ArgGroup::new("hooks").args(["freeze", "thaw"]).multiple(true)))]
 pub struct Create {
     /// Name of the policy.
     #[arg(value_parser = access::name)]
@@ -105,6 +117,7 @@ pub struct Create {
     thaw: Option<String>,
     /// How long each of these hooks may run.
     #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = values::duration)]
+    #[arg(requires = "hooks")]
     hook_timeout: Duration,
     /// When to test the newest backup of each volume with a restore drill.
     #[arg(long, value_name = "SCHEDULE", value_parser = Schedule::parse)]
@@ -114,6 +127,7 @@ pub struct Create {
     drill_command: Option<String>,
     /// How long that command may run.
     #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = values::duration)]
+    #[arg(requires = "drill_command")]
     drill_timeout: Duration,
     /// Replace the policy with this name if there is one. The new retention then applies to its backups.
     #[arg(long)]

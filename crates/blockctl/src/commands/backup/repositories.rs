@@ -1,7 +1,7 @@
 //! `blockctl repository`: the places that receive backups.
 
 use super::access::{self, Access};
-use crate::commands::job;
+use crate::commands::{job, key::write_new};
 use crate::prelude::*;
 
 #[derive(clap::Subcommand, Debug)]
@@ -17,6 +17,14 @@ pub enum Command {
         name: String,
     },
     Set(Set),
+    /// Let a repository of release 0.1.0 pack new chunks into large objects, and prune it.
+    ///
+    /// Release 0.1.0 cannot open the repository afterwards, so upgrade all clusters that use it first.
+    #[command(after_help = examples!("repository upgrade offsite"))]
+    Upgrade {
+        /// Name of the repository.
+        name: String,
+    },
     /// Print the key of a repository.
     ///
     /// Anyone who has the key and can reach the repository can read all its backups.
@@ -24,6 +32,14 @@ pub enum Command {
     Key {
         /// Name of the repository.
         name: String,
+    },
+    /// Write the key of the backups of the cluster's metadata to a file.
+    ///
+    /// Restoring `.metadata` needs this key in addition to the repository's. It is the same for all repositories.
+    #[command(after_help = examples!("repository export-metadata-key metadata.key"))]
+    ExportMetadataKey {
+        /// File to create. It must not exist.
+        file: PathBuf,
     },
     /// Make the cluster forget a repository and its key. The backups in it are left as they are.
     #[command(visible_alias = "rm", after_help = examples!("repository remove offsite"))]
@@ -50,10 +66,23 @@ impl Command {
             }
             Command::Show { name } => Ok(show(fetch(&context.control()?, &name).await?)),
             Command::Set(args) => args.run(context).await,
+            Command::Upgrade { name } => upgrade(context, name).await,
             Command::Key { name } => {
                 let request = v1::ShowRepositoryAccessRequest { repository: Some(name.clone()) };
                 let key = context.control()?.call(request, Rpc::show_repository_access).await?.key;
                 Ok(Output::new("repository.key/1", json!({"repository": name, "key": key}), key))
+            }
+            Command::ExportMetadataKey { file } => {
+                let failed = |error: std::io::Error| Failure::io(file.display(), &error);
+                transfer::check_creatable(&file).map_err(failed)?;
+                let change = context.change(&format!("export the metadata key to {}", file.display()))?;
+                let key = change.control().call(v1::ListRequest {}, Rpc::show_metadata_key).await?.key;
+                if !context.dry_run {
+                    write_new(&file, format!("{key}\n").as_bytes()).map_err(failed)?;
+                }
+                let request = v1::ActionRequest { request_id: request_id() };
+                job::run(&change, "repository.export-metadata-key/1", request, Rpc::confirm_metadata_key)
+                    .await
             }
             Command::Remove { name } => {
                 fetch(&context.control()?, &name).await?;
@@ -91,9 +120,12 @@ pub struct Add {
     /// Create the repository with the given key or passphrase.
     #[arg(long)]
     create: bool,
-    /// Default limit on the transfer rate of each job, such as 20MB/s.
+    /// Limit on the transfer rate of all jobs together, such as 20MB/s.
     #[arg(long, value_name = "RATE", value_parser = access::rate)]
     bwlimit: Option<u64>,
+    /// Protect each new backup with S3 Object Lock for this long, such as 30d. The lock cannot be lifted.
+    #[arg(long, value_name = "DURATION", value_parser = values::duration)]
+    lock: Option<Duration>,
 }
 
 impl Add {
@@ -107,6 +139,7 @@ impl Add {
             name: name.clone(),
             access: Some(access),
             create: new_key.is_some() || self.create,
+            lock_ms: self.lock.map(admin::values::millis),
             bwlimit,
             request_id: request_id(),
         };
@@ -122,11 +155,12 @@ impl Add {
     }
 }
 
-/// Change the S3 credentials or the default bandwidth limit of a repository.
+/// Change the address, the S3 credentials or the bandwidth limit of a repository.
 ///
-/// Jobs that are running keep the old values.
+/// The command moves no data. A new address counts only once a node has found the same repository there, with all its
+/// backups. Running jobs continue with the new values.
 #[derive(clap::Args, Debug)]
-#[command(after_help = examples!("repository set offsite --bwlimit 20MB/s"))]
+#[command(after_help = examples!("repository set offsite --bwlimit 20MB/s", "repository set nas --url /mnt/new"))]
 #[command(group = clap::ArgGroup::new("changes").required(true).multiple(true))]
 pub struct Set {
     /// Name of the repository.
@@ -134,23 +168,61 @@ pub struct Set {
     /// File with the lines `AWS_ACCESS_KEY_ID=...` and `AWS_SECRET_ACCESS_KEY=...`.
     #[arg(long, value_name = "FILE", group = "changes")]
     credentials_file: Option<PathBuf>,
-    /// Default limit on the transfer rate of each job, such as 20MB/s, or 0 for none.
+    /// Limit on the transfer rate of all jobs together, such as 20MB/s, or 0 for none.
     #[arg(long, value_name = "RATE", value_parser = access::rate, group = "changes")]
     bwlimit: Option<u64>,
+    /// `s3://BUCKET/PREFIX`, or the absolute path of a directory.
+    #[arg(long, group = "changes")]
+    url: Option<String>,
+    /// URL of the S3 server, or "" for Amazon S3.
+    #[arg(long, value_name = "URL", group = "changes")]
+    s3_endpoint: Option<String>,
+    /// S3 region.
+    #[arg(long, value_name = "REGION", group = "changes")]
+    s3_region: Option<String>,
+    /// File with the certificate of the S3 server or of its authority, or /dev/null for none.
+    #[arg(long, value_name = "FILE", group = "changes")]
+    ca_file: Option<PathBuf>,
+    /// Allow an S3 server without TLS.
+    #[arg(long, requires = "s3_endpoint")]
+    allow_http: bool,
+    /// Accept the new address even if backups are missing there.
+    #[arg(long)]
+    force: bool,
 }
 
 impl Set {
     async fn run(self, context: &Context) -> Result<Output> {
-        let change = context.change(&format!("change repository {}", self.name))?;
+        let action =
+            format!("change repository {}{}", self.name, text_if(self.force, ", even if it loses backups"));
+        let change = context.risky_change(&action, &self.name, self.force)?;
         let credentials = self.credentials_file.map(|file| access::credentials(Some(&file))).transpose()?;
         let request = v1::SetRepositoryRequest {
             name: self.name,
             credentials,
             bwlimit: self.bwlimit,
+            url: self.url,
+            allow_http: self.s3_endpoint.is_some().then_some(self.allow_http),
+            s3_endpoint: self.s3_endpoint,
+            s3_region: self.s3_region,
+            ca_pem: self.ca_file.as_deref().map(access::read).transpose()?,
+            force: self.force,
             request_id: request_id(),
         };
         job::run(&change, "repository.set/1", request, Rpc::set_repository).await
     }
+}
+
+async fn upgrade(context: &Context, name: String) -> Result<Output> {
+    let action = format!("upgrade repository {name}, which release 0.1.0 then cannot open");
+    let change = context.destructive_change(&action, &name)?;
+    let request = v1::PruneBackupsRequest {
+        repository: Some(name),
+        upgrade_format: true,
+        request_id: request_id(),
+        ..Default::default()
+    };
+    job::run(&change, "repository.upgrade/1", request, Rpc::prune_backups).await
 }
 
 /// Formats a time in the past, where 0 stands for never.
@@ -171,10 +243,13 @@ fn show(shown: v1::Repository) -> Output {
     let failure = shown.metadata_failure.map(|failure| format!("; the last attempt failed: {failure}"));
     let text = details(&[
         ("Name", shown.name + &text_if(!shown.connected, " (not connected yet)")),
+        ("ID", shown.repository_id),
         ("URL", shown.url),
         ("S3 endpoint", shown.s3_endpoint.unwrap_or_default()),
         ("S3 region", shown.s3_region.unwrap_or_default()),
         ("Bandwidth limit", access::rate_text(shown.bwlimit)),
+        ("Object Lock", shown.lock_ms.map(Duration::from_millis).map(format_duration).unwrap_or_default()),
+        ("Read-only, as of", shown.as_of_ms.map(format_date).unwrap_or_default()),
         ("Contents", format!("{} of {}", count(shown.backups, "backup"), count(shown.volumes, "volume"))),
         ("Damaged", list(&shown.damaged)),
         ("Metadata backed up", when(shown.metadata_ms) + &failure.unwrap_or_default()),

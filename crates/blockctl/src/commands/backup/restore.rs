@@ -18,7 +18,7 @@ use transfer::check_creatable;
     "backup restore web --as web-restored",
     "backup restore 3fa9c1-5d0e7b2a91c4f688 --as web --size 40GiB --set copies=2",
     "backup restore web --to-file web.raw --url /mnt/nas/blockd --key-file nas.key",
-    "backup restore .metadata --to-file meta.bak --url /mnt/nas/blockd --key-file nas.key",
+    "backup restore .metadata --to-file meta.bak --metadata-key-file metadata.key",
 ))]
 pub struct Restore {
     /// ID of the backup, VOLUME for its newest backup, or VOLUME@SNAPSHOT.
@@ -29,6 +29,9 @@ pub struct Restore {
     /// File to create instead of a volume. It must not exist.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["size", "set", "no_wait"])]
     to_file: Option<PathBuf>,
+    /// File from `repository export-metadata-key`, for `.metadata` [default without --url: the cluster's key]
+    #[arg(long, value_name = "FILE", conflicts_with = "volume")]
+    metadata_key_file: Option<PathBuf>,
     /// Size of the new volume, which may be larger than the backup [default: that of the backup]
     #[arg(long, value_parser = parse_size)]
     size: Option<u64>,
@@ -52,6 +55,7 @@ impl Restore {
         let change = context.change(&format!("restore backup {backup} as volume {volume}"))?;
         let properties = values::unique_keys(&self.set)?.into_iter().collect();
         let request = v1::StartRestoreRequest {
+            replaces: None,
             repository: self.source.choice.repository,
             backup,
             name: volume,
@@ -63,18 +67,40 @@ impl Restore {
         self.waiting.run(&change, "backup.restore/2", request, Rpc::start_restore).await
     }
 
+    async fn metadata_key(&self, context: &Context) -> Result<repository::Key> {
+        let text = match (&self.metadata_key_file, &self.source.url) {
+            (Some(file), _) => access::read(file)?,
+            (None, None) => context.control()?.call(v1::ListRequest {}, Rpc::show_metadata_key).await?.key,
+            (None, Some(_)) => {
+                let fix =
+                    "add --metadata-key-file with the file of `blockctl repository export-metadata-key`";
+                return Err(Failure::usage("this backup of the metadata has its own key", fix));
+            }
+        };
+        Ok(repository::Key::new(&text)?)
+    }
+
     async fn write_file(&self, context: &Context, path: &Path) -> Result<Output> {
         let file = path.display();
         check_creatable(path).map_err(|error| Failure::io(&file, &error))?;
         let repository = self.source.open(context).await?;
-        let backup =
+        let mut backup =
             repository::cluster::entry(&repository::cluster::find(&repository, &self.backup).await?, false);
         let what = format!("backup {} of {} from {}", backup.id, backup.volume, format_date(backup.taken_ms));
         if let Some(output) = context.preview(&format!("restore {what} to {file}")) {
             return Ok(output);
         }
         let control = repository::Control::new(self.limit.bwlimit);
-        with_progress(&control, repository.restore_to_file(&backup.id, path, &control)).await?;
+        if backup.volume.starts_with(::backup::METADATA_PREFIX) {
+            let mut blob = repository.read_blob(&backup.id).await?;
+            if repository::metadata::is_sealed(&blob) {
+                blob = repository::metadata::unseal(&self.metadata_key(context).await?, &blob)?;
+            }
+            crate::commands::key::write_new(path, &blob).map_err(|error| Failure::io(&file, &error))?;
+            backup.size = blob.len() as u64;
+        } else {
+            with_progress(&control, repository.restore_to_file(&backup.id, path, &control)).await?;
+        }
         let json = json!({"backup": backup.id, "file": file.to_string(), "size_bytes": backup.size});
         let warning = text_if(backup.encrypted, "\nThe volume was encrypted, but the file is not.");
         let text = format!("Restored {what} to {file} ({}){warning}", format_size(backup.size));

@@ -338,7 +338,8 @@ fn report(restored: &v1::RestoreResponse, next: &str) -> Output {
     let (cluster, name) = (hex::encode(&restored.cluster), &restored.name);
     let text = format!(
         "Restored cluster {name} ({cluster}) with one metad\n{next}\n\
-         Volumes stay frozen until their drives have reported. To follow this, run: blockctl cluster status"
+         Volumes stay frozen until their drives have reported. To follow this, run: blockctl cluster status\n\
+         Automatic deletions are paused. To see them, run: blockctl cluster review"
     );
     Output::new(
         "cluster.restore/1",

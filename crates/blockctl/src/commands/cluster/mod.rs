@@ -81,6 +81,16 @@ pub enum Command {
     Backup(backup::Backup),
     Restore(backup::Restore),
     RecoverFromDrives(backup::RecoverFromDrives),
+    /// List everything that deletes or overwrites data by itself. A restore of the metadata pauses all of it.
+    #[command(after_help = examples!("cluster review"))]
+    Review,
+    /// Resume expiry, lifecycle rules and standbys after a restore of the metadata. Run `cluster review` first.
+    #[command(after_help = examples!("cluster resume"))]
+    Resume {
+        /// Also let guests use this volume, which an interrupted restore has left on hold. It may be incomplete.
+        #[arg(long, value_name = "VOLUME")]
+        release: Vec<String>,
+    },
     Adopt(orphans::Adopt),
     Discard(orphans::Discard),
     Token(access::Token),
@@ -115,6 +125,13 @@ impl Command {
             Command::Backup(args) => args.run(context).await,
             Command::Restore(args) => args.run(context).await,
             Command::RecoverFromDrives(args) => args.run(context).await,
+            Command::Review => review(context).await,
+            Command::Resume { release } => {
+                let change =
+                    context.destructive_change("resume everything that `cluster review` lists", "resume")?;
+                let request = v1::ResumeClusterRequest { release, request_id: request_id() };
+                job::run(&change, "cluster.resume/1", request, Rpc::resume_cluster).await
+            }
             Command::Adopt(args) => args.run(context).await,
             Command::Discard(args) => args.run(context).await,
             Command::Token(args) => args.run(context).await,
@@ -122,6 +139,22 @@ impl Command {
             Command::Config(command) => command.run(context).await,
         }
     }
+}
+
+async fn review(context: &Context) -> Result<Output> {
+    let review = context.control()?.call(v1::ListRequest {}, Rpc::show_review).await?;
+    let rows = review.items.iter().cloned().map(|item| [item.object, item.effect, item.command]);
+    let state = match review.paused_since_ms {
+        Some(since) => {
+            format!("Paused since {}. To continue, run: blockctl cluster resume", format_date(since))
+        }
+        None => "The cluster is not paused.".into(),
+    };
+    Ok(Output::new(
+        "cluster.review/1",
+        json::of(&review),
+        format!("{}\n\n{state}", table(&["OBJECT", "EFFECT", "TO CHANGE IT"], rows)),
+    ))
 }
 
 async fn set_addresses(context: &Context, metads: Vec<(u64, String)>) -> Result<Output> {

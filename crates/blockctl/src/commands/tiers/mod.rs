@@ -47,6 +47,9 @@ pub enum Command {
         /// Restore nothing: release the volume with whatever it holds locally, and unpin its backups.
         #[arg(long)]
         abandon: bool,
+        /// Give up the snapshots whose backups are damaged, instead of failing.
+        #[arg(long, conflicts_with = "abandon")]
+        skip_damaged: bool,
         #[command(flatten)]
         waiting: Waiting,
     },
@@ -69,10 +72,12 @@ impl Command {
                     v1::MoveToTierRequest { name, tier: tier.to_api().into(), request_id: request_id() };
                 waiting.run(&change, "tier.move/2", request, Rpc::move_to_tier).await
             }
-            Command::Recall { volume: name, abandon, waiting } => {
+            Command::Recall { volume: name, abandon, skip_damaged, waiting } => {
                 let verb = if abandon { "give up the cold copy of" } else { "recall" };
-                let change = context.risky_change(&format!("{verb} volume {name}"), &name, abandon)?;
-                let request = v1::RecallVolumeRequest { name, abandon, request_id: request_id() };
+                let change =
+                    context.risky_change(&format!("{verb} volume {name}"), &name, abandon || skip_damaged)?;
+                let request =
+                    v1::RecallVolumeRequest { name, abandon, skip_damaged, request_id: request_id() };
                 waiting.run(&change, "tier.recall/2", request, Rpc::recall_volume).await
             }
         }

@@ -102,6 +102,13 @@ async fn diagnose_missing(control: &Control, name: &str) -> Result<Vec<String>> 
     }])
 }
 
+/// Lowers each date that exceeds a later one. The points are given oldest first, and a clock may have been wrong.
+fn keep_order(points: &mut [Point]) {
+    for index in (1..points.len()).rev() {
+        points[index - 1].taken_ms = points[index - 1].taken_ms.min(points[index].taken_ms);
+    }
+}
+
 /// Returns the usable snapshots and backups of a volume, newest first.
 async fn points(control: &Control, name: &str, volume: Option<&v1::Volume>) -> Result<Vec<Point>> {
     let mut points = Vec::new();
@@ -110,25 +117,22 @@ async fn points(control: &Control, name: &str, volume: Option<&v1::Volume>) -> R
     for repository in listed.repositories {
         let request = v1::ListBackupsRequest { repository: Some(repository.name), name: Some(name.into()) };
         let catalog = control.call(request, Rpc::list_backups).await?;
-        // The catalog is ordered by the age of the contents, which for a recalled snapshot exceeds that of the snapshot.
-        let (mut backups, mut limit_ms) = (catalog.backups, u64::MAX);
-        for backup in backups.iter_mut().rev() {
-            limit_ms = limit_ms.min(backup.taken_ms);
-            backup.taken_ms = limit_ms;
-        }
-        for backup in backups.into_iter().filter(|backup| !backup.damaged) {
+        let first = points.len();
+        for backup in catalog.backups.into_iter().filter(|backup| !backup.damaged && !backup.predecessor) {
             points.push(Point {
                 name: backup.id,
                 repository: Some(catalog.repository.clone()),
                 taken_ms: backup.taken_ms,
             });
         }
+        keep_order(&mut points[first..]);
     }
     if volume.is_some_and(|volume| !is_unreadable(volume)) {
         let snapshots = control
             .call(v1::ListSnapshotsRequest { volume: name.into() }, Rpc::list_snapshots)
             .await?
             .snapshots;
+        let first = points.len();
         for snapshot in snapshots.iter().filter(|snapshot| snapshot.sealed) {
             points.push(Point {
                 name: SnapshotName::of(snapshot).to_string(),
@@ -136,6 +140,7 @@ async fn points(control: &Control, name: &str, volume: Option<&v1::Volume>) -> R
                 taken_ms: snapshot.created_ms,
             });
         }
+        keep_order(&mut points[first..]);
     }
     points.sort_by_key(|point| point.taken_ms);
     points.reverse();
@@ -242,13 +247,13 @@ impl Recover {
             (None, Some(_)) => Some(roll_back(&change, &point.name).await?),
             (None, None) => clone(&change, &point.name, target).await.map(|()| None)?,
             (Some(repository), None) => {
-                restore_backup(&change, repository, point, target).await.map(|()| None)?
+                restore_backup(&change, repository, point, target, None).await.map(|()| None)?
             }
             (Some(repository), Some(volume)) => {
                 lines.extend(safety_snapshot(&change, volume, &suffix).await);
                 let (restored, old) =
                     (format!("{name}-recovered-{suffix}"), format!("{name}-before-{suffix}"));
-                restore_backup(&change, repository, point, &restored).await?;
+                restore_backup(&change, repository, point, &restored, Some(name)).await?;
                 lines.push(validate(context, &restored).await?.replace(&restored, name));
                 lines.extend(swap(&change, volume, &restored, &old).await?);
                 Some(old)
@@ -307,10 +312,17 @@ async fn safety_snapshot(change: &Change, volume: &v1::Volume, suffix: &str) -> 
     Some(format!("No safety snapshot was taken: {}", error.message))
 }
 
-async fn restore_backup(change: &Change, repository: &str, point: &Point, name: &str) -> Result<()> {
+async fn restore_backup(
+    change: &Change,
+    repository: &str,
+    point: &Point,
+    name: &str,
+    replaces: Option<&String>,
+) -> Result<()> {
     let request = v1::StartRestoreRequest {
         repository: Some(repository.into()),
         backup: point.name.clone(),
+        replaces: replaces.cloned(),
         name: name.into(),
         request_id: request_id(),
         ..Default::default()

@@ -99,7 +99,7 @@ impl Records {
             let Some(last_due) = series.schedule.last_until(deadline) else { continue };
             // Returns the first time that the schedule has missed since `time`.
             let missed_since = |time: u64| {
-                let time = time.max(policy.created_ms);
+                let time = policy.latest(time, now_ms);
                 (time < last_due).then(|| series.schedule.next_after(time)).flatten()
             };
             let (unstarted, volumes) =

@@ -45,7 +45,7 @@ impl Cluster {
 
     fn run(&mut self, at: u64, volumes: &[&str]) {
         let volumes = volumes.iter().map(ToString::to_string).collect();
-        self.put("p", &PolicyStatus { run_ms: START + at, drill_ms: START, volumes, unsubmitted: 0 });
+        self.put("p", &PolicyStatus { run_ms: START + at, drill_ms: START, volumes, ..Default::default() });
     }
 
     fn back_up(&mut self, volume: &str, taken_ms: u64, failure: Option<&str>) {
@@ -79,7 +79,32 @@ impl Cluster {
 }
 
 fn cold(volume: &str, state: ColdState) -> ColdVolume {
-    ColdVolume { volume: volume.into(), branch: 1, repository: "r".into(), state, bytes: 100, since_ms: 0 }
+    ColdVolume {
+        volume: volume.into(),
+        branch: 1,
+        repository: "r".into(),
+        state,
+        bytes: 100,
+        since_ms: 0,
+        size: 0,
+    }
+}
+
+#[test]
+fn a_stored_rule_for_files_selects_nothing_and_is_reported() {
+    for (pattern, steps, codes) in [("tmp/*", 1, ""), ("tmp/**", 0, "PATTERN_FOR_FILES")] {
+        let json = serde_json::json!({
+            "enabled": true, "snapshots": false, "pattern": pattern, "action": {"move": Tier::Warm}, "changed_ms": 0,
+        });
+        let value: crate::tiers::Rule = serde_json::from_value(json).unwrap();
+        let mut cluster = Cluster::default();
+        cluster.put("r", &value);
+        assert_eq!(cluster.codes(0), codes);
+        let volumes = vec![schema::v1::VolumeSummary { name: "tmp/db".into(), ..Default::default() }];
+        let inventory = crate::tiers::plan::Inventory { volumes, ..Default::default() };
+        let rules = [crate::Stored { name: "r".into(), value, version: 1 }];
+        assert_eq!(inventory.evaluate(&rules, &[], START).len(), steps);
+    }
 }
 
 #[test]
@@ -198,4 +223,15 @@ fn a_cold_volume_counts_only_towards_the_cold_tier() {
     let warnings = cluster.state.warnings(&tiers, &mut cluster.progress, START);
     assert_eq!(warnings.len(), 2);
     assert_eq!(warnings[1].text, "The cold tier holds 100 B, but its maximum is 99 B");
+}
+
+#[test]
+fn a_node_that_lacks_a_repository_is_named_while_the_cluster_has_that_repository() {
+    let failure = Some(proto::error::Failure::new(proto::ErrorCode::UNUSABLE_REPOSITORY, "not mounted"));
+    let checks = vec![crate::HostCheck { need: crate::Need::Repository("r".into()), version: 1, failure }];
+    let mut cluster = Cluster::default();
+    cluster.put("n2", &crate::DaemonStatus { checks, ..Default::default() });
+    assert_eq!(cluster.codes(0), "");
+    cluster.put("r", &crate::RepositoryConfig { connected: true, ..Default::default() });
+    assert_eq!(cluster.warnings(0)[0].text, "Node n2 cannot use repository r: not mounted");
 }

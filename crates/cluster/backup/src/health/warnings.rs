@@ -1,10 +1,10 @@
 //! The warnings for the cluster's status.
 //!
-//! An outage of a repository affects all volumes at once, so each code yields at most one warning. It describes the
-//! oldest case, and counts the others.
+//! An outage of a repository affects all volumes at once, so a code about volumes yields at most one warning. It
+//! describes the oldest case, and counts the others.
 
 use super::{Overdue, Records, TierUsage};
-use crate::tiers::{ColdState, ColdVolume, Standby};
+use crate::tiers::{ColdState, ColdVolume, Rule, Standby, StandbySource};
 use crate::{DrillResult, RepositoryStatus, Task, TaskState};
 use proto::health_codes;
 use proto::text::{format_date, format_ms, format_size};
@@ -77,15 +77,29 @@ impl Records {
                 .err()
                 .map(|failure| Warning::new(health_codes::BACKUP_FAILED, failure.message, failure.fix)),
             self.stalled_tasks(progress, now_ms),
+            self.waiting_tasks(),
             self.backup_failures(),
             overdue(health_codes::BACKUP_OVERDUE, "backup", self.overdue_backups(now_ms)),
             self.damage(),
+            self.file_patterns(),
             self.drill_failures(),
             overdue(health_codes::DRILL_OVERDUE, "drill", self.overdue_drills(now_ms)),
             self.lag(now_ms),
             self.cold_conflicts(),
         ];
-        all.into_iter().flatten().chain(tiers.iter().filter_map(overfull)).collect()
+        let lacks = self.needs().into_keys().filter_map(|need| self.lack_of(&need));
+        all.into_iter().flatten().chain(lacks).chain(tiers.iter().filter_map(overfull)).collect()
+    }
+
+    /// Returns the warning that names the nodes that cannot use `need`, if there are any.
+    #[must_use]
+    pub fn lack_of(&self, need: &crate::Need) -> Option<Warning> {
+        let lacking = self.lacking(need);
+        let (_, failure) = lacking.first()?;
+        let noun = if lacking.len() == 1 { "Node" } else { "Nodes" };
+        let nodes = Vec::from_iter(lacking.iter().map(|(node, _)| *node)).join(", ");
+        let text = format!("{noun} {nodes} cannot use {need}: {}", failure.summary());
+        Some(Warning::new(health_codes::NODE_CHECK_FAILED, text, failure.fix.clone()))
     }
 
     fn stalled_tasks(&self, progress: &mut Progress, now_ms: u64) -> Option<Warning> {
@@ -108,6 +122,16 @@ impl Records {
             );
             let action = "on each node: systemctl start blockd-backup";
             Warning::new(health_codes::BACKUP_TASKS_STALLED, text, action).since(since(task))
+        }))
+    }
+
+    fn waiting_tasks(&self) -> Option<Warning> {
+        summarize(self.pending_tasks().filter(|task| task.waits > 0).filter_map(|task| {
+            let failure = task.failure.as_ref()?;
+            let id = self.job_id(task.id);
+            let text = format!("Job {id} ({}) is waiting: {}", task.work.describe(), failure.summary());
+            let action = format!("remove the cause, and the job continues; or run blockctl job cancel {id}");
+            Some(Warning::new(health_codes::BACKUP_JOB_WAITING, text, action))
         }))
     }
 
@@ -141,6 +165,23 @@ impl Records {
         }))
     }
 
+    /// Reports the patterns that release 0.1.0 accepted, and that are now refused.
+    fn file_patterns(&self) -> Option<Warning> {
+        let fault = |pattern: &String| crate::check_pattern(pattern, false).err();
+        let rules = self.named::<Rule>().filter(|(_, rule)| rule.enabled).filter_map(|(name, rule)| {
+            Some(format!("Lifecycle rule {name} selects nothing: {}", rule.check_pattern().err()?))
+        });
+        let policies = self.named::<crate::Policy>().filter_map(|(name, policy)| {
+            Some(format!("In backup policy {name}, {}", policy.volumes.iter().find_map(fault)?))
+        });
+        let standbys = self.named::<StandbySource>().filter_map(|(name, source)| {
+            Some(format!("For the standbys from {name}, {}", source.patterns.iter().find_map(fault)?))
+        });
+        let action = "replace the pattern; see blockctl explain PATTERN_FOR_FILES";
+        let cases = rules.chain(policies).chain(standbys);
+        summarize(cases.map(|text| Warning::new(health_codes::PATTERN_FOR_FILES, text, action)))
+    }
+
     fn drill_failures(&self) -> Option<Warning> {
         let failed = self.values::<DrillResult>().filter_map(|drill| Some((drill, drill.failure.as_ref()?)));
         summarize(failed.map(|(drill, failure)| {
@@ -157,7 +198,12 @@ impl Records {
     fn lag(&self, now_ms: u64) -> Option<Warning> {
         let lagging = self.named::<Standby>().filter(|(_, standby)| standby.is_lagging(now_ms));
         summarize(lagging.map(|(name, standby)| {
-            let since = now_ms - (standby.lag_ms(now_ms) - standby.max_lag_ms);
+            if standby.replaced {
+let text = format!("Standby {name} is no longer updated, because its name now belongs to another volume");
+let action = format!("to follow that one: blockctl standby remove {name}, rename the volume, and add the standby again");
+return Warning::new(health_codes::STANDBY_LAGGING, text, action);
+}
+let since = now_ms - (standby.lag_ms(now_ms) - standby.max_lag_ms);
             let limit = format_ms(standby.max_lag_ms);
             let (cause, action) = match &standby.failure {
                 Some(failure) => {

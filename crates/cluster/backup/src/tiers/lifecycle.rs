@@ -77,6 +77,15 @@ impl Rule {
         }
     }
 
+    /// Checks the pattern. [`Rule::validate`] does not, so that a rule from release 0.1.0 can still be disabled.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`crate::check_pattern`]. Such a rule selects nothing.
+    pub fn check_pattern(&self) -> Result<(), String> {
+        self.pattern.iter().try_for_each(|pattern| crate::check_pattern(pattern, self.snapshots))
+    }
+
     /// Describes the rule in one line.
     #[must_use]
     pub fn describe(&self) -> String {
@@ -101,7 +110,7 @@ impl Rule {
 }
 
 /// The time from which a volume's age counts, in Unix milliseconds, unless it has been used since. It keeps the rules
-/// from undoing a move, a recall or a restore from the trash. The record is named by the volume's ID in decimal.
+/// from undoing a move. The record is named by the volume's ID in decimal.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct AgeReset(pub u64);
 

@@ -33,8 +33,14 @@ pub enum TierWork {
     /// Backs up a snapshot to the cold tier's repository, verifies the backup, and deletes the snapshot.
     ArchiveSnapshot { volume: String, snapshot: String, rule: String },
     /// Restores a cold volume, into the pool of `tier` if that is given. With `abandon`, it instead keeps its local
-    /// contents and gives up its cold copy.
-    Recall { volume: String, tier: Option<Tier>, abandon: bool },
+    /// contents and gives up its cold copy. With `skip_damaged`, it leaves out the snapshots whose backups are damaged.
+    Recall {
+        volume: String,
+        tier: Option<Tier>,
+        abandon: bool,
+        #[serde(default)]
+        skip_damaged: bool,
+    },
     /// Applies the lifecycle rules.
     Lifecycle,
 }

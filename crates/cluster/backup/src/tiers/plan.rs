@@ -1,6 +1,7 @@
 //! Which tier each volume is in, and what the lifecycle rules ask for. See `docs/guides/lifecycle.md`.
 
 use super::{Action, AgeReset, ColdVolume, Rule, Tier, TierConfig};
+use crate::guard::Timeline;
 use crate::{Records, Stored, matches_pattern};
 use proto::text::format_size;
 use schema::selector::Selector;
@@ -20,6 +21,8 @@ pub struct Inventory {
     pub records: Records,
     /// The volumes, without those in the trash.
     pub volumes: Vec<v1::VolumeSummary>,
+    /// Turns dates into ages.
+    pub timeline: Timeline,
 }
 
 /// Something that a rule asks for.
@@ -136,7 +139,9 @@ impl Inventory {
             let leaves = |step: &Step| step.obstacle.is_none() && step.action >= Action::Move(Tier::Cold);
             if volume.hold.is_none() && !own.as_ref().is_some_and(leaves) {
                 steps.extend(
-                    snapshots.iter().filter_map(|snapshot| snapshot_step(rules, volume, snapshot, now_ms)),
+                    snapshots.iter().filter_map(|snapshot| {
+                        snapshot_step(&self.timeline, rules, volume, snapshot, now_ms)
+                    }),
                 );
             }
             steps.extend(own);
@@ -168,7 +173,9 @@ impl Inventory {
             !rule.snapshots
                 && is_in_tier
                 && meets(rule, volume, self.age_ms(volume, rule, now_ms), bytes)
-                && rule.max_accesses_per_day.is_none_or(|max| accesses_per_day(volume, now_ms) < max)
+                && rule
+                    .max_accesses_per_day
+                    .is_none_or(|max| accesses_per_day(&self.timeline, volume, now_ms) < max)
         };
         let rule = winner(rules, selects)?;
         let is_cold = tier == Some(Tier::Cold);
@@ -196,28 +203,24 @@ impl Inventory {
 
     /// Returns for how long a volume has not been used.
     fn age_ms(&self, volume: &v1::VolumeSummary, rule: &Rule, now_ms: u64) -> u64 {
-        let Some(usage) = volume.usage.as_ref().filter(|_| !is_in_use(volume)) else { return 0 };
+        let Some(usage) = volume.usage.as_ref().filter(|_| !volume.in_use) else { return 0 };
         // An upgrade or a recovery of the metadata leaves volumes whose last use is not known.
         let last_used_ms = if usage.last_used_ms == 0 { rule.changed_ms } else { usage.last_used_ms };
-        let reset_ms = self.records.value::<AgeReset>(&volume.id.to_string()).map_or(0, |reset| reset.0);
-        now_ms.saturating_sub(usage.created_ms.max(last_used_ms).max(reset_ms))
+        let reset_ms = self.records.value::<AgeReset>(&volume.id.to_string()).map(|reset| reset.0);
+        let dates = [usage.created_ms, last_used_ms].into_iter().chain(reset_ms);
+        dates.map(|date| self.timeline.age_ms(date, now_ms)).min().unwrap_or(0)
     }
 }
 
-/// Returns whether a volume is attached or published.
-#[must_use]
-pub fn is_in_use(volume: &v1::VolumeSummary) -> bool {
-    volume.attached_node != 0 || !volume.published_to.is_empty()
-}
-
-fn accesses_per_day(volume: &v1::VolumeSummary, now_ms: u64) -> f64 {
-    let Some(usage) = volume.usage.as_ref().filter(|_| !is_in_use(volume)) else { return f64::INFINITY };
-    let mut start_ms = now_ms.saturating_sub(ACCESS_WINDOW_MS).max(usage.created_ms);
+fn accesses_per_day(timeline: &Timeline, volume: &v1::VolumeSummary, now_ms: u64) -> f64 {
+    let Some(usage) = volume.usage.as_ref().filter(|_| !volume.in_use) else { return f64::INFINITY };
+    let age_ms = |date| timeline.age_ms(date, now_ms);
+    let mut window_ms = ACCESS_WINDOW_MS.min(age_ms(usage.created_ms));
     if usage.attaches_ms.len() >= ATTACHES_KEPT {
-        start_ms = start_ms.max(usage.attaches_ms[0]);
+        window_ms = window_ms.min(age_ms(usage.attaches_ms[0]));
     }
-    let attaches = usage.attaches_ms.iter().filter(|time| **time >= start_ms).count();
-    attaches as f64 * DAY_MS as f64 / now_ms.saturating_sub(start_ms).max(DAY_MS) as f64
+    let attaches = usage.attaches_ms.iter().filter(|date| age_ms(**date) <= window_ms).count();
+    attaches as f64 * DAY_MS as f64 / window_ms.max(DAY_MS) as f64
 }
 
 /// Returns whether an object, of which only the name and the labels are read, meets the conditions that apply to both
@@ -225,6 +228,7 @@ fn accesses_per_day(volume: &v1::VolumeSummary, now_ms: u64) -> f64 {
 fn meets(rule: &Rule, object: &v1::VolumeSummary, age_ms: u64, bytes: u64) -> bool {
     let has_labels = |text: &String| text.parse::<Selector>().is_ok_and(|selector| selector.matches(object));
     rule.pattern.as_ref().is_none_or(|pattern| matches_pattern(pattern, &object.name))
+        && rule.check_pattern().is_ok()
         && rule.selector.as_ref().is_none_or(has_labels)
         && rule.min_age_ms.is_none_or(|min| age_ms >= min)
         && rule.min_bytes.is_none_or(|min| bytes >= min)
@@ -236,6 +240,7 @@ fn winner(rules: &[Stored<Rule>], selects: impl Fn(&Rule) -> bool) -> Option<&St
 }
 
 fn snapshot_step(
+    timeline: &Timeline,
     rules: &[Stored<Rule>],
     volume: &v1::VolumeSummary,
     snapshot: &v1::Snapshot,
@@ -249,8 +254,14 @@ fn snapshot_step(
     if !snapshot.sealed || !snapshot.policy.is_empty() || snapshot.marks().policy.is_some() {
         return None;
     }
-    let age_ms = now_ms.saturating_sub(snapshot.created_ms);
-    let rule = winner(rules, |rule| rule.snapshots && meets(rule, &object, age_ms, snapshot.size))?;
+    let age_ms = timeline.age_ms(snapshot.created_ms, now_ms);
+    // A safety snapshot may be the only copy of its data, so a rule must ask for it by the first word of its name.
+    let is_safety = schema::marks::is_safety_snapshot(&name, &object.labels);
+    let word = format!("@{}", name.split('-').next().unwrap_or_default());
+    let is_meant = |rule: &Rule| !is_safety || rule.pattern.as_ref().is_some_and(|text| text.contains(&word));
+    let rule = winner(rules, |rule| {
+        rule.snapshots && is_meant(rule) && meets(rule, &object, age_ms, snapshot.size)
+    })?;
     let obstacle = match snapshot.clones.is_empty() {
         _ if snapshot.protect_until_ms > now_ms => Some("it is protected".into()),
         false => Some("it has clones".into()),
@@ -304,6 +315,7 @@ mod tests {
         };
         let tiers = [("hot", "fast", None), ("warm", "bulk", Some(15)), ("cold", "offsite", None)];
         Inventory {
+            timeline: Timeline::default(),
             records: tiers.into_iter().map(tier).collect(),
             volumes: volumes.iter().map(volume).collect(),
         }
@@ -325,11 +337,29 @@ mod tests {
     fn the_furthest_action_wins_and_a_full_tier_takes_no_more() {
         let rules = [rule("a", 30, Action::Move(Tier::Warm)), rule("b", 90, Action::Move(Tier::Cold))];
         let mut inventory = inventory(&[("attached", "fast"), ("x", "fast"), ("y", "other")]);
-        inventory.volumes[0].attached_node = 1;
+        inventory.volumes[0].in_use = true;
         assert!(outcome(&inventory, &rules, &[], 29).is_empty());
         let full = "y: the warm tier would exceed its maximum of 15 B";
         assert_eq!(outcome(&inventory, &rules, &[], 30), ["x: move to warm", full]);
         assert_eq!(outcome(&inventory, &rules, &[], 90), ["x: move to cold", "y: move to cold"]);
+    }
+
+    #[test]
+    fn a_rule_selects_a_safety_snapshot_only_by_its_name() {
+        let snapshot = |name: &str, marks| v1::Snapshot {
+            name: Some(v1::SnapshotName { volume: "x".into(), snapshot: name.into() }),
+            sealed: true,
+            marks,
+            ..Default::default()
+        };
+        let safety = Some(v1::Marks::for_purpose(v1::Purpose::Safety));
+        let all = [snapshot("a", None), snapshot("before-rollback-1", None), snapshot("diverged-1", safety)];
+        let inventory = inventory(&[("x", "fast")]);
+        let mut rules = [rule("old", 1, Action::Delete)];
+        rules[0].value.snapshots = true;
+        assert_eq!(outcome(&inventory, &rules, &all, 2), ["x@a: delete"]);
+        rules[0].value.pattern = Some("*@diverged-*".into());
+        assert_eq!(outcome(&inventory, &rules, &all, 2), ["x@diverged-1: delete"]);
     }
 
     #[test]
@@ -353,7 +383,11 @@ mod tests {
     fn accesses_are_averaged_over_the_attaches_that_are_known() {
         let rate = |attaches_ms| {
             let usage = Some(v1::VolumeUse { created_ms: 0, last_used_ms: 1, attaches_ms });
-            accesses_per_day(&v1::VolumeSummary { usage, ..Default::default() }, 100 * DAY_MS)
+            accesses_per_day(
+                &Timeline::default(),
+                &v1::VolumeSummary { usage, ..Default::default() },
+                100 * DAY_MS,
+            )
         };
         assert_eq!(rate([10, 71, 80, 99].map(|day| day * DAY_MS).into()), 0.1);
         assert_eq!(rate(vec![96 * DAY_MS; ATTACHES_KEPT]), 8.0);

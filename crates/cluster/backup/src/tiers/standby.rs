@@ -51,7 +51,7 @@ impl StandbySource {
     }
 }
 
-/// A standby. The record has the name of its volume, which is the same in both clusters.
+/// A standby. The record has the name of its volume, which stays if the other cluster renames the original.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Standby {
@@ -71,6 +71,8 @@ pub struct Standby {
     pub promoting: bool,
     /// Why the latest update failed, if it did.
     pub failure: Option<Incident>,
+    /// Whether the other cluster now backs up a different volume under the name of the one that the standby follows.
+    pub replaced: bool,
 }
 
 impl Standby {
@@ -78,13 +80,13 @@ impl Standby {
     /// it is the time since the standby was added.
     #[must_use]
     pub fn lag_ms(&self, now_ms: u64) -> u64 {
-        now_ms.saturating_sub(self.point.as_ref().map_or(self.added_ms, |point| point.taken_ms))
+        now_ms.saturating_sub(self.point.as_ref().map_or(self.added_ms, RecoveryPoint::date_ms))
     }
 
     /// Returns whether the lag exceeds its limit.
     #[must_use]
     pub fn is_lagging(&self, now_ms: u64) -> bool {
-        self.lag_ms(now_ms) > self.max_lag_ms
+        self.replaced || self.lag_ms(now_ms) > self.max_lag_ms
     }
 
     /// Returns the state at the time `now_ms`.
@@ -117,6 +119,15 @@ pub struct RecoveryPoint {
     pub taken_ms: u64,
     /// When the standby had it, in Unix milliseconds.
     pub synced_ms: u64,
+    /// The backup's [`Lineage::id`](crate::Lineage::id). Empty in the records of release 0.1.0.
+    pub lineage: String,
+}
+
+impl RecoveryPoint {
+    /// Returns the date of the data. A clock that is ahead in the other cluster must not hide a lag.
+    fn date_ms(&self) -> u64 {
+        if self.synced_ms == 0 { self.taken_ms } else { self.taken_ms.min(self.synced_ms) }
+    }
 }
 
 /// An update in progress. Until it has ended, the volume is a mixture of `from` and `to`.

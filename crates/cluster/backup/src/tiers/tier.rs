@@ -129,4 +129,7 @@ pub struct ColdVolume {
     pub bytes: u64,
     /// When the volume began to go cold, in Unix milliseconds.
     pub since_ms: u64,
+    /// The volume's size in bytes when a recall began, or 0. The recall gives it the size of each snapshot in turn.
+    #[serde(default)]
+    pub size: u64,
 }

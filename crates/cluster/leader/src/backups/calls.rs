@@ -2,7 +2,7 @@
 
 use proto::{RequestId, VolumeId};
 use schema::v1;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 pub(crate) fn describe(request: serde_json::Value) -> (String, String) {
     // A URL is left out because it may contain a password.
@@ -43,8 +43,6 @@ impl std::fmt::Debug for Request {
 pub struct Inputs {
     /// The bytes that one copy of each volume occupies. Only the calls about tiers need them.
     pub used: BTreeMap<VolumeId, u64>,
-    /// The snapshots that are being read, as `VOLUME@SNAPSHOT`. Only `PlanLifecycle` needs them.
-    pub being_read: BTreeSet<String>,
     /// Bytes from a cryptographic random number generator.
     pub random: [u8; 32],
 }
@@ -58,6 +56,7 @@ macro_rules! backup_calls {
             reads {
                 ListRepositories(ListRequest) -> Repositories => repositories::list_repositories,
                 ShowRepositoryAccess(ShowRepositoryAccessRequest) -> RepositoryAccess => repositories::show_repository_access,
+                ShowMetadataKey(ListRequest) -> MetadataKey => repositories::show_metadata_key,
                 ListBackups(ListBackupsRequest) -> Backups => results::list_backups,
                 ListLatestBackups(ListByVolumeRequest) -> LatestBackups => results::list_latest_backups,
                 ListDrills(ListByVolumeRequest) -> Drills => results::list_drills,
@@ -68,6 +67,7 @@ macro_rules! backup_calls {
                 ListVolumeTiers(ListByVolumeRequest) -> VolumeTiers => tiers::list_volume_tiers,
                 ListLifecycleRules(ListRequest) -> LifecycleRules => lifecycle::list_lifecycle_rules,
                 PlanLifecycle(PlanLifecycleRequest) -> LifecyclePlan => lifecycle::plan_lifecycle,
+                ShowReview(ListRequest) -> Review => review::show_review,
                 ShowCache(ListRequest) -> CacheConfig => cache::show_cache,
             }
             changes {
@@ -75,6 +75,7 @@ macro_rules! backup_calls {
                 SetRepository(SetRepositoryRequest) => repositories::set_repository,
                 RemoveRepository(NameRequest) => repositories::remove_repository,
                 ScanRepository(NameRequest) => repositories::scan_repository,
+                ConfirmMetadataKey(ActionRequest) => repositories::confirm_metadata_key,
                 StartBackup(StartBackupRequest) => jobs::start_backup,
                 StartRestore(StartRestoreRequest) => jobs::start_restore,
                 StartDrill(StartDrillRequest) => jobs::start_drill,
@@ -96,6 +97,9 @@ macro_rules! backup_calls {
                 EnableLifecycleRule(EnableLifecycleRuleRequest) => lifecycle::enable_lifecycle_rule,
                 DeleteLifecycleRule(NameRequest) => lifecycle::delete_lifecycle_rule,
                 RunLifecycle(ActionRequest) => lifecycle::run_lifecycle,
+                DeleteByRule(DeleteByRuleRequest) => lifecycle::delete_by_rule,
+                ResumeCluster(ResumeClusterRequest) => review::resume_cluster,
+                ReleaseFromBackups(NameRequest) => policies::release_from_backups,
                 SetCache(SetCacheRequest) => cache::set_cache,
                 ClearCache(ActionRequest) => cache::clear_cache,
                 DiscardRecord(NameRequest) => jobs::discard_record,

@@ -5,11 +5,13 @@ use crate::scope::Scope;
 use crate::service::Service;
 use crate::status::volume_line;
 use backup::tiers::plan::Inventory;
-use backup::{Catalog, CatalogEntry, Records, RepositoryConfig, RepositoryStatus};
+use backup::{Catalog, CatalogEntry, Lineage, Records, RepositoryConfig, RepositoryStatus};
 use meta::{AdminRefusal, MetaState};
 use proto::error::{ErrorCode, Failure};
 use proto::{VolumeId, exit};
 use schema::v1;
+use std::cell::OnceCell;
+use std::collections::BTreeMap;
 use tenancy::roles::privileges::Privilege;
 
 pub type Result<T> = std::result::Result<T, AdminRefusal>;
@@ -23,6 +25,8 @@ pub struct Context<'a> {
     pub inputs: Inputs,
     /// `None` if the caller may do everything.
     scope: Option<Scope<'a>>,
+    /// The volume that continues each lineage, by its hash.
+    owners: OnceCell<BTreeMap<String, VolumeId>>,
 }
 
 /// Returns the refusal of a malformed argument.
@@ -47,7 +51,15 @@ impl<'a> Context<'a> {
         scope: Option<Scope<'a>>,
         inputs: Inputs,
     ) -> Context<'a> {
-        Context { service, state, records: state.backups(), now_ms: service.stamp_ms(), inputs, scope }
+        Context {
+            service,
+            state,
+            records: state.backups(),
+            now_ms: service.stamp_ms(),
+            inputs,
+            scope,
+            owners: OnceCell::new(),
+        }
     }
 
     pub fn require(&self, privilege: Privilege) -> Result<()> {
@@ -65,6 +77,44 @@ impl<'a> Context<'a> {
         let is_own =
             u128::from_str_radix(&backup.cluster_id, 16) == Ok(self.state.header().cluster.as_ref()?.id.0);
         Some(&self.state.any_volume(VolumeId(backup.volume_id)).filter(|_| is_own)?.name)
+    }
+
+    /// Returns whether the name in `status` no longer denotes the volume that was backed up.
+    pub fn is_misplaced(&self, status: &backup::VolumeStatus) -> bool {
+        let current = self.state.volume_named(&status.volume).map(|(id, _)| id.0);
+        current.is_none()
+            || status.last.as_ref().is_some_and(|last| last.volume_id != 0 && Some(last.volume_id) != current)
+    }
+
+    /// Returns whether `name`, which is `VOLUME` or `VOLUME@SNAPSHOT`, denotes the backup by its volume's current name.
+    pub fn is_of(&self, backup: &CatalogEntry, name: &str) -> bool {
+        let (volume, snapshot) = name.split_once('@').unwrap_or((name, &backup.snapshot));
+        snapshot == backup.snapshot && self.owner(backup) == Some(volume)
+    }
+
+    /// Returns the current name of the volume outside the trash to which a backup belongs.
+    pub fn owner(&self, backup: &CatalogEntry) -> Option<&str> {
+        let entry =
+            |(id, lineage): (&str, &Lineage)| Some((Lineage::hash(&lineage.id), VolumeId(id.parse().ok()?)));
+        let owners = self.owners.get_or_init(|| self.records.named().filter_map(entry).collect());
+        let id = owners
+            .get(&backup.lineage)
+            .copied()
+            .or(self.origin(backup).and(Some(VolumeId(backup.volume_id))))?;
+        let name = &self.state.volumes().get(&id)?.name;
+        self.scope.as_ref().is_none_or(|scope| !scope.is_confined() || scope.contains(name)).then_some(name)
+    }
+
+    /// Describes a backup under the current name of its volume.
+    pub fn describe(&self, backup: &CatalogEntry, damaged: &[String]) -> v1::VolumeBackup {
+        let owner = self.owner(backup);
+        let predecessor =
+            owner.is_none() && backup.volume_id != 0 && self.state.volume_named(&backup.volume).is_some();
+        v1::VolumeBackup {
+            volume: owner.unwrap_or(&backup.volume).into(),
+            predecessor,
+            ..backup.to_api(damaged)
+        }
     }
 
     /// Returns whether the caller may know of a backup. For a project's member, its volume must have been in the project
@@ -115,7 +165,7 @@ impl<'a> Context<'a> {
     }
 
     pub fn inventory(&self) -> Inventory {
-        Inventory { records: self.records.clone(), volumes: self.volumes() }
+        Inventory { records: self.records.clone(), volumes: self.volumes(), timeline: self.state.timeline() }
     }
 
     /// Refuses a volume that must not lose its local data. A deletion has exactly the same conditions.

@@ -4,9 +4,11 @@ use super::context::{Context, Result, check_name, invalid};
 use super::plan::Plan;
 use crate::admin::SnapshotName;
 use crate::lookup::{find_snapshot, find_volume};
+use crate::scope::changes_readers;
 use backup::{BackupWork, CatalogEntry, DrillWork, PruneWork, RestoreWork, Retention, VerifyWork, Work};
 use meta::records::RecordRefusal;
 use meta::refusal::{AdminRefusal, ObjectKind};
+use proto::compat::FeatureLevel;
 use proto::error::{ErrorCode, Failure};
 use proto::names::project_of;
 use proto::{JobId, VolumeId, exit};
@@ -92,8 +94,11 @@ fn find_backup<'a>(cx: &'a Context, repository: &str, name: &str) -> Result<&'a 
     let missing =
         Failure::new(ErrorCode::BACKUP_NOT_FOUND, format!("repository {repository} lists no backup {name}"));
     let fix = "see blockctl backup list; an administrator can also restore backups that it does not show";
-    let found =
-        all().filter(|entry| entry.is_named(name) && cx.sees(entry)).last().ok_or(missing.fix(fix))?;
+    let own =
+        all().filter(|entry| cx.is_of(entry, name) && cx.sees(entry)).max_by_key(|entry| entry.sequence);
+    let found = own
+        .or_else(|| all().filter(|entry| entry.is_named(name) && cx.sees(entry)).last())
+        .ok_or(missing.fix(fix))?;
     // The first part of an ID is a hash of the volume's name. The catalog lacks the backups that cannot be read.
     let may_be_newer = |id: &&String| {
         id.split('-').next() == found.id.split('-').next() && all().all(|entry| entry.id != **id)
@@ -110,7 +115,14 @@ fn find_backup<'a>(cx: &'a Context, repository: &str, name: &str) -> Result<&'a 
 
 pub fn start_restore<'a>(cx: &'a Context, request: v1::StartRestoreRequest) -> Result<Plan<'a>> {
     let v1::StartRestoreRequest {
-        repository, mut backup, name: volume, size, mut properties, bwlimit, ..
+        repository,
+        mut backup,
+        name: volume,
+        size,
+        mut properties,
+        bwlimit,
+        replaces,
+        ..
     } = request;
     if !properties.is_empty() || bwlimit.is_some() {
         cx.require(DIRECT_BACKUPS)?;
@@ -119,12 +131,9 @@ pub fn start_restore<'a>(cx: &'a Context, request: v1::StartRestoreRequest) -> R
     // The daemon would resolve a name later and with the rights of root, so other callers get a backup by its ID.
     if let Err(denial) = cx.require(COPY_OUT) {
         let found = find_backup(cx, &repository, &backup)?;
-        if cx
-            .origin(found)
-            .into_iter()
-            .chain([&*found.volume])
-            .any(|name| project_of(name) != project_of(&volume))
-        {
+        // A volume that this cluster does not have is in none of its projects, whatever its name was.
+        let origin = cx.origin(found).unwrap_or_default();
+        if changes_readers(origin, &volume) || changes_readers(&found.volume, &volume) {
             return Err(denial);
         }
         backup = found.id.clone();
@@ -146,7 +155,18 @@ pub fn start_restore<'a>(cx: &'a Context, request: v1::StartRestoreRequest) -> R
             .into());
     }
     cx.state.check_new_name(&volume)?;
-    start(cx, vec![Work::Restore(RestoreWork { repository, backup, volume, size, properties, bwlimit })])
+    if replaces.as_ref().is_some_and(|old| changes_readers(old, &volume)) {
+        cx.require(COPY_OUT)?;
+    }
+    let replaces = replaces.map(|old| find_volume(cx.state, &old)).transpose()?.map(|id| id.0);
+    // Creating the volume checks the quotas too, but a dry run never gets there.
+    if let Some(size) = size.or_else(|| Some(find_backup(cx, &repository, &backup).ok()?.size)) {
+        cx.state.check_new_size(&volume, size)?;
+    }
+    start(
+        cx,
+        vec![Work::Restore(RestoreWork { repository, backup, volume, replaces, size, properties, bwlimit })],
+    )
 }
 
 pub fn start_drill<'a>(cx: &'a Context, request: v1::StartDrillRequest) -> Result<Plan<'a>> {
@@ -171,7 +191,12 @@ pub fn prune_backups<'a>(cx: &'a Context, request: v1::PruneBackupsRequest) -> R
         ));
     }
     let repository = cx.repository(request.repository.as_deref())?;
-    Ok(Plan::new(cx).start([Work::Prune(PruneWork { repository, volume, keep })]))
+    let upgrade_format = request.upgrade_format;
+    let level = cx.state.level();
+    if upgrade_format && level < FeatureLevel::PROPERTIES {
+        return Err(AdminRefusal::LevelTooLow { needed: FeatureLevel::PROPERTIES, level });
+    }
+    Ok(Plan::new(cx).start([Work::Prune(PruneWork { repository, volume, keep, upgrade_format })]))
 }
 
 pub fn delete_backups<'a>(cx: &'a Context, request: v1::DeleteBackupsRequest) -> Result<Plan<'a>> {
@@ -200,6 +225,12 @@ pub fn cancel_job<'a>(cx: &'a Context, request: v1::CancelJobRequest) -> Result<
 pub fn submit_work<'a>(cx: &'a Context, request: v1::SubmitWorkRequest) -> Result<Plan<'a>> {
     let work = serde_json::from_str(&request.work)
         .map_err(|error| RecordRefusal::Invalid { problem: error.to_string() })?;
+    if cx.state.is_paused() && matches!(work, Work::Tier(_)) {
+        return Err(invalid(
+            "standbys and lifecycle rules are paused, because the metadata was restored",
+            "blockctl cluster review",
+        ));
+    }
     let mut plan = Plan::new(cx).start([work]);
     for (key, version) in request.expected {
         if cx.state.record(&key).map_or(0, |record| record.version) != version {

@@ -3,10 +3,13 @@
 use super::context::{Context, Result, check_name};
 use super::plan::Plan;
 use crate::status::snapshot_views;
-use backup::tiers::plan::Step;
+use backup::tiers::plan::{Inventory, Step};
 use backup::tiers::{Action, LifecycleStatus, Rule, Tier, TierWork};
 use backup::{Stored, Work};
+use meta::command::Op;
+use meta::state::in_use::Part;
 use proto::VolumeId;
+use proto::compat::FeatureLevel;
 use proto::error::{ErrorCode, Failure};
 use schedule::calendar::HOUR;
 use schema::v1;
@@ -38,7 +41,7 @@ pub fn set_lifecycle_rule<'a>(cx: &'a Context, request: v1::SetLifecycleRuleRequ
     let message = request.rule.unwrap_or_default();
     let name = &message.name;
     check_name(name)?;
-    let refusal = |cause| {
+    let refusal = |cause: &str| {
         Failure::new(ErrorCode::INVALID_TIER_OR_RULE, format!("rule {name} is not valid"))
             .cause(cause)
             .fix("blockctl lifecycle rule set --help")
@@ -46,6 +49,7 @@ pub fn set_lifecycle_rule<'a>(cx: &'a Context, request: v1::SetLifecycleRuleRequ
     let rule = Rule::from_api(&message).ok_or_else(|| refusal("its action or its tier is unknown"))?;
     // This must precede the encoding, which would drop a condition that is not a number.
     rule.validate().map_err(refusal)?;
+    rule.check_pattern().map_err(|cause| refusal(&cause))?;
     let plan =
         Plan::new(cx).report(EventKind::LifecycleRuleSet, format!("Set rule {name}: {}", rule.describe()));
     Ok(plan.put(name, &Rule { changed_ms: cx.now_ms, ..rule }))
@@ -57,6 +61,10 @@ pub fn enable_lifecycle_rule<'a>(
 ) -> Result<Plan<'a>> {
     let v1::EnableLifecycleRuleRequest { name, enabled, .. } = request;
     let rule = Rule { enabled, changed_ms: cx.now_ms, ..find(cx, &name)?.value };
+    if enabled && let Err(cause) = rule.check_pattern() {
+        let failure = Failure::new(ErrorCode::INVALID_TIER_OR_RULE, format!("rule {name} is not valid"));
+        return Err(failure.cause(cause).fix("replace it with blockctl lifecycle rule set").into());
+    }
     let verb = if enabled { "Enabled" } else { "Disabled" };
     Ok(Plan::new(cx).put(&name, &rule).report(EventKind::LifecycleRuleSet, format!("{verb} rule {name}")))
 }
@@ -72,12 +80,19 @@ pub fn delete_lifecycle_rule<'a>(cx: &'a Context, request: v1::NameRequest) -> R
 fn obstacle(cx: &Context, step: &Step) -> Option<String> {
     match step.action {
         _ if step.obstacle.is_some() => step.obstacle.clone(),
+        _ if cx.state.is_paused() => Some("the metadata was restored; see blockctl cluster review".into()),
         _ if !cx.service.clock_is_trusted(cx.state) => {
             Some("the nodes have not confirmed the leader's clock".into())
         }
         _ if !cx.state.is_clock_steady(cx.now_ms) => Some("the clock has jumped within the last hour".into()),
+        // The nodes report their readers and idle guests only from this level on.
+        Action::Delete | Action::Move(Tier::Cold) if cx.state.level() < FeatureLevel::PROPERTIES => {
+            Some("the upgrade to feature level 4 is not complete".into())
+        }
         _ if step.snapshot.is_some() => {
-            cx.inputs.being_read.contains(&step.object()).then(|| "it is being read".into())
+            let volume = VolumeId(step.volume_id);
+            let (key, _) = cx.state.snapshot_named(volume, step.snapshot.as_deref()?)?;
+            cx.state.check_unused(volume, Part::Snapshot(key)).is_err().then(|| "it is being read".into())
         }
         Action::Move(Tier::Hot | Tier::Warm) => None,
         Action::Delete if cx.state.settings().trash_ms == 0 => {
@@ -103,6 +118,30 @@ pub fn plan_lifecycle(cx: &Context, request: v1::PlanLifecycleRequest) -> Result
 
 pub fn run_lifecycle<'a>(cx: &'a Context, _: v1::ActionRequest) -> Result<Plan<'a>> {
     Ok(Plan::new(cx).start([Work::Tier(TierWork::Lifecycle)]))
+}
+
+/// Deletes an object if the rule asks for that now. The daemon's plan may be old, and the name may have been reused.
+pub fn delete_by_rule<'a>(cx: &'a Context, request: v1::DeleteByRuleRequest) -> Result<Plan<'a>> {
+    let v1::DeleteByRuleRequest { rule, object, .. } = request;
+    let volume = crate::lookup::find_volume(cx.state, object.split('@').next().unwrap_or_default())?;
+    let inventory = Inventory {
+        records: cx.records.clone(),
+        volumes: vec![cx.volume(volume)],
+        timeline: cx.state.timeline(),
+    };
+    let steps = inventory.evaluate(&[find(cx, &rule)?], &snapshot_views(cx.state, Some(volume)), cx.now_ms);
+    let is_enabled = enabled(cx).iter().any(|other| other.name == rule);
+    let is_due = |step: &Step| {
+        is_enabled && step.object() == object && step.action == Action::Delete && obstacle(cx, step).is_none()
+    };
+    let changed = || meta::AdminRefusal::Changed { name: object.clone() };
+    Ok(Plan::new(cx).replace_with(match steps.into_iter().find(is_due).ok_or_else(changed)?.snapshot {
+        None => Op::VolumeTrash { volume, force: None, with_snapshots: true, allow_clones: false },
+        Some(name) => {
+            let ((branch, generation), _) = cx.state.snapshot_named(volume, &name).ok_or_else(changed)?;
+            Op::SnapshotDelete { branch, generation, name }
+        }
+    }))
 }
 
 /// Evaluates the rules every hour, and starts a run if they may have something to do.

@@ -17,6 +17,7 @@ mod plan;
 mod policies;
 mod repositories;
 mod results;
+mod review;
 pub(crate) mod schedule;
 mod standbys;
 mod tiers;
@@ -28,7 +29,7 @@ use crate::service::Service;
 use backup::Receipt;
 pub use calls::{Call, Inputs, Request};
 use context::{Context, Result};
-use meta::command::Op;
+
 use meta::{AdminResponse, MetaState};
 use plan::Plan;
 use prost::Message;
@@ -54,6 +55,12 @@ fn answer(message: &impl Message) -> Decided {
 }
 
 impl Service {
+    /// Returns the health warnings that need more than the records.
+    pub(crate) fn backup_checks(&self, state: &MetaState) -> Vec<v1::HealthCheck> {
+        let cx = &Context::new(self, state, None, Inputs::default());
+        review::warning(cx).into_iter().chain(policies::uncovered(cx)).collect()
+    }
+
     pub(crate) fn backup_request(
         &self,
         state: &MetaState,
@@ -71,10 +78,11 @@ impl Service {
             }));
         }
         // The key lets an administrator restore backups without the cluster.
-        if !matches!(call, Call::DiscardRecord(_) | Call::ShowRepositoryAccess(_)) {
+        if !matches!(call, Call::DiscardRecord(_) | Call::ShowRepositoryAccess(_) | Call::ShowMetadataKey(_))
+        {
             records.check_readable()?;
         }
         let cx = Context::new(self, state, self.callers.get(&token).and_then(Scope::of), inputs);
-        decide(call, &cx, |plan| Ok(Decided::Command(Op::Records(plan.into_commit(Some(&receipt))?))))
+        decide(call, &cx, |plan| plan.into_op(&receipt).map(Decided::Command))
     }
 }

@@ -2,6 +2,7 @@
 
 use super::context::{Context, Result, invalid};
 use backup::{DaemonStatus, Receipt, Record, RepositoryConfig, Task, TaskCounter, TaskId, TaskState, Work};
+use meta::command::Op;
 use meta::records::{Commit, RecordEvent};
 use proto::compat::FeatureLevel;
 use proto::error::{ErrorCode, Failure};
@@ -17,11 +18,12 @@ pub struct Plan<'a> {
     commit: Commit,
     works: Vec<Work>,
     message: String,
+    op: Option<Op>,
 }
 
 impl<'a> Plan<'a> {
     pub fn new(cx: &'a Context<'a>) -> Plan<'a> {
-        Plan { cx, commit: Commit::default(), works: Vec::new(), message: String::new() }
+        Plan { cx, commit: Commit::default(), works: Vec::new(), message: String::new(), op: None }
     }
 
     /// Returns the number of records that the plan writes or deletes, without its new tasks.
@@ -48,6 +50,12 @@ impl<'a> Plan<'a> {
 
     pub fn delete<T: Record>(self, name: &str) -> Self {
         self.write(T::key(name), None)
+    }
+
+    /// Ends the hold of a volume.
+    pub fn release(mut self, volume: proto::VolumeId) -> Self {
+        self.commit.holds.insert(volume, None);
+        self
     }
 
     /// Sets the sentence of the response.
@@ -84,6 +92,16 @@ impl<'a> Plan<'a> {
         self.put(&task.id.record_name(), &task)
     }
 
+    /// Makes the plan a command that changes no record.
+    pub fn replace_with(self, op: Op) -> Self {
+        Plan { op: Some(op), ..self }
+    }
+
+    /// Returns the plan's command. A change of records gets a receipt with this name.
+    pub fn into_op(mut self, receipt: &str) -> Result<Op> {
+        self.op.take().map_or_else(|| self.into_commit(Some(receipt)).map(Op::Records), Ok)
+    }
+
     /// Numbers the tasks, adds the receipt with this name, and validates the result.
     pub fn into_commit(mut self, receipt: Option<&str>) -> Result<Commit> {
         let Context { state, records, now_ms, .. } = *self.cx;
@@ -99,7 +117,9 @@ impl<'a> Plan<'a> {
         let tasks = Vec::from_iter((last + 1..).map(TaskId).take(self.works.len()));
         for (id, work) in tasks.iter().zip(std::mem::take(&mut self.works)) {
             self = work.repository().map(RepositoryConfig::key).into_iter().fold(self, Plan::depend_on);
-            let task = Task::new(*id, work, now_ms).encode();
+            let identify = |name: &String| Some((name.clone(), state.volume_named(name)?.0.0));
+            let volume_ids = work.volumes().iter().filter_map(identify).collect();
+            let task = Task { volume_ids, ..Task::new(*id, work, now_ms) }.encode();
             if task.len() > TASK_MAX {
                 return Err(invalid("the request is too large for one job", "name fewer objects at once"));
             }

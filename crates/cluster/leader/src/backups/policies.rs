@@ -8,14 +8,15 @@ use backup::{
 };
 use proto::compat::FeatureLevel;
 use proto::error::{ErrorCode, Failure};
-use proto::exit;
 use proto::text::{count, format_date};
+use proto::{VolumeId, exit};
 use schedule::calendar::{HOUR, MINUTE};
 use schema::v1;
 use schema::v1::EventKind;
+use std::collections::BTreeSet;
 
 /// The most backups or drills that one plan starts, which keeps its commit below the limit of 1 MiB.
-const TASKS_MAX: usize = 800;
+const TASKS_MAX: usize = 600;
 
 fn find<'a>(cx: &'a Context, name: &str) -> Result<&'a Policy> {
     let missing = || {
@@ -48,7 +49,8 @@ fn spec(name: &str, policy: &Policy) -> v1::BackupPolicySpec {
 
 fn results(cx: &Context, repository: &str, volume: String) -> v1::SelectedVolume {
     let name = volume_record_name(repository, &volume);
-    let status: VolumeStatus = cx.records.value(&name).unwrap_or_default();
+    let status: VolumeStatus =
+        cx.records.value(&name).filter(|status| !cx.is_misplaced(status)).unwrap_or_default();
     v1::SelectedVolume {
         volume,
         backup: status.last.map(|backup| backup.to_api(cx.damaged(repository))),
@@ -67,7 +69,7 @@ pub fn list_backup_policies(cx: &Context, _: v1::ListRequest) -> Result<v1::Back
             spec: Some(spec(name, policy)),
             selected: selected.map(|volume| results(cx, &policy.repository, volume)).collect(),
             last_run_ms: run.run_ms,
-            next_run_ms: policy.next_run_ms(&run),
+            next_run_ms: policy.next_run_ms(&run, cx.now_ms),
             overdue: backups.iter().any(|case| case.policy == name),
             drill_overdue: drills.iter().any(|case| case.policy == name),
         }
@@ -90,6 +92,9 @@ fn parse(cx: &Context, spec: v1::BackupPolicySpec) -> Result<Policy> {
             "the policy names no volumes",
             "give a selector or a pattern, such as * for all volumes",
         ));
+    }
+    for pattern in &spec.volumes {
+        backup::check_pattern(pattern, false).map_err(|problem| invalid(problem, "correct the pattern"))?;
     }
     if spec.drill_command.is_some() && spec.drill_schedule.is_none() {
         return Err(invalid(
@@ -130,7 +135,7 @@ pub fn set_backup_policy<'a>(cx: &'a Context, request: v1::SetBackupPolicyReques
     }
     let (policy, verb) = (parse(cx, spec)?, if exists { "Replaced" } else { "Created" });
     let volumes = count(policy.selected_volumes(&cx.volumes()).len(), "volume");
-    let next = policy.next_run_ms(&PolicyStatus::default()).map(format_date).unwrap_or_default();
+    let next = policy.next_run_ms(&PolicyStatus::default(), cx.now_ms).map(format_date).unwrap_or_default();
     let message =
         format!("{verb} backup policy {name}, which now selects {volumes}. It next runs at {next}.");
     Ok(Plan::new(cx)
@@ -157,12 +162,52 @@ pub fn run_backup_policy<'a>(cx: &'a Context, request: v1::NameRequest) -> Resul
 
 fn new_run(cx: &Context, name: &str, policy: &Policy) -> PolicyStatus {
     let volumes = policy.selected_volumes(&cx.volumes());
-    PolicyStatus {
-        run_ms: cx.now_ms,
-        unsubmitted: volumes.len(),
-        volumes,
-        ..cx.records.value(name).unwrap_or_default()
+    let mut old: PolicyStatus = cx.records.value(name).unwrap_or_default();
+    old.covered.retain(|id| cx.state.any_volume(VolumeId(*id)).is_some());
+    old.covered.extend(volumes.iter().filter_map(|name| Some(cx.state.volume_named(name)?.0.0)));
+    PolicyStatus { run_ms: cx.now_ms, unsubmitted: volumes.len(), volumes, ..old }
+}
+
+/// Warns of the volumes that a policy has backed up, and that none selects now.
+pub fn uncovered(cx: &Context) -> Option<v1::HealthCheck> {
+    let covered = BTreeSet::from_iter(
+        cx.records.values::<PolicyStatus>().flat_map(|run| &run.covered).copied().map(VolumeId),
+    );
+    let is_in_service = |id: &VolumeId| {
+        cx.state.volumes().contains_key(id)
+            && cx.state.hold(*id).is_none()
+            && cx.state.retired_name(*id).is_none()
+    };
+    let volumes = Vec::from_iter(covered.into_iter().filter(is_in_service).map(|id| cx.volume(id)));
+    let selected = BTreeSet::from_iter(
+        cx.records.values::<Policy>().flat_map(|policy| policy.selected_volumes(&volumes)),
+    );
+    let names =
+        Vec::from_iter(volumes.into_iter().map(|volume| volume.name).filter(|name| !selected.contains(name)));
+    let action = format!("change a policy, or run blockctl backup policy release {}", names.first()?);
+    let text = format!("No backup policy selects {} any more", proto::text::abbreviate(&names));
+    Some(v1::HealthCheck::warning(proto::health_codes::BACKUP_UNCOVERED, text, action))
+}
+
+pub fn release_from_backups<'a>(cx: &'a Context, request: v1::NameRequest) -> Result<Plan<'a>> {
+    let name = request.name;
+    let volume = [cx.volume(crate::lookup::find_volume(cx.state, &name)?)];
+    if let Some((policy, _)) =
+        cx.records.named::<Policy>().find(|(_, policy)| !policy.selected_volumes(&volume).is_empty())
+    {
+        return Err(invalid(
+            format!("backup policy {policy} still selects volume {name}"),
+            "first change the policy, or the volume's labels",
+        ));
     }
+    let mut plan = Plan::new(cx)
+        .respond(format!("Volume {name} no longer needs a backup policy; its backups were kept"));
+    for mut run in cx.records.all::<PolicyStatus>() {
+        if run.value.covered.remove(&volume[0].id) {
+            plan = plan.put(&run.name, &run.value);
+        }
+    }
+    Ok(plan)
 }
 
 /// Starts the next backups of a run, except for those that are `queued`.
@@ -204,13 +249,13 @@ pub fn due<'a>(cx: &'a Context, name: &str, policy: &Policy) -> Option<Plan<'a>>
     let never = PolicyStatus::default();
     let run = cx.records.find(name).unwrap_or(&never);
     let is_due = |time: Option<u64>| time.is_some_and(|time| time <= cx.now_ms);
-    if run.unsubmitted > 0 || is_due(policy.next_run_ms(run)) {
+    if run.unsubmitted > 0 || is_due(policy.next_run_ms(run, cx.now_ms)) {
         // Runs must not pile up behind a slow backup.
         let queued =
             cx.records.pending_tasks().filter(|task| task.claims == 0 && !task.cancel).map(|task| &task.work);
         let run = if run.unsubmitted > 0 { run.clone() } else { new_run(cx, name, policy) };
         Some(backups(cx, name, policy, run, &Vec::from_iter(queued)))
-    } else if is_due(policy.next_drill_ms(run)) {
+    } else if is_due(policy.next_drill_ms(run, cx.now_ms)) {
         drills(cx, name, policy, run)
     } else {
         None
@@ -227,7 +272,7 @@ fn drills<'a>(cx: &'a Context, name: &str, policy: &Policy, run: &PolicyStatus) 
     if tested.len() < run.volumes.len() && cx.records.pending_tasks().any(is_own) {
         return None;
     }
-    let due_ms = policy.next_drill_ms(run)?;
+    let due_ms = policy.next_drill_ms(run, cx.now_ms)?;
     let drill = |volume: v1::SelectedVolume| {
         Work::Drill(DrillWork {
             repository: repository.clone(),

@@ -4,13 +4,17 @@ use super::context::{Context, Result, check_name, invalid};
 use super::plan::Plan;
 use backup::tiers::{ColdVolume, Standby, StandbySource, Tier, TierConfig};
 use backup::{
-    Catalog, METADATA_PREFIX, Policy, Records, RepositoryConfig, RepositorySecret, RepositoryStatus, Task,
-    Work, volume_record_name,
+    Catalog, METADATA_PREFIX, MetadataKey, Policy, ProposedAccess, Records, RepositoryConfig,
+    RepositorySecret, RepositoryStatus, Task, Work, volume_record_name,
 };
+use proto::compat::FeatureLevel;
 use proto::error::{ErrorCode, Failure};
 use proto::exit;
 use schema::v1;
 use schema::v1::EventKind;
+
+/// The durations of S3 Object Lock. A lock cannot be shortened, so a typing error must not last beyond ten years.
+const LOCK_RANGE_MS: std::ops::RangeInclusive<u64> = 10_000..=3653 * 86_400_000;
 
 pub fn list_repositories(cx: &Context, _: v1::ListRequest) -> Result<v1::Repositories> {
     let describe = |(name, config): (&str, &RepositoryConfig)| {
@@ -21,7 +25,10 @@ pub fn list_repositories(cx: &Context, _: v1::ListRequest) -> Result<v1::Reposit
             s3_endpoint: config.endpoint.clone(),
             s3_region: config.region.clone(),
             bwlimit: config.bwlimit,
+            lock_ms: config.lock_ms,
+            as_of_ms: config.as_of_ms,
             connected: config.connected,
+            repository_id: config.id.clone(),
             volumes: cx.catalogs(name).filter(|catalog| !catalog.volume.starts_with(METADATA_PREFIX)).count()
                 as u64,
             backups: cx.catalogs(name).map(|catalog| catalog.backups.len() as u64 + catalog.omitted).sum(),
@@ -32,7 +39,10 @@ pub fn list_repositories(cx: &Context, _: v1::ListRequest) -> Result<v1::Reposit
             damaged: status.damaged,
         }
     };
-    Ok(v1::Repositories { repositories: cx.records.named().map(describe).collect() })
+    Ok(v1::Repositories {
+        repositories: cx.records.named().map(describe).collect(),
+        metadata_key_exported: cx.records.find::<MetadataKey>("").map(|key| key.exported),
+    })
 }
 
 fn load(cx: &Context, name: Option<&str>) -> Result<(RepositoryConfig, RepositorySecret)> {
@@ -48,7 +58,7 @@ pub fn show_repository_access(
     cx: &Context,
     request: v1::ShowRepositoryAccessRequest,
 ) -> Result<v1::RepositoryAccess> {
-    let (config, RepositorySecret { key, access_key_id, secret_access_key }) =
+    let (config, RepositorySecret { key, access_key_id, secret_access_key, .. }) =
         load(cx, request.repository.as_deref())?;
     Ok(v1::RepositoryAccess {
         url: config.url,
@@ -57,13 +67,14 @@ pub fn show_repository_access(
         s3_region: config.region,
         ca_pem: config.ca_pem,
         allow_http: config.allow_http,
+        as_of_ms: config.as_of_ms,
         credentials: (!access_key_id.is_empty())
             .then_some(v1::S3Credentials { access_key_id, secret_access_key }),
     })
 }
 
 pub fn add_repository<'a>(cx: &'a Context, request: v1::AddRepositoryRequest) -> Result<Plan<'a>> {
-    let v1::AddRepositoryRequest { name, access, create, bwlimit, .. } = request;
+    let v1::AddRepositoryRequest { name, access, create, bwlimit, lock_ms, .. } = request;
     check_name(&name)?;
     if let Some(existing) = cx.records.find::<RepositoryConfig>(&name) {
         let failure = Failure::new(ErrorCode::REPOSITORY_IN_USE, format!("repository {name} already exists"))
@@ -71,24 +82,86 @@ pub fn add_repository<'a>(cx: &'a Context, request: v1::AddRepositoryRequest) ->
         return Err(failure.cause(format!("it is at {}", existing.url)).fix("choose another name").into());
     }
     let (config, secret) = RepositoryConfig::from_api(access.unwrap_or_default());
-    // Viewers of the cluster can read the URLs.
+    check_urls(&config)?;
+    // The daemons of release 0.1.0 cannot read packs, and would ignore the lock and the time.
+    let level = cx.state.level();
+    let create_packed = level >= FeatureLevel::PROPERTIES;
+    if !create_packed && lock_ms.or(config.as_of_ms).is_some() {
+        return Err(meta::AdminRefusal::LevelTooLow { needed: FeatureLevel::PROPERTIES, level });
+    }
+    if lock_ms.is_some_and(|lock_ms| !LOCK_RANGE_MS.contains(&lock_ms)) {
+        return Err(invalid("the duration of the lock is out of range", "give between 10s and 3653d"));
+    }
+    if config.as_of_ms.is_some() && (create || lock_ms.is_some()) {
+        return Err(invalid(
+            "an earlier state of a repository is read-only",
+            "give --key-file, and omit --create and --lock",
+        ));
+    }
+    let plan = Plan::new(cx)
+        .put(&name, &RepositoryConfig { bwlimit, lock_ms, create_packed, added_ms: cx.now_ms, ..config })
+        .put(&name, &secret);
+    Ok(plan.start([Work::Connect { repository: name, create }]))
+}
+
+/// Refuses credentials in the URLs, which viewers of the cluster can read.
+fn check_urls(config: &RepositoryConfig) -> Result<()> {
     let has_user =
         |url: &String| !url.starts_with('/') && url.split('/').nth(2).is_some_and(|host| host.contains('@'));
     if config.endpoint.iter().chain([&config.url]).any(has_user) {
         return Err(invalid("a URL must not contain credentials", "use --credentials-file"));
     }
-    let plan = Plan::new(cx)
-        .put(&name, &RepositoryConfig { bwlimit, added_ms: cx.now_ms, ..config })
-        .put(&name, &secret);
-    Ok(plan.start([Work::Connect { repository: name, create }]))
+    Ok(())
+}
+
+/// Applies the part of a request that says where the repository is. Returns whether it has such a part.
+fn set_address(config: &mut RepositoryConfig, request: &v1::SetRepositoryRequest) -> Result<bool> {
+    if let Some(url) = &request.url {
+        config.url.clone_from(url);
+    }
+    let is_s3 = config.url.starts_with("s3://");
+    let mut has_s3_option = request.allow_http.is_some();
+    for (field, new) in [
+        (&mut config.endpoint, &request.s3_endpoint),
+        (&mut config.region, &request.s3_region),
+        (&mut config.ca_pem, &request.ca_pem),
+    ] {
+        has_s3_option |= new.is_some();
+        *field = new.clone().or(field.take()).filter(|value| is_s3 && !value.is_empty());
+    }
+    config.allow_http = is_s3 && request.allow_http.unwrap_or(config.allow_http);
+    if !is_s3 && (has_s3_option || request.credentials.is_some()) {
+        return Err(invalid(format!("{} is a directory", config.url), "omit the options for S3"));
+    }
+    check_urls(config)?;
+    Ok(has_s3_option || request.url.is_some())
 }
 
 pub fn set_repository<'a>(cx: &'a Context, request: v1::SetRepositoryRequest) -> Result<Plan<'a>> {
     let name = &request.name;
-    let (mut config, mut secret) = load(cx, Some(name))?;
+    let (mut config, old_secret) = load(cx, Some(name))?;
+    if cx.records.is_connecting(name) {
+        let failure = Failure::new(
+            ErrorCode::REPOSITORY_IN_USE,
+            format!("a job is checking the address of repository {name}"),
+        );
+        return Err(failure.fix("wait for that job, or cancel it: blockctl job list").into());
+    }
     config.bwlimit = request.bwlimit.or(config.bwlimit).filter(|limit| *limit > 0);
-    if let Some(new) = request.credentials {
+    let has_address = set_address(&mut config, &request)?;
+    let mut secret = RepositorySecret { proposed: None, ..old_secret.clone() };
+    if let Some(new) = request.credentials.clone() {
         (secret.access_key_id, secret.secret_access_key) = (new.access_key_id, new.secret_access_key);
+    }
+    // The daemons of release 0.1.0 cannot check a proposal.
+    let level = cx.state.level();
+    if level >= FeatureLevel::PROPERTIES && (has_address || request.credentials.is_some()) {
+        let proposed = Some(Box::new(ProposedAccess { config, secret, force: request.force }));
+        let plan = Plan::new(cx).put(name, &RepositorySecret { proposed, ..old_secret });
+        return Ok(plan.start([Work::Connect { repository: name.clone(), create: false }]));
+    }
+    if has_address {
+        return Err(meta::AdminRefusal::LevelTooLow { needed: FeatureLevel::PROPERTIES, level });
     }
     Ok(Plan::new(cx)
         .put(name, &config)
@@ -141,4 +214,24 @@ pub fn remove_repository<'a>(cx: &'a Context, request: v1::NameRequest) -> Resul
 
 pub fn scan_repository<'a>(cx: &'a Context, request: v1::NameRequest) -> Result<Plan<'a>> {
     Ok(Plan::new(cx).start([Work::Scan { repository: cx.repository(Some(&request.name))? }]))
+}
+
+fn metadata_key(cx: &Context) -> Result<MetadataKey> {
+    let missing = || {
+        Failure::new(ErrorCode::NOT_FOUND, "the cluster has no metadata key yet")
+            .cause("it gets one when it has a repository and feature level 4")
+            .fix("add a repository, finish any upgrade, and run: blockctl backup create --metadata")
+    };
+    Ok(cx.records.value::<MetadataKey>("").ok_or_else(missing)?)
+}
+
+pub fn show_metadata_key(cx: &Context, _: v1::ListRequest) -> Result<v1::MetadataKey> {
+    Ok(v1::MetadataKey { key: metadata_key(cx)?.key })
+}
+
+pub fn confirm_metadata_key<'a>(cx: &'a Context, _: v1::ActionRequest) -> Result<Plan<'a>> {
+    let message = "Exported the metadata key, which must be kept outside the cluster";
+    Ok(Plan::new(cx)
+        .put("", &MetadataKey { exported: true, ..metadata_key(cx)? })
+        .report(EventKind::RepositoryChanged, message.into()))
 }

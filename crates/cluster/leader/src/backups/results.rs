@@ -49,14 +49,23 @@ pub fn list_backups(cx: &Context, request: v1::ListBackupsRequest) -> Result<v1:
     let repository = cx.repository(request.repository.as_deref())?;
     let damaged = cx.damaged(&repository);
     let is_wanted = |backup: &&CatalogEntry| {
-        request.name.as_ref().is_none_or(|name| backup.is_named(name)) && cx.sees(backup)
+        request.name.as_ref().is_none_or(|name| {
+            backup.id == *name
+                || cx.is_of(backup, name)
+                || (backup.is_named(name) && cx.owner(backup).is_none())
+        }) && cx.sees(backup)
     };
-    let (mut backups, mut omitted) = (Vec::new(), 0);
+    let (mut backups, mut omitted) = (Vec::<&CatalogEntry>::new(), 0);
     for catalog in cx.catalogs(&repository) {
         let before = backups.len();
-        backups.extend(catalog.backups.iter().filter(is_wanted).map(|backup| backup.to_api(damaged)));
+        backups.extend(catalog.backups.iter().filter(is_wanted));
         omitted += if backups.len() > before { catalog.omitted } else { 0 };
     }
+    // A volume that was renamed has its backups in several catalogs.
+    if request.name.is_some() && backups.windows(2).any(|pair| pair[0].volume != pair[1].volume) {
+        backups.sort_by_key(|backup| backup.sequence);
+    }
+    let backups = Vec::from_iter(backups.iter().map(|backup| cx.describe(backup, damaged)));
     let lists_all = request.name.is_none() && !cx.is_confined();
     let unreadable = damaged
         .iter()

@@ -7,9 +7,10 @@ use super::{lifecycle, policies};
 use crate::backups::calls::Inputs;
 use crate::ids::ProposalKey;
 use crate::service::Service;
+use backup::guard::Timeline;
 use backup::{
-    DaemonStatus, DrillResult, PolicyStatus, PruneWork, Receipt, Record, RepositoryConfig, RepositoryStatus,
-    Stored, Task, VolumeStatus, Work,
+    DaemonStatus, DrillResult, Lineage, PolicyStatus, PruneWork, Receipt, Record, RepositoryConfig,
+    RepositoryStatus, Stored, Task, VolumeStatus, Work,
 };
 use meta::MetaState;
 use meta::command::Op;
@@ -22,6 +23,7 @@ const PLAN_INTERVAL: Span = Span::millis(100);
 const CLEANUP_INTERVAL: Span = Span::secs(60);
 /// The most records that one cleanup deletes, which keeps its commit below the limit of 1 MiB.
 const DELETIONS_MAX: usize = 2000;
+const RENAMES_MAX: usize = 200;
 /// For how long a retry of a request gets the original response.
 const RECEIPT_AGE_MAX_MS: u64 = HOUR;
 /// An ended task is retained for at least this long, so that a client that follows it sees the result.
@@ -68,7 +70,10 @@ impl Service {
 /// Once a day, backs up the metadata, and removes the data that deleted backups have left.
 fn upkeep<'a>(cx: &'a Context, name: &str, config: &RepositoryConfig) -> Option<Plan<'a>> {
     let status: RepositoryStatus = cx.records.value(name).unwrap_or_default();
-    if !config.connected || cx.now_ms.saturating_sub(status.upkeep_ms.max(config.added_ms)) < DAY {
+    if !config.connected
+        || config.as_of_ms.is_some()
+        || [status.upkeep_ms, config.added_ms].iter().any(|date| cx.now_ms.abs_diff(*date) < DAY)
+    {
         return None;
     }
     let works = [
@@ -83,12 +88,12 @@ fn upkeep<'a>(cx: &'a Context, name: &str, config: &RepositoryConfig) -> Option<
 }
 
 /// Returns the names of the task records that are no longer retained.
-fn expired_tasks(mut tasks: Vec<Stored<Task>>, now_ms: u64) -> Vec<String> {
+fn expired_tasks(mut tasks: Vec<Stored<Task>>, timeline: &Timeline, now_ms: u64) -> Vec<String> {
     tasks.retain(|task| task.value.state.has_ended());
-    tasks.sort_by_key(|task| std::cmp::Reverse(task.value.ended_ms));
+    tasks.sort_by_key(|task| timeline.age_ms(task.value.ended_ms, now_ms));
     let is_expired = |(newer, task): &(usize, Stored<Task>)| {
         let limit = if *newer < TASKS_RETAINED { TASK_AGE_MAX_MS } else { TASK_AGE_MIN_MS };
-        now_ms.saturating_sub(task.value.ended_ms) > limit
+        timeline.age_ms(task.value.ended_ms, now_ms) > limit
     };
     tasks.into_iter().enumerate().filter(is_expired).map(|(_, task)| task.name).collect()
 }
@@ -105,12 +110,16 @@ fn clean_up<'a>(cx: &'a Context) -> Plan<'a> {
     let has_volume = |name: &String| cx.state.volume_named(name).is_some();
     let has_repository = |name: &str| cx.records.find::<RepositoryConfig>(name).is_some();
     let outdated = [
-        expired_tasks(cx.records.all(), cx.now_ms).iter().map(|name| Task::key(name)).collect(),
+        expired_tasks(cx.records.all(), &cx.state.timeline(), cx.now_ms)
+            .iter()
+            .map(|name| Task::key(name))
+            .collect(),
         keys(cx, |_, receipt: &Receipt| {
             cx.state.uptime_ms().saturating_sub(receipt.uptime_ms) > RECEIPT_AGE_MAX_MS
         }),
-        keys(cx, |_, status: &VolumeStatus| {
-            !has_volume(&status.volume) || !has_repository(&status.repository)
+        keys(cx, |_, status: &VolumeStatus| cx.is_misplaced(status) || !has_repository(&status.repository)),
+        keys(cx, |id, _: &Lineage| {
+            id.parse().is_ok_and(|id| cx.state.any_volume(proto::VolumeId(id)).is_none())
         }),
         // A drill may have been of another cluster's volume, so its result stays for a while.
         keys(cx, |_, drill: &DrillResult| {
@@ -127,6 +136,15 @@ fn clean_up<'a>(cx: &'a Context) -> Plan<'a> {
         .flatten()
         .take(DELETIONS_MAX)
         .fold(Plan::new(cx), |plan, key| plan.write(key, None));
+    // The latest result follows a volume that was renamed.
+    let renamed = cx.records.values::<VolumeStatus>().filter_map(|status| {
+        let last = status.last.as_ref()?;
+        let volume = cx.origin(last).filter(|name| cx.is_of(last, name))?;
+        let name = backup::volume_record_name(&status.repository, volume);
+        let is_free = cx.records.find(&name).is_none_or(|other| cx.is_misplaced(other));
+        is_free.then(|| (name, VolumeStatus { volume: volume.into(), ..status.clone() }))
+    });
+    let plan = renamed.take(RENAMES_MAX).fold(plan, |plan, (name, status)| plan.put(&name, &status));
     let stale = cx
         .records
         .named::<PolicyStatus>()
@@ -155,8 +173,11 @@ mod tests {
             task(2, TaskState::Failed, 8 * DAY),
             task(3, TaskState::Done, DAY),
         ];
-        assert_eq!(expired_tasks(few.clone(), now), ["2"]);
+        assert_eq!(expired_tasks(few.clone(), &Timeline::default(), now), ["2"]);
         let recent = (10..300).map(|id| task(id, TaskState::Done, MINUTE));
-        assert_eq!(expired_tasks(few.into_iter().chain(recent).collect(), now), ["3", "2"]);
+        assert_eq!(
+            expired_tasks(few.into_iter().chain(recent).collect(), &Timeline::default(), now),
+            ["3", "2"]
+        );
     }
 }

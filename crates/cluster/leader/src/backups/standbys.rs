@@ -52,13 +52,18 @@ fn check_names(names: &[String]) -> Result<()> {
 
 pub fn add_standbys<'a>(cx: &'a Context, request: v1::AddStandbysRequest) -> Result<Plan<'a>> {
     check_names(&request.names)?;
+    for pattern in &request.names {
+        backup::check_pattern(pattern, false).map_err(|problem| invalid(problem, "correct the pattern"))?;
+    }
     let repository = cx.repository(request.repository.as_deref())?;
     let (patterns, mut names): (BTreeSet<_>, BTreeSet<_>) =
         request.names.iter().cloned().partition(|name| is_pattern(name));
     let added = StandbySource { patterns, ..StandbySource::default() };
-    names.extend(
-        cx.catalogs(&repository).map(|catalog| catalog.volume.clone()).filter(|name| added.selects(name)),
-    );
+    // A volume that was renamed also has a catalog under its old name.
+    let mut newest = Vec::from_iter(cx.catalogs(&repository).filter_map(|catalog| catalog.backups.last()));
+    newest.sort_by_key(|backup| (&backup.lineage, std::cmp::Reverse(backup.sequence)));
+    newest.dedup_by(|a, b| a.lineage == b.lineage && !a.lineage.is_empty());
+    names.extend(newest.iter().map(|backup| backup.volume.clone()).filter(|name| added.selects(name)));
 
     let mut source: StandbySource = cx.records.value(&repository).unwrap_or_default();
     source.excluded.retain(|name| !request.names.iter().any(|pattern| matches_pattern(pattern, name)));
@@ -83,8 +88,8 @@ pub fn add_standbys<'a>(cx: &'a Context, request: v1::AddStandbysRequest) -> Res
                     &format!("blockctl standby remove {name}"),
                 );
             }
-            (None, Some(id)) if cx.volume(id).attached_node != 0 => {
-                return refuse("it is attached", "stop its guest");
+            (None, Some(id)) if cx.volume(id).in_use => {
+                return refuse("it is in use", "stop its guest");
             }
             (None, Some(_)) if !request.replace.contains(name) => {
                 return refuse("its contents would be replaced", "confirm that in the field `replace`");

@@ -48,7 +48,7 @@ pub fn list_volume_tiers(cx: &Context, request: v1::ListByVolumeRequest) -> Resu
                 .unwrap_or_default()
                 .into(),
             last_used_ms: volume.usage.as_ref().map_or(0, |usage| usage.last_used_ms),
-            attached: volume.attached_node != 0,
+            attached: volume.in_use,
         }
     };
     let volumes = inventory.volumes.iter().filter(|volume| only.is_none_or(|id| id.0 == volume.id));
@@ -131,6 +131,7 @@ pub fn move_to_tier<'a>(cx: &'a Context, request: v1::MoveToTierRequest) -> Resu
             volume: name,
             tier: Some(tier),
             abandon: false,
+            skip_damaged: false,
         })]));
     }
     let message = format!("Moving volume {name} to the {tier} tier (pool {pool})");
@@ -144,11 +145,11 @@ pub fn move_to_tier<'a>(cx: &'a Context, request: v1::MoveToTierRequest) -> Resu
 }
 
 pub fn recall_volume<'a>(cx: &'a Context, request: v1::RecallVolumeRequest) -> Result<Plan<'a>> {
-    let v1::RecallVolumeRequest { name: volume, abandon, .. } = request;
+    let v1::RecallVolumeRequest { name: volume, abandon, skip_damaged, .. } = request;
     if !needs_recall(cx, find_volume(cx.state, &volume)?) {
         return Err(Failure::new(ErrorCode::NOT_COLD, format!("volume {volume} is not cold"))
             .fix("blockctl tier list --volumes")
             .into());
     }
-    Ok(Plan::new(cx).start([Work::Tier(TierWork::Recall { volume, tier: None, abandon })]))
+    Ok(Plan::new(cx).start([Work::Tier(TierWork::Recall { volume, tier: None, abandon, skip_damaged })]))
 }

@@ -11,7 +11,7 @@ use proto::{Span, Time};
 const EXPIRY_RETRY: Span = Span::secs(5);
 
 impl Service {
-    /// Proposes moving each expired volume to the trash, unless it is in use or has a protected snapshot.
+    /// Proposes moving each expired volume to the trash, unless it is in use, is held or has a protected snapshot.
     pub(crate) fn maintain_expiries(&mut self, state: &MetaState) {
         if self.expiries.seen == state.applied() && self.now < self.expiries.next {
             return;
@@ -19,7 +19,9 @@ impl Service {
         let (now, uptime_ms, at) = (self.now, self.uptime_ms(), self.stamp_ms());
         let (is_paused, retry_at) = (now < self.expiries.paused_until, now + EXPIRY_RETRY);
         (self.expiries.seen, self.expiries.next) = (state.applied(), Time::NEVER);
-        for (volume, deadline) in state.expiries() {
+        for (volume, deadline) in
+            state.expiries().filter(|(id, _)| state.hold(*id).is_none() && !state.is_paused())
+        {
             let remaining = deadline.saturating_sub(uptime_ms);
             let check_at = if remaining > 0 { now + Span::millis(remaining) } else { retry_at };
             self.expiries.next = self.expiries.next.min(check_at);

@@ -102,7 +102,7 @@ impl Service {
                 match safety {
                     None => Step::Propose(self.rollback_op(state, volume, point, None)?),
                     Some(id) => {
-                        let name = Some(format!("before-rollback-{:08x}", id >> 96));
+                        let name = Some(format!("{}{:08x}", schema::marks::BEFORE_ROLLBACK, id >> 96));
                         Step::SnapshotFirst { volume, id: *id, name }
                     }
                 }

@@ -32,7 +32,8 @@ impl Service {
             }),
             _ => false,
         };
-        if !may_be_stopping || self.now >= arrival.at + WAIT_TIMEOUT {
+        let must_wait = may_be_stopping || self.awaits_clients(state, &arrival);
+        if !must_wait || self.now >= arrival.at + WAIT_TIMEOUT {
             if let Some(branch) = branch.filter(|_| self.now > arrival.at) {
                 self.planner.release_session(branch);
             }

@@ -8,6 +8,7 @@
 //! A guest whose node is down never detaches. The request then asks for a maintenance session, which takes the
 //! volume over under the same conditions as for a resync.
 
+mod clients;
 mod driver;
 
 use crate::admin::AdminRequest;

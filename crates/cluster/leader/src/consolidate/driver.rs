@@ -1,11 +1,11 @@
-//! Starts consolidations, and reserves their space.
+//! Starts consolidations.
 
 use crate::ids::ProposalKey;
 use crate::service::Service;
 use meta::MetaState;
 use meta::command::Op;
-use proto::control::{JobBlocker, MetaRefusal, MetaResponse};
-use proto::{BranchId, DriveId, JobId, Span, Time};
+use proto::control::JobBlocker;
+use proto::{BranchId, JobId, Span, Time};
 use std::collections::BTreeMap;
 
 /// The minimum interval between two searches for work.
@@ -44,7 +44,6 @@ impl Service {
 
         let own = &mut self.consolidations;
         own.pending = !running.is_empty() || !changes.is_empty();
-        own.grants.retain(|job, _| running.contains_key(job) && !parked.contains_key(job));
         own.parked = parked;
         for branch in changes {
             self.propose_internal(ProposalKey::Consolidate(branch), Op::Consolidate { branch });
@@ -62,33 +61,5 @@ impl Service {
             JobBlocker::Snapshot { generation } => state.retained(branch).contains(*generation),
             _ => self.now.since(*since) < PARKED_FOR,
         })
-    }
-
-    /// Decides whether a consolidation may allocate these bytes on each drive.
-    pub(crate) fn reserve_space(
-        &mut self,
-        state: &MetaState,
-        branch: BranchId,
-        job: JobId,
-        bytes: Vec<(DriveId, u64)>,
-    ) -> MetaResponse {
-        self.consolidations.grants.remove(&job);
-        let mut fits = state.running_job(branch) == Some(job);
-        for &(drive, wanted) in
-            bytes.iter().filter(|(drive, wanted)| *wanted > 0 && !state.drive_down(*drive))
-        {
-            let reported = state.drives().get(&drive).and_then(|row| self.liveness.space(row.node, drive));
-            // A new leader does not know the usage until the next heartbeat.
-            let Some((capacity, used)) = reported else { return MetaResponse::Unavailable };
-            let others = self.consolidations.grants.values().flatten().filter(|(other, _)| *other == drive);
-            let total = others.fold(wanted, |sum, (_, granted)| sum.saturating_add(*granted));
-            fits &= total <= (capacity / 100 * state.settings().full_percent).saturating_sub(used) / 2;
-        }
-        if !fits {
-            return MetaResponse::Refused(MetaRefusal::NoSpace);
-        }
-        self.consolidations.grants.insert(job, bytes);
-        self.consolidations.parked.remove(&job);
-        MetaResponse::Ok
     }
 }

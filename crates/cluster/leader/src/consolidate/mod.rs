@@ -7,7 +7,7 @@
 mod driver;
 
 use proto::control::JobBlocker;
-use proto::{DriveId, JobId, LogIndex, Time};
+use proto::{JobId, LogIndex, Time};
 use std::collections::BTreeMap;
 
 #[derive(Debug, Default)]
@@ -17,8 +17,7 @@ pub(crate) struct Consolidations {
     next_scan: Time,
     /// Whether another search is needed at `next_scan`.
     pending: bool,
-    /// The bytes that each job may allocate on each drive.
-    grants: BTreeMap<JobId, Vec<(DriveId, u64)>>,
+
     /// The parked jobs, with the obstacle that their session last reported and the time of that report.
     parked: BTreeMap<JobId, (JobBlocker, Time)>,
 }
@@ -26,6 +25,11 @@ pub(crate) struct Consolidations {
 impl Consolidations {
     pub(crate) fn next_wake(&self) -> Time {
         if self.pending { self.next_scan } else { Time::NEVER }
+    }
+
+    /// Notes that the job can continue.
+    pub(crate) fn unpark(&mut self, job: JobId) {
+        self.parked.remove(&job);
     }
 
     /// Returns what the job waits for, if it is parked.

@@ -164,10 +164,22 @@ impl<'a> Relocation<'a> {
 }
 
 impl Service {
+    /// Returns the drives on which a move takes no space from guests or from other jobs.
+    fn move_targets(&self, state: &MetaState) -> Vec<Candidate> {
+        let mut candidates = self.candidates(state, 1);
+        candidates.retain(|candidate| self.ungranted(state, candidate.drive) > 0);
+        candidates
+    }
+
     /// Proposes the next moves of the branch, if a job has any. The branch must have a session.
     pub(super) fn propose_relocations(&mut self, state: &MetaState, branch: BranchId, placer: &mut Placer) {
         let Some(relocation) = Relocation::of(state, branch) else { return };
         let busy = state.chunks(branch).map_or(0, |chunks| chunks.unhealthy() as usize);
+        // The planner's placer also offers the drives above the ceiling for jobs, because a rebuild may use them.
+        let is_tight = state.drives().keys().any(|drive| self.ungranted(state, *drive) == 0);
+        let mut narrower =
+            is_tight.then(|| placer_in(state, &relocation.placement, self.move_targets(state)));
+        let placer = narrower.as_mut().unwrap_or(placer);
         let items = relocation.choose(placer, RESYNCING_MAX.saturating_sub(busy).min(ITEMS_MAX));
         if !items.is_empty() {
             let epoch = state.branches()[&branch].epoch;
@@ -177,7 +189,7 @@ impl Service {
 
     /// Describes what keeps a volume's move or a pool change from starting further moves, if anything does.
     pub(super) fn relocation_problem(&self, state: &MetaState, kind: JobKind) -> Option<String> {
-        let mut placers = Placers::new(self.candidates(state, 1));
+        let mut placers = Placers::new(self.move_targets(state));
         let mut problem = None;
         for branch in state.relocating_branches(kind) {
             let Some(relocation) = Relocation::of(state, branch) else { continue };

@@ -1,10 +1,11 @@
 //! The demands of a request: the objects that it names, and the rights that its options need.
 
-use crate::admin::{AdminRequest, ShrinkOptions};
+use crate::admin::{AdminRequest, ShrinkOptions, SnapshotName};
 use meta::MetaState;
 use meta::catalog::is_required;
 use meta::catalog::{CatalogRequest, Edits, Property, WriteMode};
-use meta::model::{Job, JobKind};
+use meta::model::{ClassChange, Job, JobKind};
+use meta::provisioning::Action;
 
 use proto::VolumeId;
 use proto::names::project_of;
@@ -22,9 +23,6 @@ pub(super) fn privileges(state: &MetaState, request: &AdminRequest) -> impl Iter
             | AdminRequest::SnapshotProtect { force: Some(_), .. }
     );
     let other = match request {
-        AdminRequest::VolumeDelete { skip_trash: true, .. }
-        | AdminRequest::VolumeRollback { safety: None, .. }
-        | AdminRequest::VolumeResize { shrink: Some(ShrinkOptions { discard: true }), .. } => Some(ERASE),
         AdminRequest::VolumeResize { shrink: Some(_), .. } => Some(SHRINK),
         AdminRequest::SnapshotCreate { protect_until_ms: 1.., .. } => Some(PROTECT),
         AdminRequest::JobCancel { job } => state
@@ -32,18 +30,67 @@ pub(super) fn privileges(state: &MetaState, request: &AdminRequest) -> impl Iter
             .get(job)
             .filter(|job| job.kind.is_move() && volume_of(state, job).is_none())
             .and(Some(CANCEL_CLUSTER_JOB)),
-        AdminRequest::VolumeRename { name, to } => {
-            (project_of(name) != project_of(to)).then_some(CHANGE_PROJECT)
-        }
-        AdminRequest::VolumeRestore { name, to: Some(to) } => trashed_name(state, name)
-            .filter(|name| project_of(name) != project_of(to))
-            .and(Some(CHANGE_PROJECT)),
         _ => changes_limits(state, request).then_some(SET_LIMITS),
     };
-    let copies_out = matches!(request, AdminRequest::VolumeClone { source, name, .. }
-        if project_of(source).is_some_and(|project| project_of(name) != Some(project)));
+    let erase = erases(state, request).then_some(ERASE);
     let marks = changes_marks(request).then_some(CHANGE_MARKS);
-    [uses_force.then_some(FORCE), other, copies_out.then_some(COPY_OUT), marks].into_iter().flatten()
+    [uses_force.then_some(FORCE), erase, other, change_of_readers(state, request), marks]
+        .into_iter()
+        .flatten()
+}
+
+/// Returns whether data that passes from the name `from` to the name `to` gets other readers. The members of a project
+/// can open all its volumes, whereas a grant stays with its volume under any name.
+pub(crate) fn changes_readers(from: &str, to: &str) -> bool {
+    project_of(from) != project_of(to)
+}
+
+/// Returns the privilege that the request needs if it gives existing data a name with other readers.
+fn change_of_readers(state: &MetaState, request: &AdminRequest) -> Option<Privilege> {
+    let (from, to, privilege) = match request {
+        AdminRequest::VolumeRename { name, to } => (name.as_str(), to, CHANGE_PROJECT),
+        AdminRequest::VolumeRestore { name, to: Some(to) } => {
+            (trashed_name(state, name)?, to, CHANGE_PROJECT)
+        }
+        AdminRequest::VolumeClone { source, name, .. } => (source.as_str(), name, COPY_OUT),
+        _ => return None,
+    };
+    changes_readers(from, to).then_some(privilege)
+}
+
+/// Returns whether the request destroys existing data, or removes the safeguard that keeps it.
+fn erases(state: &MetaState, request: &AdminRequest) -> bool {
+    match request {
+        AdminRequest::VolumeDelete { skip_trash: true, .. }
+        | AdminRequest::VolumeRollback { safety: None, .. }
+        | AdminRequest::VolumeResize { shrink: Some(ShrinkOptions { discard: true }), .. } => true,
+        // Under another name, a safety snapshot would be an ordinary one.
+        AdminRequest::SnapshotDelete { name: SnapshotName { volume, snapshot } }
+        | AdminRequest::SnapshotRename { name: SnapshotName { volume, snapshot }, .. }
+        | AdminRequest::Provision { name: volume, action: Action::ReleaseSnapshot { name: snapshot } } => {
+            let found = state.volume_named(volume).and_then(|(id, _)| state.snapshot_named(id, snapshot));
+            found.is_some_and(|(_, row)| schema::marks::is_safety_snapshot(&row.name, &row.labels))
+        }
+        AdminRequest::VolumeSet { name, change } => endangers(state, name, *change, &Edits::new()),
+        AdminRequest::Catalog(CatalogRequest::Configure { name, change, config }) => {
+            endangers(state, name, *change, &config.properties)
+        }
+        _ => false,
+    }
+}
+
+/// Returns whether new settings lower the redundancy of the volume `name`, or make it expire. A new class does neither,
+/// because a volume takes these properties from its class only when it is created.
+fn endangers(state: &MetaState, name: &str, change: ClassChange, edits: &Edits) -> bool {
+    let Some((_, volume)) = state.volume_named(name) else { return false };
+    let class = state.branches()[&volume.branch].class;
+    let number = |property: Property| edits.get(&property)?.as_ref()?.number();
+    let lowers = |property, field: Option<u8>, old: u8| {
+        number(property).or(field.map(u64::from)).is_some_and(|new| new < u64::from(old))
+    };
+    lowers(Property::Copies, change.copies, class.copies)
+        || lowers(Property::MinInSync, change.min_in_sync, class.min_in_sync)
+        || number(Property::ExpiresAfter).is_some()
 }
 
 fn changes_marks(request: &AdminRequest) -> bool {

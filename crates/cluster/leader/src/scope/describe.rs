@@ -45,6 +45,7 @@ impl AdminRequest {
             | AdminRequest::NodeRejoin { name, .. }
             | AdminRequest::NodeDrain { node: name, .. }
             | AdminRequest::NodeRemove { node: name }
+            | AdminRequest::NodeRename { node: name, .. }
             | AdminRequest::NodeReadmit { node: name }
             | AdminRequest::NodeMaintenance { node: name, .. }
             | AdminRequest::PolicyCreate { name, .. }
@@ -57,6 +58,7 @@ impl AdminRequest {
             )) => name.clone(),
             AdminRequest::DriveAdd { drive, .. }
             | AdminRequest::DriveRetire { drive, .. }
+            | AdminRequest::DriveMove { drive, .. }
             | AdminRequest::DriveRemove { drive }
             | AdminRequest::DriveLost { drive }
             | AdminRequest::Pools(PoolRequest::Change(PoolOp::SetMedia { drive, .. })) => drive.to_string(),
@@ -97,6 +99,8 @@ impl AdminRequest {
             AdminRequest::VolumeResize { size, shrink, .. } => {
                 words([format!("size={size}"), flag("discard", shrink.is_some_and(|shrink| shrink.discard))])
             }
+            // The mount history is the proof that a node has the drive.
+            AdminRequest::DriveMove { to, .. } => format!("to={to}"),
             AdminRequest::VolumeGrow { by, .. } => format!("by={by}"),
             AdminRequest::VolumeRollback { safety, .. } => flag("no-safety-snapshot", safety.is_none()),
             AdminRequest::SnapshotCreate { protect_until_ms: until, .. } => {

@@ -7,6 +7,8 @@
 mod demands;
 mod describe;
 
+pub(crate) use demands::changes_readers;
+
 use crate::admin::{AdminRequest, Object, objects};
 use crate::ids::Caller;
 use backup::Work;

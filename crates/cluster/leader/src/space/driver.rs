@@ -10,9 +10,10 @@ use proto::control::MetaResponse;
 use proto::limits::EXTENT;
 use proto::message::ViewUsage;
 use proto::space::MeasureResult;
-use proto::{BranchId, Generation, NodeId, RequestId, VolumeId};
+use proto::{BranchId, DriveId, Generation, NodeId, RequestId, VolumeId};
 use schema::v1;
 use std::cmp::Ordering;
+use std::collections::BTreeMap;
 
 /// The maximum number of concurrent measurements. Further requests wait.
 const CONCURRENT_MAX: usize = 8;
@@ -27,15 +28,17 @@ impl Service {
     ) -> Result<v1::VolumeSpace, AdminRefusal> {
         let volume = find_volume(state, name)?;
         let all = &mut self.spaces.all;
-        if all.get(&request).is_none_or(|m| m.volume != volume) {
+        if all.get(&request).is_none_or(|m| m.volume != volume || m.only.is_some()) {
             // Evict a measurement whose result was delivered. If that response was lost, the volume is
             // measured again.
             let over =
                 all.values().filter(|m| m.result_delivered).min_by_key(|m| m.polled_at).map(|m| m.request);
-            if let (CONCURRENT_MAX.., Some(over)) = (all.len(), over) {
+            let requested =
+                |all: &BTreeMap<RequestId, Measurement>| all.values().filter(|m| m.only.is_none()).count();
+            if let (CONCURRENT_MAX.., Some(over)) = (requested(all), over) {
                 all.remove(&over);
             }
-            if all.len() < CONCURRENT_MAX {
+            if requested(all) < CONCURRENT_MAX {
                 all.insert(request, Measurement::new(state, request, volume, self.now));
             }
         }
@@ -48,6 +51,34 @@ impl Service {
                 &*m
             }),
         ))
+    }
+
+    /// Returns whether a volume in the trash has any data on the drive, or `None` while that is being measured.
+    pub(crate) fn has_data_on(
+        &mut self,
+        state: &MetaState,
+        volume: VolumeId,
+        drive: DriveId,
+    ) -> Option<bool> {
+        let status = self.liveness.drive(state.drives().get(&drive)?.node, drive)?;
+        if status
+            .largest
+            .iter()
+            .any(|size| size.bytes > 0 && state.branches_of(volume).any(|b| b == size.branch))
+        {
+            return Some(true);
+        }
+        // A volume that was restored and deleted again is measured again.
+        let request = RequestId(
+            (u128::from(drive.0) << 64)
+                | u128::from(state.trash().get(&volume)?.trashed_index.0 ^ (volume.0 << 40)),
+        );
+        let now = self.now;
+        let start = || Measurement { only: Some(drive), ..Measurement::new(state, request, volume, now) };
+        let measurement = self.spaces.all.entry(request).or_insert_with(start);
+        measurement.polled_at = now;
+        let has_data = measurement.branches.iter().any(|usage| usage.taken > 0);
+        (has_data || measurement.is_done()).then_some(has_data)
     }
 
     /// Handles a node's counts. They are ignored if the sender is not the node that it claims to be.
@@ -65,8 +96,11 @@ impl Service {
 
     pub(crate) fn maintain_spaces(&mut self, state: &MetaState) {
         let now = self.now;
-        let live =
-            |m: &Measurement| state.volumes().contains_key(&m.volume) && m.polled_at + IDLE_TIMEOUT > now;
+        let live = |m: &Measurement| {
+            (state.volumes().contains_key(&m.volume)
+                || (m.only.is_some() && state.trash().contains_key(&m.volume)))
+                && m.polled_at + IDLE_TIMEOUT > now
+        };
         self.spaces.all.retain(|_, m| live(m));
         let mut out = Vec::new();
         for m in self.spaces.all.values_mut() {

@@ -22,8 +22,8 @@ use proto::control::WatchUpdate;
 use proto::message::Usage;
 use proto::space::{MeasureId, MeasureRequest, MeasureResult, MeasuredReplica};
 use proto::{
-    BranchId, ChunkIndex, CommitIndex, Configuration, Generations, Member, NodeId, RequestId, Span, Time,
-    VolumeId,
+    BranchId, ChunkIndex, CommitIndex, Configuration, DriveId, Generations, Member, NodeId, RequestId, Span,
+    Time, VolumeId,
 };
 use std::collections::BTreeMap;
 
@@ -45,6 +45,8 @@ pub(crate) struct SpaceMeasurements {
 struct Measurement {
     request: RequestId,
     volume: VolumeId,
+    /// If set, only the replicas on this drive are counted.
+    only: Option<DriveId>,
     /// When the client last polled.
     polled_at: Time,
     /// The client has been sent the final result.
@@ -122,6 +124,7 @@ impl Measurement {
             request,
             volume,
             polled_at,
+            only: None,
             result_delivered: false,
             begun: state.list_index(),
             restarts: 0,
@@ -173,6 +176,7 @@ impl Measurement {
                 let restarts = self.restarts + 1;
                 *self = Measurement {
                     restarts,
+                    only: self.only,
                     ..Measurement::new(state, self.request, self.volume, self.polled_at)
                 };
             }
@@ -198,7 +202,7 @@ impl Measurement {
             let Some(c) = chunks.get(chunk).filter(|c| c.number.0 > 0) else { continue };
             let representative = representative(state, chunk, &c);
             counted.add_missing(u32::from(representative.is_none()), 0);
-            for m in &c.members {
+            for m in c.members.iter().filter(|m| self.only.is_none_or(|drive| drive == m.location.drive)) {
                 if state.drive_down(m.location.drive) {
                     counted.add_missing(0, 1);
                     continue;

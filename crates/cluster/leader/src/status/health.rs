@@ -26,6 +26,8 @@ struct Totals {
     degraded: u32,
     /// The degraded branches that `blockctl volume list` shows, which excludes the trash and hidden branches.
     degraded_listed: u32,
+    /// The other listed branches that have a replica on a suspect drive.
+    suspect_listed: u32,
     /// Branches that are readable but have a chunk below `min_in_sync`.
     waiting: u32,
     unavailable: u32,
@@ -60,16 +62,19 @@ impl Service {
         self.volume_checks(&totals, &mut checks);
         checks.extend(unreplicated_check(totals.unreplicated));
         checks.extend(misplaced_check(state, &placements));
+        checks.extend(crate::pools::media_check(state));
         self.node_checks(state, &conditions, &placements, &mut checks);
         checks.extend(maintenance_checks(state));
         self.drive_checks(state, &conditions, &placements, &mut checks);
         self.growth_checks(state, &mut checks);
+        checks.extend(self.trash_check(state));
         self.report_checks(state, &mut checks);
         self.comparison_checks(state, &mut checks);
         self.clock_check(&mut checks);
         checks.extend(self.versions_check());
         self.run_checks(state, &mut checks);
         self.future_snapshot_check(state, &mut checks);
+        checks.extend(self.backup_checks(state));
         let space: Vec<(u64, u64)> = state.drives().keys().map(|d| self.space(state, *d)).collect();
         let (capacity, used) = (total(space.iter().map(|s| s.0)), total(space.iter().map(|s| s.1)));
         checks.extend(capacity_check(state, totals.raw_sizes, capacity, used));
@@ -87,7 +92,7 @@ impl Service {
                 state.whole_drives().filter(|d| state.slices_of(*d).all(|s| !state.drive_down(s))).count(),
             ),
             volumes: count(state.volumes().len()),
-            volumes_unhealthy: totals.degraded_listed,
+            volumes_unhealthy: totals.degraded_listed + totals.suspect_listed,
             capacity,
             used,
             provisioned: totals.provisioned,
@@ -115,7 +120,11 @@ impl Service {
                 totals.raw_sizes.add(row);
             }
         }
+        let mut suspect = self.suspect_branches(state);
         for (branch, row, survey) in state.survey_all() {
+            if survey.degraded > 0 {
+                suspect.remove(&branch);
+            }
             let is_listed = listed.binary_search(&branch).is_ok();
             totals.degraded += u32::from(survey.degraded > 0);
             totals.degraded_listed += u32::from(survey.degraded > 0 && is_listed);
@@ -128,6 +137,9 @@ impl Service {
                 totals.left += status.resync_left;
                 totals.rate += status.resync_rate;
             }
+        }
+        for branch in suspect {
+            totals.suspect_listed += u32::from(listed.binary_search(&branch).is_ok());
         }
         totals
     }
@@ -270,7 +282,7 @@ impl Service {
     }
 
     /// Returns whether the drive's node is reporting, but not that the drive works.
-    fn is_unserved(&self, state: &MetaState, id: DriveId) -> bool {
+    pub(super) fn is_unserved(&self, state: &MetaState, id: DriveId) -> bool {
         let report = self.current_report(state, state.drives()[&id].node);
         report.is_some_and(|report| !report.drives.iter().any(|d| d.drive == id && d.serving && !d.failed))
     }

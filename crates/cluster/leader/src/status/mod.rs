@@ -22,6 +22,7 @@ use meta::model::{Branch, Job, JobKind, JobState, Phase, SnapshotState};
 use meta::provisioning::Publication;
 use meta::recovery::Blocker;
 use meta::refusal::{AdminRefusal, ObjectKind};
+use meta::state::in_use::Part;
 use meta::state::survey::{Fault, Survey};
 use meta::{AdminResponse, MetaState, total};
 use proto::control::{JobBlocker, SessionKind, SessionState, SessionStatus};
@@ -65,11 +66,11 @@ impl Service {
             AdminRequest::DriveShow { drive } => {
                 return Err(AdminRefusal::NotFound { noun: ObjectKind::Drive, name: drive.to_string() });
             }
-            AdminRequest::VolumeList => {
-                AdminResponse::Volumes(state.volumes().keys().map(|v| volume_line(state, *v)).collect())
-            }
+            AdminRequest::VolumeList => AdminResponse::Volumes(self.volume_lines(state)),
             AdminRequest::VolumeShow { name } => {
-                AdminResponse::Volume(Box::new(self.volume_view(state, find_volume(state, &name)?)))
+                let mut view = self.volume_view(state, find_volume(state, &name)?);
+                self.note_suspect_drives(state, &mut view);
+                AdminResponse::Volume(Box::new(view))
             }
             AdminRequest::VolumeStalePlan { name } => AdminResponse::StalePlan(Box::new(
                 state.stale_plan(self.volume_with_lost_replicas(state, name)?)?,
@@ -94,7 +95,7 @@ impl Service {
                 AdminResponse::Jobs(vec![self.job_view(state, job).ok_or_else(missing)?])
             }
             AdminRequest::VolumeWait { name, state: wanted } => {
-                AdminResponse::ConditionMet(condition_holds(state, &name, wanted)?)
+                AdminResponse::ConditionMet(condition_holds(self, state, &name, wanted)?)
             }
             // All other requests are translated into commands before this function is called.
             _ => AdminResponse::Done,
@@ -239,6 +240,42 @@ impl Service {
         slices::merge_orphans(state, state.drives().iter().filter_map(view))
     }
 
+    fn volume_lines(&self, state: &MetaState) -> Vec<v1::VolumeSummary> {
+        let suspect = self.suspect_branches(state);
+        let line = |id: &VolumeId| {
+            let mut line = volume_line(state, *id);
+            if line.state() == VolumeState::Healthy && suspect.contains(&BranchId(line.branch)) {
+                line.state = VolumeState::Degraded.into();
+            }
+            line
+        };
+        state.volumes().keys().map(line).collect()
+    }
+
+    /// Degrades a volume that only looks healthy because one of its drives has not been marked down yet.
+    fn note_suspect_drives(&self, state: &MetaState, view: &mut v1::Volume) {
+        let mut drives = state.drives_of(BranchId(view.branch));
+        drives.retain(|(drive, _)| self.is_suspect(state, *drive));
+        if drives.is_empty() || view.state() != VolumeState::Healthy {
+            return;
+        }
+        view.state = VolumeState::Degraded.into();
+        drives.retain(|(drive, _)| self.is_unserved(state, *drive));
+        let fault = |(drive, chunks): (DriveId, u32)| {
+            let node = state.drives()[&drive].node;
+            v1::Fault {
+                drive: drive.0,
+                node: node.0,
+                node_name: state.node_name(node),
+                chunks,
+                reason: "the drive is not serving".into(),
+                since_ms: None,
+                action: "if this lasts for more than a few seconds, see blockd's log".into(),
+            }
+        };
+        view.faults.extend(slices::merge_faults(state, drives.into_iter().map(fault).collect()));
+    }
+
     fn volume_view(&self, state: &MetaState, id: VolumeId) -> v1::Volume {
         let volume = &state.volumes()[&id];
         let row = &state.branches()[&volume.branch];
@@ -266,6 +303,8 @@ impl Service {
             key: state.key_of_volume(id).map(|key| key.to_string()).unwrap_or_default(),
             hold: hold(state, id),
             inherits_plaintext: state.inherits_plaintext(id),
+            // The row of a frozen branch lacks the guests since the metadata backup.
+            untouched: row.parent.is_none() && row.guests[0].is_none() && !state.is_frozen(volume.branch),
             created_ms: volume.created_ms,
             state: volume_state(state, volume.branch, &survey).into(),
             unhealthy_chunks: survey.degraded,
@@ -514,6 +553,7 @@ pub(crate) fn volume_line(state: &MetaState, id: VolumeId) -> v1::VolumeSummary 
         encrypted: state.key_of(volume.branch).is_some(),
         hold: hold(state, id),
         pool: state.placement(id).pool,
+        in_use: state.check_unused(id, Part::Contents).is_err(),
         usage: Some(v1::VolumeUse {
             created_ms: volume.created_ms,
             last_used_ms: activity.last_used_ms,
@@ -545,7 +585,12 @@ fn events(state: &MetaState, after: u64, limit: usize) -> Vec<v1::Event> {
 }
 
 /// Evaluates the condition of `blockctl volume wait`.
-fn condition_holds(state: &MetaState, name: &str, wanted: WaitFor) -> Result<bool, AdminRefusal> {
+fn condition_holds(
+    service: &Service,
+    state: &MetaState,
+    name: &str,
+    wanted: WaitFor,
+) -> Result<bool, AdminRefusal> {
     let volume = match find_volume(state, name) {
         Err(_) if wanted == WaitFor::Deleted => return Ok(true),
         found => found?,
@@ -554,9 +599,16 @@ fn condition_holds(state: &MetaState, name: &str, wanted: WaitFor) -> Result<boo
     let row = &state.branches()[&branch];
     Ok(match wanted {
         WaitFor::Ready => row.pending_placement().is_none() && !state.is_frozen(branch),
-        WaitFor::Healthy => state.is_healthy(branch),
+        // A script stops the next node on this answer, so the mere absence of a known fault is not enough.
+        WaitFor::Healthy => {
+            state.is_healthy(branch)
+                && !state.drives_of(branch).iter().any(|(drive, _)| service.is_unverified(state, *drive))
+        }
         WaitFor::Attached => row.guest().is_some(),
-        WaitFor::Detached => row.guest().is_none(),
+        WaitFor::Detached => {
+            row.guest().is_none()
+                && state.reported_guest(branch).is_none_or(|(node, _)| state.node_down(node))
+        }
         WaitFor::Deleted | WaitFor::Unspecified => false,
     })
 }

@@ -6,12 +6,13 @@
 use crate::liveness::LastHeartbeat;
 use crate::service::Service;
 use meta::MetaState;
-use proto::NodeId;
 use proto::control::health::FileSystemSpace;
 use proto::control::health::{Stall, StallCause};
 use proto::health_codes;
 use proto::text::format_size;
+use proto::{BranchId, DriveId, NodeId};
 use schema::v1::{Health, HealthCheck};
+use std::collections::BTreeSet;
 
 impl Service {
     /// Returns the node's heartbeat if it is recent and its sender is still connected. The watch stream of a
@@ -19,6 +20,29 @@ impl Service {
     pub(crate) fn current_report(&self, state: &MetaState, node: NodeId) -> Option<&LastHeartbeat> {
         let heartbeat = self.liveness.current(self.now, state.settings().node_dead(), node)?;
         (self.watch.watcher(node) == Some(heartbeat.process)).then_some(heartbeat)
+    }
+
+    /// Returns whether the drive counts as up although no running process of its node reports that it serves.
+    pub(super) fn is_unverified(&self, state: &MetaState, id: DriveId) -> bool {
+        if state.drive_down(id) {
+            return false;
+        }
+        let node = state.drives()[&id].node;
+        self.current_report(state, node).is_none()
+            || state.nodes()[&node].is_stopped()
+            || self.is_unserved(state, id)
+    }
+
+    /// Returns whether the drive's volumes are shown as degraded before it is marked down. A new leader first gives
+    /// the nodes time to find it, because every election would otherwise degrade all volumes.
+    pub(super) fn is_suspect(&self, state: &MetaState, id: DriveId) -> bool {
+        self.is_unverified(state, id) && (self.has_listened_full_period(state) || self.is_unserved(state, id))
+    }
+
+    /// Returns the branches that have a replica on a suspect drive.
+    pub(super) fn suspect_branches(&self, state: &MetaState) -> BTreeSet<BranchId> {
+        let suspect = state.index().uses.iter().filter(|(drive, _)| self.is_suspect(state, **drive));
+        suspect.flat_map(|(_, branches)| branches.keys().copied()).collect()
     }
 
     /// Adds an error for each volume whose guest is waiting for I/O.

@@ -453,6 +453,16 @@ pub enum Op {
 
     /// Changes the records and holds of clients.
     Records(crate::records::Commit),
+    /// Records what the clients of a node have open.
+    Clients { node: NodeId, report: proto::control::clients::ClientReport },
+    /// Renames a node, and the metad on its host.
+    NodeRename { node: NodeId, from: String, to: String },
+    /// Gives a drive that is down, with its replicas, to node `to`. `mounts` has the mount history of each slice.
+    DriveMove { drive: DriveId, to: NodeId, mounts: BTreeMap<DriveId, Vec<MountId>> },
+
+    /// Erases a volume from the trash because a guest's write needs space on `drive`. It has no effect unless the
+    /// volume's latest deletion is the one at the log index `trashed`.
+    TrashEvict { volume: VolumeId, trashed: proto::LogIndex, drive: DriveId },
 }
 
 impl Op {
@@ -461,7 +471,11 @@ impl Op {
         match self {
             Op::SettingSet { setting: Setting::RebuildPace(_) } => FeatureLevel::SHARDS,
             Op::Provision { .. } | Op::Pools(_) => FeatureLevel::PROVISIONING,
+            Op::SettingSet { setting: Setting::TrashGivesWay(_) } | Op::TrashEvict { .. } => {
+                FeatureLevel::PROPERTIES
+            }
             Op::Catalog(op) => op.level(),
+            Op::Clients { .. } | Op::NodeRename { .. } | Op::DriveMove { .. } => FeatureLevel::PROPERTIES,
             Op::PolicyCreate { schedules, .. } if schedules.iter().any(Schedule::has_zone) => {
                 FeatureLevel::PROPERTIES
             }

@@ -22,6 +22,7 @@ pub mod chunks;
 pub mod clock;
 mod dedup;
 pub mod event;
+pub mod in_use;
 pub mod index;
 pub mod keys;
 pub mod layouts;
@@ -38,7 +39,7 @@ mod stale;
 pub mod survey;
 mod versions;
 
-use crate::api::answer::Outcome;
+use crate::api::answer::{Outcome, Response};
 use crate::api::command::Command;
 use crate::state::changelog::{Change, ChangeLog};
 use crate::state::chunks::Chunks;
@@ -125,7 +126,10 @@ impl MetaState {
         let response = cached.unwrap_or_else(|| {
             let last_event = self.header.last_event;
             let inner = command.unwrapped();
-            let response = self.dispatch_op(command.at_ms, &inner.op);
+            let response = match self.check_hold(command) {
+                Ok(()) => self.dispatch_op(command.at_ms, &inner.op),
+                Err(refusal) => Response::Admin(Err(refusal)),
+            };
             self.audit_command(command, &response, last_event);
             self.grant_to_creator(command, &response);
             self.attribute_events(&inner, &response, last_event);

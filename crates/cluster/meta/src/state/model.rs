@@ -114,7 +114,7 @@ impl Node {
 /// A drive that stores replicas.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Drive {
-    /// The node that the drive is installed in. It never changes.
+    /// The node that the drive is installed in.
     pub node: NodeId,
     /// Device or file path on that node.
     pub path: String,

@@ -36,6 +36,7 @@ impl MetaState {
             Key::DataKey(key) => self.keys.wrapped.get(&key).map(encode),
             Key::BranchKey(b) => self.keys.branches().get(&b).map(encode),
             Key::Record(index, position) => self.records.rows.get(&(index, position)).map(encode),
+            Key::Clients(n) => self.records.clients.get(&n).map(encode),
             Key::Hold(v) => self.records.holds.get(&v).map(encode),
             Key::Activity(v) => self.records.activities.get(&v).map(encode),
             Key::Branch(b) => self.branches.get(&b).map(encode),
@@ -108,6 +109,7 @@ impl MetaState {
             .chain(self.records.rows.keys().map(|(index, position)| Key::Record(*index, *position)))
             .chain(self.records.holds.keys().map(|v| Key::Hold(*v)))
             .chain(self.records.activities.keys().map(|v| Key::Activity(*v)))
+            .chain(self.records.clients.keys().map(|n| Key::Clients(*n)))
             .map(|k| Row {
                 table: k.table(),
                 key: k.bytes(),
@@ -182,6 +184,7 @@ impl MetaState {
             Key::DataKey(key) => drop(self.keys.wrapped.insert(key, decode(value)?)),
             Key::BranchKey(b) => self.keys.bind(b, decode(value)?),
             Key::Record(..) => self.records.insert(decode(value)?),
+            Key::Clients(n) => drop(self.records.clients.insert(n, decode(value)?)),
             Key::Hold(v) => drop(self.records.holds.insert(v, decode(value)?)),
             Key::Activity(v) => drop(self.records.activities.insert(v, decode(value)?)),
             Key::Chunks(..) => return None,

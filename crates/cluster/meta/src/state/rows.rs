@@ -138,6 +138,8 @@ tables! {
     Holds = 58 by Hold(volume: VolumeId),
     /// When guests have used each volume.
     Activities = 59 by Activity(volume: VolumeId),
+    /// The volumes and snapshots that clients have open, by node.
+    Clients = 64 by Clients(node: NodeId),
 }
 
 /// One stored row.

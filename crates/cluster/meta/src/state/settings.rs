@@ -37,6 +37,8 @@ pub struct Settings {
     pub hold_level: bool,
     /// How much resyncs may slow down guests. `None` until it is first set. See [`Settings::rebuild_pace()`].
     pub rebuild_pace: Option<RebuildPace>,
+    /// `None` until it is first set. See [`Settings::trash_gives_way()`].
+    pub trash_gives_way: Option<bool>,
 }
 impl Default for Settings {
     fn default() -> Settings {
@@ -53,6 +55,7 @@ impl Default for Settings {
             overcommit_percent: 400,
             hold_level: false,
             rebuild_pace: None,
+            trash_gives_way: None,
         }
     }
 }
@@ -111,6 +114,8 @@ pub enum Setting {
     HoldLevel(bool),
     /// See [`Settings::rebuild_pace()`].
     RebuildPace(RebuildPace),
+    /// See [`Settings::trash_gives_way()`].
+    TrashGivesWay(bool),
 }
 
 const MS_PER_DAY: u64 = 86_400_000;
@@ -119,6 +124,7 @@ const AUTO_BALANCE: &str = "auto_balance";
 const HOLD_LEVEL: &str = "hold_level";
 const AUTO_VOTERS: &str = "auto_voters";
 const REBUILD_PACE: &str = "rebuild_pace";
+const TRASH_GIVES_WAY: &str = "trash_gives_way";
 /// For each numeric setting: its key, minimum, maximum, and whether it is a duration (in ms) or a percentage.
 const LIMITS: &[(&str, u64, u64, bool)] = &[
     ("down_out", 5_000, 30 * MS_PER_DAY, true),
@@ -148,10 +154,11 @@ impl Setting {
                 RebuildPace::ALL.into_iter().find(|pace| v1::RebuildPace::from(*pace).to_string() == value);
             return pace.map(Setting::RebuildPace).ok_or_else(bad_word);
         }
-        if [AUTO_BALANCE, AUTO_VOTERS, HOLD_LEVEL].contains(&key) {
+        if [AUTO_BALANCE, AUTO_VOTERS, HOLD_LEVEL, TRASH_GIVES_WAY].contains(&key) {
             return match value {
                 "on" | "off" if key == AUTO_VOTERS => Ok(Setting::AutoVoters(value == "on")),
                 "on" | "off" if key == HOLD_LEVEL => Ok(Setting::HoldLevel(value == "on")),
+                "on" | "off" if key == TRASH_GIVES_WAY => Ok(Setting::TrashGivesWay(value == "on")),
                 "on" | "off" => Ok(Setting::AutoBalance(value == "on")),
                 _ => Err(bad_word()),
             };
@@ -160,7 +167,7 @@ impl Setting {
             let known = LIMITS
                 .iter()
                 .map(|t| t.0)
-                .chain([AUTO_BALANCE, AUTO_VOTERS, HOLD_LEVEL, REBUILD_PACE])
+                .chain([AUTO_BALANCE, AUTO_VOTERS, HOLD_LEVEL, REBUILD_PACE, TRASH_GIVES_WAY])
                 .map(str::to_owned)
                 .collect();
             return Err(AdminRefusal::UnknownSetting { key: key.to_owned(), known });
@@ -201,6 +208,7 @@ impl Setting {
             Setting::AutoVoters(_) => AUTO_VOTERS,
             Setting::OvercommitPercent(_) => "overcommit_percent",
             Setting::RebuildPace(_) => REBUILD_PACE,
+            Setting::TrashGivesWay(_) => TRASH_GIVES_WAY,
         }
     }
     /// Formats the value so that [`Setting::parse`] accepts it.
@@ -213,9 +221,10 @@ impl Setting {
             | Setting::WarnPercent(n)
             | Setting::CriticalPercent(n)
             | Setting::OvercommitPercent(n) => n.to_string(),
-            Setting::AutoBalance(on) | Setting::AutoVoters(on) | Setting::HoldLevel(on) => {
-                if on { "on" } else { "off" }.to_owned()
-            }
+            Setting::AutoBalance(on)
+            | Setting::AutoVoters(on)
+            | Setting::HoldLevel(on)
+            | Setting::TrashGivesWay(on) => if on { "on" } else { "off" }.to_owned(),
             Setting::RebuildPace(pace) => v1::RebuildPace::from(pace).to_string(),
         }
     }
@@ -245,6 +254,7 @@ impl Settings {
             Setting::AutoVoters(on) => self.auto_voters = on,
             Setting::OvercommitPercent(n) => self.overcommit_percent = n,
             Setting::RebuildPace(pace) => self.rebuild_pace = Some(pace),
+            Setting::TrashGivesWay(on) => self.trash_gives_way = Some(on),
         }
         Ok(())
     }
@@ -263,12 +273,18 @@ impl Settings {
             Setting::OvercommitPercent(self.overcommit_percent),
             Setting::HoldLevel(self.hold_level),
             Setting::RebuildPace(self.rebuild_pace()),
+            Setting::TrashGivesWay(self.trash_gives_way()),
         ]
     }
     /// Returns how much resyncs may slow down guests.
     pub fn rebuild_pace(&self) -> RebuildPace {
         self.rebuild_pace.unwrap_or_default()
     }
+    /// Returns whether volumes in the trash are erased early when a guest's write needs their space.
+    pub fn trash_gives_way(&self) -> bool {
+        self.trash_gives_way.unwrap_or(true)
+    }
+
     /// Returns the usage level of a drive that is `percent` full. A drive keeps its `previous` level down to
     /// one percent below the threshold, so that the level does not oscillate.
     pub fn fill(&self, percent: u64, previous: Option<Fill>) -> Option<Fill> {

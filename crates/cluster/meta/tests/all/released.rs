@@ -55,6 +55,9 @@ fn released_rows_are_unchanged() {
         check_row::<meta::records::Hold>("row-hold");
         check_row::<meta::records::Activity>("row-activity");
     }
+    if fixtures::is_released(FeatureLevel::PROPERTIES.0) {
+        check_row::<proto::control::clients::ClientReport>("row-clients");
+    }
 }
 
 /// The response cache stores the results of commands. The views that reads return are never stored, and may change.

@@ -32,6 +32,11 @@ impl Access {
         Ok(AccessEvent::MetadMoved { id, address: address.into() })
     }
 
+    /// Renames the metad of the host `from`, if that host has one.
+    pub fn rename_host(&mut self, from: &str, to: &str) {
+        self.metads.values_mut().filter(|metad| metad.name == from).for_each(|metad| metad.name = to.into());
+    }
+
     /// Revokes a metad, which must be enrolled.
     pub fn remove_metad(&mut self, id: u64) -> Result<AccessEvent, AccessRefusal> {
         let metad = self.metads.remove(&id).ok_or(AccessRefusal::NoMetad { id })?;

@@ -151,7 +151,7 @@ properties! {
         inheritance: Inheritance::LikeSource,
         change: Change::Move,
     }
-    /// If no `pool` is set, one with drives of this kind is preferred.
+    /// If no `pool` is set, one with drives of this kind is preferred. `nvme` and `ssd` refuse hard disks.
     Media = "media" {
         syntax: Syntax::Word(&["nvme", "ssd", "hdd"]),
         values: "nvme, ssd, hdd or none",

@@ -15,8 +15,9 @@ const fn only(callers: Callers, action: &'static str) -> Privilege {
     Privilege { callers, action }
 }
 
-/// Bypassing the trash, shrinking with loss of data, or rolling back without a safety snapshot.
-pub const ERASE: Privilege = only(Callers::ADMINS, "erase data");
+/// Bypassing the trash, shrinking with loss of data, rolling back without a safety snapshot or removing that snapshot,
+/// lowering a volume's redundancy, or making an existing volume expire.
+pub const ERASE: Privilege = only(Callers::ADMINS, "erase data, or reduce its protection");
 /// Overriding a safeguard, such as that of an attached volume or a protected snapshot.
 pub const FORCE: Privilege = only(Callers::ADMINS, "use force");
 /// Making a volume smaller.
@@ -28,10 +29,10 @@ pub const SET_LIMITS: Privilege =
     only(Callers::CLUSTER_ADMINS, "change the limits of a project or of its volumes");
 /// Renaming or restoring a volume into another project, whose limits and members then apply to it.
 pub const CHANGE_PROJECT: Privilege = only(Callers::CLUSTER_ADMINS, "move a volume into or out of a project");
-/// Cloning a project's volume to a name outside that project, where other users can read it.
+/// Cloning a volume or restoring its backup into or out of a project, where other users can read it.
 /// A provisioner may, because it can read the volumes that it may clone.
 pub const COPY_OUT: Privilege =
-    only(Callers::CLUSTER_ADMINS.and(Callers::PROVISIONERS), "clone a volume out of its project");
+    only(Callers::CLUSTER_ADMINS.and(Callers::PROVISIONERS), "copy a volume into or out of a project");
 /// Changing a mark on which the backup daemons rely, such as the one that names a snapshot's backup.
 pub const CHANGE_MARKS: Privilege = only(Callers::CLUSTER_ADMINS, "change the marks of the backup daemons");
 /// Cancelling a job that only an administrator or a schedule can start, such as a drain.

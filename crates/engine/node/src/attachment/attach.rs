@@ -172,7 +172,8 @@ impl Attachment {
             return;
         }
         let request = if let Some((volume, snapshot)) = snapshot {
-            MetaRequest::Snapshot { volume, snapshot }
+            let view = self.exports.values().find_map(|export| export.resumed_view());
+            MetaRequest::Snapshot { volume, snapshot, view }
         } else {
             if attaching.target.is_none() {
                 attaching.first_sent = cx.now;

@@ -12,7 +12,7 @@ use crate::ids::AttachmentId;
 use crate::outbox::Outbox;
 use proto::control::{SessionKind, VolumeRef};
 use proto::limits::EXPORT_OPEN_TIMEOUT;
-use proto::{BranchId, Epoch, ExportId, Geometry, ShardId, Ticket, Time};
+use proto::{BranchId, Epoch, ExportId, Generation, Geometry, ShardId, Ticket, Time};
 use std::collections::{BTreeMap, VecDeque};
 use volume::{GuestError, GuestOp, GuestReply, GuestRequest, ReaderEvent};
 
@@ -38,7 +38,23 @@ impl Export {
 
     /// Returns whether the client is resuming from anything other than `point`.
     pub fn expects_other_than(&self, point: ResumePoint) -> bool {
-        matches!(self, Export::Waiting { resumes: Some(expected), .. } if *expected != point)
+        let Export::Waiting { resumes: Some(expected), .. } = *self else { return false };
+        match (expected, point) {
+            // A client may have opened its snapshot before the cluster had the feature level for IDs.
+            (ResumePoint::Snapshot { branch, generation, id: known }, ResumePoint::Snapshot { id, .. })
+                if known.is_none() || id.is_none() =>
+            {
+                point != ResumePoint::Snapshot { branch, generation, id }
+            }
+            _ => expected != point,
+        }
+    }
+
+    /// Returns the view of the snapshot that the client resumes, if metad can look it up by that.
+    pub fn resumed_view(&self) -> Option<(BranchId, Generation)> {
+        let Export::Waiting { resumes: Some(point), .. } = *self else { return None };
+        let ResumePoint::Snapshot { branch, generation, id: Some(_) } = point else { return None };
+        Some((branch, generation))
     }
 
     pub fn deadline(&self) -> Time {

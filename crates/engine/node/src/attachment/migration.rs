@@ -25,6 +25,7 @@ use crate::event::{ExportInfo, ResumePoint};
 use crate::ids::AttachmentId;
 use proto::bugs::Bug;
 use proto::control::{RemoteSession, SessionKind, VolumeRef};
+use proto::limits::BLOCK;
 use proto::message::{Reply, ReplyFrame, Request, RequestFrame};
 use proto::{Epoch, NodeId, Refusal, Ticket};
 use store::Source;
@@ -158,9 +159,12 @@ impl Attachments {
         if !local.is_paired_with(node, frame.scope.epoch) {
             return Err(Refusal::OldEpoch);
         }
-        if offset.checked_add(u64::from(len)).is_none_or(|end| end > local.geometry.size) {
+        // The peer requests whole blocks, but the volume may end within its last one. The reply is padded with zeroes.
+        let size = local.geometry.size;
+        if offset >= size || offset + u64::from(len) > size.next_multiple_of(BLOCK as u64) {
             return Err(Refusal::Invalid);
         }
+        let len = u32::try_from(size - offset).map_or(len, |rest| rest.min(len));
         let (requester, ticket) = (Requester::Peer(source, branch), Ticket(frame.token));
         let request =
             PendingRequest { requester, ticket, op: GuestOp::Read { offset, len }, arrived: cx.now };

@@ -25,6 +25,9 @@ const RETRY_INTERVAL: Span = Span::millis(200);
 const HOLDER_TIMEOUT_WRITING: Span = Span::secs(5);
 /// The same for a guest that has only read. It is long enough for the holder to restart and its guest to reconnect.
 const HOLDER_TIMEOUT_READING: Span = Span::secs(30);
+/// How long a read is repeated that the holder refuses as invalid. Only a growth that the holder has not learned of yet
+/// can change that response.
+const INVALID_READ_TIMEOUT: Span = Span::secs(5);
 /// How often the standby request is renewed. The holder treats its absence as a closed volume.
 const STANDBY_RENEW_INTERVAL: Span = Span::secs(1);
 /// How long a handover may take while metad has a leader. The holder may be cut off from metad alone, and could then
@@ -53,6 +56,15 @@ enum Purpose {
     Standby,
 }
 
+/// A forwarded read.
+#[derive(Debug, Default)]
+struct Read {
+    /// The data received so far. A large read takes several requests.
+    received: Vec<ReadPiece>,
+    /// When the holder first refused the read as invalid.
+    invalid_since: Option<Time>,
+}
+
 /// The state of an attachment whose session is on another node.
 #[derive(Debug)]
 pub(super) struct Remote {
@@ -60,8 +72,7 @@ pub(super) struct Remote {
     info: ExportInfo,
     /// Whether this node had the session and handed it over.
     handed_over: bool,
-    /// The data received so far for each forwarded read. A large read takes several requests.
-    reads: BTreeMap<Ticket, Vec<ReadPiece>>,
+    reads: BTreeMap<Ticket, Read>,
     /// Unanswered requests by token.
     outstanding: BTreeMap<u64, Purpose>,
     paused_until: Option<Time>,
@@ -159,8 +170,10 @@ impl Remote {
             GuestOp::Write { .. } | GuestOp::Discard { .. } | GuestOp::WriteZeroes { .. }
         );
         match request.op {
+            // The holder would take an empty read for a protocol violation, and close the link.
+            GuestOp::Read { len: 0, .. } => return cx.complete(&request, Err(GuestError::Invalid)),
             GuestOp::Read { .. } if !self.needs_session => {
-                self.reads.insert(requests.start(request).ticket, Vec::new());
+                self.reads.insert(requests.start(request).ticket, Read::default());
             }
             GuestOp::Flush if !self.needs_session => return cx.complete(&request, Ok(GuestReply::Done)),
             // Reporting the whole range as allocated, or as changed, is always safe.
@@ -230,7 +243,7 @@ impl Remote {
         if self.needs_session {
             unsent.push((Purpose::Handover, Request::HandOver));
         } else {
-            unsent.extend(self.reads.iter().filter_map(|(&ticket, received)| {
+            unsent.extend(self.reads.iter().filter_map(|(&ticket, Read { received, .. })| {
                 let &GuestOp::Read { offset, len } = requests.op(ticket)? else { return None };
                 let (offset, len) = next_read_range(offset + total_bytes(received), offset + u64::from(len));
                 Some((Purpose::Read(ticket), Request::GuestRead { offset, len }))
@@ -266,6 +279,15 @@ impl Remote {
                 self.reads.remove(&ticket);
                 cx.complete(&requests.finish(ticket)?, Err(GuestError::Io));
             }
+            (Purpose::Read(ticket), Reply::Refused { refusal: Refusal::Invalid, .. }) => {
+                let since = *self.reads.get_mut(&ticket)?.invalid_since.get_or_insert(cx.now);
+                if cx.now < since + INVALID_READ_TIMEOUT {
+                    self.paused_until = Some(cx.now + RETRY_INTERVAL);
+                } else {
+                    self.reads.remove(&ticket);
+                    cx.complete(&requests.finish(ticket)?, Err(GuestError::Io));
+                }
+            }
             // The holder now runs an unrelated session. metad decides whether this guest may continue.
             (_, Reply::Refused { refusal: Refusal::OldEpoch, .. }) => return Some(Departure::HolderLost),
             // The holder's session is recovering, closing or missing, so it has also lost the standby request.
@@ -287,7 +309,7 @@ impl Remote {
         ticket: Ticket,
         payload: &Payload,
     ) {
-        let (Some(received), Some(&GuestOp::Read { offset, len })) =
+        let (Some(Read { received, .. }), Some(&GuestOp::Read { offset, len })) =
             (self.reads.get_mut(&ticket), requests.op(ticket))
         else {
             return;
@@ -299,9 +321,9 @@ impl Remote {
         let payload = keys.decrypt(self.info.branch, position, payload);
         received.push(ReadPiece::Data { payload, skip: narrow(skip), len: narrow(usable) });
         if position + usable >= end
-            && let Some((pieces, request)) = self.reads.remove(&ticket).zip(requests.finish(ticket))
+            && let Some((read, request)) = self.reads.remove(&ticket).zip(requests.finish(ticket))
         {
-            cx.complete(&request, Ok(GuestReply::Read(pieces)));
+            cx.complete(&request, Ok(GuestReply::Read(read.received)));
         }
     }
 }
@@ -324,6 +346,7 @@ pub(super) fn read_reply(cluster: ClusterId, result: Result<GuestReply, GuestErr
             Reply::ReadDone { runs: vec![data_run(payload.blocks() as u64)], checksums, payload }
         }
         Err(GuestError::Io) => Reply::Refused { refusal: Refusal::BadBlock, version: Version::ZERO },
+        Err(GuestError::Invalid) => Reply::Refused { refusal: Refusal::Invalid, version: Version::ZERO },
         _ => Reply::Refused { refusal: Refusal::ShuttingDown, version: Version::ZERO },
     }
 }
@@ -339,7 +362,7 @@ fn total_bytes(pieces: &[ReadPiece]) -> u64 {
     pieces.iter().map(|(ReadPiece::Zero { bytes: len } | ReadPiece::Data { len, .. })| u64::from(*len)).sum()
 }
 
-/// Copies the pieces of a block-aligned read into one buffer.
+/// Copies the pieces of a read into one buffer, and pads its last block with zeroes.
 fn concatenate(pieces: &[ReadPiece]) -> Payload {
     let bytes = usize::try_from(total_bytes(pieces)).expect("a read's length fits in 32 bits");
     let mut buffer = PageBuf::zeroed(bytes.div_ceil(BLOCK));

@@ -287,6 +287,7 @@ impl Attachments {
             migration_peer: migration_peer.or(displaced.migration_peer),
             session: Session::new(attached, cx.params.cluster, cx.params.node, cx.now),
         };
+        local.send(cx.outbox, volume::Event::FeatureLevel(cx.links.level()));
         local.reconnect_locally(cx);
         let connections = cx.links.outgoing_handshakes().into_iter().map(connected_event);
         for event in connections.chain(self.early_updates.for_branch(branch)) {
@@ -352,7 +353,7 @@ impl Attachments {
         let Some(attachment) = self.all.get_mut(&id) else { return };
         let Some((volume, snapshot)) = attachment.snapshot_name() else { return };
         let Some(&Level { branch, generation, .. }) = info.levels.first() else { return };
-        let point = ResumePoint::Snapshot { branch, generation };
+        let point = ResumePoint::Snapshot { branch, generation, id: info.id };
         if attachment.exports.values().any(|export| export.expects_other_than(point)) {
             return self.break_open_exports(cx, id);
         }

@@ -79,7 +79,10 @@ impl Node {
         let me = self.params.node;
         match update {
             WatchUpdate::Nodes(nodes) => self.links.set_nodes(now, &nodes),
-            WatchUpdate::FeatureLevel(level) => self.links.set_level(level),
+            WatchUpdate::FeatureLevel(level) => {
+                self.links.set_level(level);
+                attachments.broadcast(outbox, &volume::Event::FeatureLevel(level));
+            }
             // The I/O layer, which knows the certificates, enforces this.
             WatchUpdate::Access(_) => {}
             // The I/O layer throttles requests before they reach the node.

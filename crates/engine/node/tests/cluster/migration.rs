@@ -265,3 +265,26 @@ fn target_takes_over_from_a_source_cut_off_from_metad() {
     assert_eq!(cluster.metad.holder(branch), Some(NodeId(2)));
     assert_eq!(cluster.read(2, 2, 0, 4096), [1; 4096]);
 }
+
+#[test]
+fn target_reads_the_partial_last_block() {
+    let mut cluster = Cluster::new(3);
+    cluster.run(Span::millis(300));
+    let branch = cluster.metad.create("v", 4 * MIB + 1024, &[1, 2, 3]);
+    wait_created(&mut cluster, branch, 1);
+    cluster.open(1, 1, "v");
+    cluster.write(1, 1, 4 * MIB, &[7; 1024]);
+    cluster.metad.migrate("v", 2, false);
+    cluster.open(2, 2, "v");
+    assert_eq!(cluster.read(2, 2, 4 * MIB + 512, 512), [7; 512]);
+    assert_eq!(cluster.metad.holder(branch), Some(NodeId(1)));
+}
+
+#[test]
+fn read_that_the_holder_keeps_refusing_fails() {
+    let (mut cluster, branch) = migrating(1);
+    let result = cluster.execute(2, 2, GuestOp::Read { offset: 16 * MIB, len: 512 }, Span::secs(8));
+    assert!(matches!(result, Err(GuestError::Io)), "{result:?}");
+    assert_eq!(cluster.read(2, 2, 0, 4096), [1; 4096]);
+    assert_eq!(cluster.metad.holder(branch), Some(NodeId(1)));
+}

@@ -154,3 +154,20 @@ fn reader_resumes_only_on_the_same_snapshot() {
     take_snapshot(&mut cluster, branch, "s");
     assert!(!resume(&mut cluster, 2, 4));
 }
+
+#[test]
+fn reader_follows_a_snapshot_that_was_renamed_meanwhile() {
+    let (mut cluster, branch) = with_written_block();
+    cluster.metad.apply(Op::LevelRaise { to: proto::compat::FeatureLevel::NEWEST });
+    take_snapshot(&mut cluster, branch, "s");
+    cluster.open(1, 2, "v@s");
+    cluster.metad.apply(Op::SnapshotRename {
+        branch,
+        generation: Generation(1),
+        from: "s".into(),
+        to: "t".into(),
+    });
+    restart(&mut cluster);
+    assert!(resume(&mut cluster, 2, 3));
+    assert_eq!(cluster.read(1, 3, 0, 4096), [1; 4096]);
+}

@@ -5,6 +5,7 @@ use super::*;
 #[test]
 fn accepted_replica_is_served_and_copied_and_the_lost_ones_are_erased() {
     let (mut cluster, branch) = with_nodes_and_volume(5, 1);
+    cluster.metad.apply(Op::LevelRaise { to: proto::compat::FeatureLevel::NEWEST });
     cluster.open(4, 1, "v");
     cluster.write(4, 1, 0, &[1; 8192]);
     take_snapshot(&mut cluster, branch, "before");
@@ -12,6 +13,10 @@ fn accepted_replica_is_served_and_copied_and_the_lost_ones_are_erased() {
     cluster.kill(3);
     cluster.write(4, 1, 0, &[3; 4096]);
     take_snapshot(&mut cluster, branch, "after");
+    for (export, name, value) in [(8, "v@before", 1), (9, "v@after", 3)] {
+        cluster.open(4, export, name);
+        assert_eq!(cluster.read(4, export, 0, 4096), [value; 4096]);
+    }
     cluster.kill(1);
     cluster.kill(2);
     cluster.start(3);
@@ -33,6 +38,10 @@ fn accepted_replica_is_served_and_copied_and_the_lost_ones_are_erased() {
     cluster.write(5, 2, 4096, &[4; 4096]);
     cluster.wait_for(Span::secs(20), |cluster| cluster.metad.state.is_healthy(branch));
     assert_replicas_equal(&cluster, branch, &[3, 4, 5]);
+
+    assert_eq!(cluster.read(4, 8, 0, 4096), [1; 4096], "the reader of a complete snapshot continues");
+    let outdated = cluster.execute(4, 9, GuestOp::Read { offset: 0, len: 4096 }, Span::secs(8));
+    assert!(matches!(outdated, Err(GuestError::Io)), "the reader of an incomplete snapshot is fenced");
 
     cluster.start(1);
     cluster.wait_for(Span::secs(10), |cluster| cluster.metad.state.garbage_count(drive_of(1)) == 0);

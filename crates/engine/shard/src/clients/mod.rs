@@ -19,6 +19,7 @@ pub use shared::SharedClients;
 
 use identity::Presence;
 use node::ResumePoint;
+use proto::control::clients::OpenView;
 use proto::{Span, Time};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -33,6 +34,9 @@ const UNKNOWN_EXPIRY_SECS: u64 = 24 * 3600;
 /// The most records without a connection per client. It bounds the records of a long-lived process that opens one
 /// volume after another and never closes them properly.
 const DISCONNECTED_MAX: usize = 1024;
+/// How long blockd expects a kernel device or a remote reader to reconnect, in seconds. Either may have been removed or
+/// have moved to another node, which blockd cannot see.
+const PROMPT_RETURN_SECS: u64 = 120;
 
 /// Identifies a record.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -59,6 +63,9 @@ struct Record {
     disk: Disk,
     /// For how long the client has had no connection, in seconds.
     disconnected_secs: u64,
+    /// Whether the client itself has ended its last connection. It then no longer keeps the volume in use.
+    #[serde(default)]
+    has_left: bool,
     #[serde(skip)]
     connections: usize,
     /// The shard of the latest connection.
@@ -116,10 +123,18 @@ impl Clients {
     pub fn connect(&mut self, key: &Key, disk: Disk, shard: u8) {
         let record = self.records.entry(key.clone()).or_insert_with(|| {
             self.changes += 1;
-            Record { disk, disconnected_secs: 0, connections: 0, shard, created_by: self.changes }
+            Record {
+                disk,
+                disconnected_secs: 0,
+                has_left: false,
+                connections: 0,
+                shard,
+                created_by: self.changes,
+            }
         });
         (record.connections, record.shard) = (record.connections + 1, shard);
         self.changes += u64::from(std::mem::take(&mut record.disconnected_secs) > 0);
+        self.changes += u64::from(std::mem::take(&mut record.has_left));
         self.advance(key, disk.point);
     }
 
@@ -149,6 +164,32 @@ impl Clients {
             self.check_at.get_or_insert(now + Span::secs(CHECK_INTERVAL_SECS));
             self.limit_records_of(&key.client);
         }
+    }
+
+    /// Records that the client, and not blockd, has ended a connection. Call it after [`Clients::disconnect`].
+    pub fn note_left(&mut self, key: &Key) {
+        if let Some(record) = self.records.get_mut(key).filter(|record| record.connections == 0) {
+            record.has_left = true;
+            self.changes += 1;
+        }
+    }
+
+    /// Returns what the clients have open. A view comes with its client if that has yet to reconnect.
+    fn views(&self) -> Vec<(OpenView, Option<ClientId>)> {
+        let view = |(key, record): (&Key, &Record)| {
+            let view = match record.disk.point {
+                // The owner of a ticket may move to another node. Its publication or hold protects the volume.
+                ResumePoint::Volume { .. } if key.volume.contains(':') => return None,
+                ResumePoint::Volume { branch, epoch } => OpenView::Volume(branch, epoch),
+                ResumePoint::Snapshot { branch, generation, .. } => OpenView::Snapshot(branch, generation),
+                ResumePoint::Fenced => return None,
+            };
+            let is_prompt = matches!(key.client, ClientId::Mapping { .. })
+                || (key.client.is_remote() && record.disk.read_only);
+            let is_over = record.has_left || (is_prompt && record.disconnected_secs > PROMPT_RETURN_SECS);
+            (!is_over).then(|| (view, (record.connections == 0).then(|| key.client.clone())))
+        };
+        self.records.iter().filter_map(view).collect()
     }
 
     fn limit_records_of(&mut self, client: &ClientId) {

@@ -5,6 +5,8 @@
 
 use super::{Clients, Disk, Key};
 use proto::Time;
+use proto::control::clients::OpenView;
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// One shard's handle of the node's [`Clients`]. Clones refer to the same records.
@@ -65,6 +67,15 @@ impl SharedClients {
     pub fn get_durable(&self, key: &Key) -> Option<Disk> {
         let clients = self.locked();
         clients.get(key).filter(|_| clients.is_durable(key))
+    }
+
+    /// Returns what is open in the clients that are connected or are expected to reconnect. It reads `/proc`, but not
+    /// while the records are locked.
+    #[must_use]
+    pub fn open_views(&self) -> BTreeSet<OpenView> {
+        let mut views = self.locked().views();
+        views.retain(|(_, absent)| absent.as_ref().is_none_or(|client| client.may_return(&self.boot)));
+        views.into_iter().map(|(view, _)| view).collect()
     }
 
     /// See [`Clients::is_idle`].

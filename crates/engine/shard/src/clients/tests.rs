@@ -123,3 +123,20 @@ fn a_fenced_client_is_found_on_its_shard_while_it_is_connected() {
     clients.disconnect(Time::ZERO, &key, false);
     assert_eq!(clients.fenced_on(&key), None);
 }
+
+#[test]
+fn a_client_keeps_its_volume_in_use_across_a_restart_unless_it_has_left_or_exited() {
+    let open_after_restart =
+        |text: &str| SharedClients::from(Clients::load(text, BOOT).unwrap()).open_views();
+    let (mut clients, text) = connected(&[this_process()]);
+    assert_eq!(Vec::from_iter(open_after_restart(&text)), [OpenView::Volume(BranchId(1), Epoch(1))]);
+
+    clients.disconnect(Time::ZERO, &this_process(), false);
+    clients.note_left(&this_process());
+    assert!(open_after_restart(&save(&mut clients)).is_empty());
+    clients.connect(&this_process(), disk(1), 0);
+    assert_eq!(open_after_restart(&save(&mut clients)).len(), 1);
+
+    let exited = key(ClientId::Process { boot: hex::encode(BOOT), pid: u32::MAX, start: 1 });
+    assert!(open_after_restart(&connected(&[exited]).1).is_empty());
+}

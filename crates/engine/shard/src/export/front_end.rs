@@ -4,7 +4,7 @@ use crate::clients::Disk;
 use crate::export::hub::{Hub, Refusal};
 use crate::ring::Ring;
 use crate::ring::tag::Tag;
-use proto::VolumeId;
+use node::ExportInfo;
 
 /// The resources that a front end borrows.
 pub struct Context<'a> {
@@ -16,7 +16,7 @@ pub struct Context<'a> {
 pub(super) trait FrontEnd {
     /// Returns whether the client may use the volume that its name turned out to denote. If not, the front end has
     /// refused the client.
-    fn permit(&mut self, _cx: &mut Context, _client: u64, _volume: VolumeId) -> bool {
+    fn permit(&mut self, _cx: &mut Context, _client: u64, _info: &ExportInfo) -> bool {
         true
     }
 

@@ -48,8 +48,12 @@ struct Export {
     series: Option<SeriesId>,
     /// Set while the export is open and its volume has limits.
     limited: Option<Source>,
+    /// The client is the backup daemon. The bandwidth limit of its repository bounds it instead of the volume's limits.
+    is_exempt: bool,
     /// The name under which the export is counted in the [`Routes`], once it has opened.
     route: Option<String>,
+    /// Whether blockd is ending the connection in order to make the client reconnect.
+    is_expected_back: bool,
 }
 
 /// A guest request that the state machine has not completed yet.
@@ -161,6 +165,7 @@ impl Hub {
         });
         let phase = Phase::Opening(known);
         let entry = Export {
+            is_exempt: key.client.is_backup_daemon(),
             key,
             phase,
             owner: Some(owner),
@@ -169,6 +174,7 @@ impl Hub {
             series: None,
             limited: None,
             route: None,
+            is_expected_back: false,
         };
         self.exports.insert(export, entry);
         Ok(export)
@@ -181,6 +187,13 @@ impl Hub {
             Some(entry) if matches!(entry.phase, Phase::Opening(_)) => entry.owner = None,
             Some(_) => self.close(export, deliberate),
             None => {}
+        }
+    }
+
+    /// Keeps the export's volume in use after blockd has disconnected its client, which may reconnect much later.
+    pub(super) fn expect_back(&mut self, export: ExportId) {
+        if let Some(entry) = self.exports.get_mut(&export) {
+            entry.is_expected_back = true;
         }
     }
 
@@ -271,12 +284,13 @@ impl Hub {
     }
 
     fn look_up_limits(&mut self, export: ExportId) {
-        let Some(Export { phase: Phase::Open(info), series, limited, .. }) = self.exports.get_mut(&export)
+        let Some(Export { phase: Phase::Open(info), series, limited, is_exempt, .. }) =
+            self.exports.get_mut(&export)
         else {
             return;
         };
         let limits = self.throttle.limits(info.volume);
-        *limited = limits.is_limited().then_some(Source {
+        *limited = (limits.is_limited() && !*is_exempt).then_some(Source {
             volume: info.volume,
             export,
             is_snapshot: info.read_only,
@@ -480,7 +494,11 @@ impl Hub {
     fn remove(&mut self, export: ExportId, deliberate: bool) -> Option<Export> {
         let entry = self.take(export)?;
         if !matches!(entry.phase, Phase::Opening(_)) {
-            self.records.change().disconnect(self.now, &entry.key, deliberate);
+            let mut records = self.records.change();
+            records.disconnect(self.now, &entry.key, deliberate);
+            if !self.draining && !entry.is_expected_back {
+                records.note_left(&entry.key);
+            }
         }
         Some(entry)
     }

@@ -52,6 +52,12 @@ impl NodeWide {
     pub fn new(records: Clients) -> NodeWide {
         NodeWide { records: records.into(), ..NodeWide::default() }
     }
+
+    /// Returns a handle of the client records.
+    #[must_use]
+    pub fn clients(&self) -> SharedClients {
+        self.records.clone()
+    }
 }
 
 /// All exports of a shard.
@@ -164,7 +170,7 @@ impl Exports {
     pub fn opened(&mut self, ring: &mut Ring<Tag>, export: ExportId, info: ExportInfo) {
         if let Some((protocol, client)) = self.hub.owner(export) {
             let (front_end, mut cx) = self.front_end(ring, protocol);
-            if !front_end.permit(&mut cx, client, info.volume) {
+            if !front_end.permit(&mut cx, client, &info) {
                 cx.hub.release(export, false);
             }
         }
@@ -222,6 +228,7 @@ impl Exports {
             && !self.hub.is_mapping(export)
         {
             self.nbd.reconnect(ConnId(client));
+            self.hub.expect_back(export);
             self.hub.expedite(export);
         }
     }

@@ -20,4 +20,7 @@ pub enum Fault {
     BufferOrder,
     #[error("a request has no status byte")]
     NoStatus,
+    /// Unlike the other faults, this one stops all queues, and lasts until the hypervisor connects again.
+    #[error("the shared memory has shrunk, or the host cannot supply one of its pages")]
+    MemoryLost,
 }

@@ -4,12 +4,11 @@
 //! of "Inflight I/O tracking" in QEMU's vhost-user specification, with batches of one request. A later version of
 //! blockd takes over the region during an upgrade, so the layout must not change.
 
-use crate::virtio::memory;
+use crate::shared_memory::{Guard, Mapping};
 use std::fs::File;
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use vm_memory::{AtomicAccess, Bytes, MmapRegion, VolatileMemory};
+use vm_memory::{AtomicAccess, Bytes, VolatileMemory};
 
 // Byte offsets in the header of a queue's part. All but the first field are 16 bits wide.
 const VERSION: usize = 8;
@@ -26,7 +25,7 @@ const QUEUE_ALIGNMENT: usize = 64;
 /// The shared region of one device.
 #[derive(Clone)]
 pub struct Inflight {
-    region: Arc<MmapRegion>,
+    mapping: Mapping,
     queues: u16,
     queue_size: u16,
 }
@@ -47,15 +46,16 @@ impl Inflight {
     /// # Errors
     /// Fails if the file is too small, or cannot be mapped.
     pub fn map(file: File, offset: u64, queues: u16, queue_size: u16) -> io::Result<Inflight> {
-        let region = memory::map(file, offset, Inflight::bytes(queues, queue_size))?;
-        Ok(Inflight { region: Arc::new(region), queues, queue_size })
+        let mapping = Mapping::new(file, offset, Inflight::bytes(queues, queue_size))?;
+        Ok(Inflight { mapping, queues, queue_size })
     }
 
     /// Returns the part for the queue `index`, unless that queue or its `size` is beyond the region.
-    pub(crate) fn tracker(&self, index: u16, size: u16) -> Option<Tracker> {
+    pub(crate) fn tracker(&self, guard: &Guard, index: u16, size: u16) -> Option<Tracker> {
         let start = usize::from(index) * queue_bytes(self.queue_size);
         (index < self.queues && size <= self.queue_size).then(|| Tracker {
-            region: self.region.clone(),
+            mapping: self.mapping.clone(),
+            guard: guard.clone(),
             start,
             size,
             sequence: 0,
@@ -65,7 +65,9 @@ impl Inflight {
 
 /// The part of the region for one queue. Each head that is passed to it must be less than the queue's size.
 pub(crate) struct Tracker {
-    region: Arc<MmapRegion>,
+    mapping: Mapping,
+    /// After a fault, stores are skipped and loads return 0. The queue stops at its next access to guest memory.
+    guard: Guard,
     start: usize,
     size: u16,
     sequence: u64,
@@ -77,13 +79,18 @@ fn entry(head: u16) -> usize {
 
 impl Tracker {
     fn store<T: AtomicAccess>(&self, offset: usize, value: T) {
-        let stored = self.region.as_volatile_slice().store(value, self.start + offset, Ordering::Release);
-        stored.expect("the region covers the queue");
+        self.guard.access(std::slice::from_ref(&self.mapping), || {
+            let stored =
+                self.mapping.region.as_volatile_slice().store(value, self.start + offset, Ordering::Release);
+            stored.expect("the region covers the queue");
+        });
     }
 
-    fn load<T: AtomicAccess>(&self, offset: usize) -> T {
-        let loaded = self.region.as_volatile_slice().load(self.start + offset, Ordering::Acquire);
-        loaded.expect("the region covers the queue")
+    fn load<T: AtomicAccess + Default>(&self, offset: usize) -> T {
+        let load =
+            || self.mapping.region.as_volatile_slice().load::<T>(self.start + offset, Ordering::Acquire);
+        let loaded = self.guard.access(std::slice::from_ref(&self.mapping), load);
+        loaded.map_or_else(T::default, |value| value.expect("the region covers the queue"))
     }
 
     /// Returns the heads that an earlier process left unfinished, oldest first. `used_index` is that of the ring.

@@ -1,31 +1,22 @@
 //! Guest memory, and the log of the pages that the device has written during a live migration.
 
+use crate::shared_memory::{Guard, Mapping};
 use crate::virtio::fault::Fault;
 use std::fs::File;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
-use vm_memory::{
-    ByteValued, Bytes, FileOffset, GuestAddress, GuestMemoryMmap, GuestRegionMmap, MmapRegion, VolatileMemory,
-};
+use vm_memory::{ByteValued, Bytes, GuestAddress, GuestMemoryMmap, GuestRegionMmap, VolatileMemory};
 
 /// The number of bytes that one bit of the dirty log covers (`VHOST_LOG_PAGE`).
 const LOG_PAGE: u64 = 4096;
 
-/// Maps `len` bytes of a file that the hypervisor has shared, starting at byte `offset`.
-pub(crate) fn map(file: File, offset: u64, len: u64) -> io::Result<MmapRegion> {
-    // An access beyond the end of the file would raise SIGBUS. Devices such as DAX report no length.
-    let metadata = file.metadata()?;
-    if offset.checked_add(len).is_none_or(|end| metadata.is_file() && end > metadata.len()) {
-        return Err(io::Error::other("the shared memory is larger than its file"));
-    }
-    let len = usize::try_from(len).map_err(io::Error::other)?;
-    MmapRegion::from_file(FileOffset::new(file, offset), len).map_err(io::Error::other)
-}
-
 /// A contiguous part of a guest's memory, mapped into this process.
 #[derive(Clone)]
-pub struct Region(Arc<GuestRegionMmap>);
+pub struct Region {
+    guest: Arc<GuestRegionMmap>,
+    mapping: Mapping,
+}
 
 impl Region {
     /// Maps `len` bytes of `file` from byte `offset`, which the guest sees at the physical `address`.
@@ -33,17 +24,23 @@ impl Region {
     /// # Errors
     /// Fails if the range exceeds the file or the address space, or if the file cannot be mapped.
     pub fn map(file: File, offset: u64, len: u64, address: u64) -> io::Result<Region> {
-        let region = GuestRegionMmap::new(map(file, offset, len)?, GuestAddress(address));
-        Ok(Region(Arc::new(region.ok_or_else(|| io::Error::other("the region exceeds the address space"))?)))
+        let mapping = Mapping::new(file, offset, len)?;
+        let guest = GuestRegionMmap::with_arc(mapping.region.clone(), GuestAddress(address));
+        let guest = guest.ok_or_else(|| io::Error::other("the region exceeds the address space"))?;
+        Ok(Region { guest: Arc::new(guest), mapping })
     }
 }
 
 /// The memory of one guest, addressed by guest-physical addresses. Clones share the mappings.
 #[derive(Clone, Default)]
 pub struct Memory {
-    pub(crate) guest: GuestMemoryMmap,
+    guest: GuestMemoryMmap,
+    /// The mappings behind `guest`.
+    mappings: Vec<Mapping>,
+    /// Covers the regions, the log and the inflight region, because the device needs all of them.
+    pub(crate) guard: Guard,
     /// A bitmap that is shared with the hypervisor, with one bit per [`LOG_PAGE`].
-    log: Option<Arc<MmapRegion>>,
+    log: Option<Mapping>,
     logging: bool,
 }
 
@@ -63,11 +60,13 @@ impl Memory {
     /// # Errors
     /// Fails if regions overlap or are not sorted by address.
     pub fn set_regions(&mut self, regions: impl IntoIterator<Item = Region>) -> io::Result<()> {
-        let regions = Vec::from_iter(regions.into_iter().map(|region| region.0));
+        let (regions, mappings): (Vec<_>, Vec<_>) =
+            regions.into_iter().map(|region| (region.guest, region.mapping)).unzip();
         self.guest = match regions.is_empty() {
             true => GuestMemoryMmap::new(),
             false => GuestMemoryMmap::from_arc_regions(regions).map_err(io::Error::other)?,
         };
+        self.mappings = mappings;
         Ok(())
     }
 
@@ -76,7 +75,7 @@ impl Memory {
     /// # Errors
     /// Fails if the range exceeds the file, or if the file cannot be mapped.
     pub fn set_log(&mut self, file: File, offset: u64, len: u64) -> io::Result<()> {
-        self.log = Some(Arc::new(map(file, offset, len)?));
+        self.log = Some(Mapping::new(file, offset, len)?);
         Ok(())
     }
 
@@ -85,16 +84,21 @@ impl Memory {
         self.logging = logging;
     }
 
+    /// Runs `function` on the regions. Fails if any memory that the hypervisor shares has faulted, now or earlier.
+    pub(crate) fn access<T>(&self, function: impl FnOnce(&GuestMemoryMmap) -> T) -> Result<T, Fault> {
+        self.guard.access(&self.mappings, || function(&self.guest)).ok_or(Fault::MemoryLost)
+    }
+
     /// Copies guest memory to `bytes`.
     ///
     /// # Errors
     /// Fails if any part of the range is not shared.
     pub fn read(&self, address: u64, bytes: &mut [u8]) -> Result<(), Fault> {
-        self.guest.read_slice(bytes, GuestAddress(address)).map_err(|_| Fault::Address)
+        self.access(|guest| guest.read_slice(bytes, GuestAddress(address)))?.map_err(|_| Fault::Address)
     }
 
     pub(crate) fn read_object<T: ByteValued>(&self, address: u64) -> Result<T, Fault> {
-        self.guest.read_obj(GuestAddress(address)).map_err(|_| Fault::Address)
+        self.access(|guest| guest.read_obj::<T>(GuestAddress(address)))?.map_err(|_| Fault::Address)
     }
 
     /// Copies `bytes` to guest memory, and logs the pages.
@@ -102,7 +106,7 @@ impl Memory {
     /// # Errors
     /// Fails if any part of the range is not shared. The part before it may have been written.
     pub fn write(&self, address: u64, bytes: &[u8]) -> Result<(), Fault> {
-        let result = self.guest.write_slice(bytes, GuestAddress(address));
+        let result = self.access(|guest| guest.write_slice(bytes, GuestAddress(address)))?;
         self.mark_dirty(address, bytes.len() as u64);
         result.map_err(|_| Fault::Address)
     }
@@ -110,11 +114,14 @@ impl Memory {
     /// Logs a range. This must follow the write, or the hypervisor could copy the old contents and clear the bit.
     pub(crate) fn mark_dirty(&self, address: u64, len: u64) {
         let Some(log) = self.log.as_ref().filter(|_| self.logging && len > 0) else { return };
-        for page in address / LOG_PAGE..=address.saturating_add(len - 1) / LOG_PAGE {
-            let Ok(index) = usize::try_from(page / 8) else { return };
-            let Ok(byte) = log.get_atomic_ref::<AtomicU8>(index) else { return };
-            byte.fetch_or(1 << (page % 8), Ordering::Release);
-        }
+        // After a fault the next access fails, so no request completes whose data is missing from the log.
+        self.guard.access(std::slice::from_ref(log), || {
+            for page in address / LOG_PAGE..=address.saturating_add(len - 1) / LOG_PAGE {
+                let Ok(index) = usize::try_from(page / 8) else { return };
+                let Ok(byte) = log.region.get_atomic_ref::<AtomicU8>(index) else { return };
+                byte.fetch_or(1 << (page % 8), Ordering::Release);
+            }
+        });
     }
 }
 

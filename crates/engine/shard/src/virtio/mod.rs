@@ -10,7 +10,7 @@
 //! The guest can change its memory at any time. Each descriptor, header and byte of data is therefore read once, into
 //! private memory, and is validated there. Every access is checked against the regions that the hypervisor has shared.
 //! A bad request fails with an error status. If it has no usable status byte, the result is a [`Fault`], which stops
-//! that queue only.
+//! that queue only. If the shared memory itself fails, all queues of that device stop.
 #![forbid(unsafe_code)]
 
 mod chain;

@@ -1,4 +1,7 @@
 //! One running virtqueue.
+//!
+//! Without inflight tracking, the used index is all that survives a restart of blockd. Such a queue therefore publishes
+//! its requests in their original order, so that exactly those from that index on are unfinished.
 
 use crate::virtio::chain::{self, Buffers, QUEUE_SIZE_MAX, Table};
 use crate::virtio::fault::Fault;
@@ -29,6 +32,9 @@ pub struct Queue {
     tracker: Option<Tracker>,
     /// The heads that an earlier process left unfinished, oldest first.
     recovered: VecDeque<u16>,
+    /// Without a tracker, the requests that are not in the used ring yet, oldest first. A finished one has its head and
+    /// the number of bytes written.
+    unpublished: VecDeque<Option<(u16, u32)>>,
     in_flight: usize,
     descriptors_read: u64,
     /// Buffer lists that are kept to avoid allocation.
@@ -59,11 +65,12 @@ impl Queue {
         let mut ring = build().map_err(|_| Fault::Layout)?;
         ring.set_event_idx(disk.has_event_index());
         ring.set_ready(true);
-        if !ring.is_valid(&memory.guest) {
+        if !memory.access(|guest| ring.is_valid(guest))? {
             return Err(Fault::Address);
         }
-        let used = ring.used_idx(&memory.guest, Ordering::Acquire).map_err(ring_fault)?.0;
-        let tracker = inflight.map(|(region, index)| region.tracker(index, layout.size).ok_or(Fault::Layout));
+        let used = memory.access(|guest| ring.used_idx(guest, Ordering::Acquire))?.map_err(ring_fault)?.0;
+        let tracker = inflight
+            .map(|(region, index)| region.tracker(&memory.guard, index, layout.size).ok_or(Fault::Layout));
         let mut tracker = tracker.transpose()?;
         let recovered = tracker.as_mut().map(|tracker| tracker.recover(used));
         // Every request that was ever taken is either in the used ring or unfinished.
@@ -75,6 +82,7 @@ impl Queue {
             ring,
             tracker,
             recovered: recovered.unwrap_or_default().into(),
+            unpublished: VecDeque::new(),
             in_flight: 0,
             descriptors_read: 0,
             input: Buffers::default(),
@@ -92,7 +100,7 @@ impl Queue {
         let table = Table { address: self.ring.desc_table(), entries: self.ring.size().into() };
         self.descriptors_read += chain::walk(memory, table, head, &mut self.input, &mut output)? as u64;
         let status_address = output.pop_byte().ok_or(Fault::NoStatus)?;
-        let mut request = Request { head, output, status_address };
+        let mut request = Request { head, output, status_address, position: self.reserve_position()? };
         let capacity = request.output.len();
         match request.decode(memory, disk, &mut self.input) {
             Ok(op) => {
@@ -103,17 +111,29 @@ impl Queue {
         }
     }
 
+    fn reserve_position(&mut self) -> Result<u16, Fault> {
+        let waiting = u16::try_from(self.unpublished.len()).ok().filter(|count| *count < self.ring.size());
+        let position = self.ring.next_used().wrapping_add(waiting.ok_or(Fault::AvailableIndex)?);
+        if self.tracker.is_none() {
+            self.unpublished.push_back(None);
+        }
+        Ok(position)
+    }
+
     fn next_head(&mut self, memory: &Memory) -> Result<Option<u16>, Fault> {
         if let Some(head) = self.recovered.pop_front() {
             return Ok(Some(head));
         }
-        let pop = |ring: &mut virtio_queue::Queue| {
-            Ok(ring.iter(&memory.guest).map_err(ring_fault)?.next().map(|chain| chain.head_index()))
+        let pop = |ring: &mut virtio_queue::Queue| -> Result<Option<u16>, Fault> {
+            let head = memory.access(|guest| {
+                ring.iter(guest).map(|mut chains| chains.next().map(|chain| chain.head_index()))
+            })?;
+            head.map_err(ring_fault)
         };
         let mut head = pop(&mut self.ring)?;
         if head.is_none() {
             // The driver may have added a request before it saw that a notification is wanted.
-            self.ring.enable_notification(&memory.guest).map_err(ring_fault)?;
+            memory.access(|guest| self.ring.enable_notification(guest))?.map_err(ring_fault)?;
             self.log_used_ring(memory);
             head = pop(&mut self.ring)?;
         }
@@ -152,12 +172,26 @@ impl Queue {
         capacity: usize,
         status: Status,
     ) -> Result<(), Fault> {
-        let Request { head, output, status_address } = request;
+        let Request { head, output, status_address, position } = request;
         let written = u32::try_from(capacity - output.len() + 1).unwrap_or(u32::MAX);
         self.spare_outputs.push(output);
         memory.write(status_address, &[status as u8])?;
+        if self.tracker.is_some() {
+            return self.add_used(memory, head, written);
+        }
+        // The used ring can fail halfway through an update, after which the positions no longer match.
+        let index = usize::from(position.wrapping_sub(self.ring.next_used()));
+        *self.unpublished.get_mut(index).ok_or(Fault::Address)? = Some((head, written));
+        while let Some(&Some((head, written))) = self.unpublished.front() {
+            self.add_used(memory, head, written)?;
+            self.unpublished.pop_front();
+        }
+        Ok(())
+    }
+
+    fn add_used(&mut self, memory: &Memory, head: u16, written: u32) -> Result<(), Fault> {
         self.tracker.iter().for_each(|tracker| tracker.publishing(head));
-        self.ring.add_used(&memory.guest, head, written).map_err(ring_fault)?;
+        memory.access(|guest| self.ring.add_used(guest, head, written))?.map_err(ring_fault)?;
         self.tracker.iter().for_each(|tracker| tracker.published(head, self.ring.next_used()));
         self.log_used_ring(memory);
         Ok(())
@@ -170,7 +204,7 @@ impl Queue {
 
     /// Returns whether the driver wants an interrupt for the requests that were completed since the last call.
     pub fn needs_interrupt(&mut self, memory: &Memory) -> bool {
-        self.ring.needs_notification(&memory.guest).unwrap_or(false)
+        matches!(memory.access(|guest| self.ring.needs_notification(guest)), Ok(Ok(true)))
     }
 
     /// Returns whether [`Queue::take`] would return a request of an earlier process.

@@ -34,6 +34,8 @@ pub struct Request {
     /// The writable buffers, without the status byte.
     pub(crate) output: Buffers,
     pub(crate) status_address: u64,
+    /// The position in the used ring at which a queue without inflight tracking publishes the request.
+    pub(crate) position: u16,
 }
 
 impl Request {

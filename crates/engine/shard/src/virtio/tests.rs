@@ -229,3 +229,59 @@ fn interrupts_follow_the_event_index() {
 fn memory_beyond_its_file_is_refused() {
     assert!(crate::virtio::Region::map(shared_file(4096), 0, 8192, 0).is_err());
 }
+
+/// Returns a guest during a live migration, with the files of its memory, its inflight region and its log. The data
+/// has a region of its own, so that the queue stays accessible when the data is lost.
+fn guest_on_files() -> (Guest, [File; 4]) {
+    let files = [DATA, DATA, Inflight::bytes(2, 16), 32].map(shared_file);
+    let [rings, data, inflight, log] = files.each_ref().map(|file| file.try_clone().unwrap());
+    let mut guest = Guest::new();
+    let region = |file, address| crate::virtio::Region::map(file, 0, DATA, address).unwrap();
+    guest.driver.0.set_regions([region(rings, 0), region(data, DATA)]).unwrap();
+    guest.driver.0.set_log(log, 0, 32).unwrap();
+    guest.driver.0.set_logging(true);
+    guest.restart(&Inflight::map(inflight, 0, 2, 16).unwrap());
+    (guest, files)
+}
+
+#[test]
+fn write_from_lost_memory_never_becomes_an_operation() {
+    for (file, len) in [(0, 0), (1, 0), (1, 4096), (2, 0)] {
+        let (mut guest, files) = guest_on_files();
+        guest.submit(0, OUT, 0, DATA, 8192);
+        guest.submit(3, OUT, 0, DATA, 8192);
+        files[file].set_len(len).unwrap();
+        assert_eq!(guest.take().unwrap_err(), Fault::MemoryLost, "file {file}");
+        assert_eq!(guest.take().unwrap_err(), Fault::MemoryLost, "the substituted pages are not read either");
+    }
+}
+
+#[test]
+fn read_does_not_complete_once_any_shared_memory_is_lost() {
+    for file in 1..4 {
+        let (mut guest, files) = guest_on_files();
+        guest.submit(0, IN, 0, DATA, 512);
+        let (request, _) = guest.operation();
+        files[file].set_len(0).unwrap();
+        let reply = Ok(GuestReply::Read(vec![ReadPiece::Zero { bytes: 512 }]));
+        assert_eq!(guest.queue.complete(&guest.driver.0, request, reply), Err(Fault::MemoryLost));
+        let mut used_index = [0xff; 2];
+        files[0].read_exact_at(&mut used_index, Driver::LAYOUT.used + 2).unwrap();
+        assert_eq!(used_index, [0, 0], "file {file}");
+    }
+}
+
+#[test]
+fn queue_without_inflight_tracking_publishes_in_order() {
+    let mut guest = Guest::new();
+    for head in [6, 0, 3] {
+        guest.submit(head, OUT, 0, DATA, 512);
+    }
+    let [first, second, third] = [(); 3].map(|()| guest.operation().0);
+    guest.complete(third, Ok(GuestReply::Done));
+    assert!(guest.driver.used().is_empty());
+    guest.complete(first, Ok(GuestReply::Done));
+    assert_eq!(guest.driver.used(), [(6, 1)]);
+    guest.complete(second, Ok(GuestReply::Done));
+    assert_eq!(guest.driver.used(), [(6, 1), (0, 1), (3, 1)]);
+}

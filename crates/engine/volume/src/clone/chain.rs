@@ -86,11 +86,25 @@ pub(crate) enum Output {
 struct LevelState {
     level: Level,
     chunks: Map<ChunkIndex, Configuration>,
+    /// The replicas that were not in-sync when their chunk was first located, and that have not been read since.
+    /// `volume accept-stale` can make such a replica serve a view that it has only in part.
+    unproven: Set<(ChunkIndex, ReplicaLocation)>,
     /// The chunks whose replica locations are to be requested.
     wanted: BTreeSet<ChunkIndex>,
     /// The outstanding request to metad: its token, its chunks and its start.
     request: Option<(Token, Vec<ChunkIndex>, Time)>,
     request_after: Time,
+}
+
+impl LevelState {
+    fn locate(&mut self, chunk: ChunkIndex, configuration: &Configuration) {
+        let previous = self.chunks.insert(chunk, configuration.clone());
+        let unproven = configuration.members.iter().filter(|member| match &previous {
+            Some(previous) => previous.members.iter().all(|known| known.location != member.location),
+            None => !member.in_sync(),
+        });
+        self.unproven.extend(unproven.map(|member| (chunk, member.location)));
+    }
 }
 
 /// The initial states of the levels. A level hides everything beyond its own size in the levels below it,
@@ -103,6 +117,7 @@ fn level_states(levels: &[Level], chunk_shift: u8, now: Time) -> impl Iterator<I
         LevelState {
             level: Level { size: smallest, ..*level },
             chunks: Map::default(),
+            unproven: Set::default(),
             wanted: (0..chunks).map(ChunkIndex).collect(),
             request: None,
             request_after: now,
@@ -179,6 +194,7 @@ pub(crate) struct Chain {
     /// When metad reported that the view no longer exists.
     deleted: Option<Time>,
     uncompared: UncomparedChoice,
+    has_read_unproven: bool,
     /// A seeded bug: read the head of each level.
     read_heads: bool,
 }
@@ -206,6 +222,7 @@ impl Chain {
             output: VecDeque::new(),
             deleted: None,
             uncompared: UncomparedChoice::default(),
+            has_read_unproven: false,
             read_heads: false,
         };
         chain.connected.insert(local_node);
@@ -244,6 +261,11 @@ impl Chain {
             self.waiting.iter_mut().for_each(|(at, _)| *at = now);
         }
     }
+    /// Returns whether a replica that may have been accepted as stale has delivered its first blocks since the last call.
+    pub fn take_unproven_read(&mut self) -> bool {
+        std::mem::take(&mut self.has_read_unproven)
+    }
+
     fn is_deleted(&self) -> bool {
         self.deleted.is_some_and(|since| self.now.since(since) < DELETED_LIFETIME)
     }
@@ -340,6 +362,14 @@ impl Chain {
                 self.try_next_replica(segment, location);
             }
             Reply::Refused { refusal: Refusal::BaseViewDeleted, .. } => self.fail(&segment),
+            // A replica will refuse the same request again, so its blocks are as unreadable as corrupt ones.
+            Reply::Refused { refusal: Refusal::Invalid, .. } => {
+                let known = self.levels[segment.level].chunks.get(&self.searches[segment.search].chunk);
+                let in_sync =
+                    known.is_some_and(|known| known.in_sync().any(|member| member.location == location));
+                segment.bad += usize::from(in_sync);
+                self.try_next_replica(segment, location);
+            }
             _ => self.try_next_replica(segment, location),
         }
     }
@@ -360,7 +390,7 @@ impl Chain {
                     let newer =
                         state.chunks.get(chunk).is_none_or(|known| known.number <= configuration.number);
                     if newer {
-                        state.chunks.insert(*chunk, configuration.clone());
+                        state.locate(*chunk, configuration);
                     }
                 }
             }
@@ -541,6 +571,7 @@ impl Chain {
         payload: Option<&Payload>,
     ) {
         let search = &mut self.searches[segment.search];
+        self.has_read_unproven |= self.levels[segment.level].unproven.remove(&(search.chunk, location));
         let mut follow_ups: Vec<Segment> = vec![];
         for part in to_parts(segment.range, runs, payload) {
             let next = match (part.state, search.want) {

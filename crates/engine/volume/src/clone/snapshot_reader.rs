@@ -3,6 +3,10 @@
 //! The reader owns the guest's requests, and gets the blocks from a [`Chain`]. It never writes. If the
 //! replicas do not know the view, it checks with metad whether the snapshot still exists. Reads of a deleted
 //! snapshot fail, and never return zeroes.
+//!
+//! Only `volume accept-stale` changes a snapshot's contents, and it gives the snapshot a new ID. When a replica that
+//! was not in-sync delivers its first blocks, the reader therefore withholds its results and checks the ID. If metad
+//! is unavailable, the reads complete nevertheless, and the check is repeated.
 
 use super::chain::{Chain, Output, Want, is_chain_token};
 use crate::index::{Arena, LookupId, RequestId};
@@ -83,9 +87,11 @@ pub enum ReaderEffect {
         /// The request.
         request: MetaRequest,
     },
-    /// A read has failed because the snapshot was deleted. This is reported once.
+    /// A read has failed because the snapshot was deleted, or the snapshot has lost data. This is reported once.
     SnapshotDeleted,
 }
+
+type Completion = (Ticket, Result<GuestReply, GuestError>);
 
 #[derive(Debug)]
 struct Request {
@@ -128,6 +134,10 @@ pub struct SnapshotReader {
     /// A read has failed because the snapshot was deleted, and whether that has been reported.
     deleted: bool,
     deletion_reported: bool,
+    /// The results that wait for the check in progress.
+    withheld: Option<Vec<Completion>>,
+    /// The snapshot has another ID by now, so all requests fail.
+    changed: bool,
     check_after: Time,
     next_token: u64,
 }
@@ -157,6 +167,8 @@ impl SnapshotReader {
             check_wanted: false,
             deleted: false,
             deletion_reported: false,
+            withheld: None,
+            changed: false,
             check_after: now,
             next_token: 0,
         };
@@ -204,6 +216,9 @@ impl SnapshotReader {
                     self.check_token = None;
                     self.check_after = now + CHECK_INTERVAL;
                     self.check_responded(now, response);
+                    for (ticket, result) in self.withheld.take().into_iter().flatten() {
+                        self.complete(ticket, result);
+                    }
                 }
             }
             ReaderEvent::Wake => self.chain.advance(now),
@@ -213,8 +228,8 @@ impl SnapshotReader {
         self.check();
     }
 
-    /// Handles metad's response on whether the snapshot still exists. A renamed snapshot is not found, but
-    /// its replicas keep serving it, so reads do not fail.
+    /// Handles metad's response on whether the snapshot still exists. Without an ID, a renamed snapshot is not
+    /// found, but its replicas keep serving it, so reads do not fail.
     fn check_responded(&mut self, now: Time, response: MetaResponse) {
         match response {
             MetaResponse::Snapshot(current) => {
@@ -222,6 +237,9 @@ impl SnapshotReader {
                 // The name may belong to another snapshot by now. Only the first level identifies it, because
                 // its ancestors may have been flattened or consolidated.
                 let deleted = current.levels.first() != self.found.levels.first();
+                self.changed |=
+                    !deleted && current.id.zip(self.found.id).is_some_and(|(new, old)| new != old);
+                self.deleted |= self.changed;
                 self.chain.set_deleted(now, deleted);
                 if !deleted && current.levels != self.found.levels {
                     self.chain.relink(now, &current.levels);
@@ -238,6 +256,13 @@ impl SnapshotReader {
     }
 
     fn process_chain_output(&mut self, now: Time) {
+        if self.chain.take_unproven_read() && self.found.id.is_some() {
+            self.withheld.get_or_insert_default();
+            // A check that is already in progress may describe the time before this read.
+            self.check_token = None;
+            self.check_wanted = true;
+            self.check_after = now;
+        }
         while let Some(output) = self.chain.poll() {
             match output {
                 Output::Send { node, frame } => self.effects.push_back(ReaderEffect::Send { node, frame }),
@@ -255,8 +280,11 @@ impl SnapshotReader {
             self.next_token += 1;
             assert!(!is_chain_token(Token(self.next_token)), "a token collides with those of the chain");
             self.check_token = Some(self.next_token);
+            // The names are left out if possible, because they may have passed to another snapshot.
+            let view = self.found.id.map(|_| (self.branch(), self.generation()));
+            let name = |name: &str| if view.is_some() { String::new() } else { name.to_owned() };
             let request =
-                MetaRequest::Snapshot { volume: self.volume.clone(), snapshot: self.snapshot.clone() };
+                MetaRequest::Snapshot { volume: name(&self.volume), snapshot: name(&self.snapshot), view };
             self.effects.push_back(ReaderEffect::Meta { token: self.next_token, request });
         }
     }
@@ -290,7 +318,11 @@ impl SnapshotReader {
     }
 
     fn complete(&mut self, ticket: Ticket, result: Result<GuestReply, GuestError>) {
-        self.effects.push_back(ReaderEffect::Complete { ticket, result });
+        let result = if self.changed { Err(GuestError::Io) } else { result };
+        match &mut self.withheld {
+            Some(withheld) => withheld.push((ticket, result)),
+            None => self.effects.push_back(ReaderEffect::Complete { ticket, result }),
+        }
     }
 
     /// Starts as many pieces of a request as may be in progress.

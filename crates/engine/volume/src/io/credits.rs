@@ -9,13 +9,15 @@
 //! is possible, they are always probed, and the drive reserves the space until the write arrives.
 
 use super::op::{Op, OpKind};
+use super::shortage::Shortages;
 use super::zeroes::zeroes_take_space;
 use crate::context::{Context, Phase, TICK};
 use crate::index::{DriveIx, OpId, SlotSet, Table};
 use crate::rpc::Purpose;
 use proto::bugs::Bug;
+use proto::compat::FeatureLevel;
 use proto::message::{Request, SpaceProbe};
-use proto::{Generation, Refusal, Span, Time};
+use proto::{DriveId, Generation, Refusal, Span, Time};
 
 /// The range of the number of credits per refill. In a new generation every write takes a new extent.
 const BATCH_MIN: u32 = 256;
@@ -32,6 +34,8 @@ const MAX_PROBES: u8 = 20;
 /// After a write has used up its probes, other writes probe only once, because their waits would add up. This
 /// lasts until no write has failed that way for this long.
 const FAIL_FAST_FOR: Span = Span::secs(2);
+/// The longest time for which a write waits while metad frees space.
+const SHORTAGE_WAIT_MAX: Span = Span::secs(120);
 
 /// The space reserved for one operation, and the state of its probes.
 #[derive(Clone, Debug, Default)]
@@ -51,6 +55,10 @@ pub(crate) struct Reservation {
     deferrals: u8,
     /// A drive did not take part in the current probe, so it must be repeated.
     incomplete: bool,
+    /// The replicas that had no space in the current probe.
+    full: SlotSet,
+    /// When the write first would have failed for lack of space.
+    short_since: Option<Time>,
 }
 
 /// A drive's response to a probe.
@@ -88,6 +96,7 @@ pub(crate) struct Credits {
     waiting: Vec<OpId>,
     retry_after: Time,
     fail_fast_until: Time,
+    shortages: Shortages,
 }
 
 impl Credits {
@@ -161,6 +170,14 @@ impl Credits {
         let (chunk, space) = (op.piece.chunk, &mut op.space);
         let slot = cx.members[chunk].slot_of(drive);
         let required = slot.is_some_and(|slot| cx.members[chunk].required.contains(slot));
+        let is_full = matches!(
+            response,
+            ProbeResponse::Credits { granted: 0, allocated: false }
+                | ProbeResponse::Refused(Refusal::NoSpace | Refusal::SpacePending)
+        );
+        if let Some(slot) = slot.filter(|_| is_full) {
+            space.full.insert(slot);
+        }
         match response {
             ProbeResponse::Credits { granted, allocated } => {
                 let full = granted == 0 && !allocated;
@@ -186,6 +203,11 @@ impl Credits {
     }
 
     fn end_probe(&mut self, cx: &mut Context, id: OpId, op: &mut Op) -> ProbeOutcome {
+        let may_wait = op.request().is_some()
+            && !op.is_discard
+            && !op.cancelled
+            && cx.phase == Phase::Serving
+            && cx.level >= FeatureLevel::PROPERTIES;
         let space = &mut op.space;
         let pending = std::mem::take(&mut space.space_pending);
         space.deferrals = space.deferrals.saturating_add(u8::from(pending));
@@ -194,6 +216,22 @@ impl Credits {
         }
         // A close, or the next client, waits for this write and cannot wait for all the probes.
         space.no_space |= pending && (op.cancelled || cx.phase >= Phase::Draining);
+        let full = std::mem::take(&mut space.full);
+        if space.no_space
+            && may_wait
+            && cx.now.since(*space.short_since.get_or_insert(cx.now)) < SHORTAGE_WAIT_MAX
+        {
+            let chunk = &cx.members[op.piece.chunk];
+            let replicas = chunk.replicas(chunk.required).filter(|replica| full.contains(replica.slot));
+            let drives: Vec<DriveId> = replicas.map(|replica| replica.location.drive).collect();
+            if !drives.is_empty() && self.shortages.should_wait(cx, drives) {
+                space.incomplete = true;
+                // Further writes must not postpone a retry that is already scheduled.
+                if self.retry_after <= cx.now {
+                    self.retry_after = cx.now + TICK;
+                }
+            }
+        }
         if std::mem::take(&mut space.incomplete) || (pending && !space.no_space) {
             self.waiting.push(id);
             cx.dirty = true;
@@ -205,6 +243,11 @@ impl Credits {
             space.cleared_for = Some(space.probing);
             ProbeOutcome::Cleared
         }
+    }
+
+    /// Handles metad's decision whether writes should wait for these drives. `None` means that it was unavailable.
+    pub fn shortage_decided(&mut self, now: Time, drives: &[DriveId], wait: Option<bool>) {
+        self.shortages.decided(now, drives, wait);
     }
 
     /// Handles the response to a refill request.

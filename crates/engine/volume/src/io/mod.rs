@@ -21,6 +21,7 @@ pub(crate) mod range_lock;
 pub(crate) mod read_load;
 pub(crate) mod reads;
 pub(crate) mod requests;
+mod shortage;
 pub(crate) mod split;
 pub(crate) mod verify;
 pub(crate) mod window;

@@ -10,6 +10,8 @@
 //! - An exclusive operation keeps its lock from its start until every required replica has acknowledged it.
 //! - A write that cannot be acknowledged, because its chunk has fewer than `min_in_sync` replicas, is
 //!   *parked* without a lock, so that reads continue. Later writes of the same bytes are parked behind it.
+//! - A write never starts while an earlier *long* write of the same bytes is unfinished. The next session would repeat
+//!   the whole long write, and so undo the newer one. Short writes keep their locks for the same reason.
 //! - A read completes only after all writes that overlapped it when its data arrived, and only under the
 //!   leases of all required replicas (`docs/internals/consistency.md#reads-and-leases`).
 
@@ -140,6 +142,10 @@ impl Request {
         })
     }
 
+    fn writes(&self) -> bool {
+        matches!(self.response, Response::Written { .. })
+    }
+
     fn is_short(&self) -> bool {
         self.bytes.end - self.bytes.start <= SHORT_REQUEST_MAX
     }
@@ -246,6 +252,12 @@ pub(crate) struct Requests {
     pattern: FlushPattern,
     ops: Arena<OpId, Op>,
     lock: RangeLock,
+    /// The writes in progress that are not short, with their bytes.
+    long_writes: Vec<(Ticket, Range<u64>)>,
+    /// Writes that overlap a long write or an earlier entry, in order of arrival. They have no operations yet.
+    deferred: VecDeque<Request>,
+    /// Whether a deferred write may have become free to start.
+    recheck_deferred: bool,
     /// Requests that may create more operations.
     to_split: VecDeque<RequestId>,
     /// Writes that wait for more replicas, and writes behind those, in order of arrival.
@@ -278,7 +290,7 @@ impl IndexMut<OpId> for Requests {
 impl Requests {
     /// Whether a guest request other than a flush is in progress.
     pub fn has_requests(&self) -> bool {
-        !self.requests.is_empty()
+        !self.requests.is_empty() || !self.deferred.is_empty()
     }
 
     pub fn has_flushes(&self) -> bool {
@@ -290,7 +302,7 @@ impl Requests {
     }
 
     pub fn has_ready(&self) -> bool {
-        !self.ready.is_empty() || !self.to_split.is_empty()
+        !self.ready.is_empty() || !self.to_split.is_empty() || self.recheck_deferred
     }
 
     pub fn is_lease_missing(&self) -> bool {
@@ -333,13 +345,28 @@ impl Requests {
                 Err(error) => cx.complete(ticket, Err(error)),
                 Ok(request) if request.splitter.is_done() => cx.complete(ticket, Ok(GuestReply::Done)),
                 Ok(mut request) => {
-                    let writes = matches!(request.response, Response::Written { .. });
-                    request.precedes_flush = writes && !request.fua && self.pattern.on_write();
-                    let id = self.requests.insert(request);
-                    self.split(cx, id);
+                    request.precedes_flush = request.writes() && !request.fua && self.pattern.on_write();
+                    self.start_or_defer(cx, request);
                 }
             }
         }
+    }
+
+    fn start_or_defer(&mut self, cx: &mut Context, request: Request) {
+        if request.writes() {
+            let overlaps =
+                |bytes: &Range<u64>| bytes.start < request.bytes.end && request.bytes.start < bytes.end;
+            if self.long_writes.iter().any(|(_, bytes)| overlaps(bytes))
+                || self.deferred.iter().any(|earlier| overlaps(&earlier.bytes))
+            {
+                return self.deferred.push_back(request);
+            }
+            if !request.is_short() {
+                self.long_writes.push((request.ticket, request.bytes.clone()));
+            }
+        }
+        let id = self.requests.insert(request);
+        self.split(cx, id);
     }
 
     /// Accepts the requests that arrived during recovery, once the session serves.
@@ -354,14 +381,17 @@ impl Requests {
     /// Cancels everything of these requests that has not started, because their client has disconnected. A
     /// parked write must not take effect after the next client has begun to read.
     pub fn cancel(&mut self, cx: &mut Context, tickets: &BTreeSet<Ticket>) {
-        self.early.retain(|request| {
-            let cancelled = tickets.contains(&request.ticket);
+        let mut survives = |ticket: Ticket| {
+            let cancelled = tickets.contains(&ticket);
             if cancelled {
-                cx.complete(request.ticket, Err(GuestError::Cancelled));
+                cx.complete(ticket, Err(GuestError::Cancelled));
             }
             !cancelled
-        });
-        // Between events, every unfinished request has an operation, whose end will complete the request.
+        };
+        self.early.retain(|request| survives(request.ticket));
+        self.deferred.retain(|request| survives(request.ticket));
+        self.recheck_deferred = !self.deferred.is_empty();
+        // Between events, every other request has an operation, whose end will complete the request.
         for request in self.requests.values_mut() {
             if tickets.contains(&request.ticket) && !request.splitter.is_done() {
                 request.error.get_or_insert(GuestError::Cancelled);
@@ -449,6 +479,11 @@ impl Requests {
     pub fn next_ready(&mut self, cx: &mut Context) -> Option<OpId> {
         while let Some(request) = self.to_split.pop_front() {
             self.split(cx, request);
+        }
+        if std::mem::take(&mut self.recheck_deferred) {
+            for request in std::mem::take(&mut self.deferred) {
+                self.start_or_defer(cx, request);
+            }
         }
         self.ready.pop_front()
     }
@@ -634,6 +669,10 @@ impl Requests {
     }
 
     fn unlock_request(&mut self, cx: &Context, ticket: Ticket, mut bytes: Range<u64>) {
+        if let Some(index) = self.long_writes.iter().position(|(long, _)| *long == ticket) {
+            self.long_writes.swap_remove(index);
+            self.recheck_deferred = !self.deferred.is_empty();
+        }
         while !bytes.is_empty() {
             let extent_end = (bytes.start + 1).next_multiple_of(EXTENT as u64);
             let (chunk, range) = blocks_of(cx.geometry, bytes.start..extent_end.min(bytes.end));
@@ -672,10 +711,11 @@ impl Requests {
 
     /// Fails every request and forgets every operation, when the session ends.
     pub fn fail_all(&mut self, cx: &mut Context) {
-        let Requests { requests, flushes, early, lock, .. } = std::mem::take(self);
+        let Requests { requests, flushes, early, deferred, lock, .. } = std::mem::take(self);
         self.lock = lock;
         self.lock.clear();
-        let mut tickets: Vec<Ticket> = requests.values().map(|request| request.ticket).collect();
+        let mut tickets: Vec<Ticket> =
+            requests.values().chain(&deferred).map(|request| request.ticket).collect();
         tickets.extend(flushes.iter().map(|flush| flush.ticket));
         tickets.extend(early.iter().map(|request| request.ticket));
         tickets.sort_unstable();

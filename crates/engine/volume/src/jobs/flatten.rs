@@ -1,7 +1,8 @@
 //! Flattens a clone: copies the data that it still reads from its parents into its head, and then has metad
 //! detach it from them (`docs/internals/consistency.md#clones`). Blocks for which no parent has data stay
 //! absent. A *consolidation* does the same for the nearest parents only, and links the branch to the next
-//! ancestor. It runs unasked, so it first measures the space that it needs and requests that from metad.
+//! ancestor. Both first measure the space that they need and reserve it with metad. They renew the reservation
+//! while they fill, and pause when that is refused. Below feature level 4, only a consolidation reserves, and only once.
 //!
 //! Each pass over the volume goes section by section, and begins by asking the parents which blocks of the
 //! section are *needed*: those that would read differently under the new link if they stayed absent.
@@ -28,6 +29,7 @@ use crate::lifecycle::provision::Provisioner;
 use crate::request::GuestError;
 use crate::rpc::{MetaPurpose, Purpose, Token};
 use proto::bugs::Bug;
+use proto::compat::FeatureLevel;
 use proto::control::{JobBlocker, JobStatus, MetaRequest};
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT, EXTENT};
 use proto::message::{BlockState, BranchInfo, Request, Run};
@@ -50,9 +52,11 @@ const DETACH_RETRY: Span = Span::millis(200);
 /// The status reports the parents as unreachable once a read from them has taken this long.
 const PARENT_TIMEOUT: Span = Span::secs(1);
 
-/// The delay before a consolidation that was refused its space measures again. The guest's writes and
+/// The delay before a job that was refused its space measures again. The guest's writes and
 /// discards reduce what it needs.
 const SPACE_RETRY: Span = Span::secs(60);
+/// The interval at which the reservation is renewed.
+const RENEWAL_INTERVAL: Span = Span::secs(1);
 
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 enum Step {
@@ -95,6 +99,8 @@ pub(crate) struct Flatten {
     any_absent: bool,
     /// The bytes that filling would allocate on each drive.
     measured: BTreeMap<DriveId, u64>,
+    /// When to renew the reservation, if there is one.
+    renew_at: Option<Time>,
     /// Absent ranges that the scan has found and that are not being filled yet.
     queued: VecDeque<ChunkRange>,
     fills: usize,
@@ -132,8 +138,8 @@ impl Flatten {
     pub(super) fn status(&self, cx: &Context, job: JobId, parents: Option<&Parents>) -> JobStatus {
         let total = cx.geometry.size;
         let done = match self.step {
-            Step::Measuring | Step::RequestingSpace => 0,
-            Step::Filling => cx.geometry.offset(self.chunk, self.block).min(total),
+            Step::Measuring => 0,
+            Step::RequestingSpace | Step::Filling => cx.geometry.offset(self.chunk, self.block).min(total),
             _ => total,
         };
         let waiting_since = parents.and_then(|parents| parents.waiting_since(false));
@@ -174,6 +180,15 @@ impl Flatten {
         match self.step {
             Step::Filling if self.failed.is_some() || !self.queued.is_empty() => {
                 return self.next_fill(cx, inputs.guests_active);
+            }
+            Step::Filling
+                if cx.level >= FeatureLevel::PROPERTIES && self.renew_at.is_none_or(|at| cx.now >= at) =>
+            {
+                match self.renew_at {
+                    Some(_) => self.step = Step::RequestingSpace,
+                    None => self.enter(Step::Measuring),
+                }
+                cx.dirty = true;
             }
             Step::Measuring
             | Step::Filling
@@ -302,13 +317,13 @@ impl Flatten {
             return self.end_round();
         };
         let missing = intersect(&needed, &ranges_in(&[BlockState::Absent], section, runs));
-        if self.step == Step::Measuring {
-            let inherited = self.inherited.as_deref().unwrap_or_default();
-            let bytes = allocated_extents(section, inherited, &missing) * EXTENT as u64;
-            for replica in cx.members[chunk].members() {
-                *self.measured.entry(replica.location.drive).or_default() += bytes;
-            }
-        } else {
+        let inherited = self.inherited.as_deref().unwrap_or_default();
+        let bytes = allocated_extents(section, inherited, &missing) * EXTENT as u64;
+        for replica in cx.members[chunk].members() {
+            let sum = self.measured.entry(replica.location.drive).or_default();
+            *sum = if self.step == Step::Measuring { *sum + bytes } else { sum.saturating_sub(bytes) };
+        }
+        if self.step == Step::Filling {
             let pieces = missing.into_iter().flat_map(|range| split_at_multiples(range, PIECE_BLOCKS));
             self.queued.extend(pieces.map(|range| (chunk, range)));
         }
@@ -321,12 +336,17 @@ impl Flatten {
             _ if round != self.round => {}
             None => (self.outstanding, self.resume_at) = (0, now + WRITE_RETRY),
             Some(true) => {
-                self.enter(Step::Filling);
-                self.trouble = None;
+                // After a renewal, the pass continues at its current section.
+                self.step = Step::Filling;
+                self.end_round();
+                if self.renew_at.replace(now + RENEWAL_INTERVAL).is_none() {
+                    self.trouble = None;
+                }
             }
             Some(false) => {
                 self.enter(Step::Measuring);
                 self.measured.clear();
+                self.renew_at = None;
                 (self.trouble, self.resume_at) = (Some(JobBlocker::NoSpace), now + SPACE_RETRY);
             }
         }

@@ -197,8 +197,8 @@ impl Session {
             Purpose::Reconcile(key, slot) => self.reconciler.read_refused(cx, key, slot),
             Purpose::Probe(op) => self.probe_responded(op, drive, ProbeResponse::Refused(refusal)),
             Purpose::Credits => self.refilled(drive, 0),
-            // The generation that the changes were requested against is no longer retained.
-            Purpose::Map(op, _) if refusal == Refusal::BaseViewDeleted => {
+            // These refusals cannot change, so a retry would never end.
+            Purpose::Map(op, _) if matches!(refusal, Refusal::BaseViewDeleted | Refusal::Invalid) => {
                 self.end_op(op, Err(GuestError::Io))
             }
             Purpose::Repair(op, ..) => {
@@ -377,6 +377,9 @@ impl Session {
                     .flatten()
                     .into_iter()
                     .for_each(|flatten| flatten.space_decided(now, round, granted));
+            }
+            MetaPurpose::NeedSpace(drives) => {
+                self.credits.shortage_decided(now, &drives, (!unavailable).then_some(is_ok))
             }
             MetaPurpose::DetachParent(job) => self.jobs.detach_request_ended(job, has_views),
             MetaPurpose::Shrunk => self.jobs.shrink().into_iter().for_each(|shrink| shrink.report_ended(now)),

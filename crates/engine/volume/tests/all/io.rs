@@ -465,3 +465,32 @@ fn a_write_that_waits_for_space_completes_when_another_replica_is_resynced() {
         world.check_replicas_equal().unwrap();
     }
 }
+
+#[test]
+fn a_write_never_overtakes_a_long_write_of_the_same_bytes() {
+    let mut world = written_world(0, 9);
+    let long =
+        submit(&mut world, 0, GuestOp::Write { offset: 0, len: 272 * 4096, data: data(1, 272), fua: true });
+    let newer = write(&mut world, 0, 0, 2);
+    for _ in 0..2000 {
+        // One message at a time, so that the first extent is acknowledged long before the last.
+        for node in (1..=3).map(NodeId) {
+            world.deliver_to_replica(0, node);
+            world.drive_steps(node);
+            world.deliver_to_session(0, node);
+        }
+        if result_of(&world, long).is_some() {
+            break;
+        }
+        let is_newer =
+            |request: &&Request| matches!(request, Request::Write { payload, .. } if payload.bytes()[0] == 2);
+        assert!(
+            !sent(&world, 0, 1).iter().any(is_newer),
+            "a repetition of the long write would undo this one"
+        );
+    }
+    world.run_rounds(50);
+    assert_eq!(result_of(&world, long), Some(Ok(vec![])));
+    assert_eq!(result_of(&world, newer), Some(Ok(vec![])));
+    assert!(world.nodes.values().all(|node| node.drives[0].value(0, 0) == 2));
+}

@@ -91,6 +91,7 @@ impl World {
         }
         let changed = contents[0].keys().copied().filter(|_| rng.chance(50)).collect();
         let found = SnapshotInfo {
+            id: None,
             keys: None,
             volume: VolumeId(1),
             geometry: Geometry { size: 2 * CHUNK, chunk_shift: 24 },
@@ -338,7 +339,7 @@ impl World {
                     settings: Default::default(),
                 }
             }
-            MetaRequest::Snapshot { volume, snapshot } => {
+            MetaRequest::Snapshot { volume, snapshot, .. } => {
                 assert_eq!((volume.as_str(), snapshot.as_str()), ("v", "s"));
                 if self.deleted {
                     MetaResponse::Refused(MetaRefusal::NoSuchSnapshot)
@@ -346,6 +347,7 @@ impl World {
                     let geometry = self.reader.geometry();
                     let levels = self.levels[..if self.flattened { 1 } else { self.levels.len() }].to_vec();
                     MetaResponse::Snapshot(Box::new(SnapshotInfo {
+                        id: None,
                         volume: VolumeId(1),
                         geometry,
                         levels,

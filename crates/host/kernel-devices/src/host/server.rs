@@ -250,6 +250,11 @@ fn check_not_fenced(mapping: &Mapping, Status { name, record, .. }: &Status) -> 
             mapping.refresh();
             Err(Error::new(ErrorKind::Fenced, format!("its device is fenced: {problem}; unmap it first")))
         }
+        // The device keeps working for its users, but its former name may denote another snapshot by now.
+        Ok(ref standing) if let Some(name) = &standing.renamed_to => {
+            let message = format!("its device shows the snapshot that is now named {name}; unmap it first");
+            Err(Error::new(ErrorKind::InUse, message))
+        }
         // Without metad, it is safe to return the device. At worst, its requests fail.
         _ => Ok(()),
     }

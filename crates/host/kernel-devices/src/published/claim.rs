@@ -34,6 +34,8 @@ pub struct Standing {
     /// The volume's size in bytes. The node may not know it yet.
     pub size: u64,
     pub is_growing: bool,
+    /// The new name of the device's snapshot, if that was renamed.
+    pub renamed_to: Option<String>,
 }
 
 /// One device, as metad knows it.
@@ -60,6 +62,13 @@ impl Claimant {
         match &self.published.snapshot {
             Some(snapshot) => format!("{}@{}", self.volume, snapshot.name),
             None => format!("{}:{ticket:016x}", self.volume),
+        }
+    }
+
+    /// Makes further connections open the snapshot under its current name.
+    pub fn follow_rename(&mut self, standing: Standing) {
+        if let Some((snapshot, name)) = self.published.snapshot.as_mut().zip(standing.renamed_to) {
+            snapshot.name = name;
         }
     }
 
@@ -99,16 +108,21 @@ impl Claimant {
         Ok(metad.control.call(request, Rpc::claim_volume).await.map(drop)?)
     }
 
-    /// Fails unless the device has the claim, or unless the name still denotes its snapshot.
+    /// Fails unless the device has the claim, or unless its snapshot still exists under any name.
     pub async fn standing(&self, metad: &Metad, ticket: u64) -> Result<Standing, Problem> {
         let fenced =
             |message| Err(refusal(ErrorCode::CLAIM_LOST, message, "unmap the volume, and map it again"));
         if let Some(expected) = &self.published.snapshot {
-            let found = find_snapshot(metad, &self.volume, &expected.name).await?;
-            return match found.id == expected.id {
-                true => Ok(Standing { has_ticket: true, size: found.size, is_growing: false }),
-                false => fenced(format!("snapshot {} has been replaced", self.export_name(ticket))),
+            let request = v1::ListSnapshotsRequest { volume: self.volume.clone() };
+            let snapshots = metad.control.call(request, Rpc::list_snapshots).await?.snapshots;
+            let Some(found) = snapshots.into_iter().find(|snapshot| snapshot.id == expected.id) else {
+                return fenced(format!(
+                    "snapshot {} was deleted, or has lost data",
+                    self.export_name(ticket)
+                ));
             };
+            let renamed_to = found.name.map(|name| name.snapshot).filter(|name| *name != expected.name);
+            return Ok(Standing { has_ticket: true, size: found.size, is_growing: false, renamed_to });
         }
         let v1::Volume { publication, size, state, .. } = self.show(metad).await?;
         match publication.filter(|publication| publication.mapping == self.mapping) {
@@ -116,6 +130,7 @@ impl Claimant {
                 has_ticket: own.ticket == ticket,
                 size,
                 is_growing: state == i32::from(v1::VolumeState::Growing),
+                renamed_to: None,
             }),
             None => {
                 fenced(format!("volume {} was taken from this device, or has changed behind it", self.volume))
@@ -125,7 +140,13 @@ impl Claimant {
 
     /// Checks that the export that `ticket` has opened may be used.
     pub async fn confirm(&self, metad: &Metad, ticket: u64) -> Result<(), Problem> {
-        match self.standing(metad, ticket).await?.has_ticket {
+        let standing = self.standing(metad, ticket).await?;
+        if let Some(name) = standing.renamed_to {
+            return Err(Problem::Other(format!(
+                "the snapshot was renamed to {name} while it was being opened"
+            )));
+        }
+        match standing.has_ticket {
             true => Ok(()),
             false => Err(Problem::Other("an earlier claim arrived late, and has replaced the ticket".into())),
         }

@@ -66,13 +66,13 @@ impl Link {
     /// Tries the nodes until one has opened the volume, and passes each failure to `report`. `lost` is the node of the
     /// previous connection. Fails only if the device is fenced.
     pub async fn establish(
-        claimant: Claimant,
+        mut claimant: Claimant,
         lost: Option<u32>,
         report: impl Fn(Problem),
     ) -> Result<Link, Problem> {
         let (mut failed, mut pause) = (Vec::from_iter(lost), PAUSES[0]);
         loop {
-            match Link::attempt(&claimant, &mut failed).await {
+            match Link::attempt(&mut claimant, &mut failed).await {
                 Err(problem) if !claimant.is_fenced_by(&problem) => report(problem),
                 result => return result,
             }
@@ -81,12 +81,13 @@ impl Link {
         }
     }
 
-    async fn attempt(claimant: &Claimant, failed: &mut Vec<u32>) -> Result<Link, Problem> {
+    async fn attempt(claimant: &mut Claimant, failed: &mut Vec<u32>) -> Result<Link, Problem> {
         let metad = claimant.metad(DEFAULT_TIMEOUT)?;
         let ticket = platform::random_u64().map_err(anyhow::Error::from)?;
         if claimant.resume {
             // A fenced device must learn that even if it can reach no node.
-            claimant.standing(&metad, ticket).await?;
+            let standing = claimant.standing(&metad, ticket).await?;
+            claimant.follow_rename(standing);
         }
         let node = claimant.choose_node(&metad, failed).await?;
         failed.retain(|id| *id != node.id);

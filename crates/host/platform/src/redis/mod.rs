@@ -115,3 +115,16 @@ impl Redis {
         self.errors.load(Ordering::Relaxed)
     }
 }
+
+/// Checks that the server at `host` accepts the password and answers. It blocks for up to `timeout`, after resolving
+/// the name.
+///
+/// # Errors
+///
+/// Returns the reason if the server does not.
+pub fn ping(host: &str, password: &str, timeout: Duration) -> io::Result<()> {
+    let deadline = Instant::now() + timeout;
+    let mut connection = connection::Connection::open(host, password, deadline)?;
+    connection.send(::redis::pipe().cmd("PING"), deadline)?;
+    connection.receive::<()>(0)
+}

@@ -119,7 +119,11 @@ impl Origin {
         let (result, detail) = match Status::from_header_map(response.headers()) {
             Some(status) if is_denial(&status) => (tenancy::audit::DENIED.into(), status.message().into()),
             // These calls change nothing, but return keys.
-            None if matches!(&*self.caller.entry.action, "Backup" | "ExportKeys") => {
+            None if matches!(
+                &*self.caller.entry.action,
+                "Backup" | "ExportKeys" | "ShowMetadataKey" | "ShowRepositoryAccess"
+            ) =>
+            {
                 (tenancy::audit::OK.into(), String::new())
             }
             _ => return response,

@@ -32,17 +32,18 @@ const PLAIN_CALLS: &[(&str, &str)] = &[
     (CLUSTER_VIEWERS, "Diagnose"),
     (OPERATORS, "ApplyConfig"),
     (ADMINS, "RotateKeys ExportKeys ImportKeys EraseKey"),
-    ("root metad", "ListRecords CommitRecords SubmitWork"),
+    ("root metad", "ListRecords CommitRecords SubmitWork DeleteByRule"),
     (VIEWERS, "ListBackups"),
     (CLUSTER_VIEWERS, "ListRepositories ListLatestBackups ListDrills ListBackupDaemons"),
     (CLUSTER_VIEWERS, "ListBackupPolicies ListStandbys ListTiers ListVolumeTiers ListLifecycleRules"),
     (CLUSTER_VIEWERS, "PlanLifecycle ShowCache"),
+    (ADMINS, "ShowMetadataKey ConfirmMetadataKey"),
     (ADMINS, "ShowRepositoryAccess AddRepository SetRepository RemoveRepository ScanRepository"),
     (ADMINS, "StartDrill VerifyBackups PruneBackups DeleteBackups SetBackupPolicy"),
     (ADMINS, "DeleteBackupPolicy RunBackupPolicy AddStandbys SyncStandbys PromoteStandbys"),
     (ADMINS, "RemoveStandbys SetTier UnsetTier MoveToTier RecallVolume SetLifecycleRule"),
     (ADMINS, "EnableLifecycleRule DeleteLifecycleRule RunLifecycle SetCache ClearCache"),
-    (ADMINS, "DiscardRecord"),
+    (ADMINS, "DiscardRecord ShowReview ResumeCluster ReleaseFromBackups"),
     // A job that does not exist is in no project. The end-to-end test has one that does.
     (CLUSTER_VIEWERS, "ShowJob WatchJob"),
     (CLUSTER_OPERATORS, "CancelJob CreatePolicy DeletePolicy"),
@@ -51,7 +52,7 @@ const PLAIN_CALLS: &[(&str, &str)] = &[
         ADMINS,
         "AddMetad SetMetadAddresses RemoveMetad AddNode DrainNode RemoveNode ReadmitNode RevokeNode SetMaintenance",
     ),
-    (ADMINS, "AddDrive DrainDrive RemoveDrive Balance AssignDrives DeletePool SetDriveMedia"),
+    (ADMINS, "RenameNode AddDrive DrainDrive RemoveDrive Balance AssignDrives DeletePool SetDriveMedia"),
     (
         ADMINS,
         "Backup AdoptVolume DiscardFound LoseDrive Token CancelTokens RotateCa GrantVolume RevokeVolume",
@@ -60,7 +61,7 @@ const PLAIN_CALLS: &[(&str, &str)] = &[
     ("anyone", "EnrollmentService/Enroll"),
     ("node", "EnrollmentService/Renew NodeService/Register NodeService/RemovedDrives NodeService/Call"),
     ("node", "NodeService/Report NodeService/Examinations NodeService/Examined NodeService/CheckApiToken"),
-    ("node", "NodeService/ReportAccess"),
+    ("node", "NodeService/ReportAccess NodeService/AdoptDrive"),
     ("metad", "RecordAudit RaftService/Append RaftService/Vote RaftService/Probe RaftService/Readdress"),
     ("metad", "RaftService/Snapshot"),
     (
@@ -113,6 +114,7 @@ fn volume_calls(volume: &str) -> Vec<Case> {
         CreateSnapshots CREATORS CreateSnapshotsRequest { names: [of("lab/w"), of(volume)], request_id: id }
         PublishVolume CREATORS PublishVolumeRequest { name: volume }
         UnpublishVolume CREATORS UnpublishVolumeRequest { name: volume }
+        ReserveSpace CREATORS ReserveSpaceRequest { name: volume }
         ClaimVolume CREATORS ClaimVolumeRequest { name: volume }
         RetireVolume CREATORS RetireVolumeRequest { name: volume }
         ReleaseSnapshot CREATORS ReleaseSnapshotRequest { volume: volume }
@@ -190,10 +192,9 @@ fn all_cases() -> Vec<(&'static str, String, Vec<u8>)> {
     let mut cases =
         Vec::from_iter(inside.map(|(call, callers, request)| (call, callers.to_owned(), request)));
     for (call, callers, request) in ["lab2/v", "lab"].into_iter().flat_map(volume_calls) {
-        let copies_out =
-            call == "CloneVolume" && v1::CloneVolumeRequest::decode(&*request).unwrap().source.contains('/');
+        let crosses_projects = call == "CloneVolume";
         let unconfined = callers.split(' ').filter(|caller| !caller.contains(':'));
-        let unconfined = unconfined.filter(|caller| !(copies_out && *caller == "operator"));
+        let unconfined = unconfined.filter(|caller| !(crosses_projects && *caller == "operator"));
         cases.push((call, Vec::from_iter(unconfined).join(" "), request));
     }
 

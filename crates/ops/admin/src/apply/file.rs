@@ -114,7 +114,8 @@ impl Problem {
     }
 }
 
-fn invalid(line: u64, message: impl Into<String>) -> Problem {
+/// Returns the error for a mistake in this line of the file.
+pub fn invalid(line: u64, message: impl Into<String>) -> Problem {
     let fix = "correct the file; docs/guides/apply.md describes its format";
     Problem::new(line, Failure::new(ErrorCode::INVALID_APPLY_FILE, message).fix(fix))
 }
@@ -317,7 +318,7 @@ impl File {
         }
         let options =
             serde_saphyr::options! { budget: budget, strict_booleans: true, reject_unsupported_tags: true };
-        let file: File = serde_saphyr::from_str_with_options(text, options).map_err(|error| {
+        let mut file: File = serde_saphyr::from_str_with_options(text, options).map_err(|error| {
             let options =
                 serde_saphyr::render_options! { formatter: &UserMessageFormatter, snippets: SnippetMode::Off };
             let message = error.render_with_options(options);
@@ -327,6 +328,7 @@ impl File {
         if let Some(schema) = file.schema.as_ref().filter(|schema| ***schema != *SCHEMA) {
             return Err(schema.invalid(format!("unknown schema {schema}; this release reads {SCHEMA}")));
         }
+        super::sections::expand_types(&mut file)?;
         file.classes.values().chain(file.projects.values()).try_for_each(Properties::check)?;
         if let Some(name) = file.volumes.keys().find(|name| name.len() > VOLUME_NAME_MAX) {
             return Err(name.invalid("the name of the volume is too long"));

@@ -101,7 +101,7 @@ impl<'a> Plan<'a> {
                 .fix("run the command again with --move, or set allow_moves in the request");
             return Err(step.locate(error).in_file(source));
         }
-        let mut report = v1::ConfigChanges { notes: sections::notes(file, &state), ..Default::default() };
+        let mut report = v1::ConfigChanges::default();
         let run = dry_run_id();
         for (index, step) in steps.iter().enumerate() {
             let checked = match send(control, Some(run), &step.request).await {

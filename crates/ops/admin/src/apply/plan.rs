@@ -1,11 +1,11 @@
 //! Computes the requests that make the cluster agree with the file. This is a pure function of the two.
 
 use super::file::{File, Keep, Policy, Pool, Problem, Properties, Text, is_same_value};
-use super::state::{State, Values, location_of, pool_of};
+use super::state::{State, Values, is_named, location_of, pool_of};
 use crate::values;
 use api::v1::{self, ConfigKind as Kind};
 use proto::error::{ErrorCode, Failure};
-use proto::text::{count, drive_id};
+use proto::text::count;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
@@ -111,6 +111,7 @@ pub fn unchangeable(line: u64, message: String, fix: String) -> Problem {
 
 /// Returns the steps in the order in which they must run.
 pub fn plan(file: &File, state: &State) -> Result<Vec<Step>, Problem> {
+    super::sections::check(file, state)?;
     let mut planner = Planner { file, state, steps: Vec::new(), changed: BTreeSet::new() };
     let mut assigned = BTreeMap::new();
     file.pools.iter().try_for_each(|(name, pool)| planner.pool(name, pool, &mut assigned))?;
@@ -272,7 +273,7 @@ impl Planner<'_> {
 }
 
 fn find_drive<'a>(state: &'a State, reference: &Text) -> Result<&'a v1::Drive, Problem> {
-    let matches = |drive: &&v1::Drive| location_of(drive) == **reference || drive_id(drive.id) == **reference;
+    let matches = |drive: &&v1::Drive| is_named(drive, reference);
     match Vec::from_iter(state.drives.iter().filter(matches))[..] {
         [drive] => Ok(drive),
         [] => {

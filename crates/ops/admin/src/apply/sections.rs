@@ -1,91 +1,156 @@
 //! The sections `storage`, `cache` and `lifecycle`: their form, their steps and their export.
 //!
-//! They also accept the settings that descriptions of other storage systems have. Each of those gets a note which
-//! says what takes its place.
+//! They also know the keys that descriptions of other storage systems have. [`check`] refuses all those that blockd
+//! cannot honour in one error, which says what to write instead of each.
 
-use super::file::{File, Problem, Text, size_text};
+use super::file::{File, Problem, Properties, Text, size_text};
 use super::plan::{Consent, Planner, Request, Step, transition};
-use super::state::State;
+use super::state::{State, is_named, pool_of};
 use crate::values::{self, parse_age, parse_price, parse_selector};
 use api::v1::{self, ConfigKind as Kind};
 use backup::cache::Settings;
 use backup::tiers::{Action, Rule, Tier};
-use proto::text::format_ms;
-use serde::{Deserialize, Serialize};
+use proto::text::{count, format_ms};
+use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
+use serde_saphyr::Spanned;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Defines a map with optional keys. Those under `explained` can have any value, which has no effect.
+/// A value of any shape, and its line.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+#[serde(transparent)]
+struct Any {
+    value: Value,
+    #[serde(skip)]
+    line: u64,
+}
+
+impl<'de> Deserialize<'de> for Any {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Any, D::Error> {
+        let spanned = Spanned::<Value>::deserialize(deserializer)?;
+        Ok(Any { line: spanned.referenced.line(), value: spanned.value })
+    }
+}
+
+impl Any {
+    /// Returns the entries of a map. Any other value is short for a map with the one key `main`.
+    fn entries<'a>(&'a self, main: &'a str) -> Vec<(&'a str, &'a Value)> {
+        match &self.value {
+            Value::Object(map) => map.iter().map(|(key, value)| (key.as_str(), value)).collect(),
+            value => vec![(main, value)],
+        }
+    }
+}
+
+/// The keys that cannot be honoured, each with its line and as `PATH: ADVICE`.
+#[derive(Default)]
+struct Refused(Vec<(u64, String)>);
+
+impl Refused {
+    fn add(&mut self, line: u64, path: &str, key: &str, advice: &str) {
+        self.0.push((line, format!("{path}.{key}: {advice}")));
+    }
+}
+
+/// Defines a map with optional keys. A key under `refused` is an error, except with the value in its brackets, which
+/// describes what blockd always does.
 macro_rules! section {
-    ($name:ident { $($field:ident: $type:ty,)* } explained { $($key:ident => $why:expr,)* }) => {
+    (
+        $name:ident { $($(#[$attribute:meta])* $field:ident: $type:ty,)* }
+        refused { $($key:ident $([$always:literal])? => $advice:expr,)* }
+    ) => {
         #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
         #[serde(default, deny_unknown_fields)]
         pub struct $name {
-            $(#[serde(skip_serializing_if = "Option::is_none")] $field: Option<$type>,)*
-            $(#[serde(skip_serializing)] $key: Option<Value>,)*
+            $($(#[$attribute])* #[serde(skip_serializing_if = "Option::is_none")] $field: Option<$type>,)*
+            $(#[serde(skip_serializing)] $key: Option<Any>,)*
         }
 
         impl $name {
-            /// Adds a note for each key that has no effect. `path` is the position of the map in the file.
-            fn explain(&self, path: &str, notes: &mut Vec<String>) {
-                let keys = [$((stringify!($key).trim_start_matches("r#"), self.$key.is_some(), $why)),*];
-                let given = keys.into_iter().filter(|(_, is_given, _)| *is_given);
-                notes.extend(given.map(|(key, _, why)| format!("{path}.{key} has no effect: {why}")));
+            /// Adds the keys that cannot be honoured. `path` is the position of the map in the file.
+            fn refuse(&self, path: &str, refused: &mut Refused) {
+                $(if let Some(given) = self.$key.as_ref()$(.filter(|any| any.value != Value::Bool($always)))? {
+                    refused.add(given.line, path, stringify!($key).trim_start_matches("r#"), $advice);
+                })*
             }
         }
     };
 }
 
-const PER_CLASS: &str = "it is a property of a volume, a class or a project";
+/// Returns the advice for a setting of volumes, which only a class or a project can pass on.
+macro_rules! inherited {
+    ($example:literal) => {
+        concat!(
+            "volumes inherit this only from their project or class; write `projects: {NAME: {",
+            $example,
+            "}}`, and name the volumes NAME/VOLUME"
+        )
+    };
+}
+
+const PASSWORD: &str =
+    "secrets do not belong in this file; run `blockctl cache set --redis-password-file FILE`";
+const POOL_SIZE: &str = "the number of connections to Redis is not configurable; remove the key";
 
 section!(Storage {
+    volumes: Volumes,
     tiers: BTreeMap<Text, TierEntry>,
-} explained {
-    r#type => "a class selects drives with its property media",
-    iops => PER_CLASS,
-    throughput => PER_CLASS,
-    encryption => PER_CLASS,
-    snapshot_policy => PER_CLASS,
-    replication => "replication is always synchronous, and a class sets copies, failure_domain and zones",
-    backend => "`blockctl drive add` accepts disks, partitions, logical volumes and files",
-    io_profile => "the data path needs no tuning for a mix of reads and writes",
-    read_ahead => "use cache.read_ahead",
-    prefetch => "use cache.read_ahead",
-    write_buffer => "a write is acknowledged only when the replicas have it",
-    write_coalescing => "writes are merged after they were acknowledged, so none waits for a window",
-    direct_io => "drives always use direct I/O",
-    async_io => "drives always use asynchronous I/O",
+} refused {
+    r#type => inherited!("media: ssd"),
+    iops => inherited!("iops: 3000"),
+    throughput => inherited!("throughput: 125MB/s"),
+    encryption => inherited!("encryption: required"),
+    snapshot_policy => inherited!("snapshot_policy: POLICY"),
+    replication => inherited!("copies: 3, failure_domain: zone"),
+    backend => "add disks, partitions, logical volumes or files with `blockctl drive add`",
+    io_profile => "the data path has no tuning for a mix of reads and writes; remove the key",
+    read_ahead => "write cache.read_ahead",
+    prefetch => "write cache.read_ahead",
+    write_buffer => "a write is acknowledged only when the replicas have it; remove the key",
+    write_coalescing => "no write waits for others to be merged with; remove the key",
+    direct_io [true] => "direct I/O cannot be turned off; remove the key",
+    async_io [true] => "asynchronous I/O cannot be turned off; remove the key",
+});
+
+section!(Volumes {
+    types: BTreeMap<Text, Properties>,
+} refused {
+    default_type => inherited!("class: TYPE"),
+    encryption => inherited!("encryption: required"),
+    replication_factor => inherited!("copies: 3"),
 });
 
 section!(TierEntry {
     pool: Text,
     repository: Text,
+    r#type: Text,
     max_size: Text,
     cost_per_gb: Text,
-} explained {
-    r#type => "the drives of the pool, or the repository, determine it",
-    iops => PER_CLASS,
-    throughput => PER_CLASS,
-    restore_time => "a recall starts at once, and takes as long as the download",
+} refused {
+    iops => inherited!("iops: 3000"),
+    throughput => inherited!("throughput: 125MB/s"),
+    restore_time => "a recall starts at once, and takes as long as the download; remove the key",
 });
 
 section!(Cache {
+    enabled: bool,
     size: Text,
     max_entries: Text,
     ttl: Text,
-    compression: Value,
+    compression: Any,
     read_ahead: Text,
     redis: Redis,
-} explained {
-    policy => "the least recently used entry is always evicted first",
-    backend => "each cache is in memory, and also uses Redis if cache.redis.hosts lists servers",
+    policy: Any,
+    backend: Any,
+} refused {
+    prefetch => "write cache.read_ahead",
 });
 
 section!(Redis {
     hosts: Vec<String>,
-} explained {
-    password => "secrets do not belong in this file; run `blockctl cache set --redis-password-file FILE`",
-    pool_size => "the number of connections is not configurable",
+} refused {
+    password => PASSWORD,
+    pool_size => POOL_SIZE,
 });
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -108,12 +173,27 @@ section!(RuleEntry {
     size: Text,
     accesses_per_day: Text,
     action: Text,
+    #[serde(alias = "target_tier")]
     tier: Text,
-} explained {
-    preserve_metadata => "a volume always keeps its name, labels and snapshots",
-    permanent => "a rule always moves a volume to the trash",
+} refused {
+    preserve_metadata [true] => "a volume always keeps its name, labels and snapshots; remove the key",
+    permanent => "a volume always goes to the trash, and a snapshot never does; remove the key",
     retention => "the trash has one period for all volumes; run `blockctl cluster config set trash=DURATION`",
 });
+
+/// Turns `storage.volumes.types` into classes. A type that is named after a kind of drive asks for that kind.
+pub fn expand_types(file: &mut File) -> Result<(), Problem> {
+    let types = file.storage.as_mut().and_then(|storage| storage.volumes.as_mut()?.types.take());
+    for (name, mut properties) in types.unwrap_or_default() {
+        if matches!(&*name, "nvme" | "ssd" | "hdd") && properties.get("media").is_none() {
+            properties.set("media", &*name);
+        }
+        if file.classes.insert(name.clone(), properties).is_some() {
+            return Err(name.invalid(format!("{name} is defined both as a type and as a class")));
+        }
+    }
+    Ok(())
+}
 
 /// Parses an optional scalar.
 fn parse<T, E: ToString>(
@@ -130,45 +210,126 @@ fn tiers(file: &File) -> impl Iterator<Item = (&Text, &TierEntry)> {
     file.storage.iter().filter_map(|storage| storage.tiers.as_ref()).flatten()
 }
 
-/// Returns the location of a tier from its entry, or else from the cluster.
-fn location(tier: Tier, entry: &TierEntry, state: &State) -> Option<String> {
-    let given = if tier == Tier::Cold { &entry.repository } else { &entry.pool };
-    given.as_ref().map(Text::to_string).or_else(|| Some(state.tiers.get(&tier)?.location.clone()))
+/// Returns the pools that will have only drives of the type `media` once the file is applied. NVMe drives are SSDs.
+fn pools_of_type(media: &str, file: &File, state: &State) -> Vec<String> {
+    let mut pools = BTreeMap::<&str, bool>::new();
+    for drive in &state.drives {
+        let listed = file.pools.iter().find(|(_, pool)| pool.drives.iter().any(|text| is_named(drive, text)));
+        let fits = matches!(
+            (media, drive.media()),
+            ("nvme" | "ssd", v1::Media::Nvme) | ("ssd", v1::Media::Ssd) | ("hdd", v1::Media::Hdd)
+        );
+        *pools.entry(listed.map_or(pool_of(drive), |(name, _)| &**name)).or_insert(true) &= fits;
+    }
+    pools.into_iter().filter(|(_, fits)| *fits).map(|(pool, _)| pool.to_owned()).collect()
 }
 
-/// Explains each setting of the file that has no effect.
-pub fn notes(file: &File, state: &State) -> Vec<String> {
-    let mut notes = Vec::new();
-    file.storage.iter().for_each(|storage| storage.explain("storage", &mut notes));
+/// Returns the location of a tier from its entry, or else from the cluster, or else the only pool of its type.
+fn location(tier: Tier, file: &File, state: &State) -> Option<String> {
+    let old = state.tiers.get(&tier).map(|old| old.location.clone());
+    let Some((_, entry)) = tiers(file).find(|(name, _)| name.parse::<Tier>().ok() == Some(tier)) else {
+        return old;
+    };
+    let given = if tier == Tier::Cold { &entry.repository } else { &entry.pool };
+    given.as_ref().map(Text::to_string).or(old).or_else(|| {
+        let mut pools = pools_of_type(entry.r#type.as_deref()?, file, state);
+        pools.pop().filter(|_| pools.is_empty() && tier != Tier::Cold)
+    })
+}
+
+/// Refuses a file with settings that would have no effect, and names all of them.
+pub fn check(file: &File, state: &State) -> Result<(), Problem> {
+    let mut refused = Refused::default();
+    if let Some(storage) = &file.storage {
+        storage.refuse("storage", &mut refused);
+        storage.volumes.iter().for_each(|volumes| volumes.refuse("storage.volumes", &mut refused));
+    }
+    check_tiers(file, state, &mut refused)?;
+    if let Some(cache) = &file.cache {
+        cache.flatten(&state.cache, &mut refused);
+    }
+    file.lifecycle.iter().for_each(|lifecycle| check_rules(lifecycle, file, state, &mut refused));
+    let Refused(mut keys) = refused;
+    keys.sort();
+    let Some((line, _)) = keys.first() else { return Ok(()) };
+    let list = String::from_iter(keys.iter().map(|(_, text)| format!("\n  {text}")));
+    let message = format!("{} cannot be honoured, so nothing was changed:{list}", count(keys.len(), "key"));
+    Err(super::file::invalid(*line, message))
+}
+
+fn check_tiers(file: &File, state: &State, refused: &mut Refused) -> Result<(), Problem> {
     for (name, entry) in tiers(file) {
-        entry.explain(&format!("storage.tiers.{name}"), &mut notes);
-        if let Some(tier) = name.parse().ok().filter(|tier| location(*tier, entry, state).is_none()) {
-            notes.push(format!(
-                "storage.tiers.{name} has no effect until it names a {}",
-                Tier::location_kind(tier)
-            ));
+        let tier = parse(Some(name), str::parse::<Tier>)?.expect("the name is given");
+        let path = format!("storage.tiers.{name}");
+        entry.refuse(&path, refused);
+        let kind = tier.location_kind();
+        let location = location(tier, file, state);
+        match &entry.r#type {
+            Some(media) if tier == Tier::Cold => {
+                refused.add(
+                    media.line,
+                    &path,
+                    "type",
+                    "the cold tier has no drives; write `repository: NAME` instead",
+                );
+            }
+            Some(media)
+                if location.as_ref().is_none_or(|pool| !pools_of_type(media, file, state).contains(pool)) =>
+            {
+                let advice = format!(
+                    "the tier needs one pool whose drives are all of type {media}; \
+                     define it under `pools` and write `pool: NAME` (see `blockctl pool list`)"
+                );
+                refused.add(media.line, &path, "type", &advice);
+            }
+            None if location.is_none() => {
+                refused.add(
+                    name.line,
+                    "storage.tiers",
+                    name,
+                    &format!("the {tier} tier is a {kind}; write `{kind}: NAME`"),
+                );
+            }
+            _ => {}
         }
     }
-    if let Some(cache) = &file.cache {
-        cache.explain("cache", &mut notes);
-        cache.redis.iter().for_each(|redis| redis.explain("cache.redis", &mut notes));
-        let options =
-            cache.compression.iter().filter_map(Value::as_object).flat_map(|options| options.keys());
-        let why = "has no effect: LZ4 is used without options";
-        notes.extend(
-            options.filter(|key| *key != "algorithm").map(|key| format!("cache.compression.{key} {why}")),
+    Ok(())
+}
+
+fn check_rules(lifecycle: &Lifecycle, file: &File, state: &State, refused: &mut Refused) {
+    if lifecycle.enabled.is_some() && lifecycle.rules.is_empty() {
+        refused.add(
+            1,
+            "lifecycle",
+            "enabled",
+            "it applies only to the rules in this file; list them under `rules`",
         );
     }
-    for entry in file.lifecycle.iter().flat_map(|lifecycle| &lifecycle.rules) {
+    for entry in &lifecycle.rules {
         let path = format!("lifecycle.rules.{}", entry.name.as_deref().unwrap_or_default());
-        entry.explain(&path, &mut notes);
-        if entry.pattern.as_ref().is_some_and(|pattern| pattern.matches('/').count() > 1) {
-            notes.push(format!(
-                "{path}.pattern selects nothing: it applies to names of the form PROJECT/VOLUME, not to files"
-            ));
+        entry.refuse(&path, refused);
+        if let Some(pattern) = &entry.pattern
+            && let Err(advice) = backup::check_pattern(pattern, entry.snapshots.unwrap_or(false))
+        {
+            refused.add(pattern.line, &path, "pattern", &advice);
+        }
+        if let Some(name) = &entry.tier
+            && let Ok(tier) = name.parse::<Tier>()
+            && entry.enabled.or(lifecycle.enabled).unwrap_or(true)
+            && location(tier, file, state).is_none()
+        {
+            let kind = tier.location_kind();
+            let advice = format!(
+                "the {tier} tier has not been set up; write `storage: {{tiers: {{{tier}: {{{kind}: NAME}}}}}}`"
+            );
+            refused.add(name.line, &path, "tier (or target_tier)", &advice);
         }
     }
-    notes
+}
+
+/// Returns a string as it is, and any other value as JSON.
+fn plain(value: &Value) -> String {
+    value.as_str().map_or_else(|| value.to_string(), String::from)
 }
 
 /// Describes the values that differ between two entries of the file.
@@ -176,21 +337,20 @@ fn differences(old: Option<&impl Serialize>, new: &impl Serialize) -> Vec<String
     let (old, new) = (serde_json::json!(old), serde_json::json!(new));
     let keys =
         BTreeSet::from_iter([&old, &new].into_iter().filter_map(Value::as_object).flat_map(|map| map.keys()));
-    let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), String::from);
-    let describe =
-        |key: &String| transition(key, old.get(key).map(text).as_deref(), new.get(key).map(text).as_deref());
+
+    let describe = |key: &String| {
+        transition(key, old.get(key).map(plain).as_deref(), new.get(key).map(plain).as_deref())
+    };
     keys.into_iter().filter(|key| old.get(key) != new.get(key)).map(describe).collect()
 }
 
 /// Adds the steps for the three sections.
 pub fn plan(planner: &mut Planner<'_>, file: &File) -> Result<(), Problem> {
-    let mut pools = BTreeMap::from_iter(
-        [Tier::Hot, Tier::Warm].map(|tier| (tier, location(tier, &TierEntry::default(), planner.state))),
-    );
+    let pools = BTreeMap::from_iter(Tier::ALL.map(|tier| (tier, location(tier, file, planner.state))));
     for (name, entry) in tiers(file) {
         let tier = parse(Some(name), str::parse::<Tier>)?.expect("the name is given");
-        pools.insert(tier, location(tier, entry, planner.state));
-        plan_tier(planner, name, tier, entry)?;
+        let location = pools[&tier].clone().expect("`check` refuses a tier without a location");
+        plan_tier(planner, name, tier, entry, location)?;
     }
     if let Some((name, _)) =
         tiers(file).last().filter(|_| pools[&Tier::Hot].is_some() && pools[&Tier::Hot] == pools[&Tier::Warm])
@@ -224,7 +384,13 @@ pub fn plan(planner: &mut Planner<'_>, file: &File) -> Result<(), Problem> {
     Ok(())
 }
 
-fn plan_tier(planner: &mut Planner<'_>, name: &Text, tier: Tier, entry: &TierEntry) -> Result<(), Problem> {
+fn plan_tier(
+    planner: &mut Planner<'_>,
+    name: &Text,
+    tier: Tier,
+    entry: &TierEntry,
+    location: String,
+) -> Result<(), Problem> {
     let state = planner.state;
     if let Some(wrong) = if tier == Tier::Cold { &entry.pool } else { &entry.repository } {
         return Err(wrong.invalid(format!("the {tier} tier is a {}", tier.location_kind())));
@@ -238,7 +404,7 @@ fn plan_tier(planner: &mut Planner<'_>, name: &Text, tier: Tier, entry: &TierEnt
     }
     let max_bytes = entry.max_size.as_ref().map(Text::size).transpose()?.filter(|max| *max > 0);
     let cost_per_gb = parse(entry.cost_per_gb.as_ref(), parse_price)?.unwrap_or_default();
-    let Some(location) = location(tier, entry, state) else { return Ok(()) };
+
     let (new, old) =
         (v1::Tier { location, max_bytes, cost_per_gb, ..Default::default() }, state.tiers.get(&tier));
     let details = differences(old.map(|old| TierEntry::of(tier, old)).as_ref(), &TierEntry::of(tier, &new));
@@ -260,6 +426,7 @@ fn plan_tier(planner: &mut Planner<'_>, name: &Text, tier: Tier, entry: &TierEnt
 
 fn plan_cache(planner: &mut Planner<'_>, cache: &Cache) -> Result<(), Problem> {
     let old = planner.state.cache.clone();
+    let cache = cache.flatten(&old, &mut Refused::default());
     let mut name = Text::new("settings");
     name.line = [&cache.size, &cache.max_entries, &cache.ttl, &cache.read_ahead]
         .into_iter()
@@ -267,15 +434,24 @@ fn plan_cache(planner: &mut Planner<'_>, cache: &Cache) -> Result<(), Problem> {
         .map(|text| text.line)
         .min()
         .unwrap_or(1);
-    let algorithm = cache.compression.as_ref().map(|value| value.get("algorithm").unwrap_or(value));
+    let algorithm = cache.compression.as_ref().map(|any| any.value.get("algorithm").unwrap_or(&any.value));
     let compress = match algorithm.map(|value| value.as_str().unwrap_or_default().to_lowercase()).as_deref() {
         None => old.compress,
         Some("lz4") => true,
         Some("none") => false,
         Some(_) => return Err(name.invalid("the compression of the cache must be lz4 or none")),
     };
+    let max_bytes = match (cache.enabled, cache.size.as_ref().map(Text::size).transpose()?) {
+        (Some(true), Some(0)) | (Some(false), Some(1..)) => {
+            return Err(name.invalid("cache.enabled contradicts cache.size; remove one of them"));
+        }
+        (_, Some(size)) => size,
+        (Some(false), None) => 0,
+        (Some(true), None) if old.max_bytes == 0 => Settings::default().max_bytes,
+        (_, None) => old.max_bytes,
+    };
     let new = Settings {
-        max_bytes: cache.size.as_ref().map_or(Ok(old.max_bytes), Text::size)?,
+        max_bytes,
         max_entries: parse(cache.max_entries.as_ref(), str::parse::<u64>)?.unwrap_or(old.max_entries),
         ttl_ms: parse(cache.ttl.as_ref(), values::duration)?.map_or(old.ttl_ms, values::millis),
         compress,
@@ -316,13 +492,67 @@ impl TierEntry {
 }
 
 impl Cache {
+    /// Returns the section with the settings under `policy` and `backend` in their usual places. Adds the keys that
+    /// cannot be honoured to `refused`.
+    fn flatten(&self, old: &Settings, refused: &mut Refused) -> Cache {
+        self.refuse("cache", refused);
+        self.redis.iter().for_each(|redis| redis.refuse("cache.redis", refused));
+        let mut flat = self.clone();
+        let mut hosts = self.redis.as_ref().and_then(|redis| redis.hosts.clone());
+        let groups = [
+            ("policy", "type", &self.policy),
+            ("backend", "type", &self.backend),
+            ("compression", "algorithm", &self.compression),
+        ];
+        for (group, main, given) in groups {
+            let Some(given) = given else { continue };
+            let mut entries = given.entries(main);
+            // The type of the backend is checked against its hosts, so it comes last.
+            entries.sort_by_key(|(key, _)| *key == main);
+            for (key, value) in entries {
+                let mut text = Text::new(plain(value));
+                text.line = given.line;
+                let twice = "the section sets this twice; remove one of the two";
+                let advice = match (group, key, text.to_lowercase().as_str()) {
+                    ("policy", "type", "lru") | ("compression", "algorithm", _) => None,
+                    ("policy", "type", _) => {
+                        Some("the least recently used entry is evicted first; write lru")
+                    }
+                    ("policy", "max_entries", _) => flat.max_entries.replace(text).and(Some(twice)),
+                    ("policy", "ttl", _) => flat.ttl.replace(text).and(Some(twice)),
+                    ("backend", "hosts", _) => match serde_json::from_value(value.clone()) {
+                        Ok(list) => hosts.replace(list).and(Some(twice)),
+                        Err(_) => Some("write a list of HOST:PORT"),
+                    },
+                    ("backend", "type", "redis")
+                        if !hosts.as_ref().unwrap_or(&old.redis_hosts).is_empty() =>
+                    {
+                        None
+                    }
+                    ("backend", "type", "memory") if hosts.as_ref().is_none_or(Vec::is_empty) => {
+                        hosts = Some(Vec::new());
+                        None
+                    }
+                    ("backend", "type", _) => Some("write redis with hosts, or memory without"),
+                    ("backend", "password", _) => Some(PASSWORD),
+                    ("backend", "pool_size", _) => Some(POOL_SIZE),
+                    _ => Some("the cache has no such option; remove the key"),
+                };
+                if let Some(advice) = advice {
+                    refused.add(given.line, &format!("cache.{group}"), key, advice);
+                }
+            }
+        }
+        Cache { redis: Some(Redis { hosts, ..Redis::default() }), ..flat }
+    }
+
     fn of(settings: &Settings) -> Cache {
         let hosts = Some(settings.redis_hosts.clone());
         Cache {
             size: Some(amount_text(settings.max_bytes)),
             max_entries: Some(Text::new(settings.max_entries.to_string())),
             ttl: Some(Text::new(format_ms(settings.ttl_ms))),
-            compression: Some(if settings.compress { "lz4" } else { "none" }.into()),
+            compression: Some(Any { value: if settings.compress { "lz4" } else { "none" }.into(), line: 0 }),
             read_ahead: Some(amount_text(settings.read_ahead_bytes)),
             redis: (!settings.redis_hosts.is_empty()).then(|| Redis { hosts, ..Redis::default() }),
             ..Cache::default()
@@ -396,19 +626,18 @@ mod tests {
     const YAML: &str = "
 storage:
   direct_io: true
-  write_coalescing: {window: 100ms, max_size: 1MB}
   tiers:
-    hot: {pool: default, type: ssd, max_size: 1TB, cost_per_gb: 0.10}
-    cold: {max_size: 100TB, restore_time: 4h}
+    hot: {type: ssd, max_size: 1TB, cost_per_gb: 0.10}
 cache:
+  enabled: true
   size: 100GB
-  ttl: 24h
-  compression: {algorithm: LZ4, level: 6}
-  redis: {hosts: [redis-0:6379], pool_size: 20}
+  policy: {type: lru, ttl: 24h}
+  compression: {algorithm: LZ4}
+  backend: {type: redis, hosts: [redis-0:6379]}
 lifecycle:
   rules:
-    - {name: archive-old-data, pattern: 'data/**/*.parquet', age: 90d, size: 10GB, action: move, tier: cold}
-    - {name: delete-tmp, pattern: 'tmp/*', age: 7d, action: delete, retention: 30d}
+    - {name: speed-up, pattern: 'data/*', size: 10GB, action: move_tier, target_tier: hot}
+    - {name: delete-tmp, pattern: 'tmp/*', age: 7d, action: delete}
 ";
 
     fn steps(yaml: &str, state: &State) -> Result<Vec<Step>, Problem> {
@@ -416,18 +645,13 @@ lifecycle:
     }
 
     #[test]
-    fn the_sections_are_applied_explained_and_exported() {
-        let mut state = State { pools: ["default".into()].into(), ..State::default() };
+    fn the_sections_are_applied_and_exported() {
+        let drives = vec![v1::Drive { media: v1::Media::Nvme.into(), ..Default::default() }];
+        let mut state = State { pools: ["default".into()].into(), drives, ..State::default() };
         let first = steps(YAML, &state).unwrap();
         assert_eq!(first[0].to_string(), "+ tier hot: cost_per_gb=0.1, max_size=1TB, pool=default");
         let asks = Vec::from_iter(first.iter().map(|step| step.consent == Consent::Confirmation));
         assert_eq!(asks, [false, false, false, true]);
-        let notes = notes(&File::parse(YAML).unwrap(), &state);
-        let keys = Vec::from_iter(notes.iter().filter_map(|note| note.split(' ').next()?.rsplit('.').next()));
-        assert_eq!(
-            keys.join(" "),
-            "write_coalescing direct_io restore_time cold type pool_size level pattern retention"
-        );
 
         for step in first {
             match step.request {
@@ -454,11 +678,47 @@ lifecycle:
                 other => panic!("{other:?}"),
             }
         }
+        assert_eq!(state.cache.redis_hosts, ["redis-0:6379"]);
         let exported = export(&state).to_yaml();
         assert!(
             steps(YAML, &state).unwrap().is_empty() && steps(&exported, &state).unwrap().is_empty(),
             "{exported}"
         );
+    }
+
+    #[test]
+    fn nested_settings_and_types_take_effect() {
+        for (yaml, expected) in [
+            ("storage: {volumes: {types: {ssd: {iops: 3000}}}}", "+ class ssd: iops=3000, media=ssd"),
+            ("cache: {policy: {max_entries: 7}}", "max_entries 1000000 -> 7"),
+            ("cache: {enabled: false}", "size 128MiB -> 0"),
+        ] {
+            let step = steps(yaml, &State::default()).unwrap()[0].to_string();
+            assert!(step.contains(expected), "{step}");
+        }
+    }
+
+    #[test]
+    fn one_error_names_every_key_without_effect() {
+        let yaml = "
+storage:
+  encryption: true
+  direct_io: false
+  volumes: {replication_factor: 3}
+  tiers: {hot: {type: ssd}, warm: {max_size: 1TB}}
+cache:
+  policy: lfu
+  backend: {type: redis, pool_size: 20}
+  compression: {algorithm: lz4, level: 6}
+lifecycle:
+  rules: [{name: a, pattern: 'tmp/**', age: 7d, action: move, tier: cold, retention: 1d}]";
+        let problem = steps(yaml, &State::default()).unwrap_err();
+        let paths =
+            problem.error.message.lines().skip(1).filter_map(|line| line.trim().split([':', ' ']).next());
+        let expected = "storage.encryption storage.direct_io storage.volumes.replication_factor \
+        storage.tiers.hot.type storage.tiers.warm cache.policy.type cache.backend.pool_size cache.backend.type \
+        cache.compression.level lifecycle.rules.a.pattern lifecycle.rules.a.retention lifecycle.rules.a.tier";
+        assert_eq!((problem.line, Vec::from_iter(paths).join(" ")), (3, expected.to_owned()));
     }
 
     #[test]

@@ -24,6 +24,8 @@ pub type Values = BTreeMap<String, String>;
 pub struct State {
     /// Includes the default pool.
     pub pools: BTreeSet<String>,
+    /// The pools that have a hard disk.
+    pub slow_pools: BTreeSet<String>,
     pub drives: Vec<v1::Drive>,
     pub policies: BTreeMap<String, v1::Policy>,
     pub classes: BTreeMap<String, Values>,
@@ -69,6 +71,11 @@ pub fn location_of(drive: &v1::Drive) -> String {
     format!("{}:{}", drive.node_name, drive.path)
 }
 
+/// Returns whether `reference` is the drive's location or its ID.
+pub fn is_named(drive: &v1::Drive, reference: &str) -> bool {
+    location_of(drive) == reference || proto::text::drive_id(drive.id) == reference
+}
+
 fn by_name(definitions: Vec<v1::Definition>) -> BTreeMap<String, Values> {
     let values = |properties: Vec<v1::Setting>| {
         properties.into_iter().map(|property| (property.key, property.value)).collect()
@@ -84,7 +91,9 @@ impl State {
         let classes = control.call(all, Rpc::list_classes).await?.definitions;
         let pools = control.call(v1::ListPoolsRequest {}, Rpc::list_pools).await?.pools;
         let policies = control.call(v1::ListPoliciesRequest::default(), Rpc::list_policies).await?.policies;
+        let slow = pools.iter().filter(|pool| pool.media().any(|media| media == v1::Media::Hdd));
         let mut state = State {
+            slow_pools: slow.map(|pool| pool.name.clone()).collect(),
             pools: pools.into_iter().map(|pool| pool.name).collect(),
             policies: policies.into_iter().map(|policy| (policy.name.clone(), policy)).collect(),
             presets: classes.iter().filter(|class| class.preset).map(|class| class.name.clone()).collect(),
@@ -92,7 +101,7 @@ impl State {
             projects: by_name(control.call(all, Rpc::list_projects).await?.definitions),
             ..State::default()
         };
-        if file.is_none_or(|file| !file.pools.is_empty()) {
+        if file.is_none_or(|file| !file.pools.is_empty() || file.storage.is_some()) {
             match control.call(v1::ListDrivesRequest {}, Rpc::list_drives).await.map_err(Failure::from) {
                 Err(error) if file.is_none() && error.exit == exit::PERMISSION => state.pools.clear(),
                 result => state.drives = result?.drives,

@@ -16,6 +16,18 @@ const PLACEMENT: [&str; 3] = ["pool", "failure_domain", "zones"];
 const REPLICATION: [&str; 2] = ["copies", "min_in_sync"];
 
 impl Planner<'_> {
+    /// Checks the `media` of an existing volume, which no request carries to metad.
+    fn check_media(&self, name: &Text, pool: &str, media: &Text) -> Result<(), Problem> {
+        if Property::Media.parse(media).is_none() {
+            Err(media.invalid(format!("media must be {}", Property::Media.spec().values)))
+        } else if matches!(&**media, "nvme" | "ssd") && self.state.slow_pools.contains(pool) {
+            let message = format!("volume {name} asks for media={media}, but pool {pool} has hard disks");
+            Err(unchangeable(media.line, message, "name a fast pool with the property pool".into()))
+        } else {
+            Ok(())
+        }
+    }
+
     pub fn volume(&mut self, name: &Text, new: &Volume) -> Result<(), Problem> {
         let old = self.state.volumes.get(&**name);
         let mut is_dependent = new.properties.as_ref().map_or(Ok(false), |all| self.refer_all(all))?;
@@ -33,6 +45,9 @@ impl Planner<'_> {
             };
             let default_class = self.state.projects.get(project).and_then(|values| values.get("class"));
             is_dependent |= default_class.is_some_and(|class| self.has_changed(Kind::Class, class));
+        }
+        if let Some((old, media)) = old.zip(new.property("media")) {
+            self.check_media(name, new.property("pool").map_or(old.value("pool"), |pool| &**pool), media)?;
         }
         let steps = match old {
             Some(old) => Difference { name, old, new }.steps()?,

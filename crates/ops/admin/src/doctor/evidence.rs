@@ -50,6 +50,8 @@ pub struct Evidence {
     pub users: Vec<User>,
     /// The API tokens, if the caller may list them.
     pub tokens: Vec<ApiToken>,
+    /// The backup repositories.
+    pub repositories: v1::Repositories,
     /// The volume `volume_name`.
     pub volume: Option<Volume>,
     /// The volumes from which `volume` inherits data.

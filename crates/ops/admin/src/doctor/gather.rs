@@ -77,11 +77,12 @@ async fn ask_leader(control: &Control, logs: bool, evidence: &mut Evidence) -> R
     }
     let request =
         v1::ExamineRequest { links: true, drives: true, volume: name.clone().unwrap_or_default(), logs };
-    let (examination, versions, users, tokens) = tokio::join!(
+    let (examination, versions, users, tokens, repositories) = tokio::join!(
         control.examine(request),
         control.call(v1::ListVersionsRequest {}, Rpc::list_versions),
         control.call(v1::ListUsersRequest {}, Rpc::list_users),
         control.call(v1::ListApiTokensRequest {}, Rpc::list_api_tokens),
+        control.call(v1::ListRequest {}, Rpc::list_repositories),
     );
     let gaps = &mut evidence.gaps;
     evidence.examinations = or_gap(examination, "The links and drives were not tested", gaps);
@@ -90,6 +91,8 @@ async fn ask_leader(control: &Control, logs: bool, evidence: &mut Evidence) -> R
         or_gap(users, "The users' certificates were not checked", gaps).unwrap_or_default().users;
     evidence.tokens = or_gap(tokens, "The API tokens were not checked", gaps).unwrap_or_default().tokens;
 
+    evidence.repositories =
+        or_gap(repositories, "The metadata key was not checked", gaps).unwrap_or_default();
     // The state must be no older than the tests. Otherwise a node that has just died would look like a broken link.
     if let Some(sample) = or_gap(sample(control).await, "The state was not read again after the tests", gaps)
     {

@@ -4,12 +4,18 @@ blockd_upgrade_node: "{{ blockd_node_name | default(inventory_hostname) }}"
 blockd_upgrade_unrelated_warnings:
   - BACKUP_DAMAGED
   - BACKUP_FAILED
+  - BACKUP_JOB_WAITING
   - BACKUP_OVERDUE
   - BACKUP_TASKS_STALLED
+  - BACKUP_UNCOVERED
+  - DELETIONS_PAUSED
   - DRILL_FAILED
   - DRILL_OVERDUE
+  - NODE_CHECK_FAILED
   - STANDBY_LAGGING
   - TIER_CONFLICT
+  - PATTERN_FOR_FILES
+  - VOLUME_ON_SLOW_MEDIA
   - TIER_FULL
 # Every upgrade mixes versions for a while.
 blockd_upgrade_accept: >-

@@ -27,6 +27,7 @@ fn backups_restore_exactly_and_their_damage_is_found() -> Result<()> {
     damage_is_found_and_repaired(&cluster, &mut guest)?;
     guest.client.disconnect();
 
+    cluster.ctl("repository export-metadata-key mk")?;
     cluster.ctl("dev down")?;
     let (id, image) = images.first_key_value().context("no backup")?;
     check_file(&cluster, &url, id, image)?;
@@ -35,7 +36,12 @@ fn backups_restore_exactly_and_their_damage_is_found() -> Result<()> {
         without_cluster(&cluster, "backup list web --key-file key", &url)?.success()?.text().contains(id)
     );
     without_cluster(&cluster, "backup verify web --key-file key", &url)?.success()?;
-    without_cluster(&cluster, "backup restore .metadata --to-file meta --key-file key", &url)?.success()?;
+    without_cluster(
+        &cluster,
+        "backup restore .metadata --to-file meta --key-file key --metadata-key-file mk",
+        &url,
+    )?
+    .success()?;
     // The command checks the file before it asks for confirmation.
     cluster.refused("cluster restore meta", "E1921")?;
     cluster.destroy()
@@ -114,7 +120,7 @@ fn a_restore_is_held_and_survives_its_daemon(cluster: &Cluster) -> Result<()> {
     cluster.ctl("key generate")?;
     let guest = Guest::start(cluster, "n1", "db", 2, "--encrypt --set iops=5000 --label app=db")?;
     cluster.ctl("backup create db")?;
-    // At this rate, the restore never ends. The repository's limit is read again by each attempt.
+    // At this rate, the restore never ends.
     cluster.ctl("repository set r --bwlimit 1KB/s")?;
     let start = |name: &str| cluster.json(&format!("backup restore db --as {name} --size 3MiB --no-wait"));
     let (kept, cancelled) = (start("copy")?, start("unwanted")?);
@@ -198,16 +204,16 @@ fn damage_is_found_and_repaired(cluster: &Cluster, guest: &mut Guest) -> Result<
     guest.write(0, 2 * CHUNK)?;
     let affected =
         BTreeSet::from([back_up(cluster, "backup create web")?, back_up(cluster, "backup create web")?]);
-    let mut chunks = Vec::from_iter(files(&data)?.difference(&before).cloned());
-    chunks.retain(|path| path.metadata().is_ok_and(|metadata| metadata.len() > MIB));
-    ensure!(chunks.len() == 2, "expected two new chunks: {chunks:?}");
-    let mut flipped = std::fs::read(&chunks[0])?;
-    flipped[12_345] ^= 4;
-    for (problem, chunk) in [("corrupt", &chunks[0]), ("missing", &chunks[1])] {
+    for problem in ["corrupt", "missing"] {
+        let mut packs = Vec::from_iter(files(&data)?.difference(&before).cloned());
+        packs.retain(|path| path.metadata().is_ok_and(|metadata| metadata.len() > MIB));
+        ensure!(!packs.is_empty(), "the new chunks are in no pack");
         if problem == "corrupt" {
-            std::fs::write(chunk, &flipped)?
+            let mut flipped = std::fs::read(&packs[0])?;
+            flipped[12_345] ^= 4;
+            std::fs::write(&packs[0], &flipped)?;
         } else {
-            std::fs::remove_file(chunk)?
+            packs.iter().try_for_each(std::fs::remove_file)?;
         }
         let named = Vec::from_iter(affected.iter().map(String::as_str).chain([problem]));
         cluster.refused("backup drill web", "E2825")?.mentions(&named)?;

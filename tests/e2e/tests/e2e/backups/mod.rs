@@ -1,8 +1,9 @@
 //! Backups, restores, policies and drills.
 
 mod directory;
+mod https;
 mod memory;
-mod s3;
+pub mod s3;
 mod standby;
 mod tiers;
 

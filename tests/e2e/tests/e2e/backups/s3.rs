@@ -10,16 +10,17 @@ const KEY_ID: &str = "GK0123456789abcdef01234567";
 const SECRET: &str = "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
 
 /// A garage server with one bucket. Its files are in the cluster's work directory.
-struct Garage<'a> {
+pub struct Garage<'a> {
+    pub address: std::net::SocketAddr,
     cluster: &'a Cluster,
     /// Dropping the process kills it.
     process: Option<Process>,
     /// The repository's URL and the options that go with it.
-    access: String,
+    pub access: String,
 }
 
 impl Garage<'_> {
-    fn start(cluster: &Cluster) -> Result<Garage<'_>> {
+    pub fn start(cluster: &Cluster) -> Result<Garage<'_>> {
         cluster
             .program("garage")
             .arg("--version")
@@ -41,7 +42,7 @@ impl Garage<'_> {
         let access = format!(
             "s3://backups/lab --s3-endpoint http://{api} --s3-region garage --allow-http --credentials-file s3"
         );
-        let mut garage = Garage { cluster, process: None, access };
+        let mut garage = Garage { address: api, cluster, process: None, access };
         garage.restart()?;
         let node = garage.admin("node id -q")?;
         garage

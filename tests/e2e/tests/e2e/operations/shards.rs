@@ -82,6 +82,7 @@ fn volumes_are_served_by_their_shards_whatever_their_number() -> Result<()> {
         VOLUMES.iter().try_for_each(|volume| cluster.wait(volume, "healthy"))?;
     }
     drop(guests);
+    cluster.ctl("volume migrate a --to n3 --force test")?;
     let mut successor = eventually(60, || connect(&cluster, "n3", "a"))?;
     successor.write(0, &pattern("a", 3))?;
     successor.disconnect();

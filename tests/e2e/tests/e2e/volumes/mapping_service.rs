@@ -244,12 +244,12 @@ fn published_volume_fails_over_grows_and_moves_between_hosts() -> Result<()> {
     }
     assert_eq!(refusal(a.try_map(None))?, ErrorKind::InUse);
     n1.client.unmap(VOLUME, false)?;
-    cluster.signal(&a.serving_node()?, "TERM")?;
-    assert_eq!(read(&cluster, &readers[0], MARK)?, 3);
     cluster.ctl("snapshot rename v@s old")?;
     cluster.ctl("snapshot create v@s")?;
-    assert_eq!(refusal(a.try_map(Some("s")))?, ErrorKind::Fenced);
-    a.wait_for(State::Fenced)?;
+    assert_eq!(refusal(a.try_map(Some("s")))?, ErrorKind::InUse);
+    cluster.signal(&a.serving_node()?, "TERM")?;
+    assert_eq!(read(&cluster, &readers[0], MARK)?, 3);
+    a.wait_for(State::Connected)?;
     a.client.unmap(VOLUME, false)?;
     assert_eq!(a.client.get(VOLUME)?, None);
     drop([a, b, n1]);

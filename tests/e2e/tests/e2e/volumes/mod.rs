@@ -16,5 +16,5 @@ mod snapshots;
 mod space;
 mod streams;
 mod trash;
-mod vhost_user;
+pub mod vhost_user;
 mod zeroes;

@@ -16,15 +16,15 @@ use vhost::vhost_user::{Frontend, VhostUserFrontend};
 use vhost::{VhostBackend, VhostUserMemoryRegionInfo, VringConfigData};
 use vmm_sys_util::eventfd::{EFD_NONBLOCK, EventFd};
 
-fn nbd(cluster: &Cluster, node: &str) -> Result<nbd_client::Client> {
+pub fn nbd(cluster: &Cluster, node: &str) -> Result<nbd_client::Client> {
     Ok(nbd_client::Client::connect(&cluster.uri(node, "v").parse()?, nbd_client::Settings::default())?)
 }
 
-fn listed(cluster: &Cluster, node: &str) -> Result<Value> {
+pub fn listed(cluster: &Cluster, node: &str) -> Result<Value> {
     Ok(cluster.json(&format!("volume attach --list --node {node}"))?["exports"][0].take())
 }
 
-fn wait_for_state(cluster: &Cluster, state: &str) -> Result<()> {
+pub fn wait_for_state(cluster: &Cluster, state: &str) -> Result<()> {
     wait_until(&format!("the socket to be {state}"), 60, || Ok(listed(cluster, "n1")?["state"] == state))
 }
 
@@ -104,15 +104,15 @@ const MEMORY: u64 = 1 << 20;
 const HOST_ADDRESS: u64 = 0x7000_0000;
 
 /// A hypervisor that keeps its guest's memory and its inflight region across connections, as QEMU does.
-struct Hypervisor {
-    memory: File,
+pub struct Hypervisor {
+    pub memory: File,
     guest: Driver,
     inflight: Option<(VhostUserInflight, File)>,
     kick: EventFd,
 }
 
 impl Hypervisor {
-    fn new() -> Result<Hypervisor> {
+    pub fn new() -> Result<Hypervisor> {
         let (file, mut memory) = (tempfile::tempfile()?, Memory::default());
         file.set_len(MEMORY)?;
         memory.set_regions([Region::map(file.try_clone()?, 0, MEMORY, 0)?])?;
@@ -124,7 +124,7 @@ impl Hypervisor {
         })
     }
 
-    fn connect(&mut self, socket: &str) -> Result<Frontend> {
+    pub fn connect(&mut self, socket: &str) -> Result<Frontend> {
         let mut device = Frontend::connect(socket, 1)?;
         device.set_features(device.get_features()?)?;
         let features = device.get_protocol_features()?;
@@ -160,7 +160,7 @@ impl Hypervisor {
     }
 
     /// Submits a request with the header's type `kind` and 4 KiB of data at `buffer`. Its status is at `0x3000 + head`.
-    fn submit(&self, head: u16, kind: u32, buffer: u64) -> Result<()> {
+    pub fn submit(&self, head: u16, kind: u32, buffer: u64) -> Result<()> {
         let (header, status) = (0x2000 + 16 * u64::from(head), 0x3000 + u64::from(head));
         self.guest.write_header(header, kind, 0);
         self.guest.write(status, &[0xff]);
@@ -173,7 +173,7 @@ impl Hypervisor {
     }
 
     /// Waits for `count` completions in total, and returns the head and the status of each.
-    fn completions(&self, count: usize) -> Result<Vec<(u32, u8)>> {
+    pub fn completions(&self, count: usize) -> Result<Vec<(u32, u8)>> {
         wait_until("a completion", 60, || Ok(self.guest.used().len() >= count))?;
         let with_status = |(head, _)| (head, self.guest.read::<1>(0x3000 + u64::from(head))[0]);
         Ok(self.guest.used().into_iter().map(with_status).collect())

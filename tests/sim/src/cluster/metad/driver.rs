@@ -252,6 +252,9 @@ impl World {
     fn note_outcome(&mut self, op: &Op, outcome: &meta::Outcome) {
         match op {
             _ if outcome.changes.is_empty() => {}
+            Op::TrashEvict { .. } if outcome.response == Response::Internal(true) => {
+                self.counts.operator(Operator::Evicted)
+            }
             Op::VolumeResize { .. } => self.counts.operator(Operator::Grown),
             Op::MoveFinished { job } if outcome.response == Response::Internal(true) => {
                 self.check_placed(*job)

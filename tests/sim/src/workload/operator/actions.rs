@@ -1,6 +1,6 @@
 //! Chooses the operator's next request, and handles its response.
 
-use crate::counts::Operator;
+use crate::counts::{Fault, Operator};
 use crate::faults::FaultStep;
 use crate::rng::Rng;
 use crate::workload::layout::{CHUNK_BLOCKS, Layout};
@@ -58,6 +58,9 @@ impl World {
         if self.scenario.operator.clones > 0 && self.rng.permille(self.scenario.operator.clones) {
             self.lineage_step(&rows);
         }
+        if self.fills_trash() && self.live_volumes().len() > 1 && self.rng.permille(200) {
+            self.trash_last_volume();
+        }
         if self.scenario.operator.resizes > 0 && self.rng.permille(self.scenario.operator.resizes) {
             self.resize();
         }
@@ -84,6 +87,25 @@ impl World {
         }
     }
 
+    /// Returns whether volumes are deleted on small drives, where the trash must give way to the other guests. A
+    /// metadata restore would bring them back.
+    fn fills_trash(&self) -> bool {
+        self.scenario.small_drives
+            && !self.script.is_directed()
+            && !self.scenario.faults.iter().any(|(fault, _)| matches!(fault, Fault::MetadRestored))
+    }
+
+    fn trash_last_volume(&mut self) {
+        let Some(v) = self.live_volumes().pop() else { return };
+        self.submit_admin(AdminRequest::VolumeDelete {
+            name: self.volumes[v].name.clone(),
+            force: Some("not needed any more".into()),
+            with_snapshots: true,
+            skip_trash: false,
+            allow_clones: false,
+        });
+    }
+
     /// Returns whether all snapshots are deleted and the full threshold is at its default.
     pub fn space_is_freed(&self) -> bool {
         let settings = self.metad.state.settings();
@@ -93,6 +115,14 @@ impl World {
     /// Deletes all snapshots and resets the full threshold, because small drives may otherwise be too full
     /// for a resync.
     fn free_space(&mut self) {
+        if self.fills_trash() {
+            // The snapshots of a volume in the trash go only with that volume.
+            let names: Vec<String> =
+                self.metad.state.trash().values().map(|t| t.volume.name.clone()).collect();
+            for name in names {
+                self.submit_admin(AdminRequest::VolumePurge { name });
+            }
+        }
         for row in &self.visible_rows() {
             self.delete_snapshot(row);
         }

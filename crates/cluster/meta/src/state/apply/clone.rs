@@ -135,10 +135,7 @@ impl MetaState {
         }
         self.check_not_frozen(expected)?;
         let branch = &self.branches[&expected];
-        if let Some(s) = branch.guest() {
-            let (node_name, epoch) = (self.node_name(s.node), branch.epoch);
-            return Err(AdminRefusal::InUse { name: name(), node: s.node, node_name, epoch });
-        }
+        self.check_replaceable(expected)?;
         if branch.phase != Phase::Ready {
             return Err(AdminRefusal::NotReady { name: name() });
         }
@@ -190,6 +187,7 @@ impl MetaState {
         self.mark_dirty(Key::Volume(volume));
         self.end_job(at, old, JobState::Aborted);
         self.retire_branch(old);
+        self.restart_age(volume);
         let name = self.branch_name(new);
         let to = self.snapshot_name(point.0, point.1);
         self.log_event(at, EventKind::RolledBack { name, to });

@@ -46,12 +46,12 @@ impl MetaState {
             return Err(AdminRefusal::NotFound { noun: ObjectKind::Node, name: node.to_string() });
         }
         let uptime_ms = self.uptime_ms();
+        let from = self.guest_node(branch);
         let row = self.branches.get_mut(&branch).expect("a volume has a branch");
         if to.is_none() && row.pending_migration(uptime_ms).is_none() {
             return Err(AdminRefusal::NoMigration { name });
         }
         let attached = row.guest().is_some();
-        let from = row.in_use_on(uptime_ms);
         let target = to.filter(|to| from.is_some_and(|from| from != *to));
         let until_uptime_ms = uptime_ms + PERMIT_VALID_MS;
         row.migration = target.map(|to| MigrationPermit {

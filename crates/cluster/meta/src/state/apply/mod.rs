@@ -11,6 +11,7 @@
 mod branch_tree;
 mod class;
 pub mod clone;
+mod drive_move;
 pub mod flapping;
 pub(super) mod garbage;
 mod jobs;
@@ -57,6 +58,7 @@ impl MetaState {
                 Admin(Ok(AdminResponse::Done))
             }
             Op::Tick => Internal(true),
+            Op::Clients { node, report } => Internal(self.apply_clients(at, *node, report)),
             Op::NodeBuild { node, build } => Admin(self.apply_node_build(*node, build)),
             Op::LevelRaise { to } => Internal(self.apply_level_raise(at, *to)),
 
@@ -67,6 +69,7 @@ impl MetaState {
                 Admin(self.apply_node_register(*node, zone, address, *identity, *process))
             }
             Op::NodeDrain { node, drain } => Admin(self.apply_node_drain(at, *node, *drain)),
+            Op::NodeRename { node, from, to } => Admin(self.apply_node_rename(at, *node, from, to)),
             Op::NodeReadmit { node } => Admin(self.apply_node_readmit(at, *node)),
             Op::NodeMaintenance { node, on } => Admin(self.apply_node_maintenance(at, *node, *on)),
             Op::NodeRemove { node } => Admin(self.apply_node_remove(at, *node)),
@@ -89,6 +92,7 @@ impl MetaState {
                 Internal(self.apply_drive_up(at, *drive, *expected_changes))
             }
             Op::DriveRetire { drive, retire } => Admin(self.apply_drive_retire(at, *drive, *retire)),
+            Op::DriveMove { drive, to, mounts } => Admin(self.apply_drive_move(at, *drive, *to, mounts)),
             Op::DriveRemove { drive } => Admin(self.apply_drive_remove(at, *drive)),
             Op::DriveFill { drive, expected_changes, fill, percent } => {
                 Internal(self.apply_drive_fill(at, *drive, *expected_changes, *fill, *percent))
@@ -119,6 +123,9 @@ impl MetaState {
                 Admin(self.apply_volume_trash(at, *volume, force.as_ref(), *with_snapshots, *allow_clones))
             }
             Op::VolumeRestore { volume, name } => Admin(self.apply_volume_restore(at, *volume, name)),
+            Op::TrashEvict { volume, trashed, drive } => {
+                Internal(self.apply_trash_evict(at, *volume, *trashed, *drive))
+            }
             Op::VolumePurge { volume, early } => Admin(self.apply_volume_purge(at, *volume, *early)),
 
             Op::PolicyCreate { name, schedules, jitter_ms, retention, max_snapshots } => {

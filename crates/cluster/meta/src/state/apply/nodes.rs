@@ -152,6 +152,29 @@ impl MetaState {
         Ok(AdminResponse::Done)
     }
 
+    /// Renames a node together with its host's metad, because only their common name says that they stop together.
+    pub(crate) fn apply_node_rename(&mut self, at: u64, id: NodeId, from: &str, to: &str) -> Decision {
+        check_name(to)?;
+        if self.node_named(from) != Some(id) {
+            return Err(AdminRefusal::NotFound { noun: ObjectKind::Node, name: from.into() });
+        }
+        if from == to {
+            return Ok(AdminResponse::Done);
+        }
+        if self.node_named(to).is_some() || self.access.metads().values().any(|metad| metad.name == to) {
+            return Err(AdminRefusal::Exists { noun: ObjectKind::Node, name: to.into() });
+        }
+        self.nodes.entry(id).and_modify(|node| node.name = to.into());
+        self.index.node_names.remove(from);
+        self.index.node_names.insert(to.into(), id);
+        self.access.rename_host(from, to);
+        self.mark_dirty(Key::Node(id));
+        self.mark_dirty(Key::Access);
+        self.record_change(Change::Nodes);
+        self.log_event(at, EventKind::NodeRenamed { from: from.into(), to: to.into() });
+        Ok(AdminResponse::Done)
+    }
+
     pub(crate) fn apply_node_drain(&mut self, at: u64, id: NodeId, drain: bool) -> Decision {
         let node = self.nodes.get_mut(&id).ok_or_else(|| no_node(id))?;
         let name = node.name.clone();
@@ -208,6 +231,9 @@ impl MetaState {
         let sessions = self.index.sessions.get(&id).map_or(0, |s| s.len() as u64);
         if sessions > 0 {
             return Err(AdminRefusal::HoldsSessions { name, sessions });
+        }
+        if self.records.clients.remove(&id).is_some() {
+            self.mark_dirty(Key::Clients(id));
         }
         self.end_move(at, JobKind::DrainNode { node: id }, JobState::Done);
         for drive in Vec::from_iter(drives.into_iter().filter(|drive| self.is_whole_drive(*drive))) {
@@ -533,7 +559,7 @@ impl MetaState {
     }
 
     /// Returns the slices of the drive to which `id` belongs, and refuses an unknown drive.
-    fn known_slices(&self, id: DriveId) -> Result<Vec<DriveId>, AdminRefusal> {
+    pub(super) fn known_slices(&self, id: DriveId) -> Result<Vec<DriveId>, AdminRefusal> {
         self.drives.contains_key(&id).then(|| self.slices_of(id).collect()).ok_or_else(|| no_drive(id))
     }
 
@@ -580,7 +606,7 @@ impl MetaState {
     }
 }
 
-fn no_node(id: NodeId) -> AdminRefusal {
+pub(super) fn no_node(id: NodeId) -> AdminRefusal {
     AdminRefusal::NotFound { noun: ObjectKind::Node, name: id.to_string() }
 }
 fn no_drive(id: DriveId) -> AdminRefusal {

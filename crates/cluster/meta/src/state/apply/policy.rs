@@ -2,14 +2,15 @@
 //!
 //! Each run names its *slot*, the scheduled time. Only a slot later than the last one is run, so a duplicate
 //! or delayed run has no effect. Expired snapshots are deleted by the command that seals the newer one. A
-//! policy counts and deletes only its own snapshots, and spares those that are protected or have clones.
+//! policy counts and deletes only its own snapshots, and spares those that are protected, in use or have clones.
 //!
 //! Slots are dates, so a jump of the wall clock affects them. A last slot that lies in the future does not stop
 //! the policy. Retention ignores snapshots that are dated in the future, and pauses after a jump.
 //!
 //! A quota reserves space for the snapshots that the attached policies will eventually retain, unless it is
 //! `manual_only`. Attaching a policy or taking a manual snapshot is refused if it would break that
-//! reservation. A scheduled run therefore never fails because of a quota.
+//! reservation. A scheduled run therefore never fails because of a quota. The snapshots of the backup daemons count
+//! against [`SYSTEM_SNAPSHOTS_MAX`] instead.
 
 use crate::api::answer::AdminResponse;
 use crate::api::command::SnapshotItem;
@@ -19,12 +20,15 @@ use crate::state::apply::Decision;
 use crate::state::apply::seal::SnapshotOwner;
 use crate::state::changelog::Change;
 use crate::state::clock::is_in_future;
+use crate::state::in_use::Part;
 use crate::state::model::{Policy, PolicyBinding, PolicyId, PolicyOrigin, Quota, Snapshot, SnapshotState};
 use crate::state::rows::Key;
+use proto::compat::FeatureLevel;
 use proto::limits::NAME_MAX;
 use proto::{BranchId, Generation, VolumeId};
 use schedule::{Moment, Retention, Schedule};
 use schema::event::EventKind;
+use schema::marks;
 use schema::refusal::{AdminRefusal, ObjectKind};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,6 +36,8 @@ use std::collections::{BTreeMap, BTreeSet};
 pub const SCHEDULES_MAX: usize = 8;
 /// The maximum number of snapshots that one policy may retain per volume.
 pub const RETAINED_MAX: u64 = 1000;
+/// The maximum number of snapshots that the backup daemons may keep of one volume.
+pub const SYSTEM_SNAPSHOTS_MAX: usize = 2000;
 /// The length of the suffix that snapshot names add to the policy's name, such as `-20261122-0304.2`.
 const NAME_SUFFIX_LEN: usize = 16;
 /// The maximum number of names listed in a refusal.
@@ -150,13 +156,49 @@ impl MetaState {
     pub fn check_quota(&self, volume: VolumeId) -> Result<(), AdminRefusal> {
         self.check_snapshot_limit(volume, None)?;
         let Some(quota) = self.quotas.get(&volume) else { return Ok(()) };
-        let manual = self.snapshots_of(volume).filter(|(_, s)| self.is_manual(s)).count() as u64;
+        let manual = self.charged_snapshots(volume).filter(|s| self.is_manual(s)).count() as u64;
         let taken = if quota.manual_only { manual } else { self.quota_demand(volume, None) };
         if taken < u64::from(quota.max) {
             return Ok(());
         }
         let reserved = taken - manual.min(taken);
         Err(AdminRefusal::QuotaFull { name: self.live_name(volume)?, max: quota.max, manual, reserved })
+    }
+
+    /// Refuses a snapshot with these labels and marks if it would exceed the bound that applies to it.
+    pub(crate) fn check_snapshot_bound(
+        &self,
+        volume: VolumeId,
+        labels: &BTreeMap<String, String>,
+    ) -> Result<(), AdminRefusal> {
+        if !self.is_system_snapshot(labels) {
+            return self.check_quota(volume);
+        }
+        // A recall only brings back the snapshots that the volume had, and must not lose any.
+        let is_bounded = |labels: &BTreeMap<String, String>| {
+            marks::is_system(labels) && !labels.contains_key(marks::RECALLED)
+        };
+        let count = self.snapshots_of(volume).filter(|(_, s)| is_bounded(&s.labels)).count();
+        if is_bounded(labels) && count >= SYSTEM_SNAPSHOTS_MAX {
+            return Err(AdminRefusal::TooManySnapshots {
+                name: self.live_name(volume)?,
+                max: SYSTEM_SNAPSHOTS_MAX as u64,
+            });
+        }
+        Ok(())
+    }
+
+    fn is_system_snapshot(&self, labels: &BTreeMap<String, String>) -> bool {
+        self.level() >= FeatureLevel::PROPERTIES && marks::is_system(labels)
+    }
+
+    /// Returns the snapshots that count against the volume's quotas. A snapshot of the system counts while it is
+    /// protected, because a user has then chosen to keep it.
+    fn charged_snapshots(&self, volume: VolumeId) -> impl Iterator<Item = &Snapshot> {
+        let all = self.snapshots_of(volume).map(|(_, snapshot)| snapshot);
+        all.filter(move |s| {
+            !self.is_system_snapshot(&s.labels) || s.protect_until_uptime_ms > self.uptime_ms()
+        })
     }
 
     /// Returns whether no attached policy manages the snapshot. Snapshots that a policy took before it was
@@ -173,7 +215,7 @@ impl MetaState {
     /// or have clones, counts with its actual number.
     pub(crate) fn quota_demand(&self, volume: VolumeId, more: Option<PolicyId>) -> u64 {
         let (mut manual, mut by_policy) = (0, BTreeMap::<PolicyId, u64>::new());
-        for (_, s) in self.snapshots_of(volume) {
+        for s in self.charged_snapshots(volume) {
             match s.policy.filter(|_| !self.is_manual(s)) {
                 Some(m) => *by_policy.entry(m.policy).or_default() += 1,
                 None => manual += 1,
@@ -233,7 +275,9 @@ impl MetaState {
         let Some(binding) = binding.filter(|binding| binding.attached == origin.binding) else { return };
         binding.last_run_ms = Some(origin.slot_ms);
         self.mark_dirty(Key::PolicyUse(volume, origin.policy));
-        if !self.header.clock.jumped_recently() {
+        // A voter of release 0.1.0 does not know the pause. While there may be one, the leader starts no run instead.
+        let is_paused = self.is_paused() && self.level() >= proto::compat::FeatureLevel::PROPERTIES;
+        if !self.header.clock.jumped_recently() && !is_paused {
             self.apply_retention(at, volume, origin);
         }
     }
@@ -246,12 +290,17 @@ impl MetaState {
         let of = |s: &Snapshot| s.policy.filter(|m| counts(m) && s.state == SnapshotState::Sealed);
         let (keys, slots): (Vec<(BranchId, Generation)>, Vec<u64>) =
             self.snapshots_of(volume).filter_map(|(key, s)| Some((key, of(s)?.slot_ms))).unzip();
-        let kept = policy.retention.retained(&slots);
+        let mut kept = policy.retention.retained(&slots);
+        if self.level() >= FeatureLevel::PROPERTIES {
+            // After the clock was set back, the snapshots that were taken last do not have the latest slots.
+            kept.extend((0..keys.len()).rev().take(policy.retention.last as usize));
+        }
         let mut names = Vec::new();
         let surplus: Vec<_> = (0..keys.len()).filter(|i| !kept.contains(i)).map(|i| keys[i]).collect();
         for key in surplus {
             let free = self.snapshots[&key].protected_until(at, self.uptime_ms()).is_none()
-                && self.clones_of(key).is_empty();
+                && self.clones_of(key).is_empty()
+                && self.check_unused(volume, Part::Snapshot(key)).is_ok();
             if !free {
                 continue;
             }

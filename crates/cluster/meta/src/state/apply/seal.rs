@@ -48,7 +48,7 @@ impl MetaState {
         check_protection(at, protect_until_ms)?;
         for item in items {
             check_name(&item.name)?;
-            self.check_quota(item.volume)?;
+            self.check_snapshot_bound(item.volume, labels)?;
         }
         self.begin_seal(at, items, labels, protect_until_ms, SnapshotOwner::Operator)
     }

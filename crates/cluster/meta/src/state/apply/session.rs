@@ -138,6 +138,12 @@ impl MetaState {
         {
             return self.admit_remote_attachment(branch, request.node).unwrap_or_else(|| refused(held));
         }
+        if !forced
+            && !has_ticket
+            && let Some(refusal) = self.expected_elsewhere(branch, request)
+        {
+            return refused(refusal);
+        }
         if has_ticket && row.guest().is_some() {
             // A node moves the exports of a session to its direct successor. Skipping an epoch breaks them instead.
             self.end_session(branch);
@@ -158,7 +164,7 @@ impl MetaState {
         if let Some(hold) = self.hold(row.volume) {
             return Err(MetaRefusal::Held { reason: hold.reason.clone() });
         }
-        let Some(host) = self.writing_host(row.volume) else { return Ok(false) };
+        let Some(host) = self.excluding_host(row.volume) else { return Ok(false) };
         let name = format!("{host}, to which it is published");
         Err(MetaRefusal::AttachedElsewhere {
             node: NO_NODE,
@@ -266,6 +272,20 @@ impl MetaState {
         let restarted = self.nodes.get(&holder.node).is_none_or(|n| n.process > holder.process);
         let dead = restarted || (down && request.holder_unreachable);
         (!dead).then(|| held(holder.node, !down))
+    }
+
+    /// Refuses a new guest that would fence one that has yet to reconnect. Like a session, that guest loses the volume
+    /// only if its node is down and unreachable.
+    fn expected_elsewhere(&self, branch: BranchId, request: &AttachRequest<'_>) -> Option<MetaRefusal> {
+        let row = &self.branches[&branch];
+        let (node, _) = self.reported_guest(branch)?;
+        let is_new = request.kind == SessionKind::Guest && request.after.is_none();
+        let is_local = node == request.node || row.guests[0].is_some_and(|(last, _)| last == request.node);
+        let live = !self.node_down(node);
+        let name = self.node_name(node);
+        let refusal =
+            MetaRefusal::AttachedElsewhere { node, name, epoch: row.epoch, live, in_use_ms_ago: None };
+        (is_new && !is_local && (live || !request.holder_unreachable)).then_some(refusal)
     }
 
     /// Records a newer process number of the node.

@@ -8,6 +8,7 @@ use crate::api::answer::AdminResponse;
 use crate::api::validate::{check_labels, check_name};
 use crate::state::MetaState;
 use crate::state::apply::Decision;
+use crate::state::in_use::Part;
 use crate::state::model::{Snapshot, SnapshotState};
 use crate::state::rows::Key;
 use proto::control::{MetaRefusal, MetaResponse, SnapshotInfo};
@@ -64,6 +65,7 @@ impl MetaState {
         if !clones.is_empty() && !allow_clones {
             return Err(AdminRefusal::HasClones { name: full_name, clones });
         }
+        self.check_unused(volume, Part::Snapshot(key))?;
         self.remove_snapshot(key.0, key.1);
         self.queue_retention_lists(key.0);
         self.views_changed(key.0);
@@ -246,7 +248,24 @@ impl MetaState {
     }
 
     /// Returns the geometry and the chain of levels that a node needs to read a snapshot.
-    pub fn find_snapshot(&self, volume: &str, snapshot: &str) -> MetaResponse {
+    /// If the names denote no snapshot, the one with this `view` is returned, whatever its name is by now.
+    pub fn find_snapshot(
+        &self,
+        volume: &str,
+        snapshot: &str,
+        view: Option<(BranchId, Generation)>,
+    ) -> MetaResponse {
+        let by_name = self.find_named_snapshot(volume, snapshot);
+        if !matches!(by_name, MetaResponse::Snapshot(_))
+            && let Some(row) = view.and_then(|key| self.snapshots.get(&key))
+            && let Some(owner) = self.volumes.get(&row.volume)
+        {
+            return self.find_named_snapshot(&owner.name, &row.name);
+        }
+        by_name
+    }
+
+    fn find_named_snapshot(&self, volume: &str, snapshot: &str) -> MetaResponse {
         let Some((id, _)) = self.volume_named(volume) else {
             return MetaResponse::Refused(MetaRefusal::NoSuchVolume);
         };
@@ -267,6 +286,7 @@ impl MetaState {
                 .chain(self.levels_below(branch))
                 .collect(),
             keys: self.keys_to_read(branch),
+            id: (self.level() >= proto::compat::FeatureLevel::PROPERTIES).then_some(s.id),
         }))
     }
 }

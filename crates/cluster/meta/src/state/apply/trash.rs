@@ -13,7 +13,8 @@ use crate::state::apply::Decision;
 use crate::state::changelog::Change;
 use crate::state::model::{JobState, Trashed, Volume};
 use crate::state::rows::Key;
-use proto::{BranchId, VolumeId};
+use proto::compat::FeatureLevel;
+use proto::{BranchId, DriveId, LogIndex, VolumeId};
 use schema::event::EventKind;
 use schema::refusal::{AdminRefusal, ObjectKind};
 use schema::v1;
@@ -66,6 +67,7 @@ impl MetaState {
         self.record_change(Change::Branch(branch));
         self.label_changed(id, branch);
         self.catalog_restored(id);
+        self.restart_age(id);
         self.log_event(at, EventKind::VolumeRestored { name: name.to_owned(), was });
         Ok(AdminResponse::VolumeCreated { volume: id })
     }
@@ -89,6 +91,42 @@ impl MetaState {
         self.erase_volume(at, id, branch, &name);
         self.log_event(at, EventKind::VolumeDeleted { name, forced: None });
         Ok(AdminResponse::Done)
+    }
+
+    /// Erases a volume from the trash in favour of a guest. Returns false if it may no longer be erased.
+    pub(crate) fn apply_trash_evict(
+        &mut self,
+        at: u64,
+        id: VolumeId,
+        trashed: LogIndex,
+        drive: DriveId,
+    ) -> bool {
+        if !self.evictable_trash(at, drive).contains(&(trashed, id)) {
+            return false;
+        }
+        let Volume { name, branch, .. } = self.trash.remove(&id).expect("listed above").volume;
+        self.mark_dirty(Key::Trash(id));
+        self.erase_volume(at, id, branch, &name);
+        let reason =
+            format!("it was in the trash, and a guest needed its space on drive {}", self.whole_drive(drive));
+        self.log_event(at, EventKind::VolumeDeleted { name, forced: Some(reason) });
+        true
+    }
+
+    /// Returns the volumes in the trash that have replicas on the drive and may give way to a guest at the date `at`.
+    /// Each has the log index of its deletion, and the oldest comes first.
+    pub fn evictable_trash(&self, at: u64, drive: DriveId) -> BTreeSet<(LogIndex, VolumeId)> {
+        let is_enabled =
+            self.level() >= FeatureLevel::PROPERTIES && self.settings.trash_gives_way() && !self.is_paused();
+        let Some(stored) = self.branches_on(drive).filter(|_| is_enabled) else { return BTreeSet::new() };
+        let may_go = |id: VolumeId| {
+            self.branches_of(id).any(|branch| stored.contains_key(&branch))
+                && !self.has_frozen(id)
+                && self.check_inventory_complete(id).is_ok()
+                && self.clones_of_volume(id).is_empty()
+                && self.snapshots_of(id).all(|(_, s)| s.protected_until(at, self.uptime_ms()).is_none())
+        };
+        self.trash.iter().filter(|(id, _)| may_go(**id)).map(|(id, row)| (row.trashed_index, *id)).collect()
     }
 
     /// Erases the snapshots, policy bindings, unreferenced branches and key of the volume `name`, whose row has

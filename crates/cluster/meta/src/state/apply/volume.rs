@@ -9,6 +9,7 @@ use crate::api::validate::{check_chunk_shift, check_copies, check_size};
 use crate::state::apply::Decision;
 use crate::state::changelog::Change;
 use crate::state::chunks::{Chunks, PAGE_CHUNKS};
+use crate::state::in_use::Part;
 use crate::state::layouts::LayoutRuns;
 use crate::state::model::{Branch, Class, JobState, Phase, Session, Volume};
 use crate::state::rows::{Key, page_of};
@@ -210,15 +211,14 @@ impl MetaState {
         allow_clones: bool,
     ) -> Result<BranchId, AdminRefusal> {
         let volume = self.live_volume(id)?;
-        let row = &self.branches[&volume.branch];
-        if let Some(node) = row.in_use_on(self.uptime_ms())
-            && force.is_none()
-        {
-            let (name, node_name) = (volume.name.clone(), self.node_name(node));
-            return Err(AdminRefusal::Attached { name, node, node_name, epoch: row.epoch });
-        }
         if force.is_none() {
-            self.check_unpublished(id)?;
+            // The refusal of a deletion also mentions `--force`.
+            self.check_unused(id, Part::Whole).map_err(|refusal| match refusal {
+                AdminRefusal::InUse { name, node, node_name, epoch } => {
+                    AdminRefusal::Attached { name, node, node_name, epoch }
+                }
+                other => other,
+            })?;
         }
         self.check_snapshots_allow_delete(at, id, with_snapshots, allow_clones)?;
         Ok(volume.branch)
@@ -237,16 +237,8 @@ impl MetaState {
         self.check_not_frozen(branch)?;
         let row = &self.branches[&branch];
         // NBD clients reconnect by name, so a guest would lose its disk or get the name's next owner.
-        if let Some(node) = row.in_use_on(self.uptime_ms()) {
-            return Err(AdminRefusal::InUse {
-                name,
-                node,
-                node_name: self.node_name(node),
-                epoch: row.epoch,
-            });
-        }
-        // An orchestrator or a holder knows the volume by its name.
-        self.check_unpublished(id)?;
+        self.check_unused(id, Part::Contents)?;
+        // A holder knows the volume by its name.
         self.check_not_held(id)?;
         // Drives without replica records would not store the new label.
         if row.phase == Phase::Creating {
@@ -258,6 +250,7 @@ impl MetaState {
         self.mark_dirty(Key::Volume(id));
         self.label_changed(id, branch);
         self.catalog_renamed(from, to);
+        self.restart_age(id);
         self.log_event(at, EventKind::VolumeRenamed { from: from.to_owned(), to: to.to_owned() });
         Ok(AdminResponse::Done)
     }

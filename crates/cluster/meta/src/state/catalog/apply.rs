@@ -7,13 +7,14 @@ use super::{
 };
 use crate::api::answer::AdminResponse;
 use crate::api::command::Plan;
-use crate::api::validate::{check_labels, check_name};
+use crate::api::validate::{check_copies, check_labels, check_name};
 use crate::state::MetaState;
 use crate::state::apply::Decision;
 use crate::state::changelog::Change;
 use crate::state::keys::KeyRefusal;
 use crate::state::model::ClassChange;
 use crate::state::rows::Key;
+use proto::compat::FeatureLevel;
 use proto::names::project_of;
 use proto::{Geometry, VolumeId};
 use schema::event::EventKind;
@@ -86,6 +87,11 @@ impl MetaState {
             (WriteMode::Create | WriteMode::Replace, _) => Properties::new(),
         };
         edit(&mut properties, edits);
+        // No release without this check can store a minimum here, so all members decide alike.
+        let count = |property: Property| u8::try_from(properties.get(&property)?.number()?).ok();
+        if let Some((copies, minimum)) = count(Property::Copies).zip(count(Property::MinInSync)) {
+            check_copies(copies, minimum)?;
+        }
         if owner == Owner::Project && is_required(&properties) && !old.as_ref().is_some_and(is_required) {
             self.check_all_encrypted(&name)?;
         }
@@ -304,6 +310,16 @@ impl MetaState {
         let entry = self.catalog_entry(volume).cloned().unwrap_or_default();
         self.set_entry(volume, Entry { expiry: None, ..entry });
         self.limits_changed(volume);
+    }
+
+    /// Ends the expiry of a volume that enters service, if it came from the class or the project or has passed.
+    pub(crate) fn end_unintended_expiry(&mut self, volume: VolumeId) {
+        let mut entry = self.catalog_entry(volume).cloned().unwrap_or_default();
+        let is_inherited = entry.initial.remove(&Property::ExpiresAfter).is_some();
+        let ended = entry.expiry.take_if(|expiry| is_inherited || expiry.uptime_ms <= self.uptime_ms());
+        if ended.is_some() && self.level() >= FeatureLevel::PROPERTIES {
+            self.set_entry(volume, entry);
+        }
     }
 
     /// Removes the row of an erased volume.

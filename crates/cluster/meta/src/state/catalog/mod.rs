@@ -14,6 +14,7 @@
 
 mod apply;
 mod encryption;
+mod media;
 mod quota;
 mod resolve;
 

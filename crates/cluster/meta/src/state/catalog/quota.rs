@@ -113,6 +113,19 @@ impl MetaState {
         })
     }
 
+    /// Checks the limits of its project on the size of a new volume whose other settings are not known yet.
+    pub fn check_new_size(&self, name: &str, size: u64) -> Result<(), AdminRefusal> {
+        // Without copies and a pool, the volume adds nothing to the overcommitment.
+        self.check_demand(&Demand {
+            volume: None,
+            name,
+            size,
+            copies: 0,
+            pool: "",
+            layers: self.layers(name, None),
+        })
+    }
+
     pub(super) fn check_demand(&self, demand: &Demand) -> Result<(), AdminRefusal> {
         let Demand { name, size, pool, ref layers, .. } = *demand;
         let project = project_of(name).unwrap_or_default().to_owned();
@@ -138,8 +151,15 @@ impl MetaState {
             }
         }
         if let Some((limit, _)) = layers.number(Property::Overcommit) {
-            let others =
-                self.volumes.iter().filter(|(id, _)| is_other(id) && self.placement(**id).pool == pool);
+            let drill = schema::v1::HoldKind::Drill.to_string();
+            let is_scratch = |id| {
+                self.level() >= FeatureLevel::PROPERTIES
+                    && self.hold(id).is_some_and(|hold| hold.kind == drill)
+            };
+            let others = self
+                .volumes
+                .iter()
+                .filter(|(id, _)| is_other(id) && !is_scratch(**id) && self.placement(**id).pool == pool);
             let others = others
                 .map(|(_, row)| &self.branches[&row.branch])
                 .map(|row| (row.geometry.size, row.class.copies));

@@ -147,24 +147,16 @@ impl MetaState {
         let placement =
             self.placement_with(source.map(|source| self.placement(source)).unwrap_or_default(), &mut take);
         let class = self.replication_with(class, source, &placement, &mut take)?;
-        let chunk_size =
-            |volume| Value::Number(self.branches[&self.volumes[&volume].branch].geometry.chunk_bytes());
-        match source.map(chunk_size) {
+        match source {
             None => drop(take(Property::ChunkSize)),
-            Some(size) if local.get(&Property::ChunkSize).is_none_or(|own| *own == size) => {}
-            Some(size) => {
-                let property = Property::ChunkSize;
-                let expected = format!("{}, as in the source of the clone", property.format(&size));
-                return Err(CatalogRefusal::BadValue {
-                    property,
-                    value: property.format(&local[&property]),
-                    expected,
-                }
-                .into());
-            }
+            Some(source) => self.check_chunk_size(source, local.get(&Property::ChunkSize))?,
         }
         let policy = take(Property::SnapshotPolicy).and_then(|policy| policy.name().map(String::from));
         let expires_after_ms = take(Property::ExpiresAfter).and_then(|lifetime| lifetime.number());
+        let media = layers.get(Property::Media).filter(|(_, from)| model.is_none() || *from == Source::Local);
+        media.iter().try_for_each(|media| self.check_media(name, &placement.pool, media))?;
+        initial
+            .extend(local.get(&Property::Media).map(|own| (Property::Media, (own.clone(), Source::Local))));
         let encrypted_by = self.resolve_encryption(name, &layers, source)?;
         let key =
             encrypted_by.as_ref().map(|_| config.key.clone().ok_or(KeyRefusal::KeyNeeded)).transpose()?;
@@ -175,6 +167,15 @@ impl MetaState {
         });
         let entry = Entry { local, initial, labels: config.labels.clone(), expiry: None };
         Ok(Resolved { class, placement, policy, expires_after_ms, entry, key })
+    }
+
+    /// Refuses a clone's `own` chunk size unless it is that of its source.
+    fn check_chunk_size(&self, source: VolumeId, own: Option<&Value>) -> Result<(), AdminRefusal> {
+        let size = Value::Number(self.branches[&self.volumes[&source].branch].geometry.chunk_bytes());
+        let Some(own) = own.filter(|own| **own != size) else { return Ok(()) };
+        let property = Property::ChunkSize;
+        let expected = format!("{}, as in the source of the clone", property.format(&size));
+        Err(CatalogRefusal::BadValue { property, value: property.format(own), expected }.into())
     }
 
     /// Returns the replication settings of the request, or else of `source`, with the properties that `get` yields.
@@ -218,7 +219,7 @@ impl MetaState {
         mut get: impl FnMut(Property) -> Option<Value>,
     ) -> Placement {
         let pool = get(Property::Pool).and_then(|pool| pool.name().map(String::from));
-        let pool = pool.or_else(|| self.pool_with_media(get(Property::Media)?.name()?.parse().ok()?));
+        let pool = pool.or_else(|| self.pool_for(&get(Property::Media)?, &base.pool));
         let is_by_zone =
             get(Property::FailureDomain).map(|domain| domain == domain_value(FailureDomain::Zone));
         Placement {

@@ -7,12 +7,9 @@
 
 mod apply;
 
+pub use backup::guard::{JUMP_MIN_MS, is_in_future};
 use proto::limits::JUMP_HOLD_MS;
 use serde::{Deserialize, Serialize};
-
-/// The wall clock has jumped if it gains or loses more than this against the uptime between two commands. A
-/// restart of all metads loses up to a minute of uptime, which must stay below this limit.
-pub(crate) const JUMP_MIN_MS: u64 = 5 * 60_000;
 
 /// Both clocks, as of the newest command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -47,9 +44,4 @@ impl ClusterClock {
     pub fn wall_ms(&self) -> u64 {
         self.wall_ms.unwrap_or(0)
     }
-}
-
-/// Returns whether `date_ms` is so far ahead of `wall_ms` that the clock must have been set back since.
-pub fn is_in_future(date_ms: u64, wall_ms: u64) -> bool {
-    date_ms > wall_ms.saturating_add(JUMP_MIN_MS)
 }

@@ -4,7 +4,9 @@ use super::{Action, Claim, ProvisioningEvent, ProvisioningRefusal, Publication, 
 use crate::api::answer::AdminResponse;
 use crate::state::MetaState;
 use crate::state::apply::Decision;
+use crate::state::in_use::Part;
 use crate::state::rows::Key;
+use proto::compat::FeatureLevel;
 use proto::limits::NAME_MAX;
 use proto::{BranchId, VolumeId};
 use schema::event::EventKind;
@@ -35,9 +37,18 @@ impl MetaState {
         (u64::from_str_radix(ticket, 16) == Ok(current)).then_some(row.branch)
     }
 
-    /// Returns the host to which the volume is published for writing.
-    pub(crate) fn writing_host(&self, volume: VolumeId) -> Option<String> {
-        self.publication(volume).filter(|publication| !publication.read_only)?.hosts.pop_first()
+    /// Returns a host to which the volume is published, if that keeps other guests out.
+    pub(crate) fn excluding_host(&self, volume: VolumeId) -> Option<String> {
+        self.publication(volume)
+            .filter(|publication| self.excludes_guests(publication.read_only))?
+            .hosts
+            .pop_first()
+    }
+
+    /// Returns whether a publication rules out other guests. Readers map a snapshot, so they would miss the writes of
+    /// such a guest. Voters of an older version admit it nevertheless.
+    fn excludes_guests(&self, read_only: bool) -> bool {
+        !read_only || self.level() >= FeatureLevel::PROPERTIES
     }
 
     /// Refuses a volume that is published.
@@ -112,16 +123,12 @@ impl MetaState {
             None => Publication { hosts: Default::default(), read_only, round: self.applied(), claim: None },
         };
         // The writer's ticket would take the volume from a guest that the orchestrator knows nothing about.
-        let row = &self.branches[&self.volumes[&volume].branch];
-        if let Some(node) = row.in_use_on(self.uptime_ms()).filter(|_| !read_only) {
-            return Err(AdminRefusal::InUse {
-                name,
-                node,
-                node_name: self.node_name(node),
-                epoch: row.epoch,
-            });
+        // A further reader joins a publication that already keeps such guests out.
+        if publication.hosts.is_empty() && self.excludes_guests(read_only) {
+            self.check_unused(volume, Part::Contents)?;
         }
         publication.hosts.insert(host.into());
+        self.end_unintended_expiry(volume);
         self.set_usage(volume, Some(Usage::Published(publication)));
         self.log_provisioning(at, ProvisioningEvent::Published { name, host: host.into(), read_only });
         Ok(())
@@ -148,6 +155,7 @@ impl MetaState {
         }
         self.set_usage(volume, (!publication.hosts.is_empty()).then_some(Usage::Published(publication)));
         for host in removed {
+            self.restart_age(volume);
             self.log_provisioning(at, ProvisioningEvent::Unpublished { name: name.into(), host });
         }
         Ok(())
@@ -203,8 +211,8 @@ impl MetaState {
     /// Moves a retired volume to the trash if it has lost its last snapshot.
     pub(crate) fn finish_retirement(&mut self, at: u64, volume: VolumeId) {
         if self.retired_name(volume).is_some() && !self.has_manual_snapshots(volume) {
-            // This is refused only if an administrator has attached the volume, or has protected a snapshot of its
-            // former policy. The volume then stays until that administrator deletes it.
+            // A reader only postpones this. If an administrator has attached the volume, or has protected a snapshot of
+            // its former policy, the volume stays until that administrator deletes it.
             let _ = self.apply_volume_trash(at, volume, None, true, true);
         }
     }

@@ -4,6 +4,7 @@ use crate::api::answer::AdminResponse;
 use crate::state::MetaState;
 use crate::state::apply::Decision;
 use crate::state::changelog::Change;
+use crate::state::in_use::Part;
 use crate::state::records::{Activity, Commit, Hold, Record};
 use crate::state::rows::Key;
 use backup::{Record as _, Task, TaskCounter};
@@ -21,6 +22,24 @@ impl MetaState {
     /// Returns the state of backups, standbys, tiers and the read cache.
     pub fn backups(&self) -> &backup::Records {
         &self.records.decoded
+    }
+
+    /// Returns whether automatic deletions and overwrites wait for a review, because the metadata was restored.
+    pub fn is_paused(&self) -> bool {
+        self.backups().is_paused()
+    }
+
+    /// Writes a record on metad's own behalf.
+    pub(crate) fn put_record<T: backup::Record>(&mut self, name: &str, value: &T) {
+        let (key, version) = (T::key(name), self.applied().0);
+        // A commit in the same command counts its rows up from 0.
+        let mut row = (version, u32::MAX);
+        while self.records.rows.contains_key(&row) {
+            row.1 -= 1;
+        }
+        let row = self.records.by_key.get(&key).copied().unwrap_or(row);
+        self.records.insert(Record { key, value: value.encode(), version, row });
+        self.mark_dirty(Key::Record(row.0, row.1));
     }
 
     /// Returns the records whose key starts with `prefix`, by key.
@@ -71,6 +90,14 @@ impl MetaState {
             attaches_ms.drain(..attaches_ms.len().saturating_sub(ATTACHES_KEPT));
         }
         self.mark_dirty(Key::Activity(volume));
+    }
+
+    /// Restarts the age of a volume that enters service, so that no rule removes it before its guest has started.
+    pub(crate) fn restart_age(&mut self, volume: VolumeId) {
+        if self.level() >= FeatureLevel::PROPERTIES && self.any_volume(volume).is_some() {
+            self.records.activities.entry(volume).or_default().last_used_ms = self.header.clock.wall_ms();
+            self.mark_dirty(Key::Activity(volume));
+        }
     }
 
     /// Removes the hold and the activity of an erased volume.
@@ -139,14 +166,10 @@ impl MetaState {
         let row = self.any_volume(volume).ok_or_else(missing)?;
         self.check_not_frozen(row.branch)?;
         self.check_unpublished(volume)?;
-        let branch = &self.branches[&row.branch];
-        match branch.in_use_on(self.uptime_ms()).filter(|_| self.hold(volume).is_none()) {
-            Some(node) => {
-                let (name, node_name) = (row.name.clone(), self.node_name(node));
-                Err(AdminRefusal::InUse { name, node, node_name, epoch: branch.epoch })
-            }
-            None => Ok(row.branch),
+        if self.hold(volume).is_none() {
+            self.check_unused(volume, Part::Contents)?;
         }
+        Ok(row.branch)
     }
 
     fn set_hold(&mut self, at: u64, volume: VolumeId, branch: BranchId, hold: Option<Hold>) {
@@ -158,6 +181,10 @@ impl MetaState {
                 self.apply_release(at, branch, row.epoch);
             }
             self.invalidate_earlier_guests(branch);
+        }
+        if hold.is_none() {
+            self.restart_age(volume);
+            self.end_unintended_expiry(volume);
         }
         match hold {
             Some(hold) => self.records.holds.insert(volume, hold),

@@ -13,12 +13,14 @@
 //! - Only a guest with the current ticket has a session of a held volume.
 
 mod apply;
+mod holds;
 
 pub use schema::event::RecordEvent;
 pub use schema::refusal::RecordRefusal;
 
 use backup::Object;
-use proto::VolumeId;
+use proto::control::clients::ClientReport;
+use proto::{NodeId, VolumeId};
 use schema::refusal::AdminRefusal;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -62,7 +64,7 @@ pub struct Hold {
 /// When guests have used a volume, in Unix milliseconds.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Activity {
-    /// The latest attach or detach.
+    /// The latest attach or detach, or when the volume last entered service.
     pub last_used_ms: u64,
     /// The latest attaches, oldest first.
     pub attaches_ms: Vec<u64>,
@@ -91,6 +93,8 @@ pub struct Records {
     decoded: backup::Records,
     pub(super) holds: BTreeMap<VolumeId, Hold>,
     pub(super) activities: BTreeMap<VolumeId, Activity>,
+    /// The latest report of each node's clients.
+    pub(super) clients: BTreeMap<NodeId, ClientReport>,
 }
 
 impl Records {

@@ -232,6 +232,8 @@ impl MetaState {
         (row.epoch, row.geometry, row.phase, row.clean) = (epoch, found.geometry, phase, false);
         row.generation = row.generation.max(found.generation);
         row.unsealed = row.unsealed.max(found.list.first_unsealed);
+        let volume = row.volume;
+        self.restart_age(volume);
         self.frozen.remove(&branch);
         self.mark_dirty(Key::Frozen(branch));
         self.mark_dirty(Key::Branch(branch));

@@ -165,7 +165,10 @@ impl Sources<'_> {
             Member { state: if stays_in_sync { m.state } else { MemberState::Stale }, ..*m }
         };
         let number = ConfigNumber(newest.number.0 + CONFIG_NUMBER_GAP);
-        Ok(Some(Configuration { number, members: members.into_iter().map(resolved).collect() }))
+        let mut config = Configuration { number, members: members.into_iter().map(resolved).collect() };
+        // The drives learn that one of them has moved to another node only from the next session.
+        self.state.readdress(&mut config);
+        Ok(Some(config))
     }
 
     /// Returns whether the chunk is beyond the size known to the drives, so that no guest can have used it.

@@ -1,13 +1,15 @@
 //! Turns a backup into the initial state of a new metad group.
 //!
 //! IDs, epochs and log indexes that were issued after the backup must never be issued again. Counters
-//! therefore jump past any value that they could have reached by now, based on the wall clock. Epochs and
-//! retention lists continue in a new lineage.
+//! therefore jump past any value that they could have reached by now, based on the wall clock. If the backup
+//! contradicts that clock, they jump by a fixed amount. Epochs and retention lists continue in a new lineage.
 
 use super::{LostIds, Recovery, found_name};
 use crate::state::MetaState;
 use crate::state::changelog::ChangeLog;
 use crate::state::model::{JobState, SnapshotState};
+use backup::guard::Pause;
+use backup::tiers::{ColdState, ColdVolume};
 use proto::limits::LINEAGE_BITS;
 use proto::{BranchId, ClusterId, Generation, LogIndex};
 use schema::event::{DownCause, EventKind};
@@ -20,6 +22,8 @@ const ID_EPOCH_SECS: u64 = 1_577_836_800;
 const ENTRIES_PER_SECOND_LOG2: u32 = 20;
 /// Fewer than 2^8 volumes or branches are assumed per second on average.
 const BRANCHES_PER_SECOND_LOG2: u32 = 8;
+/// The age that is assumed for a backup if the date gives no bound: a little more than a year.
+const ASSUMED_AGE_SECS: u64 = 1 << 25;
 /// The maximum number of nodes assumed to have been added since the backup.
 const NODE_ID_GAP: u32 = 1000;
 /// The highest lineage that fits in an epoch.
@@ -37,6 +41,7 @@ impl MetaState {
     pub fn restored(mut self, at_ms: u64) -> MetaState {
         let known = self.list_index();
         let lost = self.raise_ids(at_ms);
+        self.pause_intentions(at_ms);
         let before = self.recovery.take().unwrap_or_default();
         let known_of =
             |b: &BranchId| if self.frozen.contains_key(b) { before.known_as_of(*b) } else { known };
@@ -103,7 +108,16 @@ impl MetaState {
     /// Advances all counters and the lineage. Returns the ranges that were skipped.
     fn raise_ids(&mut self, at_ms: u64) -> LostIds {
         let seconds = (at_ms / 1000).saturating_sub(ID_EPOCH_SECS);
-        let above = |last: u64, bits: u32| (last + 1).max(seconds << bits);
+        let precedes_backup = at_ms < self.header.clock.wall_ms();
+        let above = |last: u64, bits: u32| {
+            let by_date = seconds << bits;
+            // A counter is ahead of the date if the clock is behind now, or was ahead in an earlier restore.
+            if precedes_backup || by_date <= last {
+                by_date.max(last + (ASSUMED_AGE_SECS << bits))
+            } else {
+                by_date
+            }
+        };
         let header = &mut self.header;
         let lost = LostIds {
             nodes: (header.last_node, header.last_node.saturating_add(NODE_ID_GAP)),
@@ -132,6 +146,21 @@ impl MetaState {
         }
         for job in self.jobs.values_mut().filter(|j| j.state == JobState::Running) {
             (job.state, job.ended_ms) = (JobState::Aborted, at_ms);
+        }
+    }
+
+    /// Stops the backup daemons' jobs, and pauses everything that deletes or overwrites by itself.
+    fn pause_intentions(&mut self, at_ms: u64) {
+        self.record_jump(self.header.clock.wall_ms(), at_ms);
+        self.put_record("", &Pause { since_ms: at_ms });
+        for task in Vec::from_iter(self.backups().pending_tasks().cloned()) {
+            self.put_record(&task.id.record_name(), &task.after_restore(at_ms));
+        }
+        // In this state, a recall keeps any local contents in a snapshot. A guest may have written them.
+        for cold in self.backups().all::<ColdVolume>() {
+            if !matches!(cold.value.state, ColdState::Recalled | ColdState::Conflict) {
+                self.put_record(&cold.name, &ColdVolume { state: ColdState::Cold, ..cold.value });
+            }
         }
     }
 

@@ -348,6 +348,11 @@ pub fn mount_op(n: u32, mounts: &[u64], capacity: u64, orphans: Vec<StoredReplic
     Op::DriveMounted { node, drive, mounts, capacity, path: "/dev/x".into(), orphans, unknown }
 }
 
+/// Builds a command that gives the drive of node `n`, on which node `to` has found this mount, to node `to`.
+pub fn drive_move_op(n: u32, to: u32, mount: u64) -> Op {
+    Op::DriveMove { drive: drive_of(n), to: NodeId(to), mounts: [(drive_of(n), vec![MountId(mount)])].into() }
+}
+
 /// Builds a command that rolls a volume of three chunks back to generation `n` of `branch`.
 pub fn rollback_op(volume: VolumeId, current_branch: BranchId, branch: BranchId, n: u32) -> Op {
     let plan = plan_on([1, 2, 3], 3);

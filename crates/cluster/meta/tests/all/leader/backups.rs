@@ -122,11 +122,13 @@ fn a_run_that_exceeds_one_command_is_continued_by_the_next_leader() {
 #[test]
 fn rules_wait_for_an_hour_after_the_clock_has_jumped() {
     let mut fleet = fleet();
+    let metads = [(1, Some(proto::compat::Build::reported("test", 1, 4)))].into();
+    fleet.admin(AdminRequest::Versions { metads }).unwrap();
     fleet.set("trash", "1d");
     let rule = v1::LifecycleRule {
         name: "old".into(),
         enabled: true,
-        min_age_ms: Some(7 * DAY),
+        min_age_ms: Some(60_000),
         action: v1::LifecycleAction::Delete.into(),
         ..Default::default()
     };
@@ -139,6 +141,7 @@ fn rules_wait_for_an_hour_after_the_clock_has_jumped() {
     fleet.clock_ahead_ms += 100 * DAY;
     fleet.run(Span::secs(3500));
     let plan: v1::LifecyclePlan = call(&mut fleet, 0, Call::PlanLifecycle(Default::default())).unwrap();
+    assert!(plan.steps[0].age_ms < 3_600_000, "the jump is no part of the age");
     assert!(plan.steps[0].obstacle().contains("jumped") && pending(&fleet).is_empty(), "{plan:?}");
     fleet.until("the run", 4000, |fleet| pending(fleet) == ["rules"]);
 }

@@ -86,6 +86,36 @@ impl Fleet {
 }
 
 #[test]
+fn a_definition_cannot_need_more_replicas_than_it_has() {
+    let mut fleet = fleet(3);
+    let metads = [(1, Some(proto::compat::Build::reported("test", 1, 4)))].into();
+    fleet.admin(AdminRequest::Versions { metads }).unwrap();
+    for owner in [Owner::Class, Owner::Project] {
+        assert!(fleet.define(owner, "a", "copies=2 min_in_sync=3").is_err());
+        fleet.define(owner, "a", "copies=2 min_in_sync=2").unwrap();
+    }
+}
+
+#[test]
+fn fast_media_are_refused_or_reported_on_hard_disks() {
+    use meta::pools::{Media, PoolOp, PoolRequest};
+    let mut fleet = fleet(3);
+    let warns = |fleet: &mut Fleet| fleet.health_codes().contains(&"VOLUME_ON_SLOW_MEDIA".to_owned());
+    fleet.create_with("early", 1, "class=high-performance").unwrap();
+    assert!(!warns(&mut fleet));
+    let drive = *fleet.state.drives().keys().next().unwrap();
+    let op = PoolOp::SetMedia { drive, media: Some(Media::Hdd) };
+    fleet.code(AdminRequest::Pools(PoolRequest::Change(op))).unwrap();
+    assert!(warns(&mut fleet));
+    for pairs in ["class=high-performance", "media=ssd", "media=nvme pool=default"] {
+        assert_eq!(fleet.create_with("v", 1, pairs), Err(ErrorCode::SLOW_MEDIA));
+    }
+    fleet.create_with("v", 1, "class=high-performance media=none").unwrap();
+    fleet.configure("early", "class=standard").unwrap();
+    assert!(!warns(&mut fleet));
+}
+
+#[test]
 fn limits_follow_the_class_and_project_but_placement_does_not() {
     let mut fleet = fleet(3);
     fleet.define(Owner::Class, "db", "iops=9000 throughput=200MB/s copies=2").unwrap();

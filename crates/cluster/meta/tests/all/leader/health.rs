@@ -2,10 +2,11 @@
 
 use crate::common::fleet::{Fleet, Purpose, create_request};
 use leader::{AdminRequest, ServiceEvent};
+use meta::AdminResponse;
 use proto::control::MetaRequest;
 use proto::control::health::{FileSystemSpace, Stall, StallCause};
 use proto::{ErrorCode, NodeId, ProcessNumber, Span};
-use schema::v1::Health;
+use schema::v1::{Health, VolumeState, WaitFor};
 
 const NONE: [&str; 0] = [];
 
@@ -138,4 +139,33 @@ fn warn_percent_cannot_exceed_full_percent() {
     );
     assert_eq!((set("warn_percent", "60"), set("full_percent", "60")), (None, None));
     assert_eq!(set("auto_balance", "maybe"), Some(ErrorCode::INVALID_SETTING));
+}
+
+fn wait_ends(fleet: &mut Fleet) -> bool {
+    let wait = AdminRequest::VolumeWait { name: "v".into(), state: WaitFor::Healthy };
+    fleet.admin(wait) == Ok(AdminResponse::ConditionMet(true))
+}
+
+#[test]
+fn a_volume_is_healthy_only_while_its_nodes_report_its_drives() {
+    let (mut fleet, _) = Fleet::with_volume(3, 16);
+    fleet.change_leader();
+    assert!(!wait_ends(&mut fleet), "the new leader has no reports");
+    fleet.run(Span::secs(3));
+    assert!(wait_ends(&mut fleet));
+
+    fleet.kill(2);
+    fleet.node_mut(2).drives_missing = true;
+    fleet.start(2);
+    for _ in 0..40 {
+        assert!(!wait_ends(&mut fleet));
+        assert_eq!(fleet.status().volumes_unhealthy, 1);
+        let listed = fleet.admin(AdminRequest::VolumeList);
+        assert!(matches!(listed, Ok(AdminResponse::Volumes(all)) if all[0].state() == VolumeState::Degraded));
+        let shown = fleet.admin(AdminRequest::VolumeShow { name: "v".into() });
+        assert!(matches!(shown, Ok(AdminResponse::Volume(view)) if view.state() == VolumeState::Degraded));
+        let check = fleet.admin(AdminRequest::NodeOkToStop { node: "node-3".into() });
+        assert!(matches!(check, Ok(AdminResponse::StopImpact(check)) if !check.ok));
+        fleet.run(Span::millis(100));
+    }
 }

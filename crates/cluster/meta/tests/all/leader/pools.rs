@@ -226,7 +226,7 @@ fn moves_that_would_not_fit_are_refused() {
         (fleet.ready("v", 16), fleet.ready("w", 16), fleet.ready("ballast", 16));
     let id = job(move_to(&mut fleet, "ballast", Placement::in_pool("fast")));
     finish(&mut fleet, id, 3);
-    fleet.replica_bytes = [(large, 400 << 30), (also_large, 400 << 30), (ballast, 700 << 30)].into();
+    fleet.replica_bytes = [(large, 400 << 30), (also_large, 400 << 30), (ballast, 650 << 30)].into();
     fleet.run(Span::secs(3));
     assert_eq!(code(move_to(&mut fleet, "ballast", Placement::default())), ErrorCode::POOL_FULL);
     assert_eq!(code(move_to(&mut fleet, "v", Placement::in_pool("absent"))), ErrorCode::NOT_FOUND);

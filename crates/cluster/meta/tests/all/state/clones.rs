@@ -424,7 +424,7 @@ fn a_rollback_takes_a_safety_snapshot_and_new_snapshots_read_through_the_old_bra
     });
     // A snapshot of the new branch consists of its own level followed by the old branch's level.
     snapshot(&mut fleet, 902, "b");
-    let request = MetaRequest::Snapshot { volume: "v".into(), snapshot: "b".into() };
+    let request = MetaRequest::Snapshot { volume: "v".into(), snapshot: "b".into(), view: None };
     let token = fleet.send(NodeId(2), Purpose::Other, request);
     let MetaResponse::Snapshot(found) = &fleet.responses[&token] else {
         panic!("{:?}", fleet.responses[&token])

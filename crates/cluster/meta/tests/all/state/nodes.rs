@@ -270,3 +270,53 @@ fn a_retired_drive_is_removed_when_empty() {
         "a retired drive gets no new replicas"
     );
 }
+
+#[test]
+fn a_renamed_node_takes_its_metad_along_and_frees_its_old_name() {
+    use meta::access::{EnrolledMetad, StoredAuthority};
+    let mut world = World::with_nodes(2);
+    let metad = EnrolledMetad { name: "node-1".into(), address: "a:1".into(), key: 9 };
+    world.state.found(1, metad, StoredAuthority { key: vec![1], certificate: vec![2] });
+    let rename =
+        |node, from: &str, to: &str| Op::NodeRename { node: NodeId(node), from: from.into(), to: to.into() };
+    assert_eq!(world.admin(rename(1, "node-1", "new")), Ok(AdminResponse::Done));
+    assert_eq!(world.state.node_named("new"), Some(NodeId(1)));
+    assert_eq!(world.state.access().metads()[&1].name, "new");
+    assert_eq!(world.admin(rename(2, "node-2", "new")), err_exists(ObjectKind::Node, "new"));
+    assert_eq!(world.admin(rename(2, "node-2", "node-1")), Ok(AdminResponse::Done));
+    assert_eq!(world.admin(rename(1, "node-1", "late")), err_not_found(ObjectKind::Node, "node-1"));
+}
+
+#[test]
+fn a_drive_moves_only_if_it_is_down_and_current_and_keeps_its_replicas() {
+    let (mut world, _, branch) = World::with_volume(4, 32 * MIB);
+    let epoch = world.guest(branch, 1).epoch;
+    world.set_member(branch, 1, 3, Stale);
+    let old = world.config(branch, 0).members[2].location;
+    assert!(world.admin(drive_move_op(3, 4, 3)).is_err(), "the drive is in use");
+    world.down(3);
+    assert!(world.admin(drive_move_op(3, 4, 99)).is_err(), "the last mount is missing");
+    for _ in 0..2 {
+        assert_eq!(world.admin(drive_move_op(3, 4, 3)), Ok(AdminResponse::Done));
+    }
+    assert_eq!(
+        world.config(branch, 0).members[2].location,
+        proto::ReplicaLocation { node: NodeId(4), ..old }
+    );
+    assert_eq!(world.states(branch, 0), [InSync; 3]);
+    assert_eq!(world.states(branch, 1), [InSync, InSync, Stale]);
+    assert_eq!(world.state.garbage_count(drive_of(3)), 0);
+    assert!(world.state.drive_down(drive_of(3)), "the new node has not mounted it yet");
+    assert_eq!(world.mount(3, &[3, 4]), MetaResponse::Refused(MetaRefusal::UnknownDrive));
+
+    assert!(world.epoch(branch) > epoch && world.state.branches()[&branch].guest().is_some());
+    assert!(is_attached(&world.resume(branch, 1, epoch.0)));
+}
+
+#[test]
+fn a_moved_replica_leaves_a_node_that_has_another_one() {
+    let (mut world, _, branch) = World::with_volume(3, 16 * MIB);
+    world.down(3);
+    assert_eq!(world.admin(drive_move_op(3, 1, 3)), Ok(AdminResponse::Done));
+    assert_eq!(world.states(branch, 0), [InSync, InSync, proto::MemberState::Leaving]);
+}

@@ -78,6 +78,19 @@ fn one_host_writes_or_several_read() {
 }
 
 #[test]
+fn readers_and_other_guests_exclude_each_other() {
+    let (mut world, volume, branch) = World::with_volume(3, MIB);
+    assert!(world.internal(Op::LevelRaise { to: proto::compat::FeatureLevel::PROPERTIES }));
+    let epoch = world.guest(branch, 1).epoch;
+    assert!(provision(&mut world, volume, publish("a", true)).is_err(), "a guest is writing");
+    world.detach(branch, epoch);
+    assert_eq!(provision(&mut world, volume, publish("a", true)), Ok(()));
+    assert!(matches!(open(&mut world, "v", 1), Err(MetaRefusal::AttachedElsewhere { .. })));
+    assert_eq!(provision(&mut world, volume, unpublish("a")), Ok(()));
+    assert!(open(&mut world, "v", 1).is_ok());
+}
+
+#[test]
 fn published_volume_is_renamed_or_deleted_only_by_force() {
     let (mut world, volume, _) = World::with_volume(3, MIB);
     assert_eq!(provision(&mut world, volume, publish("a", true)), Ok(()));

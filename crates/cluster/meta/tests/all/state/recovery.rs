@@ -484,6 +484,27 @@ fn an_epoch_issued_since_the_backup_is_never_reused() {
 }
 
 #[test]
+fn a_restore_with_a_wrong_clock_skips_the_ids_issued_since_the_backup() {
+    for wrong_ms in [0, RESTORE_MS - 86_400_000] {
+        let mut world = World::with_nodes(3);
+        // After this restore, the counters are as high as the date allows.
+        let truth = restore_current(&mut world);
+        report_from(&mut world, &truth, &[1, 2, 3]);
+        (1..=3).for_each(|n| world.up(n, 2));
+        let backup = world.state.clone();
+        for name in ["a", "b", "c"] {
+            let create = world.create_op(name, 16 * MIB, &[1, 2, 3]);
+            world.admin(create).expect("the volume is created");
+        }
+        let restored = backup.restored(wrong_ms);
+        let (new, lost) = (restored.header(), world.state.header());
+        assert!(new.last_volume > lost.last_volume && new.last_branch > lost.last_branch);
+        assert!(new.last_incarnation > lost.last_incarnation && new.applied > lost.applied);
+        assert!(restored.is_withheld(world.lookup("c").1), "the volume's replicas must not be collected");
+    }
+}
+
+#[test]
 fn a_volume_created_since_the_backup_is_kept_and_can_be_adopted() {
     let (mut world, _, v) = World::with_volume(3, 16 * MIB);
     let backup = world.state.clone();
@@ -921,4 +942,26 @@ fn a_volume_that_moved_after_the_backup_gets_the_pool_of_its_replicas() {
         (world.state.volume_move(volume), world.state.placement(volume)),
         (None, Placement::default())
     );
+}
+
+#[test]
+fn recovery_follows_a_drive_that_has_moved_since_the_backup() {
+    let (mut world, _, branch) = World::with_volume(4, 16 * MIB);
+    let truth = restore_current(&mut world);
+    assert_eq!(world.admin(drive_move_op(3, 4, 3)), Ok(AdminResponse::Done));
+    for n in [1, 2, 4] {
+        report(&mut world, &truth, n);
+    }
+    world.node(Op::Inventory {
+        node: NodeId(4),
+        drive: drive_of(3),
+        from: world.state.first_epoch(),
+        mounts: vec![MountId(3)],
+        part: 0,
+        parts: 1,
+        branches: inventory_of(&truth, drive_of(3)),
+    });
+    assert!(!world.state.is_frozen(branch));
+    assert_eq!(world.states(branch, 0), [InSync; 3]);
+    assert_eq!(world.config(branch, 0).members[2].location.node, NodeId(4));
 }

@@ -29,9 +29,9 @@ use access::Access;
 use budget::Budget;
 use connection::Connection;
 use nbd::{Query, RefusalKind, Refused, RequestId};
-use node::ExportError;
+use node::{ExportError, ExportInfo};
 use proto::control::MetaResponse;
-use proto::{Generation, Map, Span, Time, VolumeId};
+use proto::{Generation, Map, Span, Time};
 use replies::Replies;
 use std::collections::VecDeque;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -616,9 +616,9 @@ impl Nbd {
 }
 
 impl FrontEnd for Nbd {
-    fn permit(&mut self, cx: &mut Context, client: u64, volume: VolumeId) -> bool {
+    fn permit(&mut self, cx: &mut Context, client: u64, info: &ExportInfo) -> bool {
         // The name may denote another volume by now than it did when the grants were sent.
-        let checked = self.select_grant(cx, ConnId(client), volume);
+        let checked = self.select_grant(cx, ConnId(client), info.volume);
         checked.map_err(|refused| self.reply_export(ConnId(client), Err(refused))).is_ok()
     }
 

@@ -10,7 +10,7 @@
 //!
 //! - The requests to a volume leave in the order of their arrival, whichever client sent them. A write on a connection
 //!   that is dead, but not known to be, therefore cannot overtake the writes of the client's next connection.
-//! - The volume and its snapshots take turns, so that a backup with a deep queue cannot starve the guest.
+//! - The volume and its snapshots take turns, so that a reader with a deep queue cannot starve the guest.
 //! - Every request that is held leaves exactly once.
 //! - A bucket belongs to the volume, so reconnecting does not refill it.
 

@@ -7,8 +7,10 @@ use crate::export::requester::{Protocol, Requester};
 use crate::ring::Fd;
 use crate::ring::tag::Tag;
 use crate::virtio::{Fault, Inflight, Layout, Memory, Next, Queue};
-use proto::{ExportId, Span, Time};
+use node::{ExportInfo, ResumePoint};
+use proto::{BranchId, ExportId, Generation, Span, Time, VolumeId};
 use rustix::net::SendFlags;
+use serde::{Deserialize, Serialize};
 use std::fs::File;
 use std::io::Write;
 use std::net::Shutdown;
@@ -34,8 +36,18 @@ pub enum State {
     Connected,
     /// The volume has changed behind the guest, and all requests fail.
     Fenced,
-    /// The guest has violated the format of a queue, which stays stopped until the guest resets the device.
+    /// The guest has violated the format of a queue, or its memory has failed.
     Failed(Fault),
+}
+
+/// The object that a socket serves, regardless of its name.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Target {
+    /// A volume. It keeps its ID when it is rolled back.
+    Volume(VolumeId),
+    /// The snapshot that has sealed this generation of a branch.
+    Snapshot(BranchId, Generation),
 }
 
 /// The device's hold on its volume.
@@ -74,8 +86,9 @@ impl Slot {
     }
 
     fn interrupt(&self) {
-        if let Some(mut call) = self.call.as_ref() {
-            // The write fails only if the counter overflows, and then an interrupt is already pending.
+        // A write to a full counter would block the shard, unless the hypervisor has made the eventfd non-blocking. An
+        // interrupt is already pending then.
+        if let Some(mut call) = self.call.as_ref().filter(|call| crate::sys::is_writable(call)) {
             let _ = call.write(&1_u64.to_ne_bytes());
         }
     }
@@ -86,6 +99,7 @@ pub(super) struct Device {
     /// The connection of the hypervisor, which another thread serves.
     socket: UnixStream,
     key: Key,
+    target: Option<Target>,
     volume: Volume,
     /// Set while the hypervisor's handshake waits for the volume.
     opened: Option<oneshot::Sender<Result<(), Refusal>>>,
@@ -116,6 +130,7 @@ impl Device {
         id: u64,
         socket: UnixStream,
         key: Key,
+        target: Option<Target>,
         disk: crate::virtio::Disk,
         opened: oneshot::Sender<Result<(), Refusal>>,
     ) -> Device {
@@ -123,6 +138,7 @@ impl Device {
             id,
             socket,
             key,
+            target,
             volume: Volume::Closed { retry_at: Time::ZERO },
             opened: Some(opened),
             disk,
@@ -155,6 +171,25 @@ impl Device {
                 Err(refusal) => self.opened(cx, Err(refusal)),
             }
         }
+    }
+
+    /// Refuses a new guest if the socket's name has passed to another volume or snapshot. A running guest resumes by
+    /// the IDs in its record instead of the name.
+    pub fn permit(&mut self, cx: &Context, info: &ExportInfo) -> bool {
+        let found = match info.point {
+            ResumePoint::Snapshot { branch, generation, .. } => Target::Snapshot(branch, generation),
+            ResumePoint::Volume { .. } | ResumePoint::Fenced => Target::Volume(info.volume),
+        };
+        if self.opened.is_none() || self.target.is_none_or(|target| target == found) {
+            return true;
+        }
+        let name = &self.key.volume;
+        let message = format!(
+            "the socket belongs to an earlier volume or snapshot named {name}. To serve the current one, run \
+             `blockctl volume detach {name}` and attach it again"
+        );
+        self.opened(cx, Err(message.into()));
+        false
     }
 
     pub fn opened(&mut self, cx: &Context, result: Result<Disk, Refusal>) {
@@ -230,6 +265,7 @@ impl Device {
     pub fn state(&self) -> State {
         match (self.volume, self.slots.iter().find_map(|slot| slot.fault)) {
             _ if self.is_fenced => State::Fenced,
+            _ if self.memory.guard.has_faulted() => State::Failed(Fault::MemoryLost),
             (_, Some(fault)) => State::Failed(fault),
             (Volume::Open(_), None) => State::Connected,
             (Volume::Opening(_) | Volume::Closed { .. }, None) => State::Opening,
@@ -386,7 +422,7 @@ impl Device {
         self.slot(index).fault = Some(fault);
         // A guest could otherwise fill the log by resetting its device in a loop.
         if !std::mem::replace(&mut self.has_logged_fault, true) {
-            tracing::warn!(volume = self.key.volume, queue = index, %fault, "virtqueue stopped until the guest resets it");
+            tracing::warn!(volume = self.key.volume, queue = index, %fault, "virtqueue stopped; see blockctl volume attach --list");
         }
     }
 

@@ -13,7 +13,7 @@
 mod device;
 mod protocol;
 
-pub use device::State;
+pub use device::{State, Target};
 pub use protocol::serve;
 
 use super::hub::Refusal;
@@ -21,6 +21,7 @@ use crate::clients::{ClientId, Disk, Key};
 use crate::export::front_end::{Context, FrontEnd};
 use crate::ring::Fd;
 use device::Device;
+use node::ExportInfo;
 use proto::{Map, Time};
 use serde::{Deserialize, Serialize};
 use std::os::unix::net::UnixStream;
@@ -36,6 +37,9 @@ pub struct Options {
     pub serial: String,
     /// Whether the guest can only read.
     pub read_only: bool,
+    /// The volume or snapshot that had the name when the socket was created. Release 0.1.0 did not record it.
+    #[serde(default)]
+    pub target: Option<Target>,
 }
 
 /// All vhost-user-blk devices of a shard.
@@ -54,7 +58,7 @@ impl VhostUser {
         &mut self,
         cx: &mut Context,
         socket: UnixStream,
-        Options { volume, serial, read_only }: Options,
+        Options { volume, serial, read_only, target }: Options,
         moves: u8,
         opened: oneshot::Sender<Result<(), Refusal>>,
     ) -> Result<u64, Refusal> {
@@ -67,7 +71,7 @@ impl VhostUser {
         let id = self.next_device;
         self.next_device += 1;
         let disk = crate::virtio::Disk { serial, read_only, ..crate::virtio::Disk::default() };
-        self.devices.insert(id, Device::open(cx, id, socket, key, disk, opened));
+        self.devices.insert(id, Device::open(cx, id, socket, key, target, disk, opened));
         self.activate(id);
         Ok(id)
     }
@@ -150,6 +154,10 @@ impl VhostUser {
 }
 
 impl FrontEnd for VhostUser {
+    fn permit(&mut self, cx: &mut Context, client: u64, info: &ExportInfo) -> bool {
+        self.activate(client).is_some_and(|device| device.permit(cx, info))
+    }
+
     fn opened(&mut self, cx: &mut Context, client: u64, result: Result<Disk, Refusal>) {
         if let Some(device) = self.activate(client) {
             device.opened(cx, result);

@@ -193,6 +193,10 @@ impl Connection {
         if self.regions.len() >= REGIONS_MAX {
             return Err(Error::InvalidOperation("the guest has too many memory regions"));
         }
+        let mapped: u64 = self.regions.values().map(|shared| shared.len).sum();
+        if mapped.saturating_add(len) > crate::shared_memory::BYTES_MAX {
+            return Err(Error::InvalidOperation("the guest has more than 16 TiB of memory"));
+        }
         let region = Region::map(file, mmap_offset, len, guest_phys_addr).map_err(Error::ReqHandlerError)?;
         self.regions.insert(guest_phys_addr, SharedRegion { region, hypervisor_address: user_addr, len });
         Ok(())

@@ -1,4 +1,4 @@
-//! The expiry of the certificates of daemons and users, and of API tokens.
+//! The expiry of the certificates of daemons and users, and of API tokens. Also the export of the metadata key.
 
 use super::nodes::show_log;
 use crate::doctor::evidence::Evidence;
@@ -16,6 +16,7 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
     check_daemons(evidence, report, daemons.iter().copied().max().unwrap_or(0));
     check_users(evidence, report);
     check_tokens(evidence, report);
+    check_metadata_key(evidence, report);
 
     let users = evidence.users.iter().map(|user| user.expires_ms);
     let tokens = evidence.tokens.iter().filter_map(|token| token.expires_ms);
@@ -131,5 +132,20 @@ fn check_tokens(evidence: &Evidence, report: &mut Report) {
                     .next(format!("blockctl token create {name} --role {} --ttl {ttl} --replace", token.role))
             },
         ));
+    }
+}
+
+fn check_metadata_key(evidence: &Evidence, report: &mut Report) {
+    let listed = &evidence.repositories;
+    if listed.metadata_key_exported == Some(false) && !listed.repositories.is_empty() {
+        let summary = "The key of the backups of the metadata has not been exported";
+        let finding =
+            Finding::new(Area::Certificates, health_codes::METADATA_KEY_NOT_EXPORTED, summary.into())
+                .cause(
+                    "only the metads have it, so these backups cannot be restored once the metads are lost",
+                )
+                .remedy("export it, and keep the file outside the cluster")
+                .next("blockctl repository export-metadata-key metadata.key");
+        report.findings.push(finding);
     }
 }

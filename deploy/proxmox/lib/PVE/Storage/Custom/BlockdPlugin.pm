@@ -131,6 +131,8 @@ my sub size_option($bytes) {
 my sub property_options($scfg) {
     my @properties = split(' ', $scfg->{'blockd-properties'} // '');
     push @properties, 'encryption=on' if $scfg->{'blockd-encrypt'};
+    # The disk of a stopped guest must not expire because of its class or project.
+    push @properties, 'expires_after=none' if !grep { /^expires[-_]after=/ } @properties;
     return map { "--set=$_" } @properties;
 }
 
@@ -192,6 +194,14 @@ sub properties(@) {
             type => 'boolean',
             default => 0,
         },
+        'blockd-migrate-tpm' => {
+            title => 'Migrate TPM State',
+            description => 'Allow the live migration of VMs whose TPM state is on this storage. If'
+                . ' one fails in its last step, the TPM cannot save its state until the VM is'
+                . ' shut down and started.',
+            type => 'boolean',
+            default => 0,
+        },
         'blockd-prefix' => {
             title => 'Volume Prefix',
             description => 'Name the volumes PREFIX.vm-ID-disk-N in blockd, so that several'
@@ -220,7 +230,7 @@ sub properties(@) {
 
 sub options(@) {
     my @optional = qw(nodes disable shared content bwlimit);
-    push @optional, map { "blockd-$_" } qw(class copies encrypt kernel properties);
+    push @optional, map { "blockd-$_" } qw(class copies encrypt kernel migrate-tpm properties);
     return {
         (map { $_ => { optional => 1 } } @optional),
         (map { $_ => { optional => 1, fixed => 1 } } qw(blockd-prefix blockd-project)),
@@ -445,8 +455,10 @@ sub qemu_blockdev_options($class, $scfg, $storeid, $volname, $ = undef, $options
 
 sub activate_volume($class, $storeid, $scfg, $volname, $snapname = undef, @) {
     my $export = export_name($scfg, $volname, $snapname);
+    my $may_migrate_tpm = $scfg->{'blockd-migrate-tpm'};
     # Any node may read a snapshot.
-    PVE::Storage::Custom::Blockd::Access::acquire("$storeid:$volname", $export) if $export !~ /\@/;
+    PVE::Storage::Custom::Blockd::Access::acquire("$storeid:$volname", $export, $may_migrate_tpm)
+        if $export !~ /\@/;
     PVE::Storage::Custom::Blockd::Device::create($export) if uses_device($scfg, $volname);
     return 1;
 }

@@ -60,10 +60,7 @@ impl MetaState {
                 Err(self.job_in_progress(*job))
             };
         }
-        if let Some(s) = row.guest() {
-            let (node_name, epoch) = (self.node_name(s.node), row.epoch);
-            return Err(AdminRefusal::InUse { name, node: s.node, node_name, epoch });
-        }
+        self.check_replaceable(branch)?;
         if let Some(link) = row.parent_link() {
             let parent = self.point_name(link.branch, link.generation);
             return Err(AdminRefusal::ShrinkClone { name, parent });

@@ -39,7 +39,7 @@ my sub incoming_vm($volid) {
 
 # After a restart of blockd, its old sessions are listed for a while, in the state "unknown".
 my sub is_served($session) {
-    return $session->{node_up} && $session->{state} eq 'serving';
+    return $session->{node_up} && ($session->{state} // '') eq 'serving';
 }
 
 my sub permit_migration($volume, $holder, $vm) {
@@ -57,6 +57,17 @@ my sub permit_migration($volume, $holder, $vm) {
     }
     blockctl("migrate volume $volume", [qw(volume migrate), $volume, "--to=$here"]);
     return;
+}
+
+# The target stores the TPM state before the migration is certain to succeed. If it then fails, the
+# VM continues on the source with a volume that another node has changed, and that is thus fenced.
+my sub refuse_tpm_state($volid, $vm) {
+    my $tpm = { config => { tpmstate0 => $vm->{config}->{tpmstate0} // '' } };
+    return if !PVE::Storage::Custom::Blockd::Guests::uses($tpm, $volid);
+    my ($storeid) = split(/:/, $volid);
+    die "blockd: cannot migrate VM $vm->{id} while it runs: a failure in the last step would fence"
+        . " its TPM state $volid; fix: shut it down first, or accept that risk with"
+        . " 'pvesm set $storeid --blockd-migrate-tpm 1'\n";
 }
 
 my sub take_over($volid, $volume, $holder, $permit, $node) {
@@ -99,9 +110,10 @@ my sub check_single_user($volid, $volume) {
 
 # Prepares for a client on this node to open the volume, or dies if none may. $volid is the name by
 # which guest configurations refer to the volume.
-sub acquire($volid, $volume) {
+sub acquire($volid, $volume, $may_migrate_tpm) {
     my ($shown, $holder) = inspect($volume);
     my $incoming = incoming_vm($volid);
+    refuse_tpm_state($volid, $incoming) if $incoming && !$may_migrate_tpm;
     my $node = $holder && !$incoming ? local_node() : undef;
     return check_single_user($volid, $volume) if $node && $holder->{node} eq $node->{name};
 

@@ -1,0 +1,169 @@
+//! Reserves the space that writing a backup to a volume takes, and keeps the data thin.
+
+use crate::connection::Connection;
+use crate::{Daemon, Error, Result};
+use backup::tiers::Start;
+use bytes::Bytes;
+use client::space;
+use futures_util::future::try_join_all;
+use nbd::wire::allocation;
+use proto::ErrorCode;
+use proto::limits::EXTENT;
+use repository::Manifest;
+use std::io;
+use std::ops::Range;
+use tokio::sync::Mutex;
+
+/// The key in [`Manifest::properties`] of the bytes that one copy of the snapshot occupied.
+pub const ALLOCATED: &str = "allocated_bytes";
+/// The bytes whose block status is requested at once.
+const WINDOW: u64 = 1 << 30;
+/// The extents in a repository's chunk of the default size.
+const EXTENTS_PER_CHUNK: u64 = 16;
+
+/// Returns the bytes in those extents of an export of `volume` that hold data.
+pub async fn allocated(connection: &Connection, volume: &str) -> Result<u64> {
+    let extent = EXTENT as u64;
+    let mut bytes = 0;
+    for index in 0..connection.size.div_ceil(WINDOW) {
+        let window = index * WINDOW..connection.size.min((index + 1) * WINDOW);
+        let ranges = connection.ranges(window, |flags| flags & u64::from(allocation::ZERO) == 0).await;
+        let ranges = ranges.map_err(|error| {
+            Error::new(ErrorCode::TRANSFER_FAILED, format!("cannot read the block status of volume {volume}"))
+                .cause(error.to_string())
+                .fix("blockctl cluster status")
+                .temporary()
+        })?;
+        let mut counted_to = 0;
+        for range in ranges {
+            let end = range.end.next_multiple_of(extent);
+            bytes += end - (range.start / extent * extent).max(counted_to);
+            counted_to = end;
+        }
+    }
+    Ok(bytes)
+}
+
+/// Estimates the space that a backup adds to a volume which has `present` bytes allocated, and which equals the backup
+/// `base` if that is given. In doubt the estimate is low, so that a backup that fits is not refused. The renewals
+/// then stop a job that does not fit.
+fn estimate(manifest: &Manifest, present: u64, base: Option<&str>) -> u64 {
+    let recorded = manifest.properties.get(ALLOCATED).and_then(|bytes| bytes.parse::<u64>().ok());
+    // A backup of release 0.1.0 shows only that each of its chunks has at least one extent.
+    let whole = recorded.unwrap_or(manifest.data_bytes / EXTENTS_PER_CHUNK).min(manifest.data_bytes);
+    // The volume keeps a snapshot of the base, so changed data takes new space too.
+    let is_next = base.is_some() && base == manifest.base.as_deref();
+    let sparseness = manifest.data_bytes.div_ceil(whole.max(1)).max(1);
+    let changed = if is_next { (manifest.bytes_read / sparseness).min(whole) } else { 0 };
+    whole.saturating_sub(present).max(changed)
+}
+
+/// Divides `data` into runs of whole extents, and tells for each run whether it is all zeroes.
+fn runs(data: &[u8]) -> Vec<(Range<usize>, bool)> {
+    static ZEROES: [u8; EXTENT] = [0; EXTENT];
+    let mut runs: Vec<(Range<usize>, bool)> = Vec::new();
+    for (index, extent) in data.chunks(EXTENT).enumerate() {
+        let is_zero = extent == &ZEROES[..extent.len()];
+        let range = index * EXTENT..index * EXTENT + extent.len();
+        match runs.last_mut() {
+            Some((last, was_zero)) if *was_zero == is_zero => last.end = range.end,
+            _ => runs.push((range, is_zero)),
+        }
+    }
+    runs
+}
+
+/// The space for writing one backup to one volume.
+pub struct Reservation {
+    volume: String,
+    /// Whether the volume reads as zeroes wherever the backup does.
+    is_blank: bool,
+    /// The bytes that are still expected. A renewal holds the lock, so that no write starts while it is being refused.
+    remaining: Mutex<u64>,
+}
+
+impl Reservation {
+    /// Reserves the space for making a volume with these `contents` equal to the backup, from the offset `start` on.
+    pub async fn new(
+        daemon: &Daemon,
+        volume: &str,
+        connection: &Connection,
+        manifest: &Manifest,
+        contents: &Start,
+        start: u64,
+    ) -> Result<Reservation> {
+        let base = match contents {
+            Start::Backup(id) if start == 0 => Some(id.as_str()),
+            _ => None,
+        };
+        let is_blank = *contents == Start::Zeroes;
+        let present = if is_blank && start == 0 { 0 } else { allocated(connection, volume).await? };
+        let bytes = estimate(manifest, present, base);
+        space::reserve(&daemon.control, volume, bytes).await?;
+        Ok(Reservation { volume: volume.into(), is_blank, remaining: Mutex::new(bytes) })
+    }
+
+    /// Renews the reservation until that fails, because guests have taken the space or metad is unreachable.
+    pub async fn lost(&self, daemon: &Daemon) -> Error {
+        loop {
+            tokio::time::sleep(space::RENEWAL_INTERVAL).await;
+            let remaining = self.remaining.lock().await;
+            if let Err(error) = space::reserve(&daemon.control, &self.volume, *remaining).await {
+                return error.into();
+            }
+        }
+    }
+
+    /// Writes a chunk without allocating the extents that hold only zeroes.
+    pub async fn write(&self, connection: &Connection, offset: u64, data: Bytes) -> io::Result<()> {
+        let mut requests = Vec::new();
+        let mut bytes = 0;
+        for (range, is_zero) in runs(&data) {
+            let at = offset + range.start as u64;
+            let part = data.slice(range);
+            let length = part.len() as u64;
+            bytes += if is_zero { 0 } else { length };
+            if !(is_zero && self.is_blank) {
+                requests.push(async move {
+                    if is_zero { connection.zero(at, length).await } else { connection.write(at, part).await }
+                });
+            }
+        }
+        let mut remaining = self.remaining.lock().await;
+        *remaining = remaining.saturating_sub(bytes);
+        drop(remaining);
+        try_join_all(requests).await.map(drop)
+    }
+
+    /// Ends the reservation after a success. After a failure, it ends with the volume or expires.
+    pub async fn release(&self, daemon: &Daemon) {
+        space::release(&daemon.control, &self.volume).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_extents_without_any_data_are_left_out() {
+        let mut data = vec![0; 4 * EXTENT + 512];
+        data[3 * EXTENT - 1] = 1;
+        data[3 * EXTENT] = 1;
+        assert_eq!(
+            runs(&data),
+            [(0..2 * EXTENT, true), (2 * EXTENT..4 * EXTENT, false), (4 * EXTENT..data.len(), true)]
+        );
+    }
+
+    #[test]
+    fn the_estimate_counts_only_the_data_that_is_missing() {
+        let mut manifest =
+            Manifest { data_bytes: 1600, bytes_read: 80, base: Some("a".into()), ..Manifest::default() };
+        assert_eq!(estimate(&manifest, 0, None), 100);
+        manifest.properties.insert(ALLOCATED.into(), "400".into());
+        assert_eq!(estimate(&manifest, 0, None), 400);
+        assert_eq!(estimate(&manifest, 300, None), 100);
+        assert_eq!(estimate(&manifest, 400, Some("a")), 20);
+    }
+}

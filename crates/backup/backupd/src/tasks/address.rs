@@ -1,0 +1,80 @@
+//! Binds a repository's name to its ID, and changes the address at which the cluster finds it.
+//!
+//! The leader refuses other changes of the repository meanwhile, and its other tasks do not run.
+
+use crate::repositories::{self, Repo};
+use crate::transfer::with_progress;
+use crate::{Error, Job, Outcome, Result};
+use api::v1::EventKind;
+use backup::{Catalog, ProposedAccess, RepositoryConfig, RepositorySecret, RepositoryStatus};
+use client::records::{self, Commit};
+use proto::ErrorCode;
+use proto::text::{abbreviate, count};
+use repository::{Control, Repository};
+use serde_json::json;
+use std::collections::BTreeSet;
+
+/// Records the ID of a repository that is being added, which makes all nodes check it. Returns the new settings.
+pub async fn register(job: &Job, repo: &Repo) -> Result<RepositoryConfig> {
+    repo.check_lock().await?;
+    let mut known = records::list::<RepositoryConfig>(&job.daemon.control).await?;
+    // An earlier state is read-only, so it can be added beside the repository itself.
+    known.retain(|other| other.value.as_of_ms == repo.config.as_of_ms);
+    if let Some(twin) = known.iter().find(|other| other.name != repo.name && other.value.id == repo.id()) {
+        let message = format!("the cluster already knows the repository at {} as {}", repo.url(), twin.name);
+        let fix = format!("if it has moved, run: blockctl repository set {} --url {}", twin.name, repo.url());
+        return Err(Error::new(ErrorCode::REPOSITORY_IN_USE, message).fix(fix));
+    }
+    repositories::metadata_key(&job.daemon).await?;
+    let witness = repo.advance_witness(&repo.cluster, 0).await.unwrap_or(0);
+    let config = RepositoryConfig { id: repo.id().into(), witness, ..repo.config.clone() };
+    job.commit(Commit::new().put(&repo.name, &config)).await?;
+    Ok(config)
+}
+
+/// Checks the proposed address and credentials, and puts them into force with the end of the task.
+pub async fn change(job: &Job, name: &str, old: RepositoryConfig) -> Result<Outcome> {
+    let daemon = &*job.daemon;
+    let stored = records::get::<RepositorySecret>(&daemon.control, name).await?;
+    let Some(proposed) = stored.and_then(|stored| stored.value.proposed) else {
+        let message = format!("the new settings of repository {name} were lost");
+        return Err(Error::new(ErrorCode::TASK_INTERRUPTED, message).fix("run the command again"));
+    };
+    let ProposedAccess { mut config, secret, force } = *proposed;
+    let (location, key) = repository::cluster::access(&config, &secret)?;
+    let found = repositories::reach(daemon, location, key).await.map_err(|error| {
+        error.cause(format!("node {} has tried the new settings, and the old ones remain", daemon.node))
+    })?;
+    repositories::check_identity(name, &config, &found)?;
+    found.check_lock().await?;
+    if !force && (config.url != old.url || config.endpoint != old.endpoint) {
+        check_complete(job, name, &found).await?;
+    }
+    let (cluster, _) = repositories::identify_cluster(daemon).await?;
+    config.id = found.id().into();
+    config.witness = found.advance_witness(&cluster, old.witness).await.unwrap_or(0);
+    let message = format!("Changed repository {name}, which is at {}", config.url);
+    let commit = Commit::new().put(name, &config).put(name, &secret);
+    Ok(Outcome::new(message, json!({"url": config.url})).with(commit).logged(EventKind::RepositoryChanged))
+}
+
+/// Fails unless `found` has every intact backup that the cluster knows. An old or unfinished copy has the right ID too.
+async fn check_complete(job: &Job, name: &str, found: &Repository) -> Result<()> {
+    job.step("looking for the backups at the new address");
+    let control = Control::default();
+    let (_, intact) =
+        with_progress(job, &control, repository::cluster::verify(found, None, true, &control)).await?;
+    let status: RepositoryStatus = job.daemon.records().value(name).unwrap_or_default();
+    let accounted: BTreeSet<String> = intact.into_iter().chain(status.damaged).collect();
+    let mut catalogs = records::list::<Catalog>(&job.daemon.control).await?;
+    catalogs.retain(|catalog| catalog.value.repository == name);
+    let known = catalogs.into_iter().flat_map(|catalog| catalog.value.backups).map(|backup| backup.id);
+    let missing = Vec::from_iter(known.filter(|id| !accounted.contains(id)));
+    if missing.is_empty() {
+        return Ok(());
+    }
+    let message = format!("the copy of repository {name} at {} is incomplete", found.url());
+    Err(Error::new(ErrorCode::WRONG_REPOSITORY, message)
+        .cause(format!("it lacks data of {}: {}", count(missing.len(), "backup"), abbreviate(&missing)))
+        .fix("copy the repository again, or add --force to do without these backups"))
+}

@@ -1,0 +1,269 @@
+//! Packs, which hold many chunks in one object, and the map from a chunk to its copies.
+//!
+//! A pack never changes, and its name is never used again. Its table may therefore be cached anywhere and for any
+//! time. Only a listing or a read shows that the pack still exists.
+
+use std::collections::HashMap;
+use std::ops::Range;
+use std::sync::{Arc, Mutex};
+
+use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt, stream};
+
+use super::index::Ref;
+use super::seal::random;
+use super::{PACKS, TABLES};
+use crate::error::split_damage;
+use crate::storage::Entry;
+use crate::{CONCURRENCY, Repository, Result, blocking, lock, to_usize};
+
+/// A row of a table: the ID of a chunk, and the offset at which the chunk ends.
+const ROW_SIZE: usize = 36;
+/// The number of objects in `tables/`, among which the copies of the tables are divided.
+const SHARDS: usize = 16;
+/// Fewer tables than this are not worth reading or writing a shard.
+const SHARD_MIN: usize = 4;
+
+fn to_u32(value: usize) -> u32 {
+    u32::try_from(value).expect("the geometry bounds a pack")
+}
+
+/// The last four bytes of a row or of an ID, as a number.
+fn last_word(bytes: &[u8]) -> u32 {
+    u32::from_le_bytes(*bytes.last_chunk().expect("rows and IDs are longer"))
+}
+
+/// A pack that is being filled.
+#[derive(Default)]
+pub struct NewPack {
+    chunks: Vec<u8>,
+    table: Vec<u8>,
+}
+
+impl NewPack {
+    /// The size of its sealed chunks in bytes.
+    pub fn size(&self) -> u64 {
+        self.chunks.len() as u64
+    }
+
+    pub fn push(&mut self, chunk: Ref, sealed: &[u8]) {
+        self.chunks.extend_from_slice(sealed);
+        self.table.extend_from_slice(&chunk.id);
+        self.table.extend_from_slice(&to_u32(self.chunks.len()).to_le_bytes());
+    }
+
+    /// Allocates at once, because growing by doubling would take twice the memory.
+    pub fn reserve(&mut self, total: u64) {
+        self.chunks.reserve_exact(to_usize(total.saturating_sub(self.size())));
+    }
+}
+
+/// Where one copy of a chunk is.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Place {
+    pub pack: Ref,
+    pub range: Range<u64>,
+}
+
+/// A pack whose table is known.
+pub struct Pack {
+    pub object: Ref,
+    pub size: u64,
+    pub modified_ms: i64,
+    table: Bytes,
+}
+
+impl Pack {
+    fn row(&self, row: usize) -> (Ref, Place) {
+        let bytes = &self.table[row * ROW_SIZE..][..ROW_SIZE];
+        let start = if row == 0 { 0 } else { last_word(&self.table[..row * ROW_SIZE]) };
+        let chunk = Ref::packed(*bytes.first_chunk().expect("a row begins with an ID"));
+        (chunk, Place { pack: self.object, range: start.into()..last_word(bytes).into() })
+    }
+
+    pub fn chunks(&self) -> impl Iterator<Item = (Ref, Place)> {
+        (0..self.table.len() / ROW_SIZE).map(|row| self.row(row))
+    }
+
+    /// The size of all its chunks in bytes.
+    pub fn payload(&self) -> u64 {
+        last_word(&self.object.id).into()
+    }
+}
+
+/// The packs that one listing has found. It takes 48 bytes of memory for each chunk.
+#[derive(Default)]
+pub struct Packs {
+    /// The newest comes first, because a second copy of a chunk is written to replace the first.
+    pub all: Vec<Pack>,
+    /// For each copy of a chunk: a part of its ID, its pack and its row. Sorted.
+    rows: Vec<[u32; 3]>,
+    /// For each shard, the number of tables by which it is known to be out of date.
+    unsaved: [usize; SHARDS],
+}
+
+impl Packs {
+    fn new(mut all: Vec<Pack>, unsaved: [usize; SHARDS]) -> Self {
+        all.sort_by_key(|pack| (std::cmp::Reverse(pack.modified_ms), pack.object));
+        let mut rows = Vec::with_capacity(all.iter().map(|pack| pack.table.len() / ROW_SIZE).sum());
+        for (index, pack) in all.iter().enumerate() {
+            for (row, (chunk, place)) in pack.chunks().enumerate() {
+                // A truncated pack has lost its last chunks.
+                if place.range.end <= pack.size {
+                    rows.push([last_word(&chunk.id), to_u32(index), to_u32(row)]);
+                }
+            }
+        }
+        rows.sort_unstable();
+        Self { all, rows, unsaved }
+    }
+
+    /// The size of all packs in bytes.
+    pub fn size(&self) -> u64 {
+        self.all.iter().map(|pack| pack.size).sum()
+    }
+
+    /// The copies of a packed chunk, newest first.
+    pub fn places(&self, chunk: Ref) -> Vec<Place> {
+        let key = last_word(&chunk.id);
+        let rows = self.rows[self.rows.partition_point(|row| row[0] < key)..].iter();
+        rows.take_while(|row| row[0] == key)
+            .map(|&[_, pack, row]| self.all[pack as usize].row(row as usize))
+            .filter_map(|(found, place)| (found == chunk).then_some(place))
+            .collect()
+    }
+}
+
+/// Remembers which chunks the packs of one repository hold. Clones share their memory.
+#[derive(Clone, Default)]
+pub struct TableCache {
+    packs: Arc<Mutex<Arc<Packs>>>,
+    listing: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl TableCache {
+    /// The result of the latest listing, which may be out of date.
+    pub(crate) fn latest(&self) -> Arc<Packs> {
+        lock(&self.packs).clone()
+    }
+}
+
+fn is_table(table: &[u8]) -> bool {
+    table.len().is_multiple_of(ROW_SIZE) && table.chunks(ROW_SIZE).map(last_word).is_sorted_by(|a, b| a < b)
+}
+
+fn decode_shard(mut bytes: &[u8]) -> Option<HashMap<Ref, Bytes>> {
+    let mut tables = HashMap::new();
+    while !bytes.is_empty() {
+        let (head, rest) = bytes.split_at_checked(ROW_SIZE)?;
+        let (table, rest) = rest.split_at_checked(last_word(head) as usize)?;
+        tables
+            .insert(Ref::pack(*head.first_chunk()?), is_table(table).then(|| Bytes::copy_from_slice(table))?);
+        bytes = rest;
+    }
+    Some(tables)
+}
+
+fn encode_shard(packs: &[Pack]) -> Bytes {
+    let mut out = Vec::new();
+    for pack in packs {
+        out.extend_from_slice(&pack.object.id);
+        out.extend_from_slice(&to_u32(pack.table.len()).to_le_bytes());
+        out.extend_from_slice(&pack.table);
+    }
+    out.into()
+}
+
+impl Repository {
+    /// Returns the name and the bytes of a finished pack.
+    pub(crate) async fn seal_pack(&self, pack: NewPack) -> Result<(Ref, Bytes)> {
+        let NewPack { mut chunks, table } = pack;
+        let mut id = random::<32>();
+        id[28..].copy_from_slice(&to_u32(chunks.len()).to_le_bytes());
+        let object = Ref::pack(id);
+        chunks.extend_from_slice(&self.seal(&object.name(), table.into()).await?);
+        Ok((object, chunks.into()))
+    }
+
+    /// A handle that knows no tables, so that it finds only what a restore on a new host would find.
+    pub(crate) fn without_cached_tables(&self) -> Self {
+        Self { tables: TableCache::default(), ..self.clone() }
+    }
+
+    /// Lists the packs now, and updates the shards that are far out of date.
+    pub(crate) async fn list_packs(&self) -> Result<Arc<Packs>> {
+        let _listing = self.tables.listing.lock().await;
+        self.load_packs(true).await
+    }
+
+    /// Returns a later listing than `seen`. It writes nothing, and concurrent readers share one listing.
+    pub(crate) async fn packs_after(&self, seen: &Arc<Packs>) -> Result<Arc<Packs>> {
+        let _listing = self.tables.listing.lock().await;
+        let latest = self.tables.latest();
+        if Arc::ptr_eq(&latest, seen) { self.load_packs(false).await } else { Ok(latest) }
+    }
+
+    async fn load_packs(&self, may_write: bool) -> Result<Arc<Packs>> {
+        let mut shards = vec![Vec::new(); SHARDS];
+        let visit = |entry: Entry| {
+            if let Some(object) = Ref::parse(&entry.name).filter(|object| object.is_pack()) {
+                shards[usize::from(object.id[0] >> 4)].push((object, entry));
+            }
+        };
+        self.storage.scan(PACKS, visit).await?;
+        let old = self.tables.latest();
+        let mut known: HashMap<_, _> = old.all.iter().map(|pack| (pack.object, pack.table.clone())).collect();
+        let mut unsaved = old.unsaved;
+        let mut all = Vec::new();
+        for (shard, listed) in shards.into_iter().enumerate() {
+            let name = format!("{TABLES}/{shard:x}");
+            let unknown = listed.iter().filter(|(object, _)| !known.contains_key(object)).count();
+            unsaved[shard] += unknown;
+            if unknown >= SHARD_MIN {
+                let bytes = split_damage(self.get_sealed(&name).await)?.ok().flatten();
+                let saved = bytes.and_then(|bytes| decode_shard(&bytes)).unwrap_or_default();
+                let common = listed.iter().filter(|(object, _)| saved.contains_key(object)).count();
+                unsaved[shard] = listed.len() - common + saved.len().saturating_sub(common);
+                known.extend(saved);
+            }
+            let load = |(object, entry): (Ref, Entry)| self.load_pack(object, entry, known.remove(&object));
+            let packs: Vec<_> = stream::iter(listed).map(load).buffered(CONCURRENCY).try_collect().await?;
+            let packs: Vec<Pack> = packs.into_iter().flatten().collect();
+            if may_write && unsaved[shard] >= SHARD_MIN.max(packs.len() / 64) {
+                match self.put_sealed(&name, encode_shard(&packs)).await {
+                    Ok(()) => unsaved[shard] = 0,
+                    Err(error) => tracing::warn!(%error, "cannot save the tables of the packs"),
+                }
+            }
+            all.extend(packs);
+        }
+        let packs = Arc::new(blocking(move || Ok(Packs::new(all, unsaved))).await?);
+        *lock(&self.tables.packs) = packs.clone();
+        Ok(packs)
+    }
+
+    /// Returns nothing if the table is unreadable. No backup then relies on the pack, and no prune deletes it.
+    ///
+    /// Each version with a readable table counts as a pack, because only reading the chunks shows which is genuine.
+    async fn load_pack(&self, object: Ref, entry: Entry, table: Option<Bytes>) -> Result<Vec<Pack>> {
+        let name = object.name();
+        let versions = self.storage.versions(&name);
+        let modified_ms = entry.modified_ms;
+        if let Some(table) = table
+            && versions.len() == 1
+        {
+            return Ok(vec![Pack { object, size: entry.size, modified_ms, table }]);
+        }
+        let mut packs = Vec::new();
+        for version in versions {
+            let size = self.storage.past_version(&name, version).map_or(entry.size, |found| found.size);
+            let range = last_word(&object.id).into()..size;
+            let Some(sealed) = self.storage.get_range(&name, version, range).await? else { continue };
+            match split_damage(self.unseal(&name, sealed).await)? {
+                Ok(table) if is_table(&table) => packs.push(Pack { object, size, modified_ms, table }),
+                _ => tracing::warn!(pack = %name, "the table of a pack is corrupt"),
+            }
+        }
+        Ok(packs)
+    }
+}

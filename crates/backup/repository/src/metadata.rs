@@ -1,0 +1,52 @@
+//! The second encryption of a backup of a cluster's metadata.
+//!
+//! The metadata holds the key of the certificate authority and the keys of all repositories. The readers of one
+//! repository, such as a standby site, must not get these.
+
+use bytes::Bytes;
+use proto::error::{ErrorCode, Failure};
+
+use crate::Key;
+use crate::format::seal::Keys;
+
+const HEADER: &str = "blockd sealed metadata 1\n";
+
+/// Encrypts a file of `cluster backup`. The key must come from [`Key::generate`], because it is not stretched.
+pub fn seal(key: &Key, file: &[u8]) -> Vec<u8> {
+    let sealed = Keys::derive(key.expose().as_bytes()).seal("metadata", file);
+    [HEADER.as_bytes(), &sealed[..]].concat()
+}
+
+/// Whether a backup needs the metadata key. Those from below feature level 4 do not.
+pub fn is_sealed(blob: &[u8]) -> bool {
+    blob.starts_with(HEADER.as_bytes())
+}
+
+/// Reverses [`seal`].
+///
+/// # Errors
+///
+/// Fails unless `blob` was sealed with this key.
+pub fn unseal(key: &Key, blob: &[u8]) -> Result<Bytes, Failure> {
+    let keys = Keys::derive(key.expose().as_bytes());
+    let sealed = blob.strip_prefix(HEADER.as_bytes()).map(Bytes::copy_from_slice);
+    sealed.and_then(|sealed| keys.unseal("metadata", sealed)).ok_or_else(|| {
+        Failure::new(ErrorCode::WRONG_REPOSITORY_KEY, "wrong metadata key for this backup")
+            .fix("give --metadata-key-file the file of `blockctl repository export-metadata-key`")
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_its_own_key_opens_the_metadata() {
+        let key = Key::generate();
+        let file: &[u8] = br#"{"blockd_backup":1}"#;
+        let blob = seal(&key, file);
+        assert!(is_sealed(&blob) && !is_sealed(file));
+        assert_eq!(unseal(&key, &blob).unwrap(), file);
+        assert!(unseal(&Key::generate(), &blob).is_err());
+    }
+}

@@ -1,0 +1,113 @@
+//! Responds to the sessions whose writes wait for space, and warns of the volumes that may be erased.
+
+use crate::eviction::Shortage;
+use crate::ids::ProposalKey;
+use crate::service::Service;
+use meta::command::Op;
+use meta::{MetaState, abbreviate};
+use proto::control::{MetaRefusal, MetaResponse};
+use proto::text::count;
+use proto::{BranchId, DriveId, Epoch, LogIndex, Span, VolumeId, health_codes};
+use schema::v1::{Health, HealthCheck};
+use std::collections::BTreeSet;
+
+/// A shortage has ended if no session has asked for this long.
+const SHORTAGE_GAP: Span = Span::secs(3);
+/// How long a write must still be waiting after the drive has freed space. An earlier request may be outdated.
+const SETTLE_TIME: Span = Span::secs(1);
+/// How long a write waits for a job to stop and erase its volume, or for the drive to report that it is filling up.
+const PATIENCE: Span = Span::secs(15);
+
+/// The way in which a full drive can get space.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Relief {
+    // For several drives, the least value decides.
+    Impossible,
+    Wait,
+    Evict(LogIndex, VolumeId, DriveId),
+}
+
+impl Service {
+    /// Decides whether a write that has found `drives` full should wait, and erases a volume for it if necessary.
+    pub(crate) fn need_space(
+        &mut self,
+        state: &MetaState,
+        branch: BranchId,
+        epoch: Epoch,
+        drives: &[DriveId],
+    ) -> MetaResponse {
+        let row = state.branches().get(&branch).filter(|row| row.epoch == epoch && row.guest().is_some());
+        let is_guest = row.is_some_and(|row| !self.belongs_to_job(state, row.volume, drives));
+        let reliefs = drives.iter().filter(|_| is_guest).map(|drive| self.relief(state, *drive));
+        match reliefs.min().unwrap_or(Relief::Impossible) {
+            Relief::Impossible => return MetaResponse::Refused(MetaRefusal::NoSpace),
+            Relief::Wait => {}
+            Relief::Evict(trashed, volume, drive) => {
+                self.propose_internal(ProposalKey::Evict, Op::TrashEvict { volume, trashed, drive });
+                for shortage in self.shortages.drives.values_mut() {
+                    shortage.unsettled = self.now;
+                }
+            }
+        }
+        MetaResponse::Ok
+    }
+
+    fn belongs_to_job(&self, state: &MetaState, volume: VolumeId, drives: &[DriveId]) -> bool {
+        let marks = state.catalog_entry(volume).and_then(|entry| schema::marks::decode(&entry.labels));
+        state.hold(volume).is_some()
+            || marks.is_some_and(|marks| marks.job.is_some())
+            || drives.iter().any(|drive| self.volumes_being_filled(state, *drive).contains(&volume))
+    }
+
+    fn relief(&mut self, state: &MetaState, drive: DriveId) -> Relief {
+        let Some(row) = state.drives().get(&drive).filter(|_| !state.drive_down(drive)) else {
+            return Relief::Impossible;
+        };
+        let now = self.now;
+        let is_freeing = state.garbage_count(drive) > 0 || self.is_in_flight(ProposalKey::Evict);
+        let has_job = !self.volumes_being_filled(state, drive).is_empty();
+        let candidates = state.evictable_trash(self.stamp_ms(), drive);
+        let all = &mut self.shortages.drives;
+        all.retain(|_, shortage| now.since(shortage.last_request) < SHORTAGE_GAP);
+        if !is_freeing && !has_job && candidates.is_empty() && !all.contains_key(&drive) {
+            return Relief::Impossible;
+        }
+        let shortage = all.entry(drive).or_insert(Shortage { began: now, last_request: now, unsettled: now });
+        shortage.last_request = now;
+        let is_warned = row.fill.is_some();
+        if is_freeing || ((has_job || !is_warned) && now.since(shortage.began) < PATIENCE) {
+            shortage.unsettled = now;
+        }
+        if now.since(shortage.unsettled) < SETTLE_TIME {
+            return Relief::Wait;
+        }
+        for (trashed, volume) in candidates.into_iter().filter(|_| is_warned) {
+            match self.has_data_on(state, volume, drive) {
+                Some(true) => return Relief::Evict(trashed, volume, drive),
+                Some(false) => {}
+                None => return Relief::Wait,
+            }
+        }
+        Relief::Impossible
+    }
+
+    /// Warns of the volumes in the trash that have replicas on a drive above `warn_percent`.
+    pub(crate) fn trash_check(&self, state: &MetaState) -> Option<HealthCheck> {
+        let filling = state.drives().iter().filter(|(_, row)| row.fill.is_some());
+        let volumes: BTreeSet<_> =
+            filling.flat_map(|(drive, _)| state.evictable_trash(self.stamp_ms(), *drive)).collect();
+        let names: Vec<String> =
+            volumes.iter().map(|(_, id)| state.trash()[id].volume.name.clone()).collect();
+        (!names.is_empty()).then(|| HealthCheck {
+            health: Health::Warn.into(),
+            code: health_codes::TRASH_AT_RISK.into(),
+            text: format!(
+                "{} in the trash will be erased early if guests need the space: {}",
+                count(names.len(), "volume"),
+                abbreviate(&names)
+            ),
+            since_ms: None,
+            action: "restore what you still need, and free space or add drives".into(),
+        })
+    }
+}

@@ -1,0 +1,73 @@
+//! Keeps volumes that ask for fast media off hard disks. Drives of an unknown type count as fast.
+
+use crate::state::MetaState;
+use proto::VolumeId;
+use proto::error::{ErrorCode, Failure};
+use schema::placement::Media;
+use schema::refusal::AdminRefusal;
+use std::collections::BTreeSet;
+use tenancy::catalog::Source;
+use tenancy::properties::{Property, Value};
+
+fn is_fast(media: &Value) -> bool {
+    matches!(media.name(), Some("nvme" | "ssd"))
+}
+
+impl MetaState {
+    /// Returns the pools that have a hard disk in service.
+    fn slow_pools(&self) -> BTreeSet<&str> {
+        let drives = self.drives.iter().filter(|(_, row)| self.is_in_service(row)).map(|(drive, _)| *drive);
+        drives
+            .filter(|drive| self.media_of(*drive) == Some(Media::Hdd))
+            .map(|drive| self.pool_of(drive))
+            .collect()
+    }
+
+    /// Chooses the pool for `media`. One fast type stands in for the other if the `usual` pool has hard disks.
+    pub(super) fn pool_for(&self, media: &Value, usual: &str) -> Option<String> {
+        let exact = self.pool_with_media(media.name()?.parse().ok()?);
+        if exact.is_some() || !is_fast(media) || !self.slow_pools().contains(usual) {
+            return exact;
+        }
+        [Media::Nvme, Media::Ssd].into_iter().find_map(|media| self.pool_with_media(media))
+    }
+
+    /// Refuses to create the volume `name` on hard disks if it asks for fast `media`.
+    pub(super) fn check_media(
+        &self,
+        name: &str,
+        pool: &str,
+        media: &(&Value, Source),
+    ) -> Result<(), AdminRefusal> {
+        let (media, source) = media;
+        // A client that repeats a creation must learn that the volume exists.
+        if !is_fast(media) || !self.slow_pools().contains(pool) || self.volume_named(name).is_some() {
+            return Ok(());
+        }
+        let media = Property::Media.format(media);
+        Err(Failure::new(ErrorCode::SLOW_MEDIA, format!("Volume {name} would be stored on hard disks"))
+            .cause(format!("it asks for media={media} ({source}), but pool {pool} has hard disks"))
+            .fix(
+                "give the fast drives a pool of their own, correct their type with blockctl drive media, \
+                 or accept hard disks with --set media=none",
+            )
+            .into())
+    }
+
+    /// Returns the volumes whose class or project asks for fast media, and whose pool has hard disks. Volumes that
+    /// were created with a `media` of their own are left out.
+    pub fn volumes_on_slow_media(&self) -> Vec<VolumeId> {
+        let pools = self.slow_pools();
+        if pools.is_empty() {
+            return Vec::new();
+        }
+        let is_affected = |volume: &VolumeId| {
+            let initial = self.catalog_entry(*volume).and_then(|entry| entry.initial.get(&Property::Media));
+            let layers = self.layers_of(*volume);
+            !matches!(initial, Some((_, Source::Local)))
+                && layers.get(Property::Media).is_some_and(|(media, _)| is_fast(media))
+                && pools.contains(self.placement(*volume).pool.as_str())
+        };
+        self.volumes.keys().copied().filter(is_affected).collect()
+    }
+}

@@ -1,0 +1,105 @@
+//! A backup daemon that moves no data. It asks the production code for each decision, in the same order as `backupd`.
+
+use super::cluster::Cluster;
+use super::truth::Event;
+use crate::rng::Rng;
+use backup::retention::{expired_backups, expired_snapshots};
+use backup::tiers::TierWork;
+use backup::{Policy, Task, TaskState, Work};
+use leader::AdminRequest;
+use leader::admin::SnapshotName;
+use leader::backups::Call;
+use meta::AdminResponse;
+use prost::Message;
+use proto::{BranchId, VolumeId};
+use schedule::calendar::DAY;
+use schema::v1;
+use std::collections::BTreeMap;
+
+pub const REPOSITORY: &str = "vault";
+pub const POLICY: &str = "backups";
+
+#[derive(Default)]
+pub struct Daemon {
+    /// The true position and the date of each volume's backups, oldest first.
+    repository: BTreeMap<BranchId, Vec<(u32, u64)>>,
+    /// The deletions wait for the next step, so that guests, the operator and faults can outdate them.
+    planned: Vec<v1::LifecycleStep>,
+}
+
+fn cluster_time(cluster: &Cluster) -> u64 {
+    cluster.service.cluster_time(cluster.wall_ms(cluster.leader))
+}
+
+fn plan(cluster: &mut Cluster, later_ms: u64) -> Vec<v1::LifecycleStep> {
+    let answer = cluster.call(Call::PlanLifecycle(v1::PlanLifecycleRequest { rule: None, later_ms }));
+    let Ok(AdminResponse::Encoded(bytes)) = answer else { panic!("expected a plan: {answer:?}") };
+    v1::LifecyclePlan::decode(&*bytes).expect("the answer is a plan").steps
+}
+
+impl Daemon {
+    pub fn step(&mut self, cluster: &mut Cluster, rng: &mut Rng) {
+        for v1::LifecycleStep { rule, object, .. } in std::mem::take(&mut self.planned) {
+            let request = v1::DeleteByRuleRequest { rule, object, ..Default::default() };
+            if cluster.call(Call::DeleteByRule(request)).is_err() {
+                cluster.truth.count(Event::OutdatedStepRefused);
+            }
+        }
+        // Chance rarely outdates a plan, so the daemon sometimes asks for deletions that are not due or are blocked.
+        if rng.permille(30) {
+            self.planned = plan(cluster, DAY);
+        }
+        for task in Vec::from_iter(cluster.state.backups().pending_tasks().cloned()) {
+            let is_done = match &task.work {
+                Work::Backup(_) => task.volume_ids.values().all(|id| self.back_up(cluster, VolumeId(*id))),
+                Work::Tier(TierWork::Lifecycle) => {
+                    self.planned.extend(plan(cluster, 0).into_iter().filter(|step| step.obstacle.is_none()));
+                    true
+                }
+                _ => true,
+            };
+            if is_done {
+                let task =
+                    Task { state: TaskState::Done, claims: 1, ended_ms: cluster_time(cluster), ..task };
+                cluster.put(&task.id.record_name(), &task);
+            }
+        }
+    }
+
+    /// Returns false if the backup must be tried again.
+    fn back_up(&mut self, cluster: &mut Cluster, id: VolumeId) -> bool {
+        let volume = cluster.state.volumes().get(&id).filter(|_| cluster.state.hold(id).is_none());
+        let Some(meta::Volume { name, branch, .. }) = volume.cloned() else { return true };
+        let marks = v1::Marks {
+            policy: Some(POLICY.into()),
+            repository: Some(REPOSITORY.into()),
+            ..v1::Marks::equal_to(REPOSITORY, &cluster.next_id().to_string())
+        };
+        let labels = schema::marks::encode(BTreeMap::new(), Some(&marks));
+        let Ok(AdminResponse::Snapshots(taken)) = cluster.snapshot(&name, labels) else { return false };
+        let backups = self.repository.entry(branch).or_default();
+        backups.push((cluster.truth.add_backup(branch), taken[0].created_ms));
+
+        let policy: Policy = cluster.state.backups().value(POLICY).expect("the policy is never deleted");
+        expire_snapshots(cluster, name, &policy);
+        if cluster.state.backups().may_expire(cluster_time(cluster)) {
+            let dates = Vec::from_iter(backups.iter().map(|(_, date)| *date));
+            for index in expired_backups(&dates, &policy.keep).into_iter().rev() {
+                cluster.truth.check_expired_backup(branch, backups.remove(index).0);
+            }
+        }
+        true
+    }
+}
+
+fn expire_snapshots(cluster: &mut Cluster, volume: String, policy: &Policy) {
+    let list = AdminRequest::SnapshotList { volume: Some(volume) };
+    let Ok(AdminResponse::Snapshots(snapshots)) = cluster.admin(list) else { return };
+    let keep_local = (!cluster.state.is_paused()).then_some(policy.keep_local);
+    for expired in expired_snapshots(&snapshots, REPOSITORY, |_| keep_local) {
+        let name = expired.name.clone().expect("a listed snapshot has a name");
+        let name = SnapshotName { volume: name.volume, snapshot: name.snapshot };
+        // metad must refuse this while the snapshot has a reader.
+        cluster.admin(AdminRequest::SnapshotDelete { name }).ok();
+    }
+}
