@@ -161,6 +161,14 @@ pub const SUITES: &[Suite] = &[
         work: Work::Tests(&["e2e::backups::", "repository::tests::garage::"]),
     },
     Suite {
+        name: "safety",
+        description: "Combinations of features and faults that must lose no data, and a model-based test",
+        needs_root: true,
+        needs: &[Need::Programs, Need::Tool("garage")],
+        queue: Queue::Clusters,
+        work: Work::Tests(&["e2e::safety::"]),
+    },
+    Suite {
         name: "vault",
         description: "Encrypted volumes with a real Vault server",
         needs_root: false,

@@ -21,6 +21,7 @@ mod faults;
 mod monitoring;
 mod operations;
 mod proxmox;
+mod safety;
 mod upgrade;
 mod volumes;
 

@@ -1,0 +1,174 @@
+//! Backups, recalls and standbys under wrong clocks, reused names, missing objects and restored metadata.
+
+use super::site::{self, check, ended, fill, submit};
+use crate::faults::metadata_loss::replace_all_metads;
+use crate::random_bytes;
+use anyhow::{Result, ensure};
+use e2e::{Cluster, Json, wait_until};
+
+const SIZE: usize = 1 << 20;
+
+fn backup_ids(cluster: &Cluster, volume: &str) -> Result<Vec<String>> {
+    cluster.json(&format!("backup list {volume}"))?.strings("backups", "id")
+}
+
+fn wait_for_transfer(cluster: &Cluster, job: &str) -> Result<()> {
+    wait_until("the transfer", 60, || {
+        Ok(cluster.json(&format!("job show {job}"))?.uint("total_bytes").is_ok_and(|total| total > 0))
+    })
+}
+
+fn warns(cluster: &Cluster, code: &str) -> Result<bool> {
+    Ok(site::warnings(cluster)?.iter().any(|found| found == code))
+}
+
+#[test]
+#[ignore = "needs faketime"]
+fn a_wrong_clock_neither_deletes_nor_postpones() -> Result<()> {
+    let cluster = site::start(1)?;
+    cluster.create_volume("v", "1MiB")?;
+    cluster.ctl("snapshot create v@today")?;
+    cluster.ctl("lifecycle rule set old --snapshots --age 90d --delete --yes")?;
+    cluster.ctl("lifecycle rule set unused --age 90d --delete --yes")?;
+    e2e::Run::run(
+        cluster.command("backup policy create p --volumes v --keep-last 50 --schedule").arg("* * * * *"),
+    )?;
+    for daemons in ["b1", "all"] {
+        site::set_clocks(&cluster, daemons, 100)?;
+        cluster.ctl("backup policy run p")?;
+        ensure!(cluster.json("lifecycle run --dry-run")?.list("steps")?.is_empty());
+        cluster.ctl("lifecycle run --yes")?;
+        check(&cluster, "v@today", &vec![0; SIZE])?;
+    }
+    let before = backup_ids(&cluster, "v")?.len();
+    site::set_clocks(&cluster, "all", 0)?;
+    wait_until("two scheduled backups", 200, || Ok(backup_ids(&cluster, "v")?.len() > before + 1))?;
+    fill(&cluster, "v", &vec![7; SIZE])?;
+    cluster.ctl("backup create v")?;
+    cluster.ctl("backup restore v --as newest")?;
+    check(&cluster, "newest", &vec![7; SIZE])?;
+    cluster.destroy()
+}
+
+#[test]
+#[ignore = "takes half a minute"]
+fn backups_and_standbys_follow_the_volume_and_not_its_name() -> Result<()> {
+    let first = site::start(1)?;
+    let second = site::start_second(&first)?;
+    first.ctl("backup policy create p --volumes vm-* --schedule yearly --keep-last 2")?;
+    let run = |volume, byte| {
+        fill(&first, volume, &vec![byte; SIZE]).and_then(|()| first.ctl("backup policy run p"))
+    };
+    first.create_volume("vm-1", "1MiB")?;
+    run("vm-1", 1)?;
+    run("vm-1", 2)?;
+    second.ctl("standby add vm-1 --interval 1s")?;
+
+    first.ctl("volume rename vm-1 other")?;
+    ensure!(warns(&first, "BACKUP_UNCOVERED")?);
+    first.ctl("backup restore other --as copy")?;
+    check(&first, "copy", &vec![2; SIZE])?;
+    first.ctl("backup policy release other")?;
+    ensure!(!warns(&first, "BACKUP_UNCOVERED")?);
+    first.ctl("volume rename other vm-2")?;
+    run("vm-2", 9)?;
+    first.ctl("volume recover vm-2 --from latest-backup --yes")?;
+    run("vm-2", 3)?;
+    let old = backup_ids(&first, "vm-2")?;
+    assert_eq!((old.len(), backup_ids(&first, "vm-1")?.len()), (2, 0), "one retention covers both names");
+
+    first.ctl("volume delete vm-2 --yes")?;
+    first.create_volume("vm-2", "1MiB")?;
+    first.refused("volume recover vm-2 --from latest-backup --yes", "E2858")?;
+    (4..7).try_for_each(|byte| run("vm-2", byte).map(drop))?;
+    let all = backup_ids(&first, "")?;
+    ensure!(old.iter().all(|id| all.contains(id)), "the new volume has expired the backups of the old one");
+    first.refused("backup delete --volume vm-2 --yes", "E2827")?;
+    wait_until("the warning", 60, || warns(&second, "STANDBY_LAGGING"))?;
+    second.ctl("standby promote vm-1 --yes")?;
+    check(&second, "vm-1", &vec![3; SIZE])?;
+
+    // The way back leads over an unrelated volume that has the name by now.
+    second.ctl("backup create vm-1")?;
+    first.create_volume("unrelated", "1MiB")?;
+    fill(&first, "unrelated", &vec![8; SIZE])?;
+    first.ctl("backup create unrelated")?;
+    first.ctl("volume rename unrelated vm-1")?;
+    check(&first, first.json("standby add vm-1 --yes")?.string("safety_snapshots/0")?, &vec![8; SIZE])?;
+    second.destroy()?;
+    first.destroy()
+}
+
+#[test]
+#[ignore = "takes a minute"]
+fn a_recall_is_complete_or_fails() -> Result<()> {
+    let cluster = site::start(1)?;
+    let data = random_bytes(8 * SIZE);
+    let (old, new) = data.split_at(4 * SIZE);
+    cluster.create_volume("v", "4MiB")?;
+    fill(&cluster, "v", old)?;
+    cluster.ctl("snapshot create v@keep")?;
+    cluster.ctl("backup create v@keep")?;
+    let objects = Vec::from_iter(site::data_objects(&cluster)?);
+    fill(&cluster, "v", new)?;
+    cluster.ctl("tier move v cold")?;
+    cluster.ctl("volume resize v --size 6MiB")?;
+
+    let recall = |options| ended(&cluster, &submit(&cluster, &format!("tier recall v {options}"))?);
+    assert_eq!(site::while_missing(&cluster, &objects, || recall(""))?["state"], "failed");
+    cluster.ctl("repository set r --bwlimit 200KB/s")?;
+    let job = submit(&cluster, "tier recall v")?;
+    wait_for_transfer(&cluster, &job)?;
+    cluster.ctl(&format!("job cancel {job} --yes"))?;
+    assert_eq!(ended(&cluster, &job)?["state"], "cancelled");
+    cluster.ctl("repository set r --bwlimit 0")?;
+    cluster.ctl("tier recall v")?;
+    let grown = [new, &vec![0; 2 * SIZE]].concat();
+    check(&cluster, "v@keep", old)?;
+    check(&cluster, "v", &grown)?;
+
+    cluster.ctl("tier move v cold")?;
+    assert_eq!(site::while_missing(&cluster, &objects, || recall("--skip-damaged"))?["state"], "done");
+    check(&cluster, "v", &grown)?;
+    cluster.destroy()
+}
+
+#[test]
+#[ignore = "takes a minute"]
+fn restored_metadata_revives_no_job_and_pauses_deletions() -> Result<()> {
+    let cluster = site::start(3)?;
+    for volume in ["v", "idle"] {
+        cluster.create_volume(volume, "4MiB")?;
+    }
+    fill(&cluster, "v", &random_bytes(4 * SIZE))?;
+    cluster.ctl("backup policy create p --volumes v --schedule yearly --keep-last 1")?;
+    cluster.ctl("backup policy run p")?;
+    cluster.ctl("lifecycle rule set unused --pattern idle --age 1s --delete --yes")?;
+    cluster.ctl("repository set r --bwlimit 100KB/s")?;
+    let unfinished = submit(&cluster, "backup restore v --as half --bwlimit 10KB/s")?;
+    let finished = submit(&cluster, "backup restore v --as whole")?;
+    [&unfinished, &finished].iter().try_for_each(|job| wait_for_transfer(&cluster, job))?;
+    cluster.ctl("cluster backup metadata")?;
+    cluster.ctl("repository set r --bwlimit 0")?;
+    assert_eq!(ended(&cluster, &finished)?["state"], "done");
+    fill(&cluster, "whole", &vec![7; 4 * SIZE])?;
+
+    replace_all_metads(&cluster, "m1 m2 m3", "cluster restore metadata")?;
+    [&unfinished, &finished].iter().try_for_each(|job| ended(&cluster, job).map(drop))?;
+    check(&cluster, "whole", &vec![7; 4 * SIZE])?;
+    assert_eq!(cluster.show("half")?.string("hold/kind")?, "restoring");
+    ensure!(warns(&cluster, "DELETIONS_PAUSED")?);
+    cluster.ctl("backup policy run p")?;
+    cluster.ctl("lifecycle run --yes")?;
+    assert_eq!((backup_ids(&cluster, "v")?.len(), cluster.volumes()?.len()), (2, 4));
+    let review = cluster.json("cluster review")?.strings("items", "object")?;
+    assert_eq!(review[..3], ["volume half", "backup policy p", "lifecycle rule unused"]);
+
+    cluster.ctl("volume delete half --yes")?;
+    cluster.ctl("cluster resume --yes")?;
+    ensure!(!warns(&cluster, "DELETIONS_PAUSED")?);
+    wait_until("the rule", 60, || {
+        cluster.ctl("lifecycle run --yes").and_then(|_| Ok(cluster.volumes()? == ["v", "whole"]))
+    })?;
+    cluster.destroy()
+}

@@ -1,0 +1,13 @@
+//! Nothing that blockd does by itself may lose data or harm a guest.
+
+mod exports;
+mod full_repository;
+mod hosts;
+mod in_use;
+mod inputs;
+mod jobs;
+mod model;
+mod repositories;
+mod roles;
+mod site;
+mod space;
