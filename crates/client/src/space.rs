@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 /// How often a job should call [`reserve`] while it writes.
 pub const RENEWAL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a refused reservation is requested again. metad learns of freed space only with the next heartbeats.
-const PATIENCE: Duration = Duration::from_secs(5);
+const WAIT_MAX: Duration = Duration::from_secs(5);
 
 async fn request(control: &Control, volume: &str, remaining_bytes: u64) -> Result<(), ControlError> {
     let request = v1::ReserveSpaceRequest { name: volume.into(), remaining_bytes };
@@ -30,7 +30,7 @@ pub async fn reserve(control: &Control, volume: &str, bytes: u64) -> Result<(), 
         match code {
             // During an upgrade, the leader may be of a release without reservations.
             ErrorCode::UNSUPPORTED_REQUEST => return Ok(()),
-            ErrorCode::NO_SPACE_FOR_JOB if start.elapsed() < PATIENCE => {
+            ErrorCode::NO_SPACE_FOR_JOB if start.elapsed() < WAIT_MAX => {
                 tokio::time::sleep(RENEWAL_INTERVAL).await
             }
             _ => return result,

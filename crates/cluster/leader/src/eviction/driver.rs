@@ -16,7 +16,7 @@ const SHORTAGE_GAP: Span = Span::secs(3);
 /// How long a write must still be waiting after the drive has freed space. An earlier request may be outdated.
 const SETTLE_TIME: Span = Span::secs(1);
 /// How long a write waits for a job to stop and erase its volume, or for the drive to report that it is filling up.
-const PATIENCE: Span = Span::secs(15);
+const WAIT_MAX: Span = Span::secs(15);
 
 /// The way in which a full drive can get space.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -75,7 +75,7 @@ impl Service {
         let shortage = all.entry(drive).or_insert(Shortage { began: now, last_request: now, unsettled: now });
         shortage.last_request = now;
         let is_warned = row.fill.is_some();
-        if is_freeing || ((has_job || !is_warned) && now.since(shortage.began) < PATIENCE) {
+        if is_freeing || ((has_job || !is_warned) && now.since(shortage.began) < WAIT_MAX) {
             shortage.unsettled = now;
         }
         if now.since(shortage.unsettled) < SETTLE_TIME {

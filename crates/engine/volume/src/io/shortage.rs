@@ -13,7 +13,7 @@ const REQUEST_INTERVAL: Span = Span::millis(100);
 /// How long writes fail without a further request. It exceeds the time for which a drive holds a probe.
 const REFUSED_FOR: Span = Span::secs(1);
 /// How long writes wait without a response. It outlasts an election.
-const METAD_PATIENCE: Span = Span::secs(10);
+const METAD_TIMEOUT: Span = Span::secs(10);
 /// A shortage is forgotten if no write has met it for this long.
 const FORGET_AFTER: Span = Span::secs(5);
 
@@ -46,7 +46,7 @@ impl Shortages {
                 MetaRequest::NeedSpace { branch: cx.branch, epoch: cx.epoch, drives: drives.clone() };
             cx.call_metad(MetaPurpose::NeedSpace(drives), request);
         }
-        now.since(shortage.last_response) < METAD_PATIENCE
+        now.since(shortage.last_response) < METAD_TIMEOUT
     }
 
     /// Handles metad's decision whether to wait. `None` means that metad was unavailable.
