@@ -4,6 +4,7 @@
 //! the state of blockd and of the device.
 
 use crate::directory::{self, Directory, ignore_missing};
+use crate::keeper::Keeper;
 use crate::launch;
 use crate::program::{POLL_INTERVAL, wait_until};
 use crate::record::{Method, Options, Phase, Problem, Record};
@@ -62,7 +63,7 @@ pub struct Status {
     pub name: String,
     /// Whether the volume is mapped at every boot.
     pub persistent: bool,
-    /// The mapper's record. Its phase is `Failed` if the mapper is not running, and never `Stopped`.
+    /// The mapper's record. Its phase is `Failed` if neither the mapper nor a keeper is running, and never `Stopped`.
     pub record: Record,
 }
 
@@ -121,7 +122,8 @@ impl Mapping {
     pub fn status(&self) -> Result<Option<Status>> {
         let Some(mut record) = self.active_record()? else { return Ok(None) };
         if !matches!(record.phase, Phase::Starting | Phase::Fenced) && !self.0.has_mapper() {
-            record.phase = Phase::Failed;
+            // Callers remove a failed device without waiting for its flush, but a keeper's device will continue.
+            record.phase = if Keeper::exists(&self.0) { Phase::Reconnecting } else { Phase::Failed };
             record.problem = Some(Problem::Other("blockd-map is not running".into()));
         }
         Ok(Some(Status { name: self.0.name.clone(), persistent: self.is_persistent(), record }))
@@ -194,7 +196,7 @@ impl Mapping {
                     return Err(Error::Broken { phase, reason: problem("no reason is known").to_string() });
                 }
                 Phase::Connected | Phase::Reconnecting if running => return Ok(record),
-                Phase::Connected | Phase::Reconnecting if is_fuse => {
+                Phase::Connected | Phase::Reconnecting if is_fuse && !Keeper::exists(&self.0) => {
                     return Err(Error::Broken {
                         phase: Phase::Failed,
                         reason: "blockd-map has exited".into(),

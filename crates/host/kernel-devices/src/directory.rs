@@ -8,6 +8,8 @@
 //! | `alive` | the mapper | holds its process id, and is locked for as long as it runs |
 //! | `unmap` | `blockctl` | exists if the device must be removed, so that the request survives a crash |
 //! | `wake` | `blockctl` | a FIFO that makes the mapper look for `unmap`, and a remote one ask metad about its volume |
+//! | `keeper` | the mapper | the socket from which the next mapper gets the connection of a FUSE device |
+//! | `keeper.pid` | the mapper | like `alive`, for the process behind that socket |
 //! | `log` | the mapper | its log, unless systemd runs it |
 //!
 //! Commands for one name are serialized by a lock on the directory itself.

@@ -1,6 +1,5 @@
 //! Starts mappers, and keeps the options of persistent mappings.
 
-use crate::DEFAULT_SOCKET;
 use crate::directory::{Directory, ignore_missing};
 use crate::program;
 use crate::record::Options;
@@ -12,6 +11,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+/// The admin socket of the packaged blockd.
+pub const DEFAULT_SOCKET: &str = "/run/blockd/admin.sock";
 /// Holds `INSTANCE.json` with the [`Options`] of each persistent mapping.
 const PERSISTENT_DIR: &str = "/etc/blockd/map";
 const START_TIMEOUT: Duration = Duration::from_secs(10);

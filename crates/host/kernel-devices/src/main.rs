@@ -31,6 +31,9 @@ struct Arguments {
     /// Only flush this device, unless the kernel has claimed it
     #[arg(long, value_name = "DEVICE", conflicts_with = "name", hide = true)]
     flush: Option<PathBuf>,
+    /// Only hold the FUSE connection of the blockd-map that has started this process
+    #[arg(long, value_name = "INODE", hide = true)]
+    keep: Option<u64>,
 }
 
 #[derive(Subcommand)]
@@ -68,7 +71,7 @@ fn main() -> ExitCode {
     if let Some(exit) = platform::manual::write_if_requested::<Arguments>() {
         return exit;
     }
-    let Arguments { command, name, socket, flush } = Arguments::parse();
+    let Arguments { command, name, socket, flush, keep } = Arguments::parse();
     if let Some(device) = flush {
         return kernel_devices::flush(&device);
     }
@@ -77,5 +80,10 @@ fn main() -> ExitCode {
     if let Some(command) = command {
         return platform::finish(serve(command));
     }
-    platform::finish(kernel_devices::run(&socket, &name.unwrap_or_default()).map(|()| ExitCode::SUCCESS))
+    let name = name.unwrap_or_default();
+    let result = match keep {
+        Some(inode) => kernel_devices::keep(&socket, &name, inode),
+        None => kernel_devices::run(&socket, &name),
+    };
+    platform::finish(result.map(|()| ExitCode::SUCCESS))
 }

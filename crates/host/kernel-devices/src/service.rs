@@ -141,7 +141,7 @@ fn decide_on_sigterm(record: Option<Record>, stopping: bool) -> Reaction {
         release_for_shutdown(device);
         Reaction::Remove
     } else if device.method == Method::Fuse {
-        tracing::warn!(reason, "ignoring SIGTERM, because the FUSE device would fail without this process");
+        tracing::warn!(reason, "ignoring SIGTERM, because the FUSE device would stall without this process");
         Reaction::Continue
     } else {
         tracing::warn!(reason, "leaving the device in place; it needs blockd-map again when blockd restarts");

@@ -117,10 +117,11 @@ impl Supervisor {
         if is_new {
             // A predecessor may have died while it was creating the device.
             self.remove_device().and_then(|()| self.link.check_free()).map_err(refused)?;
-        } else if self.driver.is_none()
-            && self.context.record.device.is_some_and(|d| d.method == Method::Fuse)
-        {
-            return Err(Interruption::Lost("a FUSE device does not survive a restart of blockd-map"));
+        } else if let Some(device) = self.context.record.device {
+            let driver = load_once(&mut self.driver, device).map_err(Problem::from)?;
+            if !driver.take_over(&self.context, device).map_err(Problem::from)? {
+                return Err(Interruption::Lost("blockd-map was killed while no blockd-keeper was running"));
+            }
         }
         let (mut volume, mut changes) = published::open(&self.context)?;
         self.context.server_pid = volume.pid;

@@ -14,6 +14,12 @@ pub trait Driver {
     /// Creates a device with the size and mode in the record. After a failure, the caller removes the recorded device.
     fn create(&mut self, context: &mut Context) -> Result<Device>;
 
+    /// Makes sure that this process holds what an existing device needs from its mapper, which a predecessor may have
+    /// left. Returns false if that is lost for good. This works without blockd.
+    fn take_over(&mut self, _: &Context, _: Device) -> Result<bool> {
+        Ok(true)
+    }
+
     /// Returns whether the device exists and is this mapping's. The kernel reuses the numbers of removed devices.
     fn owns(&mut self, context: &Context, device: Device) -> Result<bool>;
 

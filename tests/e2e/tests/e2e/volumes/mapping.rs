@@ -99,6 +99,17 @@ fn mapper_pid(cluster: &Cluster) -> Result<u32> {
     Ok(fs::read_to_string(cluster.dir().join("n1/map/v/alive"))?.trim().parse()?)
 }
 
+fn keeper_pid(cluster: &Cluster) -> Result<u32> {
+    Ok(fs::read_to_string(cluster.dir().join("n1/map/v/keeper.pid"))?.trim().parse()?)
+}
+
+/// Kills the mapper or the keeper, and waits until the other has replaced it.
+fn kill_and_await_successor(cluster: &Cluster, pid: fn(&Cluster) -> Result<u32>) -> Result<()> {
+    let old = pid(cluster)?;
+    send_signal(old, Signal::KILL)?;
+    wait_until("a successor", 60, || Ok(pid(cluster).is_ok_and(|new| new != old)))
+}
+
 /// Waits for a process that is not a child, and that nothing may reap in a container.
 fn wait_for_exit(pid: u32) -> Result<()> {
     let program = PathBuf::from(format!("/proc/{pid}/exe"));
@@ -177,6 +188,8 @@ fn device_is_fenced_after_another_node_has_used_its_volume() -> Result<()> {
     cluster.start("n1")?;
     wait_until("the device to be fenced", 60, || Ok(states(&cluster)? == ["fenced"]))?;
     ensure!(old.write(3).is_err(), "the overtaken device has written");
+    kill_and_await_successor(&cluster, mapper_pid)?;
+    ensure!(old.write(3).is_err(), "a new mapper has lifted the fence");
     map_command(&cluster, "n1", "v").outcome()?.error_code("E2403")?;
     cluster.ctl("volume unmap v")?;
     assert_eq!(Device::map(&cluster, "n1", "v")?.read()?, 2);
@@ -274,11 +287,54 @@ fn unmapping_needs_neither_blockd_nor_the_mapper() -> Result<()> {
 
     let device = Device::map(&cluster, "n1", "v")?;
     let released = device.release_check()?;
+    // A stopped mapper cannot replace its keeper.
+    send_signal(mapper_pid(&cluster)?, Signal::STOP)?;
+    send_signal(keeper_pid(&cluster)?, Signal::KILL)?;
     send_signal(mapper_pid(&cluster)?, Signal::KILL)?;
     wait_until("the mapping to fail", 60, || Ok(states(&cluster)? == ["failed"]))?;
     map_command(&cluster, "n1", "v").outcome()?.error_code("E2403")?;
     cluster.ctl("volume unmap v")?;
     wait_until("the device to be released", 60, released)?;
+    cluster.wait("v", "detached")?;
+    cluster.destroy()
+}
+
+#[test]
+#[ignore = "waits for several restarts; needs root and /dev/fuse"]
+fn device_survives_kills_of_its_mapper_and_of_its_keeper() -> Result<()> {
+    if !can_map()? {
+        return Ok(());
+    }
+    let cluster = Host::shared()?.cluster(1).start()?;
+    cluster.create_volume("v", "16MiB")?;
+    let device = Device::map(&cluster, "n1", "v")?;
+    fs::write(cluster.path("sevens"), [7_u8; 4096])?;
+    cluster.signal("n1", "STOP")?;
+    let write = format!("if=sevens of={} bs=4k oflag=direct conv=nocreat", device.link()?);
+    let writer = cluster.program("dd").words(&write).start()?;
+    wait_until("the write to block", 60, || Ok(!device.sysfs("inflight")?.ends_with(" 0")))?;
+    // The second mapper dies with the request that it has inherited.
+    kill_and_await_successor(&cluster, mapper_pid)?;
+    kill_and_await_successor(&cluster, mapper_pid)?;
+    cluster.start("n1")?;
+    writer.wait()?.exit_code(0)?;
+    assert_eq!(device.read()?, 7);
+
+    let job = "--size=8m --rw=randwrite --bsrange=4k-64k --iodepth=4 --time_based --runtime=600 \
+               --verify=crc32c --verify_fatal=1 --verify_backlog=32";
+    let fio = cluster.fio_on_file("dev-n1/v", job)?;
+    for victim in [mapper_pid, keeper_pid, mapper_pid] {
+        device.wait_for_writes()?;
+        kill_and_await_successor(&cluster, victim)?;
+    }
+    device.wait_for_writes()?;
+    fio.stop()?;
+    cluster.ctl("volume resize v --size 32MiB")?;
+    File::open(device.link()?)?.read_exact_at(&mut [0; 512], 31 << 20).context("reading the new part")?;
+
+    let keeper = keeper_pid(&cluster)?;
+    cluster.ctl("volume unmap v")?;
+    wait_for_exit(keeper)?;
     cluster.wait("v", "detached")?;
     cluster.destroy()
 }
