@@ -13,6 +13,66 @@ my sub start_vm($vmid, %options) {
     return (TestVm->start($vmid, $disk, %options), $disk);
 }
 
+# These ask for a path through functions with the same names as in qemu-server.
+sub get_iso_path($disk) { return path($disk) }
+sub get_path_and_format($disk) { return get_iso_path($disk) }
+sub print_drive_commandline_full($disk) { return get_path_and_format($disk) }
+sub qemu_drive_mirror($disk) { return path($disk) }
+sub change_medium($disk) { return get_path_and_format($disk) }
+sub vmconfig_update_cloudinit_drive($disk) { return get_path_and_format($disk) }
+
+sub vmconfig_update_disk($disk, $is_cdrom) {
+    return $is_cdrom ? get_path_and_format($disk) : print_drive_commandline_full($disk);
+}
+
+# Starts a VM whose node "guest" is a local disk that begins with sevens, and moves it to a new
+# volume with drive-mirror. $filter precedes the path of the target.
+my sub start_vm_and_move($vmid, $filter) {
+    my ($vm) = start_vm($vmid);
+    my $image = "$WORK_DIR/$vmid.raw";
+    run(qw(qemu-img create -f raw), $image, 4 * MIB);
+    io($image, 'write -P 7 0 64k');
+    # Like a guest's device, this node keeps the target open after the job.
+    my %guest = (driver => 'copy-on-read', 'node-name' => 'guest');
+    my %local = (driver => 'file', filename => $image, 'node-name' => 'local');
+    $vm->qmp('blockdev-add', %guest, file => \%local);
+
+    my $disk = alloc($vmid);
+    activate($disk);
+    my %source = (device => 'guest', replaces => 'local', sync => 'full');
+    my %target = (target => $filter . qemu_drive_mirror($disk), format => 'raw', mode => 'existing');
+    $vm->qmp('drive-mirror', 'job-id' => 'move', 'node-name' => 'target', %source, %target);
+    wait_until('the mirror is ready', sub { $vm->qmp('query-block-jobs')->[0]->{ready} });
+    $vm->qmp('job-complete', id => 'move');
+    wait_until('the mirror has ended', sub { !$vm->qmp('query-block-jobs')->@* });
+    configure_guest(1, $vmid, "scsi1: $STORE:$disk\n");
+    return ($vm, $disk);
+}
+
+subtest 'only a path for the monitor is JSON' => sub {
+    my $disk = 'vm-405-cloudinit';
+    my $json = qr/^json:.*"reconnect-delay":3600/;
+    like(change_medium($disk), $json, 'a new medium in version 9');
+    like(vmconfig_update_disk($disk, 1), $json, 'a new medium in version 8');
+    like(vmconfig_update_cloudinit_drive($disk), $json, 'new cloud-init data in version 8');
+    like(vmconfig_update_disk($disk, 0), qr/^nbd\+unix:/, 'a hot-plugged disk');
+    local $SCFG->{'blockd-kernel'} = 1;
+    is(qemu_drive_mirror($disk), "$WORK_DIR/dev1/$disk", 'a kernel device');
+};
+
+subtest 'disks that were moved online survive a restart of blockd, and grow' => sub {
+    # Only Proxmox's QEMU has the filter zeroinit. blkdebug opens the rest of its name likewise.
+    my @moved = ([start_vm_and_move(406, '')], [start_vm_and_move(407, 'blkdebug::')]);
+    ctl('dev kill n1');
+    ctl('dev start n1');
+    for my $moved (@moved) {
+        my ($vm, $disk) = @$moved;
+        ok($vm->io('write -P 8 64k 4k', 'guest'), 'the first request succeeds');
+        ok(io(path($disk), 'read -P 7 0 64k', 'read -P 8 64k 4k'), 'the volume has all data');
+        is(error_of { $PLUGIN->volume_resize($SCFG, $STORE, $disk, 8 * MIB, 1) }, 'no error');
+    }
+};
+
 subtest 'the disk of an idle VM grows' => sub {
     my ($vm, $disk) = start_vm(400);
     for my $mib (8, 16) {

@@ -438,7 +438,7 @@ sub path($class, $scfg, $volname, $storeid = undef, $snapname = undef, @) {
     my $path =
         uses_device($scfg, $volname)
         ? PVE::Storage::Custom::Blockd::Device::path($export)
-        : PVE::Storage::Custom::Blockd::Qemu::uri($export);
+        : PVE::Storage::Custom::Blockd::Qemu::path($export);
     return wantarray ? ($path, $vmid, $vtype) : $path;
 }
 

@@ -24,6 +24,14 @@ use constant {
 
 our $NBD_SOCKET = '/run/blockd/nbd.sock';
 
+# The functions of qemu-server 8 and 9 that give a path to a running VM as a file name, with
+# drive-mirror or blockdev-change-medium. Their packages differ between the versions.
+my %OPENS_BY_MONITOR = map { $_ => 1 }
+    qw(qemu_drive_mirror change_medium vmconfig_update_disk vmconfig_update_cloudinit_drive);
+
+# The stack frames that only pass a path on to their caller.
+my %FORWARDS_PATH = map { $_ => 1 } '(eval)', qw(path get_iso_path get_path_and_format);
+
 # Returns the options for -blockdev.
 sub blockdev($export) {
     return {
@@ -35,13 +43,40 @@ sub blockdev($export) {
     };
 }
 
+# The name shows grow() that the options in a path took effect.
+my sub node_name($export) {
+    return 'blockd-' . substr(md5_hex($export), 0, 24);
+}
+
 # Returns a URI that also sets reconnect-delay when it is pasted into "-drive file=", as it is for
 # machine versions before 10.0. -drive splits it at the commas. Programs that take it as a whole
-# ignore the options as the URI's fragment. The node name shows grow() that the options took effect.
-sub uri($export) {
-    my $node_name = 'blockd-' . substr(md5_hex($export), 0, 24);
+# ignore the options as the URI's fragment.
+my sub uri($export) {
+    my $node_name = node_name($export);
     my $options = 'file.reconnect-delay=' . RECONNECT_DELAY . ",file.node-name=$node_name";
     return "nbd+unix:///$export?socket=$NBD_SOCKET#,$options";
+}
+
+# Returns a file name that sets reconnect-delay when QEMU takes it as a whole. The raw node is needed
+# because a monitor command's "format" replaces the outermost driver.
+my sub json_file_name($export) {
+    require JSON::PP;
+    my $file = { blockdev($export)->%*, 'node-name' => node_name($export) };
+    return 'json:' . JSON::PP->new->canonical->encode({ driver => 'raw', file => $file });
+}
+
+# Returns the export's path in the form with which a VM reconnects. Neither form suits every use:
+# -drive would split JSON at its commas, and the monitor ignores the options of a URI. The storage
+# API does not say what a path is for, so the function that asks for it decides. Only the nearest
+# one counts, because vmconfig_update_disk also hot-plugs disks, in the syntax of -drive.
+sub path($export) {
+    my $depth = 0;
+    while (defined(my $function = (caller(++$depth))[3])) {
+        $function =~ s/.*:://;
+        return json_file_name($export) if $OPENS_BY_MONITOR{$function};
+        last if !$FORWARDS_PATH{$function};
+    }
+    return uri($export);
 }
 
 my sub monitor($vmid, $command, %arguments) {
@@ -96,6 +131,7 @@ sub grow($volid, $volume, $size) {
     my @disks = grep { $_->{volume} eq $volume } map { disks_of($_) } running_vms(@users);
 
     # QEMU generates a name for a node that was opened from a bare URI, without reconnect-delay.
+    # Release 0.1.0 left such a node after an online move, and its VM may still be running.
     if (my ($disk) = grep { $_->{node} =~ /^#/ } @disks) {
         die "blockd: cannot resize volume $volume: VM $disk->{vmid} would get I/O errors, because"
             . " the disk was moved while it ran; fix: migrate or reboot the VM first\n";
