@@ -14,6 +14,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use crate::error::{Error, Obstacle, Result};
+use crate::loophole::{Loophole, PROBE_SIZE};
 
 /// The characters that S3's signatures expect to be escaped in a query.
 const QUERY: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
@@ -66,6 +67,38 @@ struct Retention {
     retain_until_date: i64,
 }
 
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Tagging {
+    tag_set: TagSet,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct TagSet {
+    #[serde(default)]
+    tag: Vec<Tag>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Tag {
+    key: String,
+    #[serde(default)]
+    value: String,
+}
+
+fn contains_tag(xml: &str, (key, value): (&str, &str)) -> bool {
+    quick_xml::de::from_str::<Tagging>(xml)
+        .is_ok_and(|tagging| tagging.tag_set.tag.iter().any(|tag| tag.key == key && tag.value == value))
+}
+
+/// Whether the server rejects such a request as a rule, and not because of a condition that can pass.
+fn is_refusal((status, body): &Response) -> bool {
+    *status == 404
+        || matches!(Obstacle::of(&format!("code: {status}: {body}")), Obstacle::Denied | Obstacle::Rejected)
+}
+
 fn date<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<i64, D::Error> {
     let time =
         humantime::parse_rfc3339(&String::deserialize(deserializer)?).map_err(serde::de::Error::custom)?;
@@ -74,6 +107,7 @@ fn date<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<i64, D::Err
 }
 
 type Response = (u16, String);
+type Header = (&'static str, &'static str);
 
 impl Bucket {
     fn key(&self, name: &str) -> String {
@@ -85,12 +119,16 @@ impl Bucket {
         &self,
         target: &str,
         body: &str,
+        header: Option<Header>,
     ) -> Result<Response, Box<dyn std::error::Error + Send + Sync>> {
         let mut request = HttpRequest::new(Bytes::from(body.to_owned()).into());
         *request.uri_mut() = format!("{}{target}", self.address).parse()?;
         if !body.is_empty() {
             *request.method_mut() = "PUT".parse()?;
             request.headers_mut().insert("content-md5", BASE64_STANDARD.encode(Md5::digest(body)).parse()?);
+        }
+        if let Some((name, value)) = header {
+            request.headers_mut().insert(name, value.parse()?);
         }
         AwsAuthorizer::new(&self.credential, "s3", &self.region).try_authorize(&mut request, None)?;
         let response = self.client.execute(request).await?;
@@ -100,9 +138,13 @@ impl Bucket {
 
     /// The status is 0 if the server did not answer.
     async fn send(&self, target: &str, body: &str) -> Response {
+        self.send_with(target, body, None).await
+    }
+
+    async fn send_with(&self, target: &str, body: &str, header: Option<Header>) -> Response {
         let mut retry = 0;
         loop {
-            let response = self.send_once(target, body).await.unwrap_or_else(|error| {
+            let response = self.send_once(target, body, header).await.unwrap_or_else(|error| {
                 let causes = std::iter::successors(error.source(), |cause| cause.source());
                 (0, causes.last().map_or_else(|| error.to_string(), ToString::to_string))
             });
@@ -137,6 +179,26 @@ impl Bucket {
             (200, xml) => Ok(xml.contains("<ObjectLockEnabled>Enabled<")),
             (404 | 405 | 501, xml) if !xml.contains("NoSuchBucket") => Ok(false),
             response => Err(self.error("read", "the bucket's Object Lock configuration", response)),
+        }
+    }
+
+    /// Whether the bucket has a tag with this key and value, and the credentials may read it.
+    pub async fn has_tag(&self, tag: (&str, &str)) -> Result<bool> {
+        match self.send("?tagging=", "").await {
+            (200, xml) => Ok(contains_tag(&xml, tag)),
+            response if is_refusal(&response) => Ok(false),
+            response => Err(self.error("read", "the bucket's tags", response)),
+        }
+    }
+
+    /// Uploads a probe through a loophole. Returns false if the server refuses it.
+    pub async fn probe(&self, name: &str, loophole: Loophole) -> Result<bool> {
+        let target = format!("/{}{}", utf8_percent_encode(&self.key(name), PATH), loophole.query());
+        let body = "\0".repeat(PROBE_SIZE);
+        match self.send_with(&target, &body, Some(loophole.header())).await {
+            (200, _) => Ok(true),
+            response if is_refusal(&response) => Ok(false),
+            response => Err(self.error("write", name, response)),
         }
     }
 
@@ -184,5 +246,34 @@ impl Bucket {
                 markers += &format!("&version-id-marker={}", escape(&page.next_version_id_marker));
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_passing_fault_does_not_count_as_a_closed_loophole() {
+        for (status, body, expected) in [
+            (403, "Forbidden", true),
+            (400, "InvalidArgument", true),
+            (501, "NotImplemented", true),
+            (0, "connection refused", false),
+            (503, "SlowDown", false),
+            (400, "RequestTimeout", false),
+            (400, "XMinioAdminBucketQuotaExceeded", false),
+            (403, "RequestTimeTooSkewed", false),
+        ] {
+            assert_eq!(is_refusal(&(status, body.into())), expected, "{body}");
+        }
+    }
+
+    #[test]
+    fn a_tag_needs_both_its_key_and_its_value() {
+        let xml = "<Tagging><TagSet><Tag><Key>a</Key><Value>x</Value></Tag>\
+                   <Tag><Key>b</Key><Value>y</Value></Tag></TagSet></Tagging>";
+        assert!(contains_tag(xml, ("b", "y")));
+        assert!(!contains_tag(xml, ("a", "y")));
     }
 }

@@ -23,6 +23,7 @@ mod compare;
 mod control;
 mod error;
 mod format;
+mod loophole;
 pub mod metadata;
 mod object_lock;
 mod owner;
@@ -110,7 +111,7 @@ impl Repository {
         format: Format,
     ) -> Result<Self> {
         let storage = Storage::connect(location, true).await?;
-        storage.check_lock().await?;
+        storage.check_lock(&format::unique()).await?;
         Self::init_on(storage, key, geometry, format).await
     }
 
@@ -197,13 +198,15 @@ impl Repository {
         self.storage.put(config::NAME, config.to_json()).await
     }
 
-    /// Checks that the storage can lock objects, if [`Location::lock_ms`] asks for that.
+    /// Checks that the storage can lock objects, if [`Location::lock_ms`] asks for that. It writes and deletes a few
+    /// small objects.
     ///
     /// # Errors
     ///
-    /// [`Error::Invalid`] if the bucket does not have Object Lock.
+    /// [`Error::Invalid`] if the bucket does not have Object Lock, or if the credentials can get around it and the
+    /// bucket has no tag that accepts this.
     pub async fn check_lock(&self) -> Result<()> {
-        self.storage.check_lock().await
+        self.storage.check_lock(&format::unique()).await
     }
 
     /// The random ID that the repository got when it was created. It is the same for every cluster.

@@ -21,6 +21,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::bucket::{Bucket, Version};
 use crate::error::Obstacle;
+use crate::loophole::{CONSENT, Loophole, refusal};
 use crate::threads::blocking;
 use crate::{Error, Result};
 
@@ -28,6 +29,8 @@ use crate::{Error, Result};
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
 /// A failed request is repeated for this long, which covers the restart of a server.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
+/// How the names of the objects begin with which [`Storage::check_lock`] tests a server.
+const PROBE_PREFIX: &str = "lock-probe-";
 
 /// Where a repository is, and how to reach it. A directory needs only `url`.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -372,17 +375,39 @@ impl Storage {
         self.lock_ms
     }
 
-    /// Fails if the location asks for a lock that the bucket cannot provide.
-    pub async fn check_lock(&self) -> Result<()> {
-        match &self.bucket {
-            Some(bucket) if self.lock_ms.is_some() && !bucket.can_lock().await? => {
-                Err(Error::Invalid(format!(
-                    "the bucket of {} does not have Object Lock. Create a bucket with Object Lock enabled",
-                    self.url
-                )))
-            }
-            _ => Ok(()),
+    /// Fails if the location asks for a lock that the bucket cannot provide. `unique` is part of the probes' names.
+    pub async fn check_lock(&self, unique: &str) -> Result<()> {
+        let Some(bucket) = self.bucket.as_ref().filter(|_| self.lock_ms.is_some()) else { return Ok(()) };
+        if !bucket.can_lock().await? {
+            return Err(Error::Invalid(format!(
+                "the bucket of {} does not have Object Lock. Create a bucket with Object Lock enabled",
+                self.url
+            )));
         }
+        if bucket.has_tag(CONSENT).await? {
+            return Ok(());
+        }
+        let open = Box::pin(self.open_loopholes(bucket, unique)).await?;
+        if open.is_empty() { Ok(()) } else { Err(refusal(&self.url, &open)) }
+    }
+
+    async fn open_loopholes(&self, bucket: &Bucket, unique: &str) -> Result<Vec<Loophole>> {
+        // A refused probe proves nothing unless the server accepts an ordinary upload.
+        let ordinary = format!("{PROBE_PREFIX}{unique}");
+        self.put(&ordinary, Bytes::new()).await?;
+        self.delete(&ordinary).await?;
+        let mut open = Vec::new();
+        for loophole in Loophole::ALL {
+            let name = format!("{ordinary}-{}", loophole.header().0);
+            if bucket.probe(&name, loophole).await? {
+                let result = self.store.head(&Path::from(name.as_str())).await;
+                self.delete(&name).await?;
+                if loophole.is_open(self.optional(&name, result).await?.as_ref()) {
+                    open.push(loophole);
+                }
+            }
+        }
+        Ok(open)
     }
 
     /// Locks an object. Only for storage that has [`Storage::lock_ms`].
@@ -477,11 +502,15 @@ impl Storage {
         Ok(entries.into_iter().map(|entry| entry.name).filter(|name| name.starts_with(prefix)).collect())
     }
 
-    /// The names of the objects and folders at the top level.
+    /// The names of the objects and folders at the top level, without the probes that a crash has left.
     pub async fn top_level(&self) -> Result<Vec<String>> {
         let result = self.store.list_with_delimiter(None).await;
         let result = result.map_err(|error| self.error("list", "the top level", &error))?;
         let objects = result.objects.into_iter().map(|object| object.location);
-        Ok(objects.chain(result.common_prefixes).map(String::from).filter(|name| !name.is_empty()).collect())
+        Ok(objects
+            .chain(result.common_prefixes)
+            .map(String::from)
+            .filter(|name| !name.is_empty() && !name.starts_with(PROBE_PREFIX))
+            .collect())
     }
 }

@@ -10,6 +10,9 @@ use std::process::Command;
 use std::time::{Instant, UNIX_EPOCH};
 
 const SIZE_MIB: usize = 128;
+/// The headers with which a client of MinIO gets around Object Lock.
+const LOOPHOLES: [&str; 3] =
+    ["x-minio-source-mtime", "x-amz-meta-snowball-auto-extract", "x-amz-replication-status"];
 
 fn tool(cluster: &Cluster, arguments: &str) -> Command {
     let mut command = cluster.program("python3");
@@ -93,6 +96,13 @@ fn locked_backups_survive_an_attack_with_the_credentials_of_the_cluster() -> Res
     let (relay, options) = start_relay(&cluster, server)?;
     let unlockable = format!("repository add r s3://plain/lab {options} --lock 1d");
     cluster.refused(&unlockable, "E2821")?.mentions(&["Object Lock"])?;
+    for open in LOOPHOLES {
+        std::fs::write(cluster.path("deny-headers"), LOOPHOLES.join(" ").replace(open, ""))?;
+        cluster
+            .refused(&format!("repository add r s3://locked/lab {options} --lock 1d"), "E2821")?
+            .mentions(&[open])?;
+    }
+    std::fs::write(cluster.path("deny-headers"), LOOPHOLES.join(" "))?;
 
     // The lock of the first backup expires soon. The later ones share its packs, and must extend their locks.
     let access = format!("s3://locked/lab {options}");
@@ -124,6 +134,10 @@ fn locked_backups_survive_an_attack_with_the_credentials_of_the_cluster() -> Res
     tool(&cluster, &format!("attack {server} locked")).run()?;
     ensure!(without_cluster(&cluster, "backup list --key-file key", &access)?.success().is_err());
 
+    let proxy = options.split(' ').nth(1).context("the options name no endpoint")?;
+    for how in ["extract", "replicate"] {
+        tool(&cluster, &format!("replace {proxy} locked {how}")).run()?;
+    }
     tool(&cluster, &format!("forge {server} locked {before}")).run()?;
     let present = format!("{access} --as-of {}", date_between_writes()?);
     for view in [&past, &present] {
@@ -132,6 +146,10 @@ fn locked_backups_survive_an_attack_with_the_credentials_of_the_cluster() -> Res
     cluster.ctl(&format!("repository add rescued {past} --key-file key"))?;
     measure(&cluster, "MinIO", "backup restore v --as w --repository rescued", SIZE_MIB)?;
     ensure!(read_uri(&cluster.uri("n1", "w"))? == guest.image);
+
+    // Without the proxy, the same attack destroys the locked versions, which is the reason for the refusals above.
+    tool(&cluster, &format!("replace {server} locked extract")).run()?;
+    ensure!(without_cluster(&cluster, "backup list --key-file key", &past)?.success().is_err());
     drop((relay, minio));
     cluster.destroy()
 }
@@ -162,7 +180,10 @@ fn prunes_and_moves_to_the_cold_tier_renew_the_locks() -> Result<()> {
     let cold = make("archive")?;
     let kept = make("kept")?;
     eventually(60, || cluster.ctl("repository remove r --yes"))?;
-    cluster.ctl(&format!("repository add r {access} --key-file key --lock 3000d"))?;
+    let add = format!("repository add r {access} --key-file key --lock 3000d");
+    cluster.refused(&add, "E2821")?.mentions(&["blockd-weak-lock=accept"])?;
+    tool(&cluster, &format!("accept {server} locked")).run()?;
+    cluster.ctl(&add)?;
     let unlocked = || tool(&cluster, &format!("unlocked {server} locked")).run();
     ensure!(unlocked()?.contains(&cold.0));
 
