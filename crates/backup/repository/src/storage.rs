@@ -31,6 +31,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
 const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 /// How the names of the objects begin with which [`Storage::check_lock`] tests a server.
 const PROBE_PREFIX: &str = "lock-probe-";
+/// Part of a server's answer to a read of a version that is encrypted with another client's key.
+const FOREIGN_KEY: &str = "stored using a form of Server Side Encryption";
 
 /// Where a repository is, and how to reach it. A directory needs only `url`.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -360,6 +362,10 @@ impl Storage {
             options.version = Some(version.version_id.clone());
         }
         let result = async { self.store.get_opts(&Path::from(name), options).await?.bytes().await }.await;
+        // blockd never has the server encrypt with a client's key (SSE-C), so such a version is an attacker's.
+        if self.is_past() && result.as_ref().is_err_and(|error| error.to_string().contains(FOREIGN_KEY)) {
+            return Ok(None);
+        }
         self.optional(name, result).await
     }
 

@@ -7,6 +7,7 @@
     attack SERVER NAME        Tries to destroy a bucket's contents, and prints how many versions it could not delete.
     unlocked SERVER NAME      Prints the manifests, commit markers and pins that are locked for less than an hour.
     forge SERVER NAME DATE    Adds a version of zeros with this date to each locked object. Only MinIO allows that.
+                              Also adds a version that the relay shows as encrypted with SSE-C.
     replace SERVER NAME HOW   Tries to overwrite each version in place. HOW is extract or replicate.
     accept SERVER NAME        Gives a bucket the tag that accepts weak locks.
 
@@ -96,6 +97,7 @@ def forge(name, date):
         if genuine.getheader("x-amz-object-lock-mode"):
             zeros = bytes(int(genuine.getheader("content-length")))
             assert call("PUT", path, body=zeros, headers={"x-minio-source-mtime": date}).status == 200
+            assert call("PUT", path, body=zeros, headers={"x-amz-meta-foreign-key": "true"}).status == 200
 
 
 def replace(name, how):
@@ -148,6 +150,9 @@ class Relay(http.server.BaseHTTPRequestHandler):
                 if any(name in self.headers for name in denied.read().split()):
                     return self.send_error(403)
         response = send(self.command, self.path, body, dict(self.headers))
+        # MinIO offers SSE-C only if it terminates TLS itself, so the relay imitates its answer.
+        if response.getheader("x-amz-meta-foreign-key"):
+            return self.send_error(400, explain="The object was stored using a form of Server Side Encryption.")
         self.send_response_only(response.status)
         for name, value in response.getheaders():
             if name.lower() != "transfer-encoding":
