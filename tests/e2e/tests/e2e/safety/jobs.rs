@@ -72,6 +72,8 @@ fn backups_and_standbys_follow_the_volume_and_not_its_name() -> Result<()> {
     ensure!(!warns(&first, "BACKUP_UNCOVERED")?);
     first.ctl("volume rename other vm-2")?;
     run("vm-2", 9)?;
+    // The standby pins the backup that it holds, which would outlast the retention.
+    second.ctl("standby sync vm-1")?;
     first.ctl("volume recover vm-2 --from latest-backup --yes")?;
     run("vm-2", 3)?;
     let old = backup_ids(&first, "vm-2")?;
