@@ -535,6 +535,14 @@ pub mod cluster_service_client {
         ) -> std::result::Result<tonic::Response<super::DrainResponse>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/DrainDrive", request.into_request()).await
         }
+        /// Makes a drive use the space that was added to its device, while it keeps serving. The call is idempotent, and
+        /// repeating it completes a growth that was interrupted. It needs feature level 4.
+        pub async fn grow_drive(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GrowDriveRequest>,
+        ) -> std::result::Result<tonic::Response<super::DriveGrowth>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/GrowDrive", request.into_request()).await
+        }
         /// Starts a job that spreads replicas evenly over the drives. Adding a drive starts one automatically.
         pub async fn balance(
             &mut self,
@@ -1130,6 +1138,14 @@ pub mod cluster_service_client {
             request: impl tonic::IntoRequest<super::RollbackVolumeRequest>,
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/RollbackVolume", request.into_request()).await
+        }
+        /// Returns volumes to their state of a past minute, either all of them or none. Their current contents are kept in
+        /// snapshots. Fails while one of them is in use. `CloneVolume` clones a minute instead.
+        pub async fn rewind_volumes(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RewindVolumesRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/RewindVolumes", request.into_request()).await
         }
         /// Creates a snapshot policy, which takes and expires snapshots on a schedule.
         pub async fn create_policy(
@@ -1737,6 +1753,12 @@ pub mod cluster_service_server {
             &self,
             request: tonic::Request<super::DrainDriveRequest>,
         ) -> std::result::Result<tonic::Response<super::DrainResponse>, tonic::Status>;
+        /// Makes a drive use the space that was added to its device, while it keeps serving. The call is idempotent, and
+        /// repeating it completes a growth that was interrupted. It needs feature level 4.
+        async fn grow_drive(
+            &self,
+            request: tonic::Request<super::GrowDriveRequest>,
+        ) -> std::result::Result<tonic::Response<super::DriveGrowth>, tonic::Status>;
         /// Starts a job that spreads replicas evenly over the drives. Adding a drive starts one automatically.
         async fn balance(
             &self,
@@ -2168,6 +2190,12 @@ pub mod cluster_service_server {
         async fn rollback_volume(
             &self,
             request: tonic::Request<super::RollbackVolumeRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
+        /// Returns volumes to their state of a past minute, either all of them or none. Their current contents are kept in
+        /// snapshots. Fails while one of them is in use. `CloneVolume` clones a minute instead.
+        async fn rewind_volumes(
+            &self,
+            request: tonic::Request<super::RewindVolumesRequest>,
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
         /// Creates a snapshot policy, which takes and expires snapshots on a schedule.
         async fn create_policy(
@@ -2920,6 +2948,12 @@ pub mod cluster_service_server {
                     let handler = |request| async move { <T as ClusterService>::drain_drive(&inner, request).await };
                     crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
+                "/blockd.v1.ClusterService/GrowDrive" => {
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::grow_drive(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
+                }
                 "/blockd.v1.ClusterService/Balance" => {
                     let inner = Arc::clone(&self.inner);
                     let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
@@ -3410,6 +3444,12 @@ pub mod cluster_service_server {
                     let inner = Arc::clone(&self.inner);
                     let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
                     let handler = |request| async move { <T as ClusterService>::rollback_volume(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
+                }
+                "/blockd.v1.ClusterService/RewindVolumes" => {
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::rewind_volumes(&inner, request).await };
                     crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/CreatePolicy" => {

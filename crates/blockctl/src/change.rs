@@ -29,6 +29,11 @@ impl Change {
         Change { control: self.control.with_timeout(timeout), ..self }
     }
 
+    /// Spends all of `timeout` on one attempt of each request, so that a slow one is not repeated.
+    pub fn patient(self, timeout: Duration) -> Change {
+        Change { control: self.control.patient(timeout), ..self }
+    }
+
     /// Returns the client for requests that only read.
     pub fn control(&self) -> &Control {
         &self.control

@@ -264,7 +264,10 @@ fn start_control(runtime: tokio::runtime::Runtime, setup: Setup, shards: Group) 
 fn bind_port(state: &StateDir, file: &str, address: &Address) -> anyhow::Result<(TcpListener, Address)> {
     let previous = state.dir.read(file)?.and_then(|t| t.trim().parse().ok());
     let (listener, actual) = listener::tcp(address.resolve()?, previous)?;
-    state.dir.write(file, &format!("{actual}\n"))?;
+    // Each write takes two flushes of the system disk, for which guests wait.
+    if previous != Some(actual) {
+        state.dir.write(file, &format!("{actual}\n"))?;
+    }
     Ok((listener, address.with_port(actual.port())))
 }
 
@@ -381,7 +384,7 @@ fn identify(
     request.cluster = identity.cluster.0.to_be_bytes().to_vec();
     let metad =
         MetadClient::new(config.metad.clone(), config.metad_file.clone(), api::pki::Tls::new(credential)?);
-    metad.set_members(state.metads()?);
+    metad.restore_members(state.metads()?);
     if is_new {
         let response = join(runtime, &metad, &request)?;
         // A reinstalled host continues where its predecessor stopped. The predecessor's record of drive
@@ -396,7 +399,9 @@ fn identify(
             state.set_drive(DriveId(known.drive), Path::new(&known.path))?;
         }
     }
-    state.set_identity(&identity)?;
+    if is_new {
+        state.set_identity(&identity)?;
+    }
     request.process = state.process.0;
     Ok((identity, request, metad))
 }

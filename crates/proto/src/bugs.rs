@@ -50,17 +50,23 @@ bugs! {
     Store {
         AckBeforeJournal = "acknowledge a write before its journal entry is written",
         AckWithoutPrefix = "acknowledge a journal batch while an earlier batch is incomplete",
-        WritebackBeforeFlush = "write blocks back before their journal entry is flushed",
-        ReuseBeforeFlush = "reuse a freed extent before the release is flushed",
-        PageAhead = "write a table page ahead of its journal entry",
-        IndexEarly = "list unflushed entries in the journal index",
+        SettleBeforeCheckpoint = "overwrite a block in its home before a checkpoint has recorded its loose successor",
+        ReuseBeforeCheckpoint = "reuse freed pages before a checkpoint has recorded the release",
+        CheckpointUnflushed = "write the superblock before the table log is flushed",
+        LogTailEarly = "move the table log's tail before the sweep has completed a lap",
+        OneSuperblock = "complete a checkpoint after writing only one copy of the superblock",
+        ChecksumsAhead = "write a row of checksums to its page before a checkpoint has logged it",
+        ChecksumCopiesTogether = "write the second copy of a checksum page before the first is flushed",
+        SettleOverNewer = "let the cleaner replace a block that was overwritten while it was copied",
+        MergeOverNewer = "let a merge replace the newer layer's blocks with the older one's",
+        ReplayUnverified = "replay an unflushed batch without verifying its data",
         LateLargeEntry = "apply a large write's entry over a newer write",
         IgnoreDoubt = "do not put replicas in doubt after a power loss",
         FetchOverNewer = "let a resync fetch overwrite writes made since the resync began",
         SkipEpochCheck = "accept requests from an old epoch",
         ForgetDiscards = "omit an in-flight discard from the fence report",
         WriteIntoSealed = "write a new generation's data into a sealed extent",
-        SupersedeSealed = "let a newer generation supersede a sealed generation's journal entry",
+        SupersedeSealed = "let a newer generation supersede a sealed generation's loose block",
         FreeRetained = "free an extent that a snapshot references",
         LateListFrees = "let a late retention list free generations that are newer than the list",
         DropHidingZero = "drop a zero that hides older data",
@@ -72,7 +78,7 @@ bugs! {
         RepairOverNewer = "let a repair overwrite a newer write",
         EpochUnflushed = "respond to a fence before its epoch is flushed",
         ReplayFetchOverNewer = "let a resync fetch overwrite newer blocks during journal replay",
-        RefuseFreed = "report a full drive although freed extents only await a flush",
+        RefuseFreed = "report a full drive although space is about to be freed",
         FuaWithoutPrefix = "let a FUA journal write replace a flush although earlier batches are not durable",
         FuaForLargeWrite = "let a FUA journal write replace the flush of a large write's data",
         DurableAckFromCache = "mark acknowledgements as durable although the drive has a volatile cache",
@@ -285,26 +291,33 @@ mod tests {
 
     #[test]
     fn unwatched_bug_does_not_evaluate_its_condition() {
-        assert!(!Bug::PageAhead.fires_if(|| unreachable!()));
+        assert!(!Bug::ChecksumsAhead.fires_if(|| unreachable!()));
     }
 
     #[cfg(feature = "bugs")]
     #[test]
     fn enabled_bug_fires_where_it_matters_until_the_switches_are_dropped() {
-        let switches = Switches::enable(Bug::PageAhead);
-        assert!(Bug::PageAhead.is_enabled() && !Bug::PageAhead.fires_if(|| false) && !Bug::ListEarly.fires());
+        let switches = Switches::enable(Bug::ChecksumsAhead);
+        assert!(
+            Bug::ChecksumsAhead.is_enabled()
+                && !Bug::ChecksumsAhead.fires_if(|| false)
+                && !Bug::ListEarly.fires()
+        );
         assert_eq!(switches.take_reached(), Bugs::NONE);
-        assert!(Bug::PageAhead.fires());
-        assert_eq!(switches.take_reached(), Bug::PageAhead.into());
+        assert!(Bug::ChecksumsAhead.fires());
+        assert_eq!(switches.take_reached(), Bug::ChecksumsAhead.into());
         drop(switches);
-        assert!(!Bug::PageAhead.fires());
+        assert!(!Bug::ChecksumsAhead.fires());
     }
 
     #[cfg(feature = "bugs")]
     #[test]
     fn watched_bug_is_reached_but_does_not_fire() {
-        let switches = Switches::new(Bugs::NONE, Bug::PageAhead.into());
-        assert!(!Bug::PageAhead.fires());
-        assert_eq!([switches.take_reached(), switches.take_reached()], [Bug::PageAhead.into(), Bugs::NONE]);
+        let switches = Switches::new(Bugs::NONE, Bug::ChecksumsAhead.into());
+        assert!(!Bug::ChecksumsAhead.fires());
+        assert_eq!(
+            [switches.take_reached(), switches.take_reached()],
+            [Bug::ChecksumsAhead.into(), Bugs::NONE]
+        );
     }
 }

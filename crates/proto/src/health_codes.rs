@@ -115,10 +115,8 @@ health_codes! {
     /// action.
     DRIVE_FULL "Drive is full"
 
-    /// The device was enlarged, but a drive keeps the size that it was formatted with. To use the space,
-    /// replace the drive with itself: add another drive to the node, run `blockctl drive drain` and
-    /// `blockctl drive remove` on this one, and add it again with `blockctl drive add --force=REASON`.
-    /// The guide "Nodes and drives" also describes a way without a spare drive.
+    /// The device was enlarged, or the growth of its drive was interrupted. `blockctl drive grow DRIVE` adds the space
+    /// while the drive keeps serving. blockd does not do that by itself, because a drive can never shrink again.
     DRIVE_GROWN "Drive does not use all of its device"
 
     /// The device's count of unrecoverable media errors has risen in the last 24 hours. Affected blocks are
@@ -231,6 +229,11 @@ health_codes! {
     /// node will not return.
     NODE_MAINTENANCE "Node is in maintenance"
 
+    /// blockd keeps a table of the stored data and a block map for each drive in memory. `blockctl doctor` estimates
+    /// that they will take more than three quarters of the host's memory when the drives are full. The kernel may then
+    /// kill blockd or a guest. Add memory, lower the setting `block_map`, or move a drive to another host.
+    NODE_MEMORY_LOW "Node has too little memory for its drives"
+
     /// `blockctl doctor` passes on a line from the node's `/healthz` page that no other finding covers, such as a
     /// volume that waits to attach. The node's log has the details.
     NODE_PROBLEM "Node reports a problem"
@@ -265,6 +268,15 @@ health_codes! {
     /// are read only if no other replica is left. If the warning stays, start the nodes that are down, or
     /// wait for the resync.
     REPLICA_UNCOMPARED "Replicas have not been compared since an unclean shutdown"
+
+    /// A drive is above `warn_percent`, and holds volumes with the property `rewind`. Their oldest minutes are dropped
+    /// once the drive is above `critical_percent`, and all of them if a guest's write needs the space. Clone the
+    /// minutes that you still need, and free space or add drives.
+    REWIND_AT_RISK "Rewind history may be shortened"
+
+    /// Volumes with the property `rewind` have had no state recorded for ten minutes, so they cannot be rewound to
+    /// that time. `blockctl volume show` gives the reason for each volume.
+    REWIND_INTERRUPTED "Rewind history is not being recorded"
 
     /// The clock was set back after a policy took these snapshots. The policy goes on, but it neither
     /// counts nor deletes them until their date has come. If the clocks are behind now, correct them.

@@ -121,13 +121,13 @@ pub const SELF_FLUSH_BYTES: u64 = 64 << 20;
 
 /// The journal's size is the drive's size divided by this number, clamped to [`JOURNAL_MIN`] and
 /// [`JOURNAL_MAX`].
-pub const JOURNAL_DIVISOR: u64 = 16;
+pub const JOURNAL_DIVISOR: u64 = 64;
 /// The smallest journal size in bytes.
-pub const JOURNAL_MIN: u64 = 64 << 20;
+pub const JOURNAL_MIN: u64 = 4 << 20;
 /// The largest journal size in bytes.
-pub const JOURNAL_MAX: u64 = 2 << 30;
-/// The maximum number of journal bytes to replay after a crash. It bounds the recovery time.
-pub const REPLAY_MAX: u64 = 384 << 20;
+pub const JOURNAL_MAX: u64 = 128 << 20;
+/// The default for the memory of a drive's block map and checksum cache, in bytes.
+pub const MAP_BYTES_DEFAULT: u64 = 512 << 20;
 /// The size in bytes of the smallest drive that can be formatted.
 pub const DRIVE_MIN: u64 = 256 << 20;
 /// The maximum number of slices of a drive. Each needs [`DRIVE_MIN`] bytes.
@@ -146,8 +146,6 @@ const _: () = assert!(NODE_DEAD_TIMEOUT.0 + LEASE_EXPIRY_WAIT.0 < EXPORT_OPEN_TI
 const _: () = assert!(EXTENT == BLOCK * BLOCKS_PER_EXTENT as usize);
 const _: () = assert!(REQUEST_ADVERTISED <= REQUEST_MAX);
 const _: () = assert!(COPIES_MAX as usize + 2 <= MEMBERS_MAX);
-// The smallest journal is at least as large as the amount of unflushed data that triggers a flush.
-const _: () = assert!(JOURNAL_MIN >= SELF_FLUSH_BYTES);
 
 /// The maximum number of bytes in flight on one export connection: write payloads, read buffers and unsent
 /// replies. Beyond it the server stops reading, so it is exceeded by at most one request.

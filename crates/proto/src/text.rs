@@ -150,6 +150,13 @@ pub fn format_date(unix_ms: u64) -> String {
     date.unwrap_or(DateTime::<chrono::Utc>::MAX_UTC).format(form).to_string()
 }
 
+/// Formats the minute that contains `unix_ms` as `2026-11-22T03:04Z`, which [`parse_date`] accepts. Rewind points are
+/// stored under this name, so the format must not change.
+pub fn format_minute(unix_ms: u64) -> String {
+    let date = i64::try_from(unix_ms).ok().and_then(DateTime::from_timestamp_millis);
+    date.unwrap_or(DateTime::<chrono::Utc>::MAX_UTC).format("%Y-%m-%dT%H:%MZ").to_string()
+}
+
 /// Joins `items` with commas.
 pub fn list(items: &[impl ToString]) -> String {
     items.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")

@@ -844,6 +844,10 @@ pub enum EventKind {
     NodeRenamed = 145,
     /// A node has adopted the drive of another node.
     DriveMoved = 155,
+    /// Rewind history was dropped early for lack of space.
+    HistoryShortened = 161,
+    /// A drive uses space that was added to its device.
+    DriveGrown = 163,
 }
 impl EventKind {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -994,6 +998,8 @@ impl EventKind {
             Self::TaskFailed => "EVENT_KIND_TASK_FAILED",
             Self::NodeRenamed => "EVENT_KIND_NODE_RENAMED",
             Self::DriveMoved => "EVENT_KIND_DRIVE_MOVED",
+            Self::HistoryShortened => "EVENT_KIND_HISTORY_SHORTENED",
+            Self::DriveGrown => "EVENT_KIND_DRIVE_GROWN",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1141,6 +1147,8 @@ impl EventKind {
             "EVENT_KIND_TASK_FAILED" => Some(Self::TaskFailed),
             "EVENT_KIND_NODE_RENAMED" => Some(Self::NodeRenamed),
             "EVENT_KIND_DRIVE_MOVED" => Some(Self::DriveMoved),
+            "EVENT_KIND_HISTORY_SHORTENED" => Some(Self::HistoryShortened),
+            "EVENT_KIND_DRIVE_GROWN" => Some(Self::DriveGrown),
             _ => None,
         }
     }
@@ -4420,7 +4428,7 @@ impl ::prost::Name for ExaminationsRequest {
         "/blockd.v1.ExaminationsRequest".into()
     }
 }
-/// The leader's request that a node examine itself.
+/// The leader's request that a node examine itself, or grow one of its drives.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ExaminationOrder {
     /// Identifies the order in the result.
@@ -4429,6 +4437,9 @@ pub struct ExaminationOrder {
     /// The subjects of the examination.
     #[prost(message, optional, tag = "2")]
     pub request: ::core::option::Option<ExamineRequest>,
+    /// If set, the node grows a drive instead. It is sent from feature level 4 on.
+    #[prost(message, optional, tag = "3")]
+    pub growth: ::core::option::Option<GrowthOrder>,
 }
 impl ::prost::Name for ExaminationOrder {
     const NAME: &'static str = "ExaminationOrder";
@@ -4438,6 +4449,52 @@ impl ::prost::Name for ExaminationOrder {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.v1.ExaminationOrder".into()
+    }
+}
+/// The leader's request that a node add the unused space of a device to its drive.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GrowthOrder {
+    /// Id of the whole drive.
+    #[prost(uint64, tag = "1")]
+    pub drive: u64,
+    /// As in `GrowDriveRequest`.
+    #[prost(string, tag = "2")]
+    pub force: ::prost::alloc::string::String,
+    /// Only check whether the drive could grow.
+    #[prost(bool, tag = "3")]
+    pub check_only: bool,
+}
+impl ::prost::Name for GrowthOrder {
+    const NAME: &'static str = "GrowthOrder";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.GrowthOrder".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.GrowthOrder".into()
+    }
+}
+/// Response of the `GrowDrive` call.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DriveGrowth {
+    /// Drive id.
+    #[prost(uint64, tag = "1")]
+    pub drive: u64,
+    /// The capacity in bytes that the drive has now.
+    #[prost(uint64, tag = "2")]
+    pub capacity: u64,
+    /// The capacity in bytes that this call has added. It is 0 if the drive already used all of its device.
+    #[prost(uint64, tag = "3")]
+    pub added: u64,
+}
+impl ::prost::Name for DriveGrowth {
+    const NAME: &'static str = "DriveGrowth";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.DriveGrowth".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.DriveGrowth".into()
     }
 }
 /// Request of the `Examine` call. The nodes always report their problems.
@@ -4516,6 +4573,18 @@ pub struct NodeExamination {
     /// The node's `/metrics` page.
     #[prost(string, tag = "10")]
     pub metrics: ::prost::alloc::string::String,
+    /// An estimate of the memory that the tables and block maps need when the node's drives are full, in bytes.
+    #[prost(uint64, tag = "13")]
+    pub memory_needed_bytes: u64,
+    /// The memory of the host in bytes, or 0 if unknown.
+    #[prost(uint64, tag = "23")]
+    pub host_memory_bytes: u64,
+    /// The result of an order to grow a drive. `Examine` never sets it.
+    #[prost(message, optional, tag = "33")]
+    pub growth: ::core::option::Option<DriveGrowth>,
+    /// Why such an order has failed.
+    #[prost(message, optional, tag = "43")]
+    pub growth_failure: ::core::option::Option<ErrorDetail>,
 }
 impl ::prost::Name for NodeExamination {
     const NAME: &'static str = "NodeExamination";
@@ -6613,7 +6682,7 @@ pub struct Drive {
     /// Allocated space in bytes.
     #[prost(uint64, tag = "8")]
     pub used: u64,
-    /// Bytes that were added to the device after it was formatted, and that the drive cannot use.
+    /// Bytes that were added to the device and that the drive does not use until `GrowDrive` is called.
     #[prost(uint64, tag = "90")]
     pub grown_by: u64,
     /// Number of chunk replicas on the drive.
@@ -6951,6 +7020,9 @@ pub struct Volume {
     /// The notes of the backup daemons, if there are any.
     #[prost(message, optional, tag = "201")]
     pub marks: ::core::option::Option<Marks>,
+    /// Its rewind history, if it has one or is meant to.
+    #[prost(message, optional, tag = "321")]
+    pub rewind: ::core::option::Option<RewindHistory>,
 }
 impl ::prost::Name for Volume {
     const NAME: &'static str = "Volume";
@@ -7251,7 +7323,8 @@ pub struct CloneVolumeRequest {
     /// Name of the source volume.
     #[prost(string, tag = "1")]
     pub source: ::prost::alloc::string::String,
-    /// Snapshot to clone. If empty, the current state of the source is cloned.
+    /// Snapshot to clone, or a minute of the source's rewind history such as `2026-11-22T14:32Z`. If empty, the current
+    /// state of the source is cloned.
     #[prost(string, tag = "2")]
     pub snapshot: ::prost::alloc::string::String,
     /// Name of the clone.
@@ -7291,6 +7364,81 @@ impl ::prost::Name for CloneVolumeRequest {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.v1.CloneVolumeRequest".into()
+    }
+}
+/// Request of the `RewindVolumes` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RewindVolumesRequest {
+    /// Names of the volumes. Several volumes must have been in one rewind group at that time.
+    #[prost(string, repeated, tag = "1")]
+    pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The start of the minute, in Unix milliseconds.
+    #[prost(uint64, tag = "2")]
+    pub minute_ms: u64,
+    /// If true, the call only checks that the volumes have states of one instant in this minute. They may be in use.
+    #[prost(bool, tag = "3")]
+    pub check_only: bool,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "4")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for RewindVolumesRequest {
+    const NAME: &'static str = "RewindVolumesRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.RewindVolumesRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.RewindVolumesRequest".into()
+    }
+}
+/// The past minutes to which a volume can be rewound.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RewindHistory {
+    /// For how long each minute is kept, in milliseconds. 0 if the history is about to be dropped.
+    #[prost(uint64, tag = "1")]
+    pub window_ms: u64,
+    /// The minutes that exist, in the order in which they were recorded.
+    #[prost(message, repeated, tag = "2")]
+    pub ranges: ::prost::alloc::vec::Vec<MinuteRange>,
+    /// The volumes of its rewind group, including itself. Empty if it has no group.
+    #[prost(string, repeated, tag = "3")]
+    pub members: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The reason why no states are being recorded. Empty if they are.
+    #[prost(string, tag = "4")]
+    pub problem: ::prost::alloc::string::String,
+    /// The space that only the history occupies in one copy. `blockctl` takes it from `MeasureVolume`; metad omits it.
+    #[prost(uint64, optional, tag = "5")]
+    pub used: ::core::option::Option<u64>,
+}
+impl ::prost::Name for RewindHistory {
+    const NAME: &'static str = "RewindHistory";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.RewindHistory".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.RewindHistory".into()
+    }
+}
+/// Consecutive minutes.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MinuteRange {
+    /// The start of the first minute, in Unix milliseconds.
+    #[prost(uint64, tag = "1")]
+    pub first_ms: u64,
+    /// The start of the last minute, in Unix milliseconds.
+    #[prost(uint64, tag = "2")]
+    pub last_ms: u64,
+}
+impl ::prost::Name for MinuteRange {
+    const NAME: &'static str = "MinuteRange";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.MinuteRange".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.MinuteRange".into()
     }
 }
 /// Request of the `RollbackVolume` call.
@@ -8106,6 +8254,27 @@ impl ::prost::Name for DiscardFoundRequest {
         "/blockd.v1.DiscardFoundRequest".into()
     }
 }
+/// Request of the `GrowDrive` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GrowDriveRequest {
+    /// Drive id.
+    #[prost(uint64, tag = "1")]
+    pub drive: u64,
+    /// If not empty, the added space is used even if it holds a file system or other known data. The text is logged as
+    /// the reason.
+    #[prost(string, tag = "2")]
+    pub force: ::prost::alloc::string::String,
+}
+impl ::prost::Name for GrowDriveRequest {
+    const NAME: &'static str = "GrowDriveRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.GrowDriveRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.GrowDriveRequest".into()
+    }
+}
 /// Request of the `LoseDrive` call.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LoseDriveRequest {
@@ -8573,6 +8742,13 @@ pub struct VolumeSpace {
     /// For a clone, its parent. Inherited data counts towards the parent.
     #[prost(string, tag = "18")]
     pub parent: ::prost::alloc::string::String,
+    /// Space that only the rewind history references. It includes the space that garbage collection has yet to free,
+    /// which is then not reported separately. The other amounts are as if the history had expired, except for the totals.
+    #[prost(uint64, tag = "21")]
+    pub history: u64,
+    /// The same over all copies.
+    #[prost(uint64, tag = "31")]
+    pub history_all: u64,
 }
 impl ::prost::Name for VolumeSpace {
     const NAME: &'static str = "VolumeSpace";

@@ -1,4 +1,4 @@
-//! Builds the previous release from the repository's history, for the tests of upgrades.
+//! Builds the previous release from the repository's history, for the tests of upgrades and for benchmarks.
 
 use anyhow::{Context, Result};
 use e2e::{Run, binaries};
@@ -44,10 +44,7 @@ fn build_in(work_dir: &Path) -> Result<PathBuf> {
     let output = work_dir.join("output");
     let bin_dir = output.join("bin");
     fs::create_dir_all(&bin_dir)?;
-    let archive = work_dir.join("source.tar");
-    let exported = Command::new("git").args(["archive", COMMIT, "--output"]).arg(&archive).run();
-    exported.context("the history lacks the commit; in a shallow clone, run `git fetch --unshallow`")?;
-    Command::new("tar").current_dir(work_dir).arg("-xf").arg(archive).run()?;
+    export_source(work_dir)?;
 
     // The release's own xtask packages it, because the contents of the package differ between releases.
     let cargo = |args: &str| {
@@ -66,4 +63,35 @@ fn build_in(work_dir: &Path) -> Result<PathBuf> {
     package.env("SOURCE_DATE_EPOCH", time.trim()).arg("package").arg("--bin-dir").arg(&bin_dir);
     package.arg("--output").arg(&output).run()?;
     Ok(output)
+}
+
+/// Returns a directory with the previous release's programs, of which blockd is optimized as it is for installation.
+pub fn build_optimized() -> Result<PathBuf> {
+    let unoptimized = build()?.bin_dir;
+    let dir = unoptimized.with_file_name("dist");
+    if !dir.exists() {
+        eprintln!("Building an optimized blockd of release {VERSION}");
+        let work_dir = dir.with_file_name("building-dist");
+        let output = work_dir.join("output");
+        fs::create_dir_all(&output)?;
+        export_source(&work_dir)?;
+        let mut cargo = binaries::cargo("build --locked --profile dist -p blockd --bin blockd");
+        cargo.current_dir(&work_dir).env("CARGO_TARGET_DIR", work_dir.join("target")).run_attached()?;
+        let optimized = work_dir.join("target/dist");
+        for program in PROGRAMS {
+            let source = if program == "blockd" { &optimized } else { &unoptimized };
+            fs::copy(source.join(program), output.join(program))?;
+        }
+        fs::rename(output, &dir)?;
+        fs::remove_dir_all(work_dir)?;
+    }
+    Ok(dir)
+}
+
+fn export_source(work_dir: &Path) -> Result<()> {
+    let archive = work_dir.join("source.tar");
+    let exported = Command::new("git").args(["archive", COMMIT, "--output"]).arg(&archive).run();
+    exported.context("the history lacks the commit; in a shallow clone, run `git fetch --unshallow`")?;
+    Command::new("tar").current_dir(work_dir).arg("-xf").arg(archive).run()?;
+    Ok(())
 }

@@ -114,7 +114,7 @@ fn check_preconditions(cluster: &DevCluster, nodes: u32, drive_size: u64) -> Res
     let free = stat.f_bavail.saturating_mul(stat.f_frsize);
     // The drives are sparse files, but formatting fills their journals with zeroes.
     let journal = (drive_size / JOURNAL_DIVISOR).clamp(JOURNAL_MIN, JOURNAL_MAX);
-    let needed = SPARE_BYTES + u64::from(nodes) * journal * 5 / 4;
+    let needed = SPARE_BYTES + u64::from(nodes) * journal;
     if free < needed { Err(DevError::NoSpace { path: existing.into(), free, needed }) } else { Ok(()) }
 }
 

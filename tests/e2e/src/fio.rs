@@ -73,6 +73,11 @@ impl Fio {
         fio.words("--output-format=json --name=job --thread").args(target).words(options).start().map(Fio)
     }
 
+    /// Returns whether the job has not ended yet.
+    pub fn is_running(&mut self) -> Result<bool> {
+        self.0.is_running()
+    }
+
     /// Waits for the job to end and returns its results, even if it failed.
     pub fn wait(self) -> Result<Stats> {
         let outcome = self.0.wait()?;

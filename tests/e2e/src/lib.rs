@@ -44,6 +44,7 @@
 pub mod binaries;
 mod cluster;
 mod command;
+pub mod cost;
 pub mod failover;
 pub mod files;
 pub mod fio;

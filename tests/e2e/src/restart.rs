@@ -107,18 +107,27 @@ fn write_with_qemu(cluster: &Cluster, writes: &AtomicU64, done: &AtomicBool) -> 
 /// if either guest sees an error or loses a write.
 pub fn under_load(host: &Host, count: u32) -> Result<Pauses> {
     let cluster = host.cluster(3).start()?;
+    let pauses = after_work(&cluster, count, || Ok(()))?;
+    cluster.destroy()?;
+    Ok(pauses)
+}
+
+/// Like [`under_load`], on an existing cluster of three nodes. `work` runs just before the guests start, so the first
+/// restart finds the drives as `work` has left them. Afterwards, n1 is stopped.
+pub fn after_work(cluster: &Cluster, count: u32, work: impl FnOnce() -> Result<()>) -> Result<Pauses> {
     cluster.create_volume("local", "16MiB")?;
     cluster.create_volume("remote", "16MiB")?;
-    let systemd = Supervisor::take_over(&cluster)?;
+    let systemd = Supervisor::take_over(cluster)?;
     let inode = cluster.nbd_socket("n1").metadata()?.ino();
     let mut blockd = Some(systemd.start()?);
     let settle =
         || eventually(120, || cluster.ctl("node ok-to-stop n1").and(cluster.ctl("node ok-to-stop n2")));
     settle()?;
+    work()?;
     let remote = cluster.start_load("n2", "remote", "remote.log", "")?;
     let (writes, done) = (AtomicU64::new(0), AtomicBool::new(false));
     let local_pause = std::thread::scope(|scope| {
-        let guest = scope.spawn(|| write_with_qemu(&cluster, &writes, &done));
+        let guest = scope.spawn(|| write_with_qemu(cluster, &writes, &done));
         let progress = || {
             let target = writes.load(Ordering::Relaxed) + BLOCKS;
             wait_until("QEMU to write", 90, || {
@@ -144,6 +153,5 @@ pub fn under_load(host: &Host, count: u32) -> Result<Pauses> {
     qemu::io(&cluster.uri("n1", "local"), &reads)?;
     blockd.map_or(Ok(()), stop)?;
     ensure!(cluster.nbd_socket("n1").metadata()?.ino() == inode, "blockd has replaced the socket");
-    cluster.destroy()?;
     Ok(Pauses { local: local_pause, remote: remote_pause })
 }

@@ -13,14 +13,15 @@ use store::event::Event;
 use store::format::entry;
 use store::format::header::Header;
 use store::format::superblock::Superblock;
-use store::view::{BlockView, BytesAt};
+use store::layout::{Layout, Pages};
+use store::view::BlockView;
 
 #[allow(dead_code, reason = "the store's tests use the rest of this shared module")]
 #[path = "../../../crates/engine/store/tests/mount/bench.rs"]
 mod bench;
 
 const DRIVE: DriveId = DriveId(3);
-/// The offset of the checksum in a superblock or metadata page.
+/// The offset of the checksum in a superblock.
 const CRC_AT: usize = 8;
 
 /// XORs the input into a valid superblock and fixes its checksum. Any superblock that decodes must
@@ -49,7 +50,7 @@ pub fn superblock(data: &[u8]) {
 
 /// Parses the input as the entries of a journal batch.
 pub fn entries(data: &[u8]) {
-    let _ = entry::parse(data);
+    let _ = entry::parse(data, &test_superblock().layout);
 }
 
 /// The number of blocks written to the test drive.
@@ -64,7 +65,7 @@ fn content(block: u32, round: u8) -> Payload {
     page.freeze()
 }
 
-/// Returns a drive with blocks in both its data zone and its journal, as a process crash would leave it.
+/// Returns a drive with homes, loose blocks and a journal to replay, as a process crash would leave it.
 fn test_drive() -> &'static Medium {
     static DRIVE_IMAGE: OnceLock<Medium> = OnceLock::new();
     DRIVE_IMAGE.get_or_init(|| {
@@ -77,7 +78,7 @@ fn test_drive() -> &'static Medium {
             }
             b.request(0, bench::scope(), Request::Flush);
             if round < ROUNDS {
-                b.pass(proto::Span::secs(2));
+                b.pass(proto::Span::secs(5));
             }
         }
         b.medium
@@ -108,41 +109,43 @@ pub fn damaged(mut data: &[u8]) {
     read(medium);
 }
 
-/// Returns the offsets of the pages that start with one of these magic numbers.
-fn pages_with_magic(magics: &[&[u8; 8]]) -> Vec<u64> {
-    let is_one = |at: &u64| {
-        let page = test_drive().get(*at, 1);
-        magics.iter().any(|m| page.bytes().starts_with(*m))
-    };
-    (0..SIZE).step_by(BLOCK).filter(is_one).collect()
-}
-/// Returns the offsets of the extent table's and the replica records' pages.
-fn pages() -> &'static [u64] {
-    static PAGES: OnceLock<Vec<u64>> = OnceLock::new();
-    PAGES.get_or_init(|| pages_with_magic(&[b"BLOCKDTB", b"BLOCKDRC"]))
-}
-/// Returns the offsets of the journal index. Without the index, mounting scans the journal itself.
-fn index() -> &'static [u64] {
-    static INDEX: OnceLock<Vec<u64>> = OnceLock::new();
-    INDEX.get_or_init(|| pages_with_magic(&[b"BLOCKDJX"]))
+fn test_superblock() -> Superblock {
+    Superblock::decode(test_drive().get(0, 1).bytes()).unwrap().unwrap()
 }
 
-/// Modifies metadata pages and fixes their checksums, as faulty memory or a software bug could.
-pub fn tampered_pages(mut data: &[u8]) {
+/// Modifies the records of the table log and fixes its checksum chain, as faulty memory or a software bug could.
+pub fn tampered_pages(data: &[u8]) {
+    exercise(with_tampered_log(data));
+}
+
+fn with_tampered_log(mut data: &[u8]) -> Medium {
     let mut medium = test_drive().clone();
+    let mut superblock = test_superblock();
+    let mut pages = Vec::new();
+    let mut point = superblock.log_tail;
+    while point != superblock.log_end {
+        let page = medium.get(superblock.layout.log_page(point.index, 0).0, 1);
+        let (body, next) = point.open(DRIVE, page.bytes(), true).unwrap();
+        pages.push((body.to_vec(), next));
+        point = next;
+    }
     while !data.is_empty() {
         let ([which, at0, at1, change], rest) = split_prefix(data);
         data = rest;
-        let offset = pages()[usize::from(which) % pages().len()];
-        let mut page = PageBuf::copy_of(medium.get(offset, 1).bytes());
-        let bytes = page.bytes_mut();
-        bytes[usize::from(u16::from_le_bytes([at0, at1])) % BLOCK] ^= change;
-        bytes[CRC_AT..CRC_AT + 4].fill(0);
-        let checksum = crc32c::crc32c(bytes);
-        bytes[CRC_AT..CRC_AT + 4].copy_from_slice(&checksum.to_le_bytes());
-        medium.replace(offset, &page.freeze());
+        let page = usize::from(which) % pages.len();
+        let body = &mut pages[page].0;
+        let at = usize::from(u16::from_le_bytes([at0, at1])) % body.len();
+        body[at] ^= change;
     }
-    exercise(medium);
+    point = superblock.log_tail;
+    for (body, next) in pages {
+        let (page, next) = point.seal(DRIVE, &body, next.index, next.sweep);
+        (0..2).for_each(|copy| medium.put(superblock.layout.log_page(point.index, copy).0, &page));
+        point = next;
+    }
+    superblock.log_end = point;
+    (0..2).for_each(|copy| medium.put(Layout::superblock(copy), &superblock.encode()));
+    medium
 }
 
 /// Returns the sequence number and offset of each of the newest journal batches, oldest first.
@@ -157,32 +160,33 @@ fn batches() -> &'static [(u64, u64)] {
 }
 const BATCHES_MAX: usize = 16;
 
-/// Decodes the header and the entry bytes of the batch at offset `at`.
-fn batch(medium: &Medium, at: u64) -> Option<(Header, Vec<u8>)> {
+/// Decodes the header, the entry bytes and the data pages of the batch at offset `at`.
+fn batch(medium: &Medium, at: u64) -> Option<(Header, Vec<u8>, Vec<Pages>)> {
     let pages = Header::claimed_pages(medium.get(at, 1).bytes(), DRIVE)?;
     let bytes = medium.get(at, u32::try_from(pages).unwrap());
-    Header::decode(bytes.bytes(), DRIVE).map(|(h, _, units)| (h, units.to_vec()))
+    Header::decode(bytes.bytes(), DRIVE).map(|found| (found.header, found.units.to_vec(), found.payload))
 }
 
-/// Modifies the entries of the newest journal batches and fixes their checksum chain.
+/// Modifies the entries and page lists of the newest journal batches and fixes their checksum chain.
 pub fn tampered_batches(mut data: &[u8]) {
     let mut medium = test_drive().clone();
-    let mut all: Vec<(Header, Vec<u8>)> =
-        batches().iter().map(|(_, at)| batch(&medium, *at).unwrap()).collect();
+    let mut all: Vec<_> = batches().iter().map(|(_, at)| batch(&medium, *at).unwrap()).collect();
     while !data.is_empty() {
         let ([which, at0, at1, change], rest) = split_prefix(data);
         data = rest;
-        let units = &mut all[usize::from(which) % BATCHES_MAX].1;
-        let at = usize::from(u16::from_le_bytes([at0, at1])) % units.len();
-        units[at] ^= change;
-    }
-    for at in index() {
-        medium.replace(*at, &PageBuf::zeroed(1).freeze());
+        let (_, units, payload) = &mut all[usize::from(which) % BATCHES_MAX];
+        let at = usize::from(u16::from_le_bytes([at0, at1])) % (units.len() + 2 * payload.len());
+        match at.checked_sub(units.len()) {
+            None => units[at] ^= change,
+            Some(field) if field.is_multiple_of(2) => payload[field / 2].physical ^= u32::from(change),
+            Some(field) => payload[field / 2].mask = payload[field / 2].mask.rotate_left(change.into()),
+        }
     }
     let mut prev = all[0].0.prev;
-    for ((_, at), (h, units)) in batches().iter().zip(all) {
+    for ((_, at), (h, units, payload)) in batches().iter().zip(all) {
         let fill = |buffer: &mut [u8]| buffer.copy_from_slice(&units);
-        let (bytes, checksum) = Header { prev, ..h }.encode(DRIVE, units.len() / RECORD_BYTES, fill);
+        let (bytes, checksum) =
+            Header { prev, ..h }.encode(DRIVE, units.len() / RECORD_BYTES, &payload, fill);
         prev = checksum;
         for i in 0..bytes.blocks() {
             medium.replace(at + (i * BLOCK) as u64, &bytes.slice(i, 1));
@@ -225,10 +229,10 @@ fn salvage(medium: Medium) -> Vec<(u32, u8)> {
     let b = salvaged(medium);
     let mut found = Vec::new();
     for block in 0..BLOCKS {
-        let seen = b.store.block(bench::BRANCH, ChunkIndex(0), block, View::Head);
+        let seen = b.store.block(bench::BRANCH, ChunkIndex(0), block, View::Head, &b.medium);
         let Some((BlockView::Data(checksum), _)) = seen else { continue };
         let at = b.store.bytes_at(bench::BRANCH, ChunkIndex(0), block, View::Head);
-        let Some(BytesAt::Drive(at)) = at else { continue };
+        let Some(at) = at else { continue };
         let bytes = b.medium.get(at, 1);
         if Checksum::of(params(1, 11).cluster, bytes.bytes()) == checksum {
             found.push((block, round_of(block, bytes.bytes())));
@@ -294,5 +298,12 @@ mod tests {
         let all: Vec<(u32, u8)> = (0..BLOCKS).map(|b| (b, newest(b))).collect();
         assert_eq!(read(test_drive().clone()), all);
         assert_eq!(salvage(test_drive().clone()), all);
+    }
+
+    /// Otherwise the mount would refuse every tampered log before it has decoded a record.
+    #[test]
+    fn a_log_whose_changes_cancel_out_is_resealed_intact() {
+        assert_eq!(read(with_tampered_log(&[0, 9, 0, 1, 0, 9, 0, 1])).len(), BLOCKS as usize);
+        assert_ne!(with_tampered_log(&[0, 9, 0, 1]).content_hash(), test_drive().content_hash());
     }
 }

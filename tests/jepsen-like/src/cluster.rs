@@ -90,8 +90,7 @@ impl ClusterHandle {
         let drive = self.drive(node);
         let mut inspect = limited(self.binaries.join("blockd"), COMMAND_TIMEOUT);
         let info = inspect.words("inspect --force").arg(&drive).outcome()?.success()?.json()?;
-        // Corrupt only the data zone, because most of the journal is never read again.
-        corrupt(&drive, info.uint("superblock/layout/data_start")? * BLOCK as u64, rng)
+        corrupt(&drive, info.uint("superblock/layout/regions/0/data_start")? * BLOCK as u64, rng)
     }
 
     /// Returns the nodes that hold a replica of a volume's first chunk.

@@ -88,6 +88,19 @@ impl Medium {
     pub fn size(&self) -> u64 {
         self.size
     }
+    /// Durably enlarges the drive to `new_size` bytes. The added sectors are zero.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `new_size` is below the present size or is not a multiple of 4 KiB.
+    pub fn grow(&mut self, new_size: u64) {
+        assert!(
+            new_size >= self.size && new_size.is_multiple_of(BLOCK as u64),
+            "a drive grows by whole sectors"
+        );
+        self.size = new_size;
+    }
+
     /// Returns true if the drive has a volatile write cache.
     pub fn is_volatile(&self) -> bool {
         self.volatile
@@ -99,6 +112,12 @@ impl Medium {
     /// Returns the I/Os in flight, oldest first.
     pub fn in_flight(&self) -> impl Iterator<Item = IoId> + '_ {
         self.pending.keys().copied()
+    }
+    /// Returns the byte offsets of the sectors that are being written.
+    pub fn sectors_in_flight(&self) -> Vec<u64> {
+        let writing =
+            self.unflushed.iter().filter(|(_, writes)| writes.iter().any(|write| write.stamp.is_none()));
+        writing.map(|(at, _)| at * BLOCK as u64).collect()
     }
     /// Returns true if no I/O is in flight.
     pub fn is_idle(&self) -> bool {
@@ -415,6 +434,11 @@ impl Medium {
     }
 }
 
+impl store::view::ReadPage for Medium {
+    fn read_page(&self, offset: u64) -> Option<Payload> {
+        (!self.unreadable.contains(&self.sector(offset, 1))).then(|| self.get(offset, 1))
+    }
+}
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -69,6 +69,8 @@ counted! {
         RetentionListLost = "retention list lost",
         RetentionListDuplicated = "retention list duplicated",
         SharedCacheSlow = "shared cache slow",
+        BadMetadataSector = "bad sector in one copy of a drive's metadata",
+        SectorsDestroyed = "sectors in flight destroyed by power loss",
     }
 }
 
@@ -102,6 +104,8 @@ counted! {
         Cached = "LIN and VIEWS, blocks from a read cache",
         Shards = "all, processes with several shards",
         SharedCache = "LIN and VIEWS, blocks from the shared cache",
+        Cleaned = "WAL, drives whose cleaner had moved blocks",
+        BadCopy = "WAL, bad copies of metadata that a store found",
     }
 }
 
@@ -136,6 +140,7 @@ counted! {
         Degraded = "volumes created or grown without all their replicas",
         CopiesChanged = "changes of the number of copies",
         Rollback = "rollbacks",
+        Minute = "minutes of rewind history",
         VolumeDelete = "volumes deleted",
         Trash = "volumes moved to the trash",
         Evicted = "volumes in the trash that gave way to a guest",
@@ -147,6 +152,7 @@ counted! {
         Move = "moves between pools requested",
         Encrypted = "encrypted volumes requested",
         EncryptedClone = "encrypted clones requested",
+        DriveGrown = "drives grown",
     }
 }
 

@@ -8,7 +8,7 @@ use crate::counts::Fault;
 use crate::rng::Rng;
 use crate::workload::layout::{CHUNK_BLOCKS, Layout};
 use proto::Span;
-use proto::limits::{BLOCK, BLOCKS_PER_EXTENT};
+use proto::limits::{BLOCK, BLOCKS_PER_EXTENT, EXTENT};
 use store::event::DiscardPolicy;
 
 /// The minimum number of guest requests in a run.
@@ -65,6 +65,8 @@ pub struct Scenario {
     /// The maximum delay before a new process receives its drives, so that peers and sessions can arrive
     /// first.
     pub late_drives: Span,
+    /// The maximum time for which a drive's mount stalls after a restart.
+    pub slow_mounts: Span,
     pub operator: OperatorMix,
     pub redundancy: Redundancy,
     /// The duration of one scrub pass over a drive.
@@ -83,6 +85,10 @@ pub struct Scenario {
     pub guest_has_replica: Option<bool>,
     /// A directed scenario's script takes snapshots.
     pub scripted_snapshots: bool,
+    /// The setting `block_map` in bytes, unless it has its default.
+    pub block_map: Option<u64>,
+    /// How often the operator tries to grow a drive.
+    pub drive_growths: u64,
 }
 
 /// The parameters of a scenario with pools.
@@ -185,6 +191,7 @@ const COMMON_FAULTS: &[Fault] = &[
     Fault::ForcedAttach,
     Fault::CleanMove,
     Fault::Takeover,
+    Fault::BadMetadataSector,
 ];
 
 /// A feature that every scenario must include, regardless of its seed.
@@ -241,6 +248,8 @@ impl Scenario {
         scenario.add_encryption();
         scenario.add_cache();
         scenario.add_shards(shards);
+        scenario.add_map_limit();
+        scenario.add_drive_growths();
         scenario
     }
 
@@ -295,6 +304,7 @@ impl Scenario {
             long_stops: false,
             down_out: None,
             late_drives: Span(0),
+            slow_mounts: Span(0),
             operator: OperatorMix {
                 snapshots: 0,
                 groups: 0,
@@ -313,6 +323,8 @@ impl Scenario {
             shards: &[1],
             guest_has_replica: None,
             scripted_snapshots: false,
+            block_map: None,
+            drive_growths: 0,
         }
     }
 
@@ -324,6 +336,23 @@ impl Scenario {
             // Three zones cannot hold the four copies that the operator may choose.
             self.pools = Some(Pools { zones: rng.permille(700) && self.redundancy.changes == 0 });
             self.drives.fill(2);
+        }
+    }
+
+    /// Gives half of the scenarios a block map that even the guests' small regions fill. A scenario with a surge keeps
+    /// the default, because waiting for the cleaner would be a real reason to drop a drive.
+    fn add_map_limit(&mut self) {
+        let mut rng = Rng::new(self.seed ^ 0xb10c);
+        if rng.permille(580) && self.bandwidth != Some(SURGE_BANDWIDTH) {
+            self.block_map = Some(rng.pick(&[512, 1 << 10, 2 << 10, 4 << 10, 16 << 10, 64 << 10]));
+        }
+    }
+
+    /// Lets drives grow in some scenarios. Small drives are favored, because only they are sure to use the added space.
+    fn add_drive_growths(&mut self) {
+        let mut rng = Rng::new(self.seed ^ 0x620f);
+        if rng.permille(if self.small_drives { 400 } else { 150 }) {
+            self.drive_growths = rng.pick(&[2, 5, 12]);
         }
     }
 
@@ -423,11 +452,12 @@ impl Scenario {
             small_drives,
             data_fits: false,
             extents,
-            journal: rng.pick(&[1 << 19, 1 << 20, 2 << 20, 8 << 20]),
+            journal: rng.pick(&[1 << 18, 1 << 19, 1 << 20, 8 << 20]),
             drive_loss,
             long_stops,
             down_out: rng.permille(300).then(|| Span::secs(rng.within(5, 12))),
             late_drives: Span::millis(rng.pick(&[0, 0, 20, 400, 6000])),
+            slow_mounts: Span::millis(Rng::new(seed ^ 0x510e).pick(&[0, 0, 300, 1500, 8000])),
             scrub: Span::secs(feature_rng.pick(&[4, 10, 20])),
             discard: draw_discard(seed),
             pools: None,
@@ -436,6 +466,8 @@ impl Scenario {
             shards: &[1],
             guest_has_replica: None,
             scripted_snapshots: false,
+            block_map: None,
+            drive_growths: 0,
             operator: OperatorMix {
                 snapshots,
                 groups,
@@ -459,13 +491,19 @@ impl Scenario {
     }
     /// Returns the size in bytes of each of a node's drives.
     pub fn drive(&self, node: usize) -> u64 {
-        // Besides its extents, a drive holds the journal, the journal index and half a MiB of tables.
-        let others = self.journal / 16 * 17 + (1 << 19);
-        if self.small_drives {
-            others + self.extents[node] * u64::from(BLOCKS_PER_EXTENT) * BLOCK as u64
-        } else {
-            128 << 20
+        if !self.small_drives {
+            return 128 << 20;
         }
+        // Guests cannot use the store's emergency reserve, which is two extents on a drive of this size.
+        let usable = self.extents[node] + 2;
+        let suffices = |size: &u64| {
+            store::layout::Layout::plan(*size, Some(self.journal))
+                .is_ok_and(|layout| u64::from(layout.usable_extents()) >= usable)
+        };
+        (self.journal + usable * EXTENT as u64..)
+            .step_by(EXTENT)
+            .find(suffices)
+            .expect("the range has no end")
     }
     /// Returns the size in bytes with which the volume for this region is created.
     pub fn initial_size(&self, layout: &Layout) -> u64 {

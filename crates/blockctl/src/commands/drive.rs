@@ -7,6 +7,9 @@ use crate::prelude::*;
 use api::v1::blockd_admin_client::BlockdAdminClient;
 use proto::limits::SLICES_MAX;
 
+/// Outlasts the leader's wait for the node, first for the checks and then for the growth.
+const GROW_TIMEOUT: Duration = Duration::from_secs(30);
+
 #[derive(clap::Subcommand, Debug)]
 pub enum Command {
     /// List the drives of all nodes, or the devices of this host that could become drives.
@@ -25,6 +28,18 @@ pub enum Command {
     },
     Add(Add),
     Media(pool::SetMedia),
+    /// Use the space that was added to a drive's device.
+    ///
+    /// Enlarge the logical volume, partition, virtual disk or file first. The drive keeps serving, and can never shrink
+    /// again. If the command is interrupted, run it again.
+    #[command(after_help = examples!("drive grow 3fa8"))]
+    Grow {
+        /// The drive's ID, a unique prefix of the ID, or its path if only one node has that path.
+        drive: String,
+        /// Use the added space even if it holds a file system or other known data. The reason is logged.
+        #[arg(long, value_name = "REASON")]
+        force: Option<String>,
+    },
     /// Start a job that moves all replicas off a drive.
     ///
     /// Volumes stay online and fully replicated. The drive receives no new replicas until the drain is
@@ -60,6 +75,7 @@ impl Command {
             Command::Show { drive } => Ok(format_drive(&find(context, &drive).await?)),
             Command::Add(args) => args.run(context).await,
             Command::Media(args) => args.run(context).await,
+            Command::Grow { drive, force } => grow(context, &drive, force).await,
             Command::Drain { drive, drain } => {
                 let id = find(context, &drive).await?.id;
                 let request =
@@ -172,6 +188,21 @@ impl Add {
     }
 }
 
+async fn grow(context: &Context, query: &str, force: Option<String>) -> Result<Output> {
+    let drive = find(context, query).await?.id;
+    let id = drive_id(drive);
+    let change =
+        context.risky_change(&format!("grow drive {id}"), query, force.is_some())?.patient(GROW_TIMEOUT);
+    let request = v1::GrowDriveRequest { drive, force: force.unwrap_or_default() };
+    let Some(grown) = change.send(request, Rpc::grow_drive).await? else { return Ok(change.preview()) };
+    let [added, capacity] = [grown.added, grown.capacity].map(format_size);
+    let text = match grown.added {
+        0 => format!("Drive {id} ({capacity}) already uses all of its device. Check the size with lsblk"),
+        _ => format!("Grew drive {id} by {added} to {capacity}"),
+    };
+    Ok(Output::new("drive.grow/1", json::of(&grown), text))
+}
+
 pub(super) async fn list(context: &Context) -> Result<Vec<v1::Drive>> {
     Ok(context.control()?.call(v1::ListDrivesRequest {}, Rpc::list_drives).await?.drives)
 }
@@ -246,7 +277,7 @@ fn format_drive(drive: &v1::Drive) -> Output {
             "Unused",
             text_if(
                 drive.grown_by > 0,
-                format!("{} (see blockctl explain DRIVE_GROWN)", format_size(drive.grown_by)),
+                format!("{} (blockctl drive grow adds it)", format_size(drive.grown_by)),
             ),
         ),
         ("Replicas", format!("{} (from {})", drive.replicas, count(drive.volumes, "volume"))),

@@ -4,11 +4,11 @@
 //! an interrupted adoption by running the command again.
 
 use super::member::Member;
-use super::mount::MountError;
+use super::mount::{MountError, convert_slices};
 use crate::tools::format;
 use api::v1::{AdoptDriveRequest, MountHistory};
 use proto::limits::LEASE_EXPIRY_WAIT;
-use shard::device::{self, Access};
+use shard::device::{self, Access, Drive};
 use std::path::Path;
 use std::time::Duration;
 use store::event::Failure;
@@ -25,7 +25,8 @@ pub(super) fn adopt(member: &Member, path: &Path, check_only: bool) -> Result<()
     let first = format::drive_superblock(&device)?;
     let in_cluster = first.check_owner(member.cluster, first.node, device.size);
     in_cluster.map_err(|source| MountError::Failed { path: path.into(), source })?;
-    let slices = format::checked_slices(device, &first)?;
+    // The previous owner's record of failures is lost, so the drive may have lost its cache.
+    let slices = format::checked_slices(Drive { failed: true, ..device }, &first)?;
 
     let histories = slices.iter().map(|(_, superblock)| MountHistory {
         drive: superblock.drive.0,
@@ -41,6 +42,7 @@ pub(super) fn adopt(member: &Member, path: &Path, check_only: bool) -> Result<()
 
     // This node does not know the read leases that the previous owner has granted, so they must expire first.
     std::thread::sleep(Duration::from_nanos(LEASE_EXPIRY_WAIT.0));
+    convert_slices(member, path, slices.iter().map(|(slice, superblock)| (slice, superblock.node)))?;
     // The first slice goes last, because its owner decides whether the next attempt comes here again.
     for (slice, _) in slices.iter().rev() {
         format::set_owner(slice, member.node)

@@ -49,6 +49,7 @@ pub struct DriveReport {
     pub completed: IoCounters,
     pub journal: node::JournalUsage,
     pub corruption: node::CorruptionCounters,
+    pub map: node::MapUsage,
 }
 
 impl DriveReport {
@@ -72,6 +73,7 @@ impl DriveReport {
         self.corruption.found_blocks += slice.corruption.found_blocks;
         self.corruption.repaired_blocks += slice.corruption.repaired_blocks;
         self.corruption.scrubbed_bytes += slice.corruption.scrubbed_bytes;
+        self.map.merge(&slice.map);
         if self.is_serving() && !slice.is_serving() {
             (self.state, self.reason, self.state_age) = (slice.state, slice.reason, slice.state_age);
         }
@@ -101,6 +103,7 @@ pub fn drives(member: &Member, status: &Status) -> Vec<DriveReport> {
                     completed: drive.completed,
                     journal: drive.journal,
                     corruption: drive.corruption,
+                    map: drive.map,
                 },
             )
         })

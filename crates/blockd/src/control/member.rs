@@ -1,7 +1,7 @@
 //! The node's membership in the cluster: registration with metad, the watch stream, and the shards' requests.
 //!
-//! Requests wait until metad has accepted a registration that lists every drive added so far. metad therefore
-//! never receives a message about a drive that it does not know.
+//! Requests wait until metad has accepted a registration. For those that introduce drives, it must list every drive
+//! added so far. metad therefore never receives a message about a drive that it does not know.
 
 use super::change_bases::{lookup_of, resolve_bases};
 use super::metad_client::{CallError, MetadClient};
@@ -188,7 +188,7 @@ impl Member {
         let _ = self.registered.subscribe().wait_for(Option::is_some).await;
     }
 
-    /// Queues a drive for registration. Requests to metad wait until it is registered.
+    /// Queues a drive for registration. Heartbeats and its confirmation wait until it is registered.
     pub fn add_drive(&self, drive: RegisterDrive) {
         let mut drives = locked(&self.drives);
         drives.0.insert(drive.drive, drive);
@@ -251,9 +251,12 @@ impl Member {
             (snapshot.drives, snapshot.sessions, snapshot.reaches) =
                 (drives.clone(), sessions.clone(), reachable.clone());
         }
+        let names_drives =
+            matches!(request, MetaRequest::Heartbeat { .. } | MetaRequest::DriveMounted { .. });
         if !self.is_registered() {
             let mut registered = self.registered.subscribe();
-            let done = registered.wait_for(|_| self.is_registered());
+            let done =
+                registered.wait_for(|added| added.is_some() && (!names_drives || self.is_registered()));
             if !matches!(tokio::time::timeout(Duration::from_secs(1), done).await, Ok(Ok(_))) {
                 return MetaResponse::Unavailable;
             }

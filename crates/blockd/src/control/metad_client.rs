@@ -130,10 +130,25 @@ impl MetadClient {
         }
     }
 
-    /// Returns the addresses of the group's members, as far as they are known.
+    /// Returns the addresses of the group's members as far as they are known, beginning with the last leader.
     #[must_use]
     pub fn members(&self) -> Vec<String> {
-        locked(&self.directory).members.clone()
+        let directory = locked(&self.directory);
+        let leader = directory.last_success.as_ref().map(|(address, _)| address);
+        let mut members = directory.members.clone();
+        members.sort_by_key(|address| Some(address) != leader);
+        members
+    }
+
+    /// Takes over the [`members`](Self::members) of an earlier process, and tries its leader first. Guests would
+    /// otherwise wait for a redirect, or for the timeout of a host that is down.
+    pub fn restore_members(&self, addresses: Vec<String>) {
+        let leader = addresses.first().cloned();
+        self.set_members(addresses);
+        let mut directory = locked(&self.directory);
+        if let Some(index) = directory.addresses.iter().position(|address| Some(address) == leader.as_ref()) {
+            directory.current = index;
+        }
     }
 
     /// Adds the addresses that the address file currently lists.
@@ -419,6 +434,16 @@ mod tests {
         assert_eq!(current(&client), "m9:1", "a redirect adds an unknown address");
         client.advance("m0:1", None);
         assert_eq!(current(&client), "m9:1", "a late failure of another address is ignored");
+    }
+
+    #[test]
+    fn the_next_process_begins_with_the_last_leader() {
+        let earlier = client_with(2);
+        earlier.set_members(vec!["m0:1".into(), "m1:1".into()]);
+        locked(&earlier.directory).last_success = Some(("m1:1".into(), Instant::now()));
+        let next = client_with(2);
+        next.restore_members(earlier.members());
+        assert_eq!(current(&next), "m1:1");
     }
 
     #[test]

@@ -11,6 +11,7 @@ pub(crate) mod cache;
 mod change_bases;
 mod devices;
 pub mod enrollment;
+pub(crate) mod growth;
 pub(crate) mod health;
 mod mappings;
 pub mod member;

@@ -1,19 +1,21 @@
 //! Mounting drives.
 //!
 //! A mount claims the drive within this process, locks it against other processes, checks its superblock,
-//! queues it for registration with metad and hands it to the shard. These steps block, so they run outside
-//! the control thread's runtime. At startup, [`super::search`] decides what to mount.
+//! queues it for registration with metad, converts an old format and hands it to the shard.
+//! These steps block, so they run outside the control thread's runtime. At startup, [`super::search`]
+//! decides what to mount.
 //!
 //! The slices of a drive are claimed and locked once, and then registered and mounted like separate drives.
 
 use super::member::Member;
 use super::metad_client::CallError;
 use super::pools;
+use crate::convert::convert;
 use crate::state_dir::StateError;
 use crate::tools::format::{self, FormatError, SuperblockError, remedy};
 use platform::locked;
 use proto::compat::FeatureLevel;
-use proto::{DriveId, MountId};
+use proto::{DriveId, MountId, NodeId};
 use shard::device::claims::{Claim, Claims};
 use shard::device::{self, Access, DeviceError, Drive, slices};
 use shard::to_shard::ToShard;
@@ -29,8 +31,6 @@ use store::format::superblock::Superblock;
 const ADD_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long an `AddDrive` call waits for the cluster's feature level, which a new process does not know at first.
 const LEVEL_TIMEOUT: Duration = Duration::from_secs(10);
-/// A device counts as enlarged if it has grown by at least this fraction of its formatted size.
-const GROWTH_DIVISOR: u64 = 100;
 
 /// The reason why a drive could not be mounted.
 #[derive(Debug, thiserror::Error)]
@@ -111,6 +111,8 @@ pub struct Mounts {
     missing: Mutex<BTreeMap<(DriveId, PathBuf), MissingDrive>>,
     /// The bytes that were added to each enlarged device, as of the last measurement.
     growth: Mutex<BTreeMap<DriveId, u64>>,
+    /// Held from the planning of a growth to its end, so that two plans never give one range to different slices.
+    pub(super) growing: tokio::sync::Mutex<()>,
 }
 
 impl Mounts {
@@ -141,18 +143,12 @@ impl Mounts {
         changed
     }
 
-    /// Compares the size of each mounted device with the size that it was formatted with. This can block.
-    pub(super) fn measure_growth(&self) {
-        let growth = self.claims.all().into_iter().filter_map(|claimed| {
-            let (drive, formatted) = claimed.drive?;
-            let added = device::current_size(&claimed.path)?.saturating_sub(formatted);
-            (added >= formatted / GROWTH_DIVISOR).then_some((drive, added))
-        });
-        let growth = growth.collect();
+    /// Replaces the results of [`Self::grown_by`].
+    pub(super) fn set_growth(&self, growth: BTreeMap<DriveId, u64>) {
         *locked(&self.growth) = growth;
     }
 
-    /// Returns the bytes that were added to the drive's device after it was formatted.
+    /// Returns the bytes that were added to the drive's device and that the drive does not use yet.
     pub(super) fn grown_by(&self, drive: DriveId) -> u64 {
         locked(&self.growth).get(&drive).copied().unwrap_or(0)
     }
@@ -303,6 +299,28 @@ fn register(member: &Member, slices: &mut [(Drive, Superblock)], pool: &str) -> 
     Ok(())
 }
 
+/// Converts the slices that release 0.1.0 has written, in parallel. Each comes with the node that it must belong to.
+pub(super) fn convert_slices<'a>(
+    member: &Member,
+    path: &Path,
+    slices: impl Iterator<Item = (&'a Drive, NodeId)>,
+) -> Result<(), MountError> {
+    let convert_one = |slice: &Drive, owner: NodeId| -> Result<(), MountError> {
+        let result = convert(slice, (member.cluster, owner))
+            .map_err(|source| MountError::Io { path: path.into(), source })?;
+        // A device that has failed may have lost its cache, with writes that the next attempt would take for granted.
+        if result.as_ref().is_err_and(Failure::is_device_fault) {
+            member.state.set_failed(&slice.id.to_string())?;
+        }
+        result.map_err(|source| MountError::Failed { path: path.into(), source })
+    };
+    std::thread::scope(|scope| {
+        let threads =
+            Vec::from_iter(slices.map(|(slice, owner)| scope.spawn(move || convert_one(slice, owner))));
+        threads.into_iter().try_for_each(|thread| thread.join().expect("conversions do not panic"))
+    })
+}
+
 /// Mounts a claimed drive and waits for the result, without a limit if `timeout` is `None`.
 fn mount(
     member: &Member,
@@ -320,11 +338,12 @@ fn mount(
     if let Some(drive) = expected.filter(|id| *id != mounted.drive) {
         return Err(MountError::Renamed { path: path.into(), drive });
     }
-    if !claim.identify(mounted.drive, first.device_bytes()) {
+    if !claim.identify(mounted.drive) {
         return Err(MountError::Failed { path: path.into(), source: Failure::DuplicateId });
     }
     drop(claim);
     register(member, &mut slices, pool)?;
+    convert_slices(member, path, slices.iter().map(|(slice, _)| (slice, member.node)))?;
     // Nothing may fail once the first slice is with its shard.
     let mount_ids: io::Result<Vec<u64>> = slices.iter().map(|_| platform::random_u64()).collect();
     let mount_ids = mount_ids.map_err(|source| MountError::Io { path: path.into(), source })?;

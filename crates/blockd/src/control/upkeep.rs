@@ -36,8 +36,7 @@ async fn feed_watchdog(member: Arc<Member>) {
 async fn measure_drives(member: Arc<Member>) {
     loop {
         tokio::time::sleep(INTERVAL).await;
-        let member = member.clone();
-        let _ = tokio::task::spawn_blocking(move || member.mounts.measure_growth()).await;
+        super::growth::measure(&member).await;
     }
 }
 

@@ -2,16 +2,19 @@
 //!
 //! All tests of an examination run concurrently and have their own timeouts, so that it ends within four seconds even
 //! if a drive, a peer or the shard hangs.
+//!
+//! The orders of `blockctl drive grow` arrive on the same stream, and are passed on to [`growth`].
 
 use super::datagrams::Datagrams;
 use super::drive_probe::DriveProber;
 use super::metrics;
 use super::window::Windows;
-use crate::control::health;
 use crate::control::member::Member;
+use crate::control::{growth, health};
 use api::v1::{ExaminationOrder, LinkProbe, NodeExamination};
 use platform::locked;
 use proto::control::NodeSummary;
+use proto::limits::{BLOCK, EXTENT};
 use shard::net::probe;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
@@ -24,6 +27,10 @@ use tokio::time::{Instant, timeout_at};
 const TEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// The delay before the stream of orders is opened again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// The memory for each stored extent, in bytes. It amounts to 0.6 GiB per TiB.
+const TABLE_BYTES_PER_EXTENT: u64 = 40;
+/// A generous bound on the memory for each loose block, in bytes. A small drive cannot fill a large map.
+const MAP_BYTES_PER_BLOCK: u64 = 64;
 
 /// The state that concurrent examinations share.
 pub struct Examiner {
@@ -54,6 +61,14 @@ impl Examiner {
     }
 
     async fn examine(self: Arc<Self>, order: ExaminationOrder) -> NodeExamination {
+        if let Some(wanted) = order.growth {
+            let mut result = NodeExamination { order: order.id, ..NodeExamination::default() };
+            match growth::grow(&self.member, wanted).await {
+                Ok(grown) => result.growth = Some(grown),
+                Err(failure) => result.growth_failure = Some(failure.into()),
+            }
+            return result;
+        }
         let (request, start) = (order.request.unwrap_or_default(), Instant::now());
         let (deadline, mut snapshot) = (start + TEST_TIMEOUT, self.member.snapshot());
         snapshot.nodes.retain(|node| request.links && node.node != self.member.node);
@@ -77,6 +92,10 @@ impl Examiner {
         };
         result.event_loop_delay_seconds = Duration::from_nanos(status.now.since(asked).0).as_secs_f64();
         result.problems = health::problems(&self.member, &status);
+        result.memory_needed_bytes =
+            status.drives.iter().map(|drive| memory_when_full(drive.capacity, &drive.map)).sum();
+        let meminfo = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
+        result.host_memory_bytes = node::cache::host_memory(&meminfo).unwrap_or(0);
         (result.volume, result.volume_recent) =
             locked(&self.windows).volume(&status, &request.volume).unzip();
         if request.logs {
@@ -110,6 +129,12 @@ impl Examiner {
         links.sort_by_key(|link| link.peer);
         links
     }
+}
+
+/// Estimates the bytes of memory that a store of `size` bytes needs when it is full.
+fn memory_when_full(size: u64, usage: &node::MapUsage) -> u64 {
+    let table = usage.table_bytes.max(size / EXTENT as u64 * TABLE_BYTES_PER_EXTENT);
+    table + usage.limit_bytes.min(size / BLOCK as u64 * MAP_BYTES_PER_BLOCK)
 }
 
 async fn resolve(address: &str, deadline: Instant) -> Result<SocketAddr, String> {

@@ -72,6 +72,7 @@ fn render(
     add_volumes(&mut page, &status.volumes);
     add_limits(&mut page, &status.volumes);
     add_drives(&mut page, drives, snapshot);
+    add_block_maps(&mut page, drives);
     add_device_health(&mut page, drives, snapshot);
     add_links(&mut page, node, status, snapshot);
     add_sessions(&mut page, status, &snapshot.sessions);
@@ -185,7 +186,7 @@ fn add_drives(page: &mut Page, drives: &[DriveReport], snapshot: &ClusterSnapsho
     });
     let reported = snapshot.whole_drives();
     let used = reported.iter().map(|d| (drive_labels(&d.path, d.drive.0), Gauge(d.used)));
-    page.add_family("blockd_drive_used_bytes", "Space allocated to extents", used);
+    page.add_family("blockd_drive_used_bytes", "Space that data occupies", used);
     let scrubs = reported.iter().filter(|d| d.serving);
     let scrubs =
         scrubs.map(|d| (drive_labels(&d.path, d.drive.0), FloatGauge(f64::from(d.scrub_percent) / 100.0)));
@@ -194,6 +195,18 @@ fn add_drives(page: &mut Page, drives: &[DriveReport], snapshot: &ClusterSnapsho
         page.group(drives.iter().flat_map(|d| by_kind(drive_labels(&d.path, d.drive), &d.completed)));
     let help = "Latency of the drive's operations";
     each.add("blockd_drive_operation_duration_seconds", help, |(_, totals)| histogram(totals));
+}
+
+fn add_block_maps(page: &mut Page, drives: &[DriveReport]) {
+    let mut each = page.group(drives.iter().map(|d| (drive_labels(&d.path, d.drive), d)));
+    each.gauge("blockd_drive_loose_blocks", "Blocks in the block map", |d| d.map.loose_blocks);
+    each.gauge("blockd_drive_map_bytes", "Memory of the block map", |d| d.map.map_bytes);
+    each.gauge("blockd_drive_map_limit_bytes", "Limit on the block map", |d| d.map.limit_bytes);
+    each.gauge("blockd_drive_table_bytes", "Memory of the extent table", |d| d.map.table_bytes);
+    each.counter("blockd_drive_cleaned_bytes", "Bytes moved by the cleaner", |d| d.map.cleaned_bytes);
+    each.counter("blockd_drive_checksum_reads", "Reads of checksum pages", |d| d.map.checksum_reads);
+    each.gauge("blockd_drive_mount_read_bytes", "Bytes read by the mount", |d| d.map.mount_read_bytes);
+    each.gauge("blockd_drive_background_busy", "1 while background work remains", |d| u64::from(d.map.busy));
 }
 
 fn add_device_health(page: &mut Page, drives: &[DriveReport], snapshot: &ClusterSnapshot) {
@@ -275,6 +288,7 @@ mod tests {
             counts: shard::status::DriveCounts::default(),
             completed: IoCounters::default(),
             journal: node::JournalUsage { used_bytes: 3, size_bytes: 9, ..Default::default() },
+            map: node::MapUsage { cleaned_bytes: 8, busy: true, ..Default::default() },
             corruption: node::CorruptionCounters {
                 bad_blocks: 4,
                 found_blocks: 6,
@@ -402,6 +416,8 @@ mod tests {
     fn every_sample_has_a_type_and_labels_are_escaped() {
         let page = full_page();
         for want in [
+            "blockd_drive_cleaned_bytes_total{path=\"/dev/c\",drive=\"0000000000000007\"} 8\n",
+            "blockd_drive_background_busy{path=\"/dev/c\",drive=\"0000000000000007\"} 1\n",
             "blockd_drive_serving{path=\"/dev/a\\\"b\",drive=\"0000000000000007\"} 1\n",
             "blockd_drive_serving{path=\"/dev/c\",drive=\"0000000000000007\"} 0\n",
             "blockd_drive_journal_bytes{path=\"/dev/c\",drive=\"0000000000000007\"} 9\n",

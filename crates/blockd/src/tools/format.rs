@@ -7,15 +7,16 @@ use proto::limits::{BLOCK, DRIVE_MIN};
 use proto::text::format_size;
 use proto::{ClusterId, DriveId, NodeId, PageBuf};
 use shard::device::slices::{self, Reader};
-use shard::device::{self, Access, DeviceError, Drive, signature};
+use shard::device::{self, Access, DeviceError, Drive, growth, signature};
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use store::event::Failure;
-use store::format::superblock::{self, Superblock};
+use store::format::superblock::Superblock;
 use store::format::{FormatParams, FormatStep, mkfs};
+use store::inspect::InspectError;
 use store::layout::{Layout, LayoutError, SUPERBLOCK_PAGES};
 
 /// Combined size in bytes of the two superblock copies at the start of a drive.
@@ -53,7 +54,7 @@ pub enum FormatError {
 fn size_remedy(error: LayoutError) -> String {
     match error {
         LayoutError::TooSmall => format!("Use a drive of at least {}", format_size(DRIVE_MIN)),
-        LayoutError::TooLarge => error.to_string(),
+        _ => error.to_string(),
     }
 }
 
@@ -109,7 +110,7 @@ pub struct Formatted {
     pub size: u64,
     /// Size of the journals of all slices in bytes.
     pub journal: u64,
-    /// Number of extents in the data zones of all slices.
+    /// Number of extents that all slices have for data.
     pub extents: u64,
 }
 
@@ -154,7 +155,12 @@ pub fn format(path: &Path, options: &FormatOptions) -> Result<Formatted, FormatE
         execute_step(&file, step).map_err(failed)?;
     }
     let journal = u64::from(slices) * layout.journal_pages * BLOCK as u64;
-    Ok(Formatted { drive: id, size, journal, extents: u64::from(slices) * u64::from(layout.extents) })
+    Ok(Formatted {
+        drive: id,
+        size,
+        journal,
+        extents: u64::from(slices) * u64::from(layout.usable_extents()),
+    })
 }
 
 fn layout(path: &Path, size: u64, slices: u8) -> Result<Layout, FormatError> {
@@ -182,13 +188,28 @@ fn existing_contents(file: &File, size: u64) -> io::Result<Option<String>> {
 /// Reads the newer of the two superblock copies. The outer error is an I/O error, and the inner one means
 /// that no copy is usable.
 pub fn read_superblock(file: &File) -> io::Result<Result<Superblock, Failure>> {
-    newest_superblock(&Reader { file: file.try_clone()?, start: 0 })
+    newest_superblock(&Reader::at(file.try_clone()?, 0))
 }
 
 fn newest_superblock(file: &Reader) -> io::Result<Result<Superblock, Failure>> {
+    if let Some(found) = crate::convert::unconverted(file) {
+        return Ok(Ok(found));
+    }
+    Ok(newest_copy(file)?.map(|(_, superblock)| superblock))
+}
+
+/// Returns the newest superblock and the number of its copy. An I/O error counts only if no copy is valid.
+fn newest_copy(file: &Reader) -> io::Result<Result<(u8, Superblock), Failure>> {
+    // A copy in another format version may be longer than one page, but a bad sector behind a copy must not hide it.
     let pages = usize::try_from(SUPERBLOCK_PAGES).expect("a small constant");
-    let read = |slot| file.read_pages(Layout::superblock(slot), pages);
-    Ok(superblock::newest([read(0)?.bytes(), read(1)?.bytes()]).map(|(_, s)| s))
+    let read = &mut |offset: u64, _: u32| {
+        file.read_pages(offset, pages).or_else(|_| file.read_pages(offset, 1)).map(PageBuf::freeze)
+    };
+    match store::inspect::superblock(read) {
+        Ok(found) => Ok(Ok(found)),
+        Err(InspectError::Format(failure)) => Ok(Err(failure)),
+        Err(InspectError::Read(error)) => Err(error),
+    }
 }
 
 /// The reason why a drive's superblock could not be read.
@@ -249,7 +270,11 @@ pub fn remedy(failure: &Failure) -> &'static str {
         Failure::UnknownFeatures(_) => {
             "Nothing was changed. Run the blockd version that wrote it, or a newer one"
         }
-        Failure::JournalLost | Failure::TableLost(_) | Failure::PageLost => {
+        Failure::LogFull => {
+            "This is a bug in blockd. Report it with the output of blockd inspect, and keep the drive until its \
+             volumes are healthy again"
+        }
+        Failure::JournalLost | Failure::TableLost(_) | Failure::ChecksumsLost(_) | Failure::Inconsistent => {
             "Its data cannot be trusted and must come from the other replicas. Replace the drive, or \
              reformat it: blockctl drive add --force=REASON"
         }
@@ -294,7 +319,7 @@ pub fn checked_slices(drive: Drive, first: &Superblock) -> Result<Vec<(Drive, Su
     let check = |(index, slice): (u8, Drive)| {
         let found = match drive_superblock(&slice) {
             Ok(found) if first.slice.is_none() || is_slice(&found, index) => {
-                return Ok((slice, found));
+                return within_device(slice, found);
             }
             Ok(found) => format!("the superblock of {}", found.drive),
             Err(SuperblockError::Bad { source: Failure::NoSuperblock, .. }) => "no superblock".into(),
@@ -307,13 +332,24 @@ pub fn checked_slices(drive: Drive, first: &Superblock) -> Result<Vec<(Drive, Su
     (0..).zip(slices).map(check).collect()
 }
 
+/// Checks that the device still has the ranges by which a slice has grown, and counts them in the slice's size.
+fn within_device(mut slice: Drive, found: Superblock) -> Result<(Drive, Superblock), SuperblockError> {
+    if slice.reach < found.layout.end() {
+        let [formatted, current] =
+            [found.layout.end(), slice.reach].map(|bytes| slice.offset.saturating_add(bytes));
+        return Err(SuperblockError::Bad {
+            path: slice.path,
+            source: Failure::Shrunk { formatted, current },
+        });
+    }
+    slice.size = slice.size.max(growth::occupied(&found.layout));
+    Ok((slice, found))
+}
+
 /// Durably makes `node` the owner of a drive or slice. The next mount treats it as after a power failure.
 pub(crate) fn set_owner(slice: &Drive, node: NodeId) -> io::Result<()> {
     let reader = Reader::new(slice)?;
-    let pages = usize::try_from(SUPERBLOCK_PAGES).expect("a small constant");
-    let read = |slot| reader.read_pages(Layout::superblock(slot), pages);
-    let newest = superblock::newest([read(0)?.bytes(), read(1)?.bytes()]);
-    let (current, old) = newest.map_err(|failure| io::Error::other(failure.to_string()))?;
+    let (current, old) = newest_copy(&reader)?.map_err(|failure| io::Error::other(failure.to_string()))?;
     let mut new = Superblock { node, trusted: false, boot_id: [0; 16], ..old };
     // The older copy goes first, so that a torn write never destroys the only current one.
     for slot in [1 - current, current] {
@@ -411,11 +447,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("drive");
         let f = format(&path, &options()).unwrap();
-        assert_eq!((f.size, f.journal), (256 << 20, 64 << 20));
+        assert_eq!((f.size, f.journal), (256 << 20, 4 << 20));
         let taken = std::fs::metadata(&path).unwrap().blocks() * 512;
         assert!(
-            (64 << 20..80 << 20).contains(&taken),
-            "only the journal and the tables are allocated: {taken}"
+            (4 << 20..8 << 20).contains(&taken),
+            "only the superblocks and the journal are allocated: {taken}"
         );
         let drive = device::open(&path, Access::ReadOnly, Duration::ZERO).unwrap();
         let s = drive_superblock(&drive).unwrap();
@@ -433,6 +469,19 @@ mod tests {
         assert!(by_hand.ends_with("To overwrite it: blockd format --force"), "{by_hand}");
         let forced = format(&path, &FormatOptions { force: true, ..options() }).unwrap();
         assert_ne!(forced.drive, f.drive);
+    }
+
+    #[test]
+    fn an_unreadable_sector_does_not_hide_an_intact_superblock() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("drive");
+        let formatted = format(&path, &options()).unwrap();
+        // Reads beyond the end of a file fail, as those of a bad sector do.
+        let file = File::options().read(true).write(true).open(&path).unwrap();
+        file.set_len(BLOCK as u64).unwrap();
+        assert_eq!(read_superblock(&file).unwrap().unwrap().drive, formatted.drive);
+        file.write_all_at(&[0; BLOCK], 0).unwrap();
+        assert!(read_superblock(&file).is_err(), "an unreadable drive must not look empty");
     }
 
     #[test]

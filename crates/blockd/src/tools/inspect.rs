@@ -1,4 +1,4 @@
-//! Read-only dump of a drive's metadata: the superblock, the records, a summary of the extent table, and the
+//! Read-only dump of a drive's metadata: the superblock, the records, a summary of the table, and the
 //! journal.
 //!
 //! The structures are decoded directly, without mounting the store, so this also works on drives that blockd
@@ -12,18 +12,13 @@ use shard::device::Drive;
 use shard::device::slices::{self, Reader};
 use std::collections::BTreeMap;
 use std::io;
-use store::format::entry;
-use store::format::header::{HEADER_PAGES_MAX, Header};
-use store::format::page::{
-    BranchRecord, RECORDS_PER_PAGE, ReplicaRecord, RetentionWindow, Slot, TABLE_PER_PAGE, ZeroWindow, Zone,
-    extent_at, newest_slot, slot_at,
-};
+use store::format::log::{FIRST_SPARSE, LogRecord};
+use store::format::slot::{BranchRecord, ReplicaRecord, RetentionWindow, Slot, ZeroWindow};
 use store::format::superblock::Superblock;
+use store::inspect::ReadFn;
 
-/// Number of table or record pages read per I/O. Each page has two slots on disk.
-const READ_BATCH_PAGES: usize = 128;
-
-/// Returns the metadata of one slice of the drive as JSON. Damaged record and table pages are listed in the result.
+/// Returns the metadata of one slice of the drive as JSON. The records and the table are those of the last
+/// checkpoint. Pages of the table log that have no intact copy are listed in the result.
 ///
 /// # Errors
 /// Fails if the drive cannot be read or has no valid superblock.
@@ -33,23 +28,37 @@ pub fn inspect(drive: Drive, slice: u8) -> anyhow::Result<Value> {
     let drive = drive.with_context(|| {
         format!("there is no such slice; the drive has {}, and they are numbered from 0", first.slice_count())
     })?;
-    let (file, superblock) = (Reader::new(&drive)?, drive_superblock(&drive)?);
-    let (records, bad_records) = records(&file, &superblock)?;
+    let is_unconverted = crate::convert::unconverted(&Reader::new(&drive)?).is_some();
+    let (file, old_damage) = crate::convert::preview(&drive)?;
+    let superblock = match file.overlay.get(&0).and_then(|page| Superblock::decode(page.bytes())) {
+        Some(previewed) => previewed?,
+        None => drive_superblock(&drive)?,
+    };
+    let read = &mut |offset, pages: u32| file.read_pages(offset, pages as usize).map(proto::PageBuf::freeze);
+    let table = Table::read(&superblock, read);
+    let on_device = |page: u64| drive.offset + page * BLOCK as u64;
+    let regions = superblock.layout.regions.iter();
+    let regions = Vec::from_iter(regions.map(|region| [region.start, region.end].map(on_device)));
     Ok(json!({
-        "schema": "drive.inspect/1",
+        "schema": "drive.inspect/2",
         "path": drive.path.display().to_string(),
         "size": size,
+        "pending_conversion": is_unconverted.then(|| json!({ "damage": old_damage.map(|failure| failure.to_string()) })),
         "offset": drive.offset,
+        "regions": regions,
         "superblock": describe_superblock(&superblock),
-        "records": records,
-        "damaged_record_pages": bad_records,
-        "table": table(&file, &superblock)?,
-        "journal": journal(&file, &superblock)?,
+        "records": Vec::from_iter(table.slots.values().filter_map(record)),
+        "table": table.describe(&superblock),
+        "journal": journal(&superblock, read),
     }))
 }
 
 fn describe_superblock(superblock: &Superblock) -> Value {
     let layout = &superblock.layout;
+    let log = layout.log.iter().map(|area| json!({ "starts": area.starts, "pages": area.pages }));
+    let regions = layout.regions.iter().map(|region| {
+        json!({ "checksums": region.checksums, "data_start": region.data_start, "extents": region.extents })
+    });
     json!({
         "cluster": crate::state_dir::format_cluster(superblock.cluster),
         "node": superblock.node.0,
@@ -61,67 +70,31 @@ fn describe_superblock(superblock: &Superblock) -> Value {
         "boot": hex::encode(superblock.boot_id),
         "mount_count": superblock.mount_count,
         "tail": { "position": superblock.tail, "batch": superblock.tail_seq },
-        "chain_end": superblock.chain_end,
-        "flushed": superblock.flushed,
+        "log": { "tail": superblock.log_tail.position, "end": superblock.log_end.position },
         "doubt_at": superblock.doubt_at,
         "unclean_at": superblock.unclean_at,
         "confirmed_mount": superblock.confirmed.0,
         "mount_history": superblock.mounts.iter().map(|o| o.0).collect::<Vec<_>>(),
-        "dropped": superblock.dropped.len(),
         "layout": {
             "pages": layout.pages,
             "journal_start": layout.journal_start,
             "journal_pages": layout.journal_pages,
-            "records_start": layout.records_start,
-            "record_pages": layout.record_pages,
-            "table_start": layout.table_start,
-            "table_pages": layout.table_pages,
-            "data_start": layout.data_start,
+            "log": Vec::from_iter(log),
+            "regions": Vec::from_iter(regions),
+            "slots": layout.slots,
             "extents": layout.extents,
         },
     })
 }
 
-/// Calls `each` for every page of a zone with the page's index and the body of its newest slot. Returns the indexes
-/// of the pages in which both slots are damaged.
-fn pages(
-    file: &Reader,
-    superblock: &Superblock,
-    zone: Zone,
-    mut each: impl FnMut(u64, &[u8]),
-) -> io::Result<Vec<u64>> {
-    let layout = &superblock.layout;
-    let count = if zone == Zone::Table { layout.table_pages } else { layout.record_pages };
-    let mut damaged = Vec::new();
-    for page in (0..count).step_by(READ_BATCH_PAGES) {
-        let buf =
-            file.read_pages(layout.page(zone, page, 0), 2 * (page..count).take(READ_BATCH_PAGES).count())?;
-        for (index, both) in (page..).zip(buf.bytes().chunks_exact(2 * BLOCK)) {
-            match newest_slot(both, zone, superblock.drive, index) {
-                Some((_, _, body)) => each(index, body),
-                None => damaged.push(index),
-            }
-        }
+fn record(slot: &Slot) -> Option<Value> {
+    match slot {
+        Slot::Empty => None,
+        Slot::Branch(record) => Some(branch(record)),
+        Slot::Replica(record) => Some(replica(record)),
+        Slot::Retention(window) => Some(retention_window(window)),
+        Slot::Zeroes(window) => Some(zeroes(window)),
     }
-    Ok(damaged)
-}
-
-/// Returns all records, and the indexes of the damaged record pages.
-fn records(file: &Reader, superblock: &Superblock) -> io::Result<(Vec<Value>, Vec<u64>)> {
-    let mut found = Vec::new();
-    let damaged = pages(file, superblock, Zone::Records, |index, body| {
-        for at in 0..RECORDS_PER_PAGE {
-            match slot_at(body, at) {
-                Some(Slot::Empty) => {}
-                Some(Slot::Branch(record)) => found.push(branch(&record)),
-                Some(Slot::Replica(record)) => found.push(replica(&record)),
-                Some(Slot::Retention(window)) => found.push(retention_window(&window)),
-                Some(Slot::Zeroes(window)) => found.push(zeroes(&window)),
-                None => found.push(json!({ "kind": "unknown", "page": index, "slot": at })),
-            }
-        }
-    })?;
-    Ok((found, damaged))
 }
 
 fn branch(record: &BranchRecord) -> Value {
@@ -194,65 +167,70 @@ fn replica(record: &ReplicaRecord) -> Value {
     })
 }
 
-fn table(file: &Reader, superblock: &Superblock) -> io::Result<Value> {
-    let mut per_branch: BTreeMap<u64, u64> = BTreeMap::new();
-    let damaged = pages(file, superblock, Zone::Table, |_, body| {
-        for extent in (0..TABLE_PER_PAGE).map(|at| extent_at(body, at)).filter(|extent| !extent.is_free()) {
-            *per_branch.entry(extent.branch.get()).or_default() += 1;
-        }
-    })?;
-    let branches = per_branch.iter().map(|(branch, extents)| json!({ "branch": branch, "extents": extents }));
-    Ok(json!({
-        "extents": superblock.layout.extents,
-        "used": per_branch.values().sum::<u64>(),
-        "branches": Vec::from_iter(branches),
-        "damaged_pages": damaged,
-    }))
+/// The state that the table log describes.
+struct Table {
+    slots: BTreeMap<u32, Slot>,
+    /// For each layer, the slot of its replica and the number of its loose blocks.
+    layers: BTreeMap<u32, (u32, usize)>,
+    /// The positions of the pages without an intact copy.
+    damaged: Vec<u64>,
 }
 
-/// Follows the chain of batches from the journal's tail and reports where it ends. Unlike recovery, it does
-/// not check the payloads.
-fn journal(file: &Reader, superblock: &Superblock) -> io::Result<Value> {
-    let layout = &superblock.layout;
-    let (mut position, mut seq, mut prev) = (superblock.tail, superblock.tail_seq, superblock.tail_prev);
-    let (mut batches, mut entries, mut blocks) = (0_u64, 0_u64, 0_u64);
-    let end = loop {
-        position = layout.batch_start(position);
-        let first = file.read_pages(layout.journal(position), 1)?;
-        let Some(page_count) = Header::claimed_pages(first.bytes(), superblock.drive) else {
-            break "no header";
-        };
-        let left = usize::try_from(layout.journal_pages - layout.ring(position)).unwrap_or(HEADER_PAGES_MAX);
-        if page_count > left {
-            break "a header that crosses the end of the ring";
+impl Table {
+    fn read(superblock: &Superblock, read: ReadFn<'_, io::Error>) -> Table {
+        let mut slots = BTreeMap::new();
+        let mut layers = BTreeMap::new();
+        let damaged = store::inspect::log(superblock, read, |record| match record {
+            LogRecord::Slot(number, slot) => _ = slots.insert(number, slot),
+            LogRecord::Layer(number, Some(layer)) => {
+                _ = layers.insert(number, (layer.slot, layer.loose.len()))
+            }
+            LogRecord::Layer(number, None) => _ = layers.remove(&number),
+        });
+        Table { slots, layers, damaged }
+    }
+
+    /// Counts the layers of each branch. Those whose replica's record is lost appear under the branch `null`.
+    fn describe(&self, superblock: &Superblock) -> Value {
+        let mut per_branch: BTreeMap<Option<u64>, [usize; 3]> = BTreeMap::new();
+        for (number, (slot, loose)) in &self.layers {
+            let branch = match self.slots.get(slot) {
+                Some(Slot::Replica(replica)) => Some(replica.branch.0),
+                _ => None,
+            };
+            let [layers, homes, loose_blocks] = per_branch.entry(branch).or_default();
+            *layers += 1;
+            *homes += usize::from(*number < FIRST_SPARSE);
+            *loose_blocks += loose;
         }
-        let header_pages = file.read_pages(layout.journal(position), page_count)?;
-        let Some((header, crc, units)) = Header::decode(header_pages.bytes(), superblock.drive) else {
-            break "a damaged header";
-        };
-        if header.seq != seq || header.position != position || header.prev != prev {
-            break "an older header";
-        }
-        if header.seq >= superblock.chain_end && header.mount_count < superblock.mount_count {
-            break "a header from an earlier mount";
-        }
-        let Some(list) = entry::parse(units) else { break "malformed entries" };
-        batches += 1;
-        entries += list.len() as u64;
-        blocks += u64::from(header.payload_blocks);
-        position += page_count as u64 + u64::from(header.payload_blocks);
-        (seq, prev) = (seq + 1, crc);
-        if position - superblock.tail > layout.journal_pages {
-            break "a full pass around the ring";
-        }
+        let branches = per_branch.iter().map(|(branch, [layers, homes, loose_blocks])| {
+            json!({ "branch": branch, "layers": layers, "extents": homes, "loose_blocks": loose_blocks })
+        });
+        json!({
+            "extents": superblock.layout.extents,
+            "used": self.layers.range(..FIRST_SPARSE).count(),
+            "loose_blocks": self.layers.values().map(|(_, loose)| loose).sum::<usize>(),
+            "branches": Vec::from_iter(branches),
+            "damaged_pages": self.damaged,
+        })
+    }
+}
+
+/// Describes the batches that a mount after a power loss would replay.
+fn journal(superblock: &Superblock, read: ReadFn<'_, io::Error>) -> Value {
+    let found = match store::inspect::journal(superblock, read) {
+        Ok(found) => found,
+        Err(error) => return json!({ "tail": superblock.tail, "error": error.to_string() }),
     };
-    Ok(json!({
+    let payload = found.batches.iter().flat_map(|batch| &batch.payload);
+    json!({
         "tail": superblock.tail,
-        "batches": batches,
-        "next_batch": seq,
-        "entries": entries,
-        "payload_blocks": blocks,
-        "pages": position - superblock.tail,
-        "ends_at": end,
-    }))
+        "batches": found.batches.len(),
+        "next_batch": found.next_seq,
+        "flushed": found.flushed,
+        "entries": found.batches.iter().map(|batch| batch.entries.len()).sum::<usize>(),
+        "payload_blocks": payload.map(|pages| pages.count()).sum::<u64>(),
+        "pages": found.end - superblock.tail,
+        "lacks_flushed_batch": found.lost,
+    })
 }

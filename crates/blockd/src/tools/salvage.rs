@@ -7,6 +7,9 @@
 //! 2. The most trustworthy of those replicas determine each block's expected checksum.
 //! 3. The data may come from any replica whose copy matches that checksum.
 //!
+//! Checksums whose page is lost in both copies are recomputed from the data, and count only if they match the digest in
+//! the table. Data that nothing verifies is never copied, because it may belong to another volume.
+//!
 //! The result is known to be current only if every in-sync replica was read. Otherwise the [`Report`] marks
 //! the range as stale. See `docs/guides/salvage.md`.
 
@@ -14,15 +17,16 @@ use crate::state_dir::boot_id;
 use anyhow::{Context, bail};
 use proto::inventory::{BranchInventory, ReplicaInventory};
 use proto::keys::{Cipher, DataKeyId};
-use proto::limits::{BLOCK, BLOCKS_PER_EXTENT, EXTENT, LINEAGE_BITS, SLICES_MAX};
+use proto::limits::{BLOCK, BLOCKS_PER_EXTENT, DRIVE_MIN, EXTENT, LINEAGE_BITS, SLICES_MAX};
 use proto::message::View;
 use proto::record::Checksum;
 use proto::{
     BranchId, ChunkIndex, ClusterId, CommitIndex, DriveId, Epoch, Generation, Generations, Geometry, Member,
-    MountId, NodeId, PageBuf, Time, Version, VolumeLabel,
+    MountId, NodeId, PageBuf, Payload, Time, Version, VolumeLabel,
 };
 use shard::device::slices::{self, Reader};
 use shard::device::{Access, Drive, READ_ONLY_LOCK_WAIT, open};
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
@@ -30,15 +34,22 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use store::event::{Event, IoOp, IoResult};
+use store::format::checksums::{ROWS_PER_PAGE, Row, put_row};
 use store::format::mkfs::slice_bytes;
 use store::format::superblock::{Slice, Superblock};
 use store::inspect::superblock;
-use store::view::{BlockView, BytesAt};
+use store::view::{BlockView, ReadPage};
 use store::{Effect, MountParams, Store};
 
 /// Maximum number of drives in one run, counting each slice. Sets of drives are stored as 128-bit masks.
 pub const DRIVES_MAX: usize = 128;
 const BLOCKS: usize = BLOCKS_PER_EXTENT as usize;
+/// The store's description of a data block whose checksum is lost.
+const CHECKSUM_LOST: BlockView = BlockView::Data(Checksum(0));
+/// Slices begin at multiples of this many bytes.
+const SLICE_STEP: usize = 1 << 20;
+/// A search for slices is announced on a device of at least this size.
+const SLOW_SEARCH_BYTES: u64 = 16 << 30;
 
 /// A drive and the store that was mounted on it.
 struct Source {
@@ -48,6 +59,27 @@ struct Source {
     /// Why a regular mount fails, if it does. An unknown amount of flushed data is then missing.
     damage: Option<String>,
     found: Vec<BranchInventory>,
+    /// The checksum page that was read last, with its byte offset. The next extent usually needs the same one.
+    last_page: RefCell<Option<(u64, Payload)>>,
+}
+
+impl ReadPage for Source {
+    fn read_page(&self, offset: u64) -> Option<Payload> {
+        let mut last = self.last_page.borrow_mut();
+        last.take_if(|(at, _)| *at != offset);
+        Some(last.get_or_insert_with(|| (offset, read(&self.file, offset, 1).freeze())).1.clone())
+    }
+}
+
+/// Stands in for a lost checksum page, and offers the same row for every extent.
+struct Recomputed(Row);
+
+impl ReadPage for Recomputed {
+    fn read_page(&self, _: u64) -> Option<Payload> {
+        let mut page = PageBuf::zeroed(1);
+        (0..ROWS_PER_PAGE).for_each(|physical| put_row(page.bytes_mut(), physical, &self.0));
+        Some(page.freeze())
+    }
 }
 
 /// How far a replica can be trusted, in increasing order. Every level above `Low` is an in-sync replica that
@@ -159,6 +191,7 @@ fn read(file: &Reader, offset: u64, blocks: usize) -> PageBuf {
 /// blocks read as zeroes instead of failing the mount.
 fn mount_store(drive: &Drive, file: &Reader, mut store: Store, strict: bool) -> Result<Store, String> {
     let mut pending_io = Vec::new();
+    let mut now = Time(0);
     while !store.is_mounted() {
         while let Some(effect) = store.poll() {
             match effect {
@@ -167,7 +200,12 @@ fn mount_store(drive: &Drive, file: &Reader, mut store: Store, strict: bool) -> 
                 _ => {}
             }
         }
-        let (io, op) = pending_io.pop().expect("a mounting store always has I/O pending");
+        let Some((io, op)) = pending_io.pop() else {
+            now = now.max(store.next_wake());
+            assert!(now != Time::NEVER, "a mounting store waits for an I/O or a timer");
+            store.handle(now, Event::Wake);
+            continue;
+        };
         let result = match op {
             IoOp::Read { offset, blocks } if strict => match file.read_pages(offset, blocks as usize) {
                 Ok(buf) => IoResult::Read(buf.freeze()),
@@ -178,7 +216,7 @@ fn mount_store(drive: &Drive, file: &Reader, mut store: Store, strict: bool) -> 
             IoOp::Discard { .. } => IoResult::Discarded,
             IoOp::Flush => IoResult::Flushed,
         };
-        store.handle(Time(0), Event::Io { io, result });
+        store.handle(now, Event::Io { io, result });
     }
     Ok(store)
 }
@@ -191,16 +229,20 @@ fn name(drive: &Drive) -> String {
 
 /// Reads the superblock leniently, because one intact copy is enough.
 fn lenient_superblock(file: &Reader) -> anyhow::Result<Superblock> {
+    if let Some(found) = crate::convert::unconverted(file) {
+        return Ok(found);
+    }
     let copies = &mut |at, blocks: u32| Ok::<_, io::Error>(read(file, at, blocks as usize).freeze());
     Ok(superblock(copies).map_err(|error| anyhow::anyhow!("{error}"))?.1)
 }
 
 /// Opens a drive and divides it into its slices.
 ///
-/// If the start of the device was overwritten, its size tells where the further slices could be.
+/// If the start of the device was overwritten, its size tells where the further slices could be. If the device was also
+/// enlarged, only a search finds them.
 fn open_slices(path: &Path) -> anyhow::Result<Vec<Drive>> {
     let drive = open(path, Access::ReadOnly, READ_ONLY_LOCK_WAIT)?;
-    let at = |start| lenient_superblock(&Reader { file: drive.fd.try_clone()?.into(), start });
+    let at = |start| lenient_superblock(&Reader::at(drive.fd.try_clone()?.into(), start));
     let further = |slice: Slice| {
         let bytes = slice_bytes(drive.size, slice.count);
         let found = at(u64::from(slice.index) * bytes).ok()?;
@@ -208,20 +250,39 @@ fn open_slices(path: &Path) -> anyhow::Result<Vec<Drive>> {
     };
     let mut positions =
         (2..=SLICES_MAX).flat_map(|count| (1..count).map(move |index| Slice { index, count }));
-    let found = at(0).or_else(|error| positions.find_map(further).ok_or(error));
+    let found =
+        at(0).or_else(|error| positions.find_map(further).or_else(|| search_slice(&drive)).ok_or(error));
     let found = found.map_err(|error| anyhow::anyhow!("{}: {error}", path.display()))?;
     Ok(slices::split(drive, &found)?)
+}
+
+/// Searches the first half of a device, where a second slice must begin, for a superblock that is in its proper place.
+fn search_slice(drive: &Drive) -> Option<Superblock> {
+    let mut file = Reader::new(drive).ok()?;
+    if drive.size >= SLOW_SEARCH_BYTES {
+        let path = drive.path.display();
+        eprintln!("{path}: no superblock; searching for slices. If it had none, omit it to save this time");
+    }
+    (DRIVE_MIN..=drive.size / 2).step_by(SLICE_STEP).find_map(|start| {
+        file.start = start;
+        if !read(&file, 0, 1).bytes().starts_with(b"BLOCKDSB") {
+            return None;
+        }
+        let found = lenient_superblock(&file).ok()?;
+        (found.layout.pages.checked_mul(u64::from(found.slice?.index) * BLOCK as u64)? == start)
+            .then_some(found)
+    })
 }
 
 impl Source {
     /// Mounts a drive normally, and falls back to the store's salvage mode if that fails.
     fn open(drive: Drive, boot_id: [u8; 16]) -> anyhow::Result<(ClusterId, Source)> {
-        let file = Reader::new(&drive)?;
+        let (file, old_damage) = crate::convert::preview(&drive)?;
         let header =
             lenient_superblock(&file).map_err(|error| anyhow::anyhow!("{}: {error}", name(&drive)))?;
         anyhow::ensure!(header.drive == drive.id, "{}: holds {} instead", name(&drive), header.drive);
         let params = MountParams {
-            size: drive.size,
+            size: drive.reach,
             boot_id,
             cluster: header.cluster,
             node: header.node,
@@ -230,14 +291,58 @@ impl Source {
             now: Time(0),
         };
         let (store, damage) = match mount_store(&drive, &file, Store::new(params), true) {
-            Ok(store) => (store, None),
+            Ok(store) => (store, old_damage.map(|failure| format!("{}: {failure}", name(&drive)))),
             Err(reason) => {
+                // A device that was cut off within a slice, or within the space that was added later, still has the rest.
+                let has_start = drive.size >= header.layout.pages * BLOCK as u64;
+                let params = MountParams {
+                    size: if has_start { drive.size.max(header.layout.end()) } else { drive.size },
+                    ..params
+                };
                 let store = mount_store(&drive, &file, Store::salvage(params), false);
                 (store.map_err(anyhow::Error::msg)?, Some(reason))
             }
         };
         let found = store.inventory();
-        Ok((header.cluster, Source { drive, file, store, damage, found }))
+        Ok((header.cluster, Source { drive, file, store, damage, found, last_page: RefCell::default() }))
+    }
+
+    /// Describes the blocks of the extent that starts at block `first`. The list is empty if the drive lacks the replica.
+    fn blocks(
+        &self,
+        cluster: ClusterId,
+        level: &Level<'_>,
+        chunk: ChunkIndex,
+        first: u32,
+    ) -> Vec<(BlockView, Version)> {
+        let describe = |pages: &dyn ReadPage| {
+            let blocks =
+                self.store.blocks(level.branch, chunk, first..first + BLOCKS_PER_EXTENT, level.view, pages);
+            Vec::from_iter(blocks.into_iter().flatten())
+        };
+        let mut blocks = describe(self);
+        let lost = (first..).zip(&blocks).filter(|(_, (state, _))| *state == CHECKSUM_LOST);
+        let homes = BTreeSet::from_iter(lost.filter_map(|(block, _)| {
+            let offset = self.store.bytes_at(level.branch, chunk, block, level.view)?;
+            let generation = self.store.generation(level.branch, chunk, block, level.view)?;
+            Some((offset - u64::from(block - first) * BLOCK as u64, generation))
+        }));
+        for (home, generation) in homes {
+            let data = read(&self.file, home, BLOCKS).freeze();
+            let whole: Row = std::array::from_fn(|index| Checksum::of(cluster, data.block(index)).0);
+            // If the cleaner has created the home, the row has zeroes for the pages that were never written.
+            let mut partial = whole;
+            for ((block, offset), checksum) in (first..).zip((home..).step_by(BLOCK)).zip(&mut partial) {
+                if self.store.bytes_at(level.branch, chunk, block, View::At(generation)) != Some(offset) {
+                    *checksum = 0;
+                }
+            }
+            for row in [whole, partial] {
+                let pairs = blocks.iter_mut().zip(describe(&Recomputed(row)));
+                pairs.filter(|(old, _)| old.0 == CHECKSUM_LOST).for_each(|(old, new)| *old = new);
+            }
+        }
+        blocks
     }
 }
 
@@ -446,13 +551,8 @@ impl Salvage {
             let mut others = (0..self.sources.len()).filter(|p| sources >> p & 1 == 1);
             let good = Checksum::of(self.cluster, bytes) == sum
                 || others.any(|source| {
-                    match locate(block, i, source) {
-                        Some(BytesAt::Drive(at)) => {
-                            bytes.copy_from_slice(read(&self.sources[source].file, at, 1).bytes());
-                        }
-                        Some(BytesAt::Memory(payload)) => bytes.copy_from_slice(payload.bytes()),
-                        None => return false,
-                    }
+                    let Some(at) = locate(block, i, source) else { return false };
+                    bytes.copy_from_slice(read(&self.sources[source].file, at, 1).bytes());
                     Checksum::of(self.cluster, bytes) == sum
                 });
             if !good {
@@ -485,13 +585,13 @@ impl Salvage {
         &self,
         expected: &[Expected; BLOCKS],
         buf: &mut PageBuf,
-        locate: &impl Fn(&Expected, u32, usize) -> Option<BytesAt>,
+        locate: &impl Fn(&Expected, u32, usize) -> Option<u64>,
     ) {
         let mut runs: Vec<(usize, u64, usize, usize)> = Vec::with_capacity(BLOCKS);
         for (i, block) in (0_u32..).zip(expected) {
             let Content::Data { sources, .. } = block.state else { continue };
             let source = sources.trailing_zeros() as usize;
-            let Some(BytesAt::Drive(at)) = locate(block, i, source) else { continue };
+            let Some(at) = locate(block, i, source) else { continue };
             match runs.last_mut() {
                 Some((p, start, first, count))
                     if *p == source
@@ -532,39 +632,23 @@ impl Salvage {
             };
             let trust = copies.replicas.iter().map(|replica| replica.trust).max().unwrap_or(Trust::Low);
             stale |= trust == Trust::Low || !copies.has_all_in_sync;
-            let mut best = [(BlockView::Absent, Version::ZERO, 0_u128); BLOCKS];
-            let (voters, others): (Vec<&Replica>, Vec<&Replica>) =
-                copies.replicas.iter().partition(|replica| replica.trust == trust);
-            let view = |replica: &Replica| {
-                let blocks = first..first + BLOCKS_PER_EXTENT;
-                self.sources[replica.source].store.blocks(level.branch, chunk, blocks, level.view)
+            let describe = |replica: &Replica| {
+                (*replica, self.sources[replica.source].blocks(self.cluster, level, chunk, first))
             };
-            for replica in voters {
-                for (best, (state, version)) in best.iter_mut().zip(view(replica).into_iter().flatten()) {
-                    let bit = 1 << replica.source;
-                    if state == best.0 {
-                        *best = (state, version.max(best.1), best.2 | bit);
-                    } else if version > best.1 {
-                        *best = (state, version, bit);
-                    }
-                }
-            }
-            // Less trusted replicas do not determine the checksum, but they can supply matching data.
-            for replica in others {
-                for (best, (state, _)) in best.iter_mut().zip(view(replica).into_iter().flatten()) {
-                    best.2 |= u128::from(state == best.0) << replica.source;
-                }
-            }
-            for (i, (state, _, sources)) in best.into_iter().enumerate() {
+            let described = Vec::from_iter(copies.replicas.iter().map(describe));
+            for (i, expected) in expected.iter_mut().enumerate() {
                 if unresolved >> i & 1 == 0 {
                     continue;
                 }
+                let votes =
+                    described.iter().filter_map(|(replica, blocks)| Some((*replica, *blocks.get(i)?)));
+                let (state, sources) = elect(votes, trust);
                 let state = match state {
                     BlockView::Absent => continue,
                     BlockView::Zero => Content::Zero,
                     BlockView::Data(sum) => Content::Data { sum, sources },
                 };
-                expected[i] = Expected { level: number, state, stale };
+                *expected = Expected { level: number, state, stale };
                 unresolved &= !(1 << i);
             }
         }
@@ -588,6 +672,29 @@ impl Salvage {
     pub fn damaged(&self) -> impl Iterator<Item = &str> {
         self.sources.iter().filter_map(|p| p.damage.as_deref())
     }
+}
+
+/// Returns the state of a block according to the replicas with this `trust`, and the drives that may have its data.
+fn elect(
+    votes: impl Iterator<Item = (Replica, (BlockView, Version))> + Clone,
+    trust: Trust,
+) -> (BlockView, u128) {
+    let mut best = (BlockView::Absent, Version::ZERO);
+    for (_, (state, version)) in votes.clone().filter(|(replica, _)| replica.trust == trust) {
+        // A fully trusted replica has every acknowledged write, so its checksum can replace a lost one of any version.
+        let wins = match (state, best.0) {
+            _ if state == best.0 => version > best.1,
+            (BlockView::Data(_), CHECKSUM_LOST) => trust == Trust::Full || version >= best.1,
+            (CHECKSUM_LOST, BlockView::Data(_)) => trust != Trust::Full && version > best.1,
+            _ => version > best.1,
+        };
+        if wins {
+            best = (state, version);
+        }
+    }
+    // Less trusted replicas do not determine the checksum, but they can supply matching data.
+    let candidates = votes.filter(|(_, (state, _))| [best.0, CHECKSUM_LOST].contains(state));
+    (best.0, candidates.fold(0, |sources, (replica, _)| sources | 1 << replica.source))
 }
 
 /// One branch in a clone's chain of ancestors, with its replicas of the current chunk.
@@ -735,4 +842,24 @@ fn copies(
     let replicas =
         found.iter().map(|candidate| Replica { source: candidate.source, trust: trust(candidate) }).collect();
     (ChunkReplicas { replicas, has_all_in_sync: missing.is_empty() }, missing)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lost_checksum_is_replaced_only_by_one_that_is_known_to_be_current() {
+        let known = BlockView::Data(Checksum(7));
+        for (trust, seq, expected) in [
+            (Trust::Full, 1, (known, 0b11)),
+            (Trust::Doubt, 2, (known, 0b11)),
+            (Trust::Doubt, 1, (CHECKSUM_LOST, 0b01)),
+        ] {
+            let vote = |source, state, seq| (Replica { source, trust }, (state, Version::new(Epoch(1), seq)));
+            let votes = [vote(0, CHECKSUM_LOST, 2), vote(1, known, seq)];
+            assert_eq!(elect(votes.into_iter(), trust), expected);
+            assert_eq!(elect(votes.into_iter().rev(), trust), expected);
+        }
+    }
 }

@@ -95,7 +95,7 @@ impl TestShard {
     /// Returns the path under which a drive is mounted.
     fn mounted_at(&self, drive: DriveId) -> Option<PathBuf> {
         let mut claims = self.member.mounts.claims().all().into_iter();
-        claims.find(|claimed| claimed.drive.is_some_and(|(id, _)| id == drive)).map(|claimed| claimed.path)
+        claims.find(|claimed| claimed.drive == Some(drive)).map(|claimed| claimed.path)
     }
     fn stop(self) {
         self.member.shards().get(0).send(ToShard::Stop);

@@ -209,7 +209,8 @@ pub enum AdminRequest {
     Backups(Box<crate::backups::calls::Request>),
 
     // Clones.
-    /// Clones a snapshot of `source`, or its current contents if `snapshot` is `None`.
+    /// Clones a snapshot of `source`, or its current contents if `snapshot` is `None`. In place of a snapshot, it
+    /// can name a minute of the rewind history, such as `2026-11-22T14:32Z`.
     VolumeClone {
         source: String,
         snapshot: Option<String>,
@@ -230,6 +231,15 @@ pub enum AdminRequest {
         safety: Option<u128>,
     },
 
+    /// Reverts volumes to a minute of their rewind history, after taking a safety snapshot of each.
+    VolumeRewind {
+        names: Vec<String>,
+        minute_ms: u64,
+        /// Random number from which the safety snapshots get their name and IDs.
+        id: u128,
+    },
+    /// Checks that the volumes have states of one instant in this minute. Changes nothing.
+    RewindCheck { names: Vec<String>, minute_ms: u64 },
     /// Starts a job that makes a clone independent of its parent.
     VolumeFlatten { name: String },
 
@@ -305,6 +315,7 @@ pub(crate) enum Object<'a> {
 }
 
 /// Returns the objects that a request names, or `None` if it concerns the whole cluster.
+#[expect(clippy::too_many_lines, reason = "a table that lists every request")]
 pub(crate) fn objects(request: &AdminRequest) -> Option<Vec<Object<'_>>> {
     use Object::{NewName, Trashed, Volume};
     Some(match request {
@@ -353,6 +364,9 @@ pub(crate) fn objects(request: &AdminRequest) -> Option<Vec<Object<'_>>> {
         | AdminRequest::SnapshotLabel { name, .. } => vec![Volume(&name.volume)],
         AdminRequest::SnapshotCreate { items, .. } => {
             items.iter().map(|item| Volume(&item.name.volume)).collect()
+        }
+        AdminRequest::VolumeRewind { names, .. } | AdminRequest::RewindCheck { names, .. } => {
+            names.iter().map(|name| Volume(name)).collect()
         }
         AdminRequest::VolumeCreate { name, .. } => vec![NewName(name)],
         AdminRequest::VolumeRename { name, to } => vec![Volume(name), NewName(to)],

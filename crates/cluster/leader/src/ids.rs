@@ -44,6 +44,12 @@ pub(crate) enum ProposalKey {
     Expire(proto::VolumeId),
     /// A run of a policy on a volume.
     PolicyRun(proto::VolumeId, PolicyId),
+    /// The rewind points of this volume and the rest of its group.
+    HistoryRecord(proto::VolumeId),
+    /// The expiry of the rewind points that are older than this many milliseconds.
+    HistoryExpiry(u64),
+    /// The early end of rewind points whose space the drive needs.
+    HistoryEviction(proto::DriveId),
     /// Giving up a client of a failed node.
     Clients(NodeId),
     /// A plan of the scheduler of backups.

@@ -14,7 +14,8 @@
 //! | `pacing` | the share of the time that resyncs get |
 //! | `snapshot`, `clone`, `space` | requests that take several steps |
 //! | `reservations`, `pools` | the space that jobs may take, and checking that a move fits |
-//! | `eviction` | erasing the trash when a guest's write needs its space |
+//! | `rewind` | recording and expiring a state of every minute |
+//! | `eviction` | erasing rewind history and the trash when a guest's write needs their space |
 //! | `verify` | comparisons of replicas |
 //! | `consolidate` | freeing the hidden layers that rollbacks leave behind |
 //! | `closing` | requests that wait for a guest or node that has just stopped |
@@ -49,6 +50,7 @@ mod pools;
 mod recovery;
 mod requests;
 mod reservations;
+mod rewind;
 mod scope;
 pub mod service;
 mod snapshot;

@@ -295,7 +295,10 @@ impl Service {
         if let AdminRequest::SnapshotCreate { .. } = request {
             return self.snapshot_request(state, token, id, request);
         }
-        if let AdminRequest::VolumeClone { .. } | AdminRequest::VolumeRollback { .. } = request {
+        if let AdminRequest::VolumeClone { .. }
+        | AdminRequest::VolumeRollback { .. }
+        | AdminRequest::VolumeRewind { .. } = request
+        {
             return self.fork_request(state, token, id, request);
         }
         match self.admin_decision(state, token, request) {
@@ -417,6 +420,10 @@ impl Service {
             }
             AdminRequest::VolumeReserve { name, bytes } => {
                 self.reserve_for_writer(state, token, find_volume(state, &name)?, bytes)?;
+                return Ok(Decided::Answer(AdminResponse::Done));
+            }
+            AdminRequest::RewindCheck { names, minute_ms } => {
+                crate::rewind::find_points(state, &names, minute_ms)?;
                 return Ok(Decided::Answer(AdminResponse::Done));
             }
             AdminRequest::VolumeFlatten { name } => flatten(state, &name)?,

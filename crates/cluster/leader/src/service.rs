@@ -27,6 +27,7 @@ use crate::planner::Planner;
 use crate::policy::PolicyScheduler;
 use crate::recovery::InventoryRequests;
 use crate::reservations::Reservations;
+use crate::rewind::Recorder;
 use crate::scope::Scope;
 use crate::snapshot::SealTracker;
 use crate::space::SpaceMeasurements;
@@ -206,6 +207,7 @@ pub struct Service {
     pub(crate) expiries: ExpiryTimer,
     pub(crate) backups: BackupScheduler,
     pub(crate) runs: PolicyScheduler,
+    pub(crate) recorder: Recorder,
     pub(crate) clocks: Clocks,
     pub(crate) uptime: Uptime,
     pub(crate) spaces: SpaceMeasurements,
@@ -264,6 +266,7 @@ impl Service {
                 self.trash_timer = TrashTimer::default();
                 self.expiries = ExpiryTimer::default();
                 self.runs = PolicyScheduler::default();
+                self.recorder = Recorder::default();
                 self.clocks = Clocks::default();
                 self.spaces = SpaceMeasurements::default();
                 self.verifications = Verifications::default();
@@ -358,6 +361,7 @@ impl Service {
             .min(self.expiries.next_wake())
             .min(self.uptime.next_wake())
             .min(self.runs.next_wake())
+            .min(self.recorder.next_wake())
             .min(self.backups.next_wake())
             .min(self.spaces.next_wake())
             .min(self.inventory.next_wake());
@@ -383,6 +387,7 @@ impl Service {
         self.maintain_trash(state);
         self.maintain_expiries(state);
         self.maintain_policies(state);
+        self.maintain_history(state);
         self.maintain_backups(state);
         self.maintain_auto_balance(state);
         self.maintain_planner(state);
@@ -493,6 +498,9 @@ impl Service {
             (internal, &response)
         {
             self.runs.decided((volume, policy), response.as_ref().err());
+        }
+        if let (Some(ProposalKey::HistoryRecord(volume)), Response::Internal(true)) = (internal, &response) {
+            self.recorder.begun(volume);
         }
         match (self.pending.remove(&proposal), response) {
             (Some(Waiter::Node(token)), Response::Node(response)) => self.respond_to_node(token, response),

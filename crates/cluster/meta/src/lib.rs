@@ -37,7 +37,7 @@ pub use schema::refusal;
 pub use state::{
     access, apply::policy, catalog, chunks, event, model, provisioning, recovery, rows, settings,
 };
-pub use state::{keys, pools, records};
+pub use state::{apply::rewind, keys, pools, records};
 
 pub use answer::{AdminResponse, Outcome, Response};
 pub use command::{Command, DecodeError, Op};

@@ -37,7 +37,8 @@ pub fn parse_mutable(entries: &HashMap<String, String>) -> Result<Properties> {
 /// Returns the properties that a StorageClass can set, by their keys in camel case.
 fn class_properties() -> BTreeMap<String, Property> {
     // Kubernetes decides about the size and the end of its volumes. `encrypted` stands for `encryption`.
-    let excluded = [Property::GrowUpTo, Property::ExpiresAfter, Property::Encryption];
+    // A rewind group would tie all volumes of the StorageClass together.
+    let excluded = [Property::GrowUpTo, Property::ExpiresAfter, Property::Encryption, Property::RewindGroup];
     let camel_case = |key: &str| {
         let mut words = key.split('_');
         let first = words.next().unwrap_or_default().to_owned();

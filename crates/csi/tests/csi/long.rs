@@ -1,16 +1,16 @@
-//! A database's group snapshot, and many volumes at once.
+//! A database's group snapshot and rewind history, and many volumes at once.
 
 use crate::harness::{Plugin, Worker, can_mount, check_empty, start_cluster};
 use crate::requests::{self, Claim, Use};
 use anyhow::{Context, Result, ensure};
-use e2e::{Cluster, Host, Process, Run, eventually, prerequisites, wait_until};
+use e2e::{Cluster, Host, Json, Process, Run, eventually, prerequisites, wait_until};
 use rustix::process::Signal;
 use std::fs::{self, File};
 use std::os::unix::fs::{PermissionsExt, chown, symlink};
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Child, Command};
-use std::time::Instant;
+use std::time::{Instant, UNIX_EPOCH};
 
 /// PostgreSQL refuses to run as root.
 const POSTGRES_UID: u32 = 65534;
@@ -145,6 +145,94 @@ fn postgresql_recovers_from_a_group_snapshot_taken_under_load() -> Result<()> {
     controller.call(requests::delete_group(&group))?;
     check_empty(&cluster, &[&first, &second])?;
     drop((controller, first, second));
+    cluster.destroy()
+}
+
+/// Runs pgbench for a whole number of minutes, so that it meets as many seals. Returns the transactions per second.
+fn throughput(database: &Database, minutes: i64) -> Result<i64> {
+    let before = database.transactions()?;
+    database.client("pgbench")?.words(&format!("--client 4 --no-vacuum --time {}", minutes * 60)).run()?;
+    Ok((database.transactions()? - before) / (minutes * 60))
+}
+
+/// Waits until the volume `data` has the state of a minute that begins after this call, and returns its start.
+fn next_minute(cluster: &Cluster) -> Result<u64> {
+    let called_ms = UNIX_EPOCH.elapsed()?.as_millis();
+    eventually(200, || {
+        let last_ms =
+            cluster.show("data")?.list("rewind/ranges")?.last().context("no minute")?.uint("last_ms")?;
+        ensure!(u128::from(last_ms) > called_ms, "no new minute");
+        Ok(last_ms)
+    })
+}
+
+/// Switches the history on, and prints its cost in throughput and in space.
+fn measure_rewind(cluster: &Cluster, database: &Database) -> Result<()> {
+    let minutes: i64 = std::env::var("BLOCKD_REWIND_MINUTES").map_or(Ok(1), |text| text.parse())?;
+    let without = throughput(database, minutes)?;
+    for volume in ["data", "wal"] {
+        cluster.ctl(&format!("volume set {volume} rewind=24h rewind_group=db"))?;
+    }
+    next_minute(cluster)?;
+    let written = || cluster.node_metric("n1", "blockd_drive_data_written_bytes_total");
+    let before = written()?;
+    let with = throughput(database, minutes)?;
+    let written = written()? - before;
+    let space = |volume: &str| cluster.json(&format!("volume space {volume}"))?.uint("history_bytes");
+    let history = space("data")? + space("wal")?;
+    println!("{without} transactions per second without rewind, and {with} with it, for {minutes} min each");
+    println!("per copy: {} KiB written, {} KiB of history", written >> 10, history >> 10);
+    ensure!((1..=written * 3 / 2).contains(&history), "the history's space is out of proportion");
+    Ok(())
+}
+
+#[test]
+#[ignore = "takes minutes and needs PostgreSQL"]
+fn a_dropped_table_is_recovered_from_the_minute_before() -> Result<()> {
+    ensure!(can_mount()?, "cannot mount volumes here");
+    prerequisites::require(&["pgbench"])?;
+    let cluster = start_cluster(&Host::exclusive()?, "4GiB")?;
+    fs::set_permissions(cluster.path(""), fs::Permissions::from_mode(0o755))?;
+    let controller = Plugin::controller(&cluster)?;
+    let worker = Worker::start(&cluster, "n1")?;
+    let [data, wal] = ["data", "wal"].map(|name| {
+        let claim = Claim::new(name, "ext4");
+        controller.call(claim.create(2048))?;
+        claim.on(&worker)?.start(&controller)
+    });
+    let volumes = [data?, wal?];
+    let original = Database::start(&cluster, &volumes)?;
+    original.client("pgbench")?.words("--initialize --quiet --scale 10").run()?;
+    measure_rewind(&cluster, &original)?;
+
+    let mut load = original.client("pgbench")?.words("--client 4 --time 3600 --no-vacuum").start()?;
+    let before = original.wait_for_progress(&mut load)?;
+    let minute = proto::text::format_minute(next_minute(&cluster)?);
+    let after = original.wait_for_progress(&mut load)?;
+    drop(load);
+    original.client("psql")?.args(["-Xc", "DROP TABLE pgbench_accounts", "-c", "CHECKPOINT"]).run()?;
+    ensure!(original.number("SELECT count(*) FROM pgbench_accounts").is_err());
+
+    cluster.ctl(&format!("volume rewind data --group --to {minute} --as old-{{}}"))?;
+    drop(original);
+    let [data, wal] = ["old-data", "old-wal"].map(|name| {
+        cluster.ctl(&format!("volume grant {name} k8s"))?;
+        Claim::new(name, "ext4").on(&worker)?.start(&controller)
+    });
+    let clones = [data?, wal?];
+    let restored = Database::start(&cluster, &clones)?;
+    assert!((before..after).contains(&restored.transactions()?));
+    assert_eq!(restored.number("SELECT count(*) FROM pgbench_accounts")?, 1_000_000);
+    let total = restored.number("SELECT sum(delta) FROM pgbench_history")?;
+    assert_eq!(restored.number("SELECT sum(abalance) FROM pgbench_accounts")?, total);
+    drop(restored);
+
+    for volume in clones.iter().chain(&volumes) {
+        volume.stop(&controller)?;
+        controller.call(volume.claim.delete())?;
+    }
+    check_empty(&cluster, &[&worker])?;
+    drop((controller, worker));
     cluster.destroy()
 }
 

@@ -42,7 +42,7 @@ pub struct NodeParams {
 pub struct DriveParams {
     /// Identifies the drive in events and effects. Each added drive needs a new handle, even if it is the same device.
     pub handle: u32,
-    /// The size in bytes.
+    /// The bytes from the start of the store to the end of its device.
     pub size: u64,
     /// Whether unflushed writes can be lost. False only for a block device that reports no volatile write cache.
     pub volatile_cache: bool,
@@ -57,6 +57,8 @@ pub struct DriveParams {
     pub disk_sequence: u64,
     /// The I/O timeout, the discard policy, and how writes become durable.
     pub settings: store::event::DeviceSettings,
+    /// The number of slices on the device, which is 1 for an ordinary drive.
+    pub slices: u8,
 }
 
 /// The settings of the read cache. With the default, it is off.
@@ -184,6 +186,15 @@ pub enum Event {
     /// Closes the sessions cleanly, then the drives, then the links. [`Effect::Stopped`] follows. All shards must get this
     /// event, because each keeps its drives open until the sessions of its siblings have closed.
     Shutdown,
+    /// Adds a range of its device to a drive. [`Effect::DriveGrown`] follows, unless the drive fails or is closed first.
+    GrowDrive {
+        /// The drive.
+        handle: u32,
+        /// The start of the range in bytes from the start of the store. No other slice may use the range.
+        offset: u64,
+        /// The length of the range in bytes.
+        length: u64,
+    },
 }
 
 /// Describes the volume or snapshot behind an export.
@@ -430,6 +441,13 @@ pub enum Effect {
     Stopped,
     /// Something happened that should be logged.
     Notice(Notice),
+    /// An [`Event::GrowDrive`] has ended.
+    DriveGrown {
+        /// The I/O layer's handle.
+        handle: u32,
+        /// The new capacity in bytes, which is durable. The error is `Busy` for a drive that is not serving.
+        result: Result<u64, store::layout::LayoutError>,
+    },
 }
 
 /// An occurrence that should be logged. It requires no other action from the I/O layer.

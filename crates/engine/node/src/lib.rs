@@ -62,6 +62,6 @@ pub use event::{CacheSettings, Effect, Event, ExportError, ExportInfo, LinkId, N
 pub use node::Node;
 pub use read_cache::SHARED_VALUE_MAX;
 pub use status::{
-    CacheStats, CorruptionCounters, DriveState, DriveView, JournalUsage, LeaseStatus, LinkStatus,
+    CacheStats, CorruptionCounters, DriveState, DriveView, JournalUsage, LeaseStatus, LinkStatus, MapUsage,
     PendingAttachment, describe_refusal,
 };

@@ -70,6 +70,10 @@ pub struct DriveView {
     pub journal: JournalUsage,
     /// The counts of bad blocks.
     pub corruption: CorruptionCounters,
+    /// The memory and the background work of the store.
+    pub map: MapUsage,
+    /// The parts of the device that the store uses, while it is mounted.
+    pub layout: Option<store::layout::Layout>,
 }
 
 /// A drive's bad-block and scrub counters. All are zero while the drive is not mounted.
@@ -96,6 +100,42 @@ pub struct JournalUsage {
     pub data_bytes: u64,
     /// Whether a completed journal write is durable without a flush.
     pub write_through: bool,
+}
+
+/// The memory that a store uses to find its data, and the work that bounds this memory. All values are zero while the
+/// drive is not mounted.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct MapUsage {
+    /// The number of blocks in the block map.
+    pub loose_blocks: u64,
+    /// The memory that counts against `limit_bytes`.
+    pub map_bytes: u64,
+    /// The part of the setting `block_map` that this store's map may take. The rest is for checksums and free pages.
+    pub limit_bytes: u64,
+    /// The memory of the extent table, which has no limit.
+    pub table_bytes: u64,
+    /// The bytes that the cleaner has moved since the mount.
+    pub cleaned_bytes: u64,
+    /// The reads of checksum pages since the mount.
+    pub checksum_reads: u64,
+    /// The bytes that the mount has read.
+    pub mount_read_bytes: u64,
+    /// Whether background work remains.
+    pub busy: bool,
+}
+
+impl MapUsage {
+    /// Adds the usage of another slice of the same drive.
+    pub fn merge(&mut self, slice: &MapUsage) {
+        self.loose_blocks += slice.loose_blocks;
+        self.map_bytes += slice.map_bytes;
+        self.limit_bytes += slice.limit_bytes;
+        self.table_bytes += slice.table_bytes;
+        self.cleaned_bytes += slice.cleaned_bytes;
+        self.checksum_reads += slice.checksum_reads;
+        self.mount_read_bytes += slice.mount_read_bytes;
+        self.busy |= slice.busy;
+    }
 }
 
 /// The size and the counters of the read cache. The counters include blocks that are absent or zero.

@@ -10,11 +10,12 @@ use crate::counters::{IoCounters, Kind};
 use crate::device::Drive;
 use crate::device::cache::{self, CacheWatch};
 use crate::device::claims::Claim;
+use crate::device::growth::{self, Share, Slice};
 use crate::device::slices::Siblings;
 use crate::ring::tag::Tag;
 use crate::ring::{Fd, Ring};
 use crate::status::{DriveCounts, DriveStatus};
-use crate::to_control::{MountCallback, ToControl};
+use crate::to_control::{GrowCallback, MountCallback, ToControl};
 use crate::to_shard::ToShard;
 use node::event::DriveParams;
 use node::{DriveState, DriveView, Event};
@@ -23,6 +24,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 use store::event::{DeviceSettings, Failure};
+use store::layout::LayoutError;
 use store::{IoId, IoOp, IoResult};
 
 struct Entry {
@@ -31,6 +33,8 @@ struct Entry {
     /// The byte offset of the slice on the device.
     offset: u64,
     siblings: Option<Arc<Siblings>>,
+    /// The number of slices on the device.
+    slices: u8,
     /// `None` if the drive gets no discards.
     discards: Option<DiscardThread>,
     /// Present while the store relies on the kernel's report that the drive has no volatile cache.
@@ -43,6 +47,8 @@ struct Entry {
     size: u64,
     /// Receives the result of the mount.
     on_mounted: Option<MountCallback>,
+    /// Receives the result of the growth that is in progress.
+    on_grown: Option<GrowCallback>,
     counts: DriveCounts,
     completed: IoCounters,
     added: Time,
@@ -110,13 +116,14 @@ impl Drives {
         let fua = !drive.submission_blocks;
         let params = DriveParams {
             handle,
-            size: drive.size,
+            size: drive.reach,
             volatile_cache: cache_watch.is_none(),
             path: drive.path.display().to_string(),
             mount_id,
             // The state directory may not have the record of a very recent failure yet.
             previously_failed: drive.failed || self.failed.contains(&drive.id),
             disk_sequence: drive.disk,
+            slices: drive.slices,
             settings: DeviceSettings { discard, fua, power_loss_protected, ..self.settings },
         };
         let fd = ring.add(drive.fd);
@@ -127,6 +134,7 @@ impl Drives {
             device: Some((fd, drive.claim)),
             offset: drive.offset,
             siblings: drive.siblings,
+            slices: drive.slices,
             discards,
             cache_watch,
             path: drive.path,
@@ -134,6 +142,7 @@ impl Drives {
             drive: 0,
             size: drive.size,
             on_mounted: Some(on_mounted),
+            on_grown: None,
             counts: DriveCounts::default(),
             completed: IoCounters::default(),
             added: now,
@@ -200,6 +209,21 @@ impl Drives {
         Some(ToControl::Mounted { drive })
     }
 
+    /// Returns the event that adds `share` to a drive. Drops `on_grown` instead if the drive has failed or is growing.
+    pub fn grow(&mut self, handle: u32, share: Share, on_grown: GrowCallback) -> Option<Event> {
+        let entry =
+            self.all.get_mut(&handle).filter(|entry| entry.device.is_some() && entry.on_grown.is_none())?;
+        entry.on_grown = Some(on_grown);
+        Some(Event::GrowDrive { handle, offset: share.offset, length: share.length })
+    }
+
+    /// Passes on the result of a growth.
+    pub fn grown(&mut self, handle: u32, result: Result<u64, LayoutError>) {
+        if let Some(callback) = self.all.get_mut(&handle).and_then(|entry| entry.on_grown.take()) {
+            callback(result);
+        }
+    }
+
     /// Handles a drive failure by closing the drive. Returns the message that updates the state directory, if
     /// any.
     ///
@@ -217,6 +241,7 @@ impl Drives {
         }
         entry.siblings.iter().for_each(|siblings| siblings.report(&failure));
         (entry.discards, entry.cache_watch) = (None, None);
+        entry.on_grown = None;
         if let Some((fd, claim)) = entry.device.take() {
             ring.close(fd);
             drop(claim);
@@ -254,15 +279,24 @@ impl Drives {
         let mut views: BTreeMap<u32, DriveView> = views.into_iter().map(|v| (v.handle, v)).collect();
         let describe = |(handle, entry): (&u32, &Entry)| {
             let view = views.remove(handle);
+            let layout = view.as_ref().and_then(|v| v.layout.clone());
             DriveStatus {
                 drive: entry.drive,
                 superblock_id: entry.id,
                 path: entry.path.display().to_string(),
-                capacity: entry.size,
+                capacity: layout.as_ref().map_or(entry.size, growth::occupied),
+                slice: layout.map(|layout| Slice {
+                    id: entry.id,
+                    handle: *handle,
+                    count: entry.slices,
+                    offset: entry.offset,
+                    layout,
+                }),
                 since: view.as_ref().map(|v| v.since),
                 settled: view.as_ref().is_some_and(|v| v.mount_resolved),
                 journal: view.as_ref().map(|v| v.journal).unwrap_or_default(),
                 corruption: view.as_ref().map(|v| v.corruption).unwrap_or_default(),
+                map: view.as_ref().map(|v| v.map).unwrap_or_default(),
                 state: view.map_or(DriveState::Mounting, |v| v.state),
                 counts: entry.counts,
                 completed: entry.completed,

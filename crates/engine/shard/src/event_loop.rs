@@ -434,6 +434,9 @@ impl<C: StateMachine> Shard<C> {
                     self.drives.add(&mut self.ring, now, self.mailbox.sender(), drive, mount_id, on_mounted);
                 self.deliver(now, Event::AddDrive(params));
             }
+            ToShard::Grow { handle, share, on_grown } => {
+                self.pending.extend(self.drives.grow(handle, share, on_grown));
+            }
             ToShard::SliceFailed { handle, failure } => {
                 self.deliver(now, Event::StopDrive { handle, failure })
             }
@@ -544,6 +547,7 @@ impl<C: StateMachine> Shard<C> {
                     let update = self.drives.failed(&mut self.ring, handle, failure);
                     update.into_iter().for_each(&self.control);
                 }
+                Effect::DriveGrown { handle, result } => self.drives.grown(handle, result),
                 Effect::Stopped => {
                     self.stopped = true;
                     self.stop_deadline = self.stop_deadline.map(|t| t.min(now + FINAL_REPLY_TIMEOUT));

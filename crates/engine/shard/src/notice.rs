@@ -3,7 +3,7 @@
 use node::event::Notice;
 use proto::control::ChangeCause;
 use proto::{BranchId, DriveId};
-use store::event::Notice as StoreNotice;
+use store::event::{MetadataKind, Notice as StoreNotice};
 use tracing::field::display;
 use tracing::{error, info, warn};
 use volume::event::{CloseReason, Notice as VolumeNotice};
@@ -44,8 +44,11 @@ fn log_store(drive: Option<DriveId>, notice: &StoreNotice) {
     let drive = drive.map(display);
     match notice {
         StoreNotice::BadBlock { branch, chunk, block } => warn!(drive, %branch, %chunk, block, "bad block"),
-        StoreNotice::BadPage { records, page } => {
-            let zone = if *records { "records" } else { "table" };
+        StoreNotice::BadPage { kind, page } => {
+            let zone = match kind {
+                MetadataKind::Log => "table-log",
+                MetadataKind::Checksums => "checksums",
+            };
             warn!(drive, zone, page, "corrupt metadata page; rewriting it");
         }
         StoreNotice::SpaceLow { free_extents } => warn!(drive, free_extents, "drive is low on space"),
@@ -57,8 +60,8 @@ fn log_store(drive: Option<DriveId>, notice: &StoreNotice) {
             info!(drive, %error, "the device refused a discard; freed space will not be discarded");
         }
         StoreNotice::JournalFull => info!(drive, "journal is full; writes wait for a checkpoint"),
-        StoreNotice::Recovered { batches, dropped, bytes } => {
-            info!(drive, batches, bytes, discarded_writes = dropped, "journal replayed");
+        StoreNotice::Recovered { batches, bytes } => {
+            info!(drive, batches, bytes, "journal replayed");
         }
     }
 }

@@ -176,6 +176,10 @@ pub struct DriveStatus {
     pub journal: node::JournalUsage,
     /// Bad block and scrub counters.
     pub corruption: node::CorruptionCounters,
+    /// The memory and the background work of the store.
+    pub map: node::MapUsage,
+    /// The place on the device, while the store is mounted.
+    pub slice: Option<crate::device::growth::Slice>,
 }
 
 /// I/O counters of one drive since it was mounted.

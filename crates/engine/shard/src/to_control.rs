@@ -27,6 +27,9 @@ pub struct ChangeBases {
 /// A callback that receives the result of mounting a drive.
 pub type MountCallback = Box<dyn FnOnce(Result<DriveId, Failure>) + Send>;
 
+/// A callback that receives the new capacity of a drive in bytes. It is dropped if the drive fails first.
+pub type GrowCallback = Reply<Result<u64, store::layout::LayoutError>>;
+
 /// A callback with which the shard responds to a query.
 pub type Reply<T> = Box<dyn FnOnce(T) + Send>;
 

@@ -5,7 +5,7 @@ use crate::export::Call;
 use crate::net::{NbdClient, Socket};
 use crate::ring::tag::ConnId;
 use crate::status::Status;
-use crate::to_control::{ChangeBases, MountCallback, Reply, VolumeQuery};
+use crate::to_control::{ChangeBases, GrowCallback, MountCallback, Reply, VolumeQuery};
 use node::LinkId;
 use proto::control::{MetaResponse, WatchUpdate};
 use proto::{BranchId, DriveId, MountId, NodeId};
@@ -75,6 +75,15 @@ pub enum ToShard {
         mount_id: MountId,
         /// Receives the result.
         on_mounted: MountCallback,
+    },
+    /// Add a range of its device to a drive or slice.
+    Grow {
+        /// The handle of the drive.
+        handle: u32,
+        /// The range.
+        share: crate::device::growth::Share,
+        /// Receives the result.
+        on_grown: GrowCallback,
     },
     /// A slice on the same device as a drive has failed, or was removed from the cluster.
     SliceFailed {

@@ -12,31 +12,63 @@ use proto::*;
 use rand::{Rng, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 use std::collections::VecDeque;
+use store::layout::{Layout, Region};
 use store::{Effect, Event, IoId, IoOp, IoResult, Store};
 
-fn main() {
-    let size = 4u64 << 30;
-    let medium = common::formatted(size, None, true);
-    let mut store = Store::new(common::mount_params(size, 1, 1));
-    let mut queue: VecDeque<(IoId, IoOp)> = VecDeque::new();
-    let mut run = |store: &mut Store| {
+/// A drive that stores only its metadata, because all data blocks are equal.
+struct Drive {
+    medium: medium::Medium,
+    region: Region,
+    data: Payload,
+    queue: VecDeque<(IoId, IoOp)>,
+}
+
+impl Drive {
+    /// Completes the store's I/O until there is none left.
+    fn run(&mut self, store: &mut Store) {
+        let metadata = self.region.start * 4096..self.region.data_start * 4096;
         loop {
-            while let Some(e) = store.poll() {
-                if let Effect::Io { io, op } = e {
-                    queue.push_back((io, op));
+            while let Some(effect) = store.poll() {
+                match effect {
+                    Effect::Io { io, op } => self.queue.push_back((io, op)),
+                    Effect::Failed(failure) => panic!("{failure}"),
+                    _ => {}
                 }
             }
-            let Some((io, op)) = queue.pop_front() else { break };
+            let Some((io, op)) = self.queue.pop_front() else { break };
             let result = match op {
-                IoOp::Read { offset, blocks } => IoResult::Read(medium.get(offset, blocks)),
+                IoOp::Read { offset, blocks } if offset < metadata.end => {
+                    IoResult::Read(self.medium.get(offset, blocks))
+                }
+                IoOp::Read { blocks, .. } => IoResult::Read(self.data.slice(0, blocks as usize)),
+                IoOp::Write { offset, .. } if metadata.contains(&offset) => {
+                    self.medium.submit(io, op);
+                    self.medium.complete(io)
+                }
                 IoOp::Write { .. } => IoResult::Written,
                 IoOp::Discard { .. } => IoResult::Discarded,
                 IoOp::Flush => IoResult::Flushed,
             };
             store.handle(Time(1), Event::Io { io, result });
         }
+    }
+}
+
+fn main() {
+    let size = 4u64 << 30;
+    let mut drive = Drive {
+        medium: common::formatted(size, None, false),
+        region: Layout::plan(size, None).expect("the size is valid").regions[0],
+        data: Payload::copy_of(&[7; limits::EXTENT]),
+        queue: VecDeque::new(),
     };
+    let mut store = Store::new(common::mount_params(size, 1, 1));
+    let mut run = |store: &mut Store| drive.run(store);
     run(&mut store);
+    while !store.is_mounted() {
+        store.handle(store.next_wake(), Event::Wake);
+        run(&mut store);
+    }
     store.handle(Time(1), Event::Confirmed);
     run(&mut store);
     let geometry = Geometry { size: 2 << 30, chunk_shift: 28 };
@@ -51,10 +83,10 @@ fn main() {
     run(&mut store);
     let payload = Payload::copy_of(&[7; 4096]);
     let template = common::record(RecordKind::Write, 1, 0, BlockRange::new(0, 1), &payload);
+    let mut now = Time(1_000_000_000);
     for depth in [1u64, 32, 128] {
         let writes = 400_000u64;
         let mut seq = depth << 32;
-        let mut now = Time(1_000_000_000);
         let start = std::time::Instant::now();
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(1);
         while seq < (depth << 32) + writes {

@@ -1,11 +1,13 @@
 //! The store's self-check, for tests. It verifies that the in-memory structures agree with each other.
 
 use crate::context::Context;
-use crate::format::page::Presence;
-use crate::journal::overlay::Writeback;
-use crate::space::table::Allocation;
+use crate::format::entry::{self, KIND_DROP};
+use crate::format::layout::Pages;
+use crate::format::states::Presence;
+use crate::ids::LayerId;
 use crate::state::Disk;
 use crate::store::Store;
+use crate::table::{Allocation, Census};
 use crate::write::op::Completion;
 use proto::Map;
 use proto::bugs::Bug;
@@ -14,7 +16,7 @@ use proto::message::View;
 impl Store {
     /// Asserts every invariant that can be verified from memory. Does nothing unless the drive is mounted.
     ///
-    /// The check scans the whole extent table, so [`Store::handle`] never runs it, even with debug
+    /// The check scans the whole table, so [`Store::handle`] never runs it, even with debug
     /// assertions. Only this crate's integration tests call it: the model test after every step, the others
     /// at selected points. The simulator and the daemon do not call it.
     ///
@@ -26,7 +28,7 @@ impl Store {
             return;
         }
         let disk = self.cx.disk();
-        check_journal(disk, self.cx.stamp());
+        check_pages(self);
         check_extents(disk);
         check_markers(disk);
         check_retention(disk);
@@ -38,64 +40,71 @@ impl Store {
     }
 }
 
-/// Asserts that the ring is within its bounds, and that its block counts match the overlay.
-fn check_journal(Disk { journal, overlay, table, .. }: &Disk, stamp: u64) {
-    journal.check();
-    let mut live: Map<u64, u32> = Map::default();
-    for (physical, dirty) in overlay.iter() {
-        let allocation = table.get(physical).allocation;
-        assert!(
-            matches!(allocation, Allocation::Owned | Allocation::Unflushed),
-            "{physical:?} is in the overlay but {allocation:?}"
-        );
+/// Asserts that each page is in at most one block or home, that none of these is free, and that no page is lost.
+fn check_pages(store: &Store) {
+    let Disk { table, space, journal, layout, .. } = store.cx.disk();
+    assert!(
+        journal.used() <= journal.capacity() && journal.flushed() <= journal.applied(),
+        "the ring is out of bounds"
+    );
+    let mut used: Map<u32, u16> = Map::default();
+    let mut census = Census::default();
+    let mut add = |Pages { physical, mask }| {
+        let known = used.entry(physical).or_default();
         assert_eq!(
-            dirty.count as usize,
-            overlay.blocks_of(physical).count(),
-            "overlay blocks are miscounted"
+            mask & (*known | space.free_mask(physical)),
+            0,
+            "pages of extent {physical} are used twice"
         );
-        for block in overlay.blocks_of(physical) {
-            assert!(block.seq <= journal.applied(), "the overlay has a block of an unapplied batch");
-            assert!(
-                !matches!(block.writeback, Writeback::Written(at) if at > stamp),
-                "a write stamp is in the future"
-            );
-            *live.entry(block.seq).or_insert(0) += 1;
+        *known |= mask;
+    };
+    journal.in_flight().flat_map(|batch| &batch.payload).for_each(|pages| add(*pages));
+    for layer in table.layers(LayerId(0)) {
+        let entry = table.get(layer);
+        if census.count(layer, &entry, 1) > 0 && layer.has_home() {
+            add(Pages::whole(layer.0));
         }
-    }
-    for seq in journal.first_seq()..journal.next_seq() {
-        let batch = journal.get(seq).expect("the ring has no gaps");
+        table.loose(&entry).filter_map(|(loose, _)| loose.page).for_each(|page| add(page.into()));
+        let loose = table.loose(&entry).fold(0u16, |mask, (loose, _)| mask | 1 << loose.block);
         assert_eq!(
-            batch.live,
-            live.remove(&seq).unwrap_or(0),
-            "the live blocks of batch {seq} are miscounted"
+            loose.count_ones(),
+            u32::from(entry.loose),
+            "the loose blocks of {layer:?} are miscounted"
+        );
+        assert_eq!(
+            loose,
+            entry.states.data_mask() & if layer.has_home() { loose } else { u16::MAX },
+            "the map and the states of {layer:?} differ"
         );
     }
-    assert!(live.is_empty(), "the overlay has blocks of batches behind the tail: {live:?}");
+    assert_eq!(census, *table.census(), "the layers are miscounted");
+    let pages = used.values().map(|mask| u64::from(mask.count_ones())).sum::<u64>()
+        + space.free_pages()
+        + space.returning_pages();
+    assert!(pages == u64::from(layout.extents) * 16 || !store.cleaner.is_idle(), "pages have leaked");
 }
 
-/// Asserts that every allocated extent is either about to be freed or linked into the chain that its entry names.
+/// Asserts that every owned layer is linked into the chain that its entry names.
 fn check_extents(disk: &Disk) {
     let mut linked = 0;
     for (index, replica) in disk.records.replicas() {
         for (extent, newest) in replica.index.range(0, u32::MAX) {
-            for (physical, entry) in disk.table.walk(newest) {
+            for (layer, entry) in disk.table.walk(newest) {
                 assert!(
-                    entry.replica == index && (physical.is_marker() || u32::from(entry.extent) == extent),
-                    "{physical:?} is in the wrong chain"
+                    entry.replica == index && (layer.is_marker() || u32::from(entry.extent) == extent),
+                    "{layer:?} is in the wrong chain"
                 );
                 assert!(
-                    disk.version(physical) <= replica.newest,
-                    "{physical:?} exceeds its replica's newest version"
+                    disk.version(layer) <= replica.newest,
+                    "{layer:?} exceeds its replica's newest version"
                 );
-                linked += u32::from(matches!(entry.allocation, Allocation::Owned | Allocation::Unflushed));
+                linked += usize::from(entry.allocation == Allocation::Owned);
             }
         }
     }
-    let [free, _, allocated, _] = disk.table.census();
-    let unowned = disk.table.free_count() + disk.table.discarding_count();
-    let being_freed = disk.table.free_soon() - unowned;
-    assert_eq!(free, unowned + disk.table.quarantined_count(), "free extents are miscounted");
-    assert_eq!(allocated, linked + being_freed, "an allocated extent is in no chain");
+    let owned =
+        disk.table.layers(LayerId(0)).filter(|layer| disk.table.get(*layer).allocation == Allocation::Owned);
+    assert_eq!(owned.count(), linked, "an owned layer is in no chain");
 }
 
 /// Asserts that the table has exactly the admitted zero markers, except for replicas with pending changes.
@@ -105,7 +114,7 @@ fn check_markers(Disk { records, table, .. }: &Disk) {
     for (index, replica) in records.replicas() {
         let in_transition = replica.pending_marker_changes > 0 || !records.is_live(index);
         for (extent, newest) in replica.index.range(0, u32::MAX) {
-            for (_, entry) in table.walk(newest).filter(|(physical, _)| physical.is_marker()) {
+            for (_, entry) in table.walk(newest).filter(|(layer, _)| layer.is_marker()) {
                 linked += 1;
                 assert!(
                     in_transition || replica.has_marker(entry.generation, extent),
@@ -143,24 +152,27 @@ fn check_retention(Disk { records, .. }: &Disk) {
     }
 }
 
-/// Asserts that no queued garbage collection entry frees an extent that a view references.
+/// Asserts that no queued garbage collection entry frees a layer that a view references.
 fn check_queued_drops(cx: &Context) {
     if Bug::FreeRetained.is_enabled() || Bug::LateListFrees.is_enabled() {
         return;
     }
     let disk = cx.disk();
-    let drops = cx.intake.queued().filter(|op| matches!(op.completion, Completion::Collected));
+    let drops = cx
+        .intake
+        .queued()
+        .filter(|op| op.raw.kind == KIND_DROP && matches!(op.completion, Completion::Collected));
     for op in drops.filter(|op| disk.records.is_live(op.replica)) {
         let branch = disk.records.branch_of(op.replica);
         let list = branch.record.retention;
         assert!(op.generation() < list.first_unsealed, "garbage collection frees an unsealed generation");
-        for extent in op.dropped_extents() {
-            let physical =
+        for extent in entry::selected_extents(&op.raw) {
+            let layer =
                 disk.find(op.replica, extent, op.generation()).expect("the drop has locked the extent");
             for view in branch.retained.iter().chain(list.has_volume.then_some(list.head)) {
                 let visible = disk.visible_blocks(disk.newest(op.replica, extent), View::At(view));
                 assert!(
-                    visible.iter().all(|block| block.2 != physical),
+                    visible.iter().all(|block| block.1 != layer),
                     "garbage collection frees extent {extent} of view {view}"
                 );
             }
@@ -170,9 +182,8 @@ fn check_queued_drops(cx: &Context) {
 
 /// Asserts that every block listed as bad is a data block.
 fn check_bad_blocks(disk: &Disk) {
-    for (physical, block) in disk.bad_blocks.iter() {
-        let stored = disk.table.get(physical).states.get(block);
-        let presence = disk.overlay.get(physical, block).map_or(stored, |dirty| dirty.content.presence());
-        assert_eq!(presence, Presence::Data, "block {block} of {physical:?} is listed as bad");
+    for &(layer, block) in disk.bad_blocks.keys() {
+        let presence = disk.table.get(layer).states.get(block);
+        assert_eq!(presence, Presence::Data, "block {block} of {layer:?} is listed as bad");
     }
 }

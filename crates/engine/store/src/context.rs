@@ -5,14 +5,15 @@
 //! journal entries are in [`crate::write::entries`].
 
 use crate::event::{Effect, Failure, IoId, IoOp, IoResult, Notice, Source};
-use crate::format::page::Zone;
-use crate::ids::BlockRef;
-use crate::journal::overlay::{Block, Content};
+use crate::format::layout::Page;
+use crate::format::log::LogPoint;
 use crate::state::Disk;
 use crate::write::durability::Durability;
 use crate::write::flush::Flusher;
 use crate::write::intake::Intake;
 use crate::write::op::ReplyTo;
+use proto::Payload;
+use proto::limits::BLOCK;
 use proto::message::{Reply, ReplyFrame};
 use proto::{BranchId, DriveId, Map, Refusal, Set, Time, Version};
 use std::collections::VecDeque;
@@ -20,14 +21,14 @@ use std::collections::VecDeque;
 /// The purpose of an I/O in flight, which determines the part that handles its completion.
 pub(crate) enum Job {
     Mount,
-    /// The write of the journal batch with this sequence number.
+    /// The header or some data of the journal batch with this sequence number.
     Batch(u64),
     /// The data of the large write with this key in the intake.
     LargeWrite(usize),
-    Writeback(Vec<BlockRef>),
-    Page(Zone, u32),
-    IndexChunk(u64),
-    Superblock,
+    /// Copies of the cleaner's job with this key.
+    Clean(usize),
+    /// This many pages of a checkpoint.
+    Checkpoint(usize),
     Flush,
     /// The discard of these physical extents.
     Discard(std::ops::Range<u32>),
@@ -36,14 +37,13 @@ pub(crate) enum Job {
         job: usize,
         segment: usize,
     },
-    /// A read of journal blocks for writeback.
-    Load(Vec<PendingLoad>),
-    /// A read of both copies of a metadata page, whose newest copy should have this sequence number.
-    ScrubPage {
-        zone: Zone,
+    /// A read of a copy of a checksum page.
+    Checksums {
         page: u32,
-        sequence: u64,
+        copy: u8,
     },
+    /// A read of a copy of a log page by the scrub.
+    ScrubLog(LogPoint),
 }
 
 /// The lifecycle of a store.
@@ -75,8 +75,10 @@ pub(crate) struct Context {
     /// The cluster that the drive belongs to, which seeds the block checksums.
     pub cluster: proto::ClusterId,
     pub phase: Phase,
-    /// `None` until the mount has read the drive's metadata.
+    /// `None` until the mount has found the end of the journal.
     pub disk: Option<Disk>,
+    /// True once `disk` is complete.
+    pub is_replayed: bool,
     pub intake: Intake,
     pub flusher: Flusher,
     pub durability: Durability,
@@ -96,6 +98,7 @@ impl Context {
             cluster,
             phase: Phase::Mounting,
             disk: None,
+            is_replayed: false,
             intake: Intake::default(),
             flusher: Flusher::default(),
             durability: Durability::default(),
@@ -110,6 +113,11 @@ impl Context {
     /// Returns the drive's state. Panics if the mount has not read it yet.
     pub fn disk(&self) -> &Disk {
         self.disk.as_ref().expect("the drive is mounted")
+    }
+
+    /// Returns the drive's state, unless the mount is still building it.
+    pub fn replayed(&self) -> Option<&Disk> {
+        self.disk.as_ref().filter(|_| self.is_replayed)
     }
 
     pub fn disk_mut(&mut self) -> &mut Disk {
@@ -128,16 +136,6 @@ impl Context {
         self.stamp
     }
 
-    /// Returns true if writes are waiting for room in the journal, or soon will be.
-    pub fn is_under_pressure(&self) -> bool {
-        self.intake.is_stalled() || self.disk().journal.is_under_pressure()
-    }
-
-    /// Requests a flush if the journal is under pressure. Otherwise the next regular flush is soon enough.
-    pub fn flush_if_under_pressure(&mut self) {
-        self.flusher.request_if(self.is_under_pressure());
-    }
-
     pub fn submit(&mut self, job: Job, op: IoOp) {
         if matches!(op, IoOp::Write { .. }) {
             self.flusher.on_write_submitted(self.now);
@@ -152,6 +150,40 @@ impl Context {
         self.next_io += 1;
         self.in_flight.insert(io, (job, offset));
         self.emit(Effect::Io { io, op });
+    }
+
+    /// Writes single blocks to their pages, and returns the number of writes. Adjacent pages share one.
+    pub fn write_pages(
+        &mut self,
+        blocks: impl IntoIterator<Item = (Page, Payload)>,
+        job: impl Fn() -> Job,
+        fua: bool,
+    ) -> usize {
+        let mut blocks = blocks.into_iter().peekable();
+        let mut writes = 0;
+        while let Some((page, first)) = blocks.next() {
+            let layout = &self.disk().layout;
+            let offset = layout.data(page);
+            let mut pieces = vec![first];
+            while let Some((_, next)) =
+                blocks.next_if(|(page, _)| layout.data(*page) == offset + (pieces.len() * BLOCK) as u64)
+            {
+                pieces.push(next);
+            }
+            self.submit(job(), IoOp::Write { offset, pieces, fua });
+            writes += 1;
+        }
+        writes
+    }
+
+    /// Starts loading a checksum page, unless that is in progress. With `both`, its two copies are verified.
+    pub fn load_checksums(&mut self, page: u32, both: bool) {
+        for copy in self.disk_mut().rows.start_load(page, both) {
+            self.submit(
+                Job::Checksums { page, copy },
+                IoOp::Read { offset: self.disk().layout.checksum_page(page, copy), blocks: 1 },
+            );
+        }
     }
 
     /// Records the completion of an I/O and returns its job and offset, or `None` if the store has stopped.
@@ -195,7 +227,7 @@ impl Context {
 
     /// Submits a flush if one is due and none is in flight.
     pub fn start_flush_if_due(&mut self) {
-        if !self.phase.is_mounted() || self.flusher.is_flushing() {
+        if self.phase == Phase::Failed || self.flusher.is_flushing() {
             return;
         }
         let open_period = self.intake.oldest_open_period();
@@ -204,10 +236,9 @@ impl Context {
             return;
         }
         // This flush does not cover I/O that is still in flight, so the timer restarts for that I/O.
-        let uncovered = self
-            .in_flight
-            .values()
-            .any(|(job, _)| !matches!(job, Job::Read { .. } | Job::Load(..) | Job::Discard(_)));
+        let uncovered = self.in_flight.values().any(|(job, _)| {
+            matches!(job, Job::Batch(_) | Job::LargeWrite(_) | Job::Clean(_) | Job::Checkpoint(_))
+        });
         let flush = self.flusher.start(self.now, self.stamp, applied, open_period, uncovered);
         self.broadcast(Reply::FlushBegun { drive: self.drive(), flush });
         // Flush even if the drive reported no volatile cache, because one may have been enabled since.
@@ -255,6 +286,9 @@ impl Context {
 
     /// Sends a message about the whole drive on every connection.
     pub fn broadcast(&mut self, reply: Reply) {
+        if self.phase == Phase::Mounting {
+            return;
+        }
         let frame = ReplyFrame { token: 0, branch: BranchId(0), drive: self.drive(), reply };
         self.emit(Effect::Broadcast { frame });
     }
@@ -272,21 +306,5 @@ impl Context {
             self.broadcast(Reply::DriveState { drive: self.drive(), failed: true, in_doubt: Vec::new() });
         }
         self.emit(Effect::Failed(failure));
-    }
-}
-
-/// A block that has yet to be read.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct PendingLoad {
-    pub(crate) position: u64,
-    pub(crate) at: BlockRef,
-    /// Failed reads so far. After the first failure the block is read on its own.
-    pub(crate) failures: u8,
-}
-
-impl PendingLoad {
-    /// Returns the block, unless it has been overwritten or marked as bad since it was queued.
-    pub(crate) fn block<'a>(&self, disk: &'a Disk) -> Option<&'a Block> {
-        disk.current_block(self.at).filter(|block| block.content == Content::Data)
     }
 }

@@ -1,5 +1,6 @@
 //! The store's interface: the [`Event`]s that it consumes and the [`Effect`]s that it produces.
 
+use crate::format::layout::LayoutError;
 use proto::message::{DriveOwner, ReplyFrame, RequestFrame, Run};
 use proto::record::Checksum;
 use proto::{
@@ -152,12 +153,24 @@ pub enum Event {
         /// Time for one pass over the whole data zone. Zero disables the scrub.
         period: Span,
     },
+    /// Sets the memory for the block map and the cache of checksums. It may arrive at any time.
+    MapLimit {
+        /// The limit. A small drive uses less; see [`Layout::map_bytes_max`](crate::layout::Layout::map_bytes_max).
+        bytes: u64,
+    },
+    /// Adds a range of the device to the store, with one update of the superblock. The result is [`Effect::Grown`].
+    Grow {
+        /// The start of the range in bytes, at or beyond [`Layout::end`](crate::layout::Layout::end).
+        offset: u64,
+        /// Its length in bytes.
+        length: u64,
+    },
     /// The I/O layer has delivered all input of this event loop iteration. Queued entries are now sealed into
     /// batches.
     IterationEnd,
     /// The time returned by [`Store::next_wake`](crate::Store::next_wake) has arrived.
     Wake,
-    /// Shuts down cleanly: flushes everything and marks the superblock clean. Ends with [`Effect::Closed`].
+    /// Shuts down cleanly: runs a checkpoint that marks the superblock clean. Ends with [`Effect::Closed`].
     Close,
 }
 
@@ -201,7 +214,7 @@ pub struct FetchedExtent {
 pub struct MountInfo {
     /// The drive's id, from its superblock.
     pub drive: DriveId,
-    /// Size of the data zone in bytes.
+    /// The usable part of the data zone in bytes.
     pub capacity: u64,
     /// The mount history, oldest first. The last entry is this mount.
     pub mounts: Vec<MountId>,
@@ -226,10 +239,10 @@ pub enum Failure {
     /// The drive was formatted for another node or cluster.
     #[error("the drive belongs to node {node} of cluster {cluster:032x}", node = .0.node, cluster = .0.cluster.0)]
     Foreign(DriveOwner),
-    /// The drive is smaller than it was when it was formatted.
+    /// The drive is smaller than it was when it was formatted or last grown.
     #[error("the drive has {current} bytes but was formatted with {formatted} bytes")]
     Shrunk {
-        /// The size in bytes when the drive was formatted.
+        /// The size in bytes that the store uses.
         formatted: u64,
         /// The current size in bytes.
         current: u64,
@@ -249,12 +262,18 @@ pub enum Failure {
     /// The journal lacks batches that were recorded as flushed.
     #[error("the journal ends before its last flushed batch; the drive has lost data")]
     JournalLost,
-    /// The table page or record page with this number has no usable copy, or contradicts other metadata.
-    #[error("metadata page {0} is corrupt and has no usable copy")]
+    /// The page of the table log at this position has no usable copy.
+    #[error("page {0} of the table log is corrupt in both copies")]
     TableLost(u64),
-    /// The newest copy of a table page or record page is missing, and only an outdated copy remains.
-    #[error("the newest copy of a metadata page is missing; the drive has lost data")]
-    PageLost,
+    /// The checksum page with this number has no usable copy.
+    #[error("checksum page {0} is corrupt in both copies")]
+    ChecksumsLost(u32),
+    /// Two layers or journal entries claim the same pages or blocks.
+    #[error("the table and the journal contradict each other; the drive has lost data")]
+    Inconsistent,
+    /// The table log had no room for a checkpoint, which is a bug. The previous checkpoint is intact.
+    #[error("the table log is full; the drive's data is intact, and `blockd salvage` can read it")]
+    LogFull,
     /// A read or write failed.
     #[error("I/O error {errno} at offset {offset}")]
     Io {
@@ -324,6 +343,8 @@ pub enum Effect {
     Mounted(Box<MountInfo>),
     /// The drive could not be mounted, or has stopped serving.
     Failed(Failure),
+    /// An [`Event::Grow`] is durable and has given the drive this capacity in bytes, or was refused.
+    Grown(Result<u64, LayoutError>),
     /// The shutdown requested by [`Event::Close`] is complete.
     Closed,
     /// The deletion requested by [`Event::Delete`] is durable.
@@ -363,19 +384,19 @@ pub enum Notice {
         /// Index of the block within the chunk.
         block: u32,
     },
-    /// The newest copy of a metadata page is corrupt. The store rewrites it from memory.
+    /// One copy of a metadata page is corrupt. The store replaces the page.
     BadPage {
-        /// True for a record page, false for a table page.
-        records: bool,
-        /// The page number within its zone.
-        page: u32,
+        /// The kind of the page.
+        kind: MetadataKind,
+        /// Its number or position.
+        page: u64,
     },
     /// The device refused a discard. The store sends no more of them until the next mount.
     DiscardRefused {
         /// The operating system's error number.
         errno: i32,
     },
-    /// The journal is full. Writes wait until a checkpoint frees room.
+    /// The journal or the open round is full. Writes wait until a checkpoint frees room.
     JournalFull,
     /// A session was granted fewer credits than it requested, because free space is low.
     SpaceLow {
@@ -386,9 +407,17 @@ pub enum Notice {
     Recovered {
         /// Batches replayed.
         batches: u64,
-        /// Large writes discarded because their data did not survive.
-        dropped: u64,
+
         /// Bytes of journal read.
         bytes: u64,
     },
+}
+
+/// A kind of metadata that is stored twice.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MetadataKind {
+    /// The table log.
+    Log,
+    /// The checksums of the homes.
+    Checksums,
 }

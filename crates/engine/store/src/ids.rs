@@ -1,5 +1,7 @@
 //! Typed indexes into the store's tables. A plain `u32` named `extent` is always a logical extent, counted
-//! from the start of its chunk.
+//! from the start of its chunk. One named `physical` is an extent of the data zone.
+
+use crate::format::layout::Page;
 
 macro_rules! index_type {
     ($(#[$doc:meta])* $name:ident) => {
@@ -21,8 +23,8 @@ macro_rules! index_type {
 }
 
 index_type! {
-    /// An entry of the extent table: a 64 KiB extent of the data zone, or a zero marker.
-    PhysicalExtent
+    /// An entry of the table: a layer or a zero marker. A layer with a home has the number of that physical extent.
+    LayerId
 }
 index_type! {
     /// A replica in the in-memory records. The index is reused after the replica has been deleted.
@@ -33,18 +35,33 @@ index_type! {
     BranchIndex
 }
 index_type! {
-    /// A 256-byte slot of the record zone.
+    /// A record slot.
     SlotIndex
 }
 
-impl PhysicalExtent {
-    /// No extent. A sentinel instead of an `Option` keeps table entries and extent indexes small.
-    pub const NONE: PhysicalExtent = PhysicalExtent(u32::MAX);
-    /// Zero markers are numbered from here on. The largest supported drive has fewer extents.
-    pub const FIRST_MARKER: PhysicalExtent = PhysicalExtent(1 << 31);
+impl LayerId {
+    /// No layer. A sentinel instead of an `Option` keeps table entries and extent indexes small.
+    pub const NONE: LayerId = LayerId(u32::MAX);
+    /// Sparse layers are numbered from here on. The largest supported drive has fewer extents.
+    pub const FIRST_SPARSE: LayerId = LayerId(crate::format::log::FIRST_SPARSE);
+    /// Zero markers are numbered from here on.
+    pub const FIRST_MARKER: LayerId = LayerId(3 << 30);
+
+    pub fn has_home(self) -> bool {
+        self < LayerId::FIRST_SPARSE
+    }
+
+    pub fn successor(self) -> LayerId {
+        LayerId(self.0 + 1)
+    }
+
+    /// Returns the place of a block (0 to 15) in this layer's home.
+    pub fn page(self, block: u32) -> Page {
+        Page { physical: self.0, index: (block % 16) as u8 }
+    }
 
     pub fn is_none(self) -> bool {
-        self == PhysicalExtent::NONE
+        self == LayerId::NONE
     }
 
     pub fn is_some(self) -> bool {
@@ -53,7 +70,7 @@ impl PhysicalExtent {
 
     /// Returns true for a zero marker, which has no space on the drive.
     pub fn is_marker(self) -> bool {
-        self >= PhysicalExtent::FIRST_MARKER && self.is_some()
+        self >= LayerId::FIRST_MARKER && self.is_some()
     }
 }
 
@@ -62,28 +79,12 @@ impl ReplicaIndex {
     pub const NONE: ReplicaIndex = ReplicaIndex(u32::MAX);
 }
 
-/// One version of a block in the overlay. Values sort in journal order.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct BlockRef {
-    /// The batch that wrote this version.
-    pub seq: u64,
-    pub physical: PhysicalExtent,
-    /// Index of the block within the extent.
-    pub block: u32,
-}
-
-impl BlockRef {
-    /// Returns the index of the block within the data zone.
-    pub fn data_index(self) -> u64 {
-        u64::from(self.physical.0) * u64::from(proto::limits::BLOCKS_PER_EXTENT) + u64::from(self.block)
-    }
-}
-
-/// Returns the indexes of the blocks that are set in a 16-block mask, in ascending order.
-pub fn blocks_in(mask: u16) -> impl Iterator<Item = u32> {
-    (0..u16::BITS).filter(move |block| mask >> block & 1 == 1)
-}
-
 /// Identifies an extent lock.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct LockId(pub(crate) u64);
+
+/// Counts the checkpoints since the mount, and so names the changes that one of them commits.
+///
+/// It wraps around. A very old change can then look uncommitted, which delays its cleaning by two checkpoints.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Round(pub u16);

@@ -9,15 +9,15 @@
 //!
 //! # Design
 //!
-//! Every change is appended to a **journal** and acknowledged when that write completes. An in-memory
-//! **overlay** maps the changed blocks to their positions in the journal. A background **checkpoint** later
-//! copies them to the **data zone**, writes the changed pages of the **extent table** and of the branch and
-//! replica **records**, and advances the journal's tail. Mounting a drive replays the journal from that tail.
+//! Data is written once, to free space of the **data zone**. Every change is also described in the **journal**, and is
+//! acknowledged when both writes have completed. A write of a whole extent gets a physical extent as its **home**. The
+//! blocks of smaller writes stay **loose**, and a bounded **map** locates them. The **cleaner** copies them home only
+//! when that is worthwhile or necessary. A **checkpoint** appends the changed parts of the **table** and of the branch and
+//! replica **records** to the **table log**. Mounting a drive reads that log, and replays the journal behind it.
 //!
-//! Snapshots are copy-free. Each write belongs to a **generation**, and a logical extent has a separate
-//! physical extent for every generation in which it was written. A **view** (a snapshot or the head) reads
-//! each block from the newest generation that it includes. Garbage collection frees the extents that no
-//! retained view needs.
+//! Snapshots are copy-free. Each write belongs to a **generation**, and a logical extent has a separate **layer** for
+//! every generation in which it was written. A **view** (a snapshot or the head) reads each block from the newest
+//! generation that it includes. Garbage collection frees the layers that no retained view needs.
 //!
 //! # Where to start reading
 //!
@@ -26,16 +26,18 @@
 //! | `event.rs` | the interface |
 //! | `store.rs`, `context.rs`, `state.rs` | the parts of the store and the state that they share |
 //! | `write/`, `read.rs` | the data path |
-//! | `journal/`, `checkpoint/` | the ring, and how it is emptied |
+//! | `journal.rs`, `checkpoint/` | the ring, and how it is emptied |
 //! | `recovery/` | mounting and replay |
-//! | `space/` | the extent table, credits and zero markers |
+//! | `table/` | the layers, the block map and the checksums |
+//! | `space/` | free pages, credits and zero markers |
 //! | `replica/` | records, fencing, retention lists and manifests |
-//! | `background/` | garbage collection, scrubbing, bad blocks, discards and the I/O timeout |
+//! | `background/` | cleaning, garbage collection, scrubbing, bad blocks, discards and the I/O timeout |
 //! | `format/` | the bytes on the drive, specified in `docs/internals/disk-format.md` |
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
 mod background;
+mod bitmap;
 mod check;
 mod checkpoint;
 mod context;
@@ -49,6 +51,7 @@ mod replica;
 mod space;
 mod state;
 mod store;
+mod table;
 pub mod view;
 mod write;
 

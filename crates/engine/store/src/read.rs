@@ -1,23 +1,28 @@
 //! The read path.
 //!
-//! A read resolves each block to the newest generation within its view that has the block. It reads the bytes
-//! from the journal or the data zone, and verifies them against the checksum in memory. Reads never wait for
-//! writes: the locations that they use are pinned, so nothing overwrites them in the meantime.
+//! A read resolves each block to the newest generation within its view that has the block. It reads the bytes,
+//! and at the same time any checksums that are not in memory. Reads never wait for writes: their pages are pinned, so
+//! nothing overwrites them in the meantime.
 
 use crate::background::bad_blocks::BadBlockReporter;
 use crate::background::merge::Merge;
 use crate::context::{Context, Job};
 use crate::event::{Failure, IoOp, IoResult};
-use crate::format::page::Presence;
-use crate::ids::{PhysicalExtent, ReplicaIndex};
-use crate::journal::overlay::Content;
-use crate::replica::manifest::{mix, newest_generation};
+use crate::format::checksums::mix;
+use crate::format::layout::Page;
+use crate::format::states::Presence;
+use crate::ids::{LayerId, ReplicaIndex};
+use crate::table::TableEntry;
+use crate::table::rows::page_of;
+use std::collections::BTreeSet;
+
+use crate::replica::manifest::newest_generation;
 use crate::state::Disk;
 use crate::write::op::ReplyTo;
 use proto::checksum::{Checksum, xxh3};
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT, FRAME_PAYLOAD_MAX, READER_EPOCH};
 use proto::message::{BlockState, ManifestEntry, Reply, Request, Run, Scope, View};
-use proto::{BlockRange, ClusterId, Generation, PageBuf, Payload, Refusal, Version};
+use proto::{BlockRange, Generation, PageBuf, Payload, Refusal, Version};
 use slab::Slab;
 use std::ops::Range;
 
@@ -28,39 +33,20 @@ const MAX_VERIFY_EXTENTS: u32 = 256;
 /// implies nothing about the block, and stops the drive.
 pub(crate) const MEDIA_ERRORS: [i32; 4] = [5, 61, 84, 121];
 
-/// The location of a block's bytes.
-#[derive(Clone)]
-pub(crate) enum Location {
-    None,
-    /// The bytes have been read and verified.
-    Memory(Payload),
-    /// The bytes are at this byte offset, and `pin` protects them during a read.
-    Drive {
-        offset: u64,
-        pin: Pin,
-    },
-}
-
-/// The object to pin while a block is being read.
-#[derive(Clone, Copy)]
-pub(crate) enum Pin {
-    /// The block is in the data zone, in this extent.
-    Extent(PhysicalExtent),
-    /// The block is in the journal, in this batch.
-    Batch(u64),
-}
-
 /// A block as a view sees it.
 #[derive(Clone)]
 pub(crate) struct ResolvedBlock {
     pub state: BlockState,
-    /// The version of the extent that provides the block.
+    /// The version of the layer that provides the block.
     pub version: Version,
     pub generation: Generation,
-    pub checksum: Checksum,
-    pub location: Location,
-    /// The physical extent or zero marker that provides the block.
-    pub physical: PhysicalExtent,
+    /// The checksum of a data block. For a block in its home, it is `None` until a read has found the row.
+    pub checksum: Option<Checksum>,
+    pub page: Option<Page>,
+    /// The data, once it has been read. A finished job has it only for intact blocks.
+    pub bytes: Option<Payload>,
+    /// The layer or zero marker that provides the block.
+    pub layer: LayerId,
 }
 
 impl ResolvedBlock {
@@ -68,19 +54,11 @@ impl ResolvedBlock {
         state: BlockState::Absent,
         version: Version::ZERO,
         generation: Generation(0),
-        checksum: Checksum(0),
-        location: Location::None,
-        physical: PhysicalExtent::NONE,
+        checksum: None,
+        page: None,
+        bytes: None,
+        layer: LayerId::NONE,
     };
-
-    /// Returns the byte offset to read the block from, in the journal or the data zone.
-    pub fn offset(&self) -> Option<u64> {
-        if let Location::Drive { offset, .. } = self.location { Some(offset) } else { None }
-    }
-
-    pub fn is_in_data_zone(&self) -> bool {
-        matches!(self.location, Location::Drive { pin: Pin::Extent(_), .. })
-    }
 }
 
 impl Disk {
@@ -88,47 +66,47 @@ impl Disk {
     pub(crate) fn lookup(&self, replica: ReplicaIndex, block: u32, view: View) -> ResolvedBlock {
         let chain = self.table.walk(self.newest(replica, block / BLOCKS_PER_EXTENT));
         let mut newer_version = None;
-        for (physical, _) in chain.filter(|(_, entry)| entry.generation <= newest_generation(view)) {
-            if let Some(mut found) = self.lookup_in(physical, block % BLOCKS_PER_EXTENT) {
-                // A marker shares its stored version with its whole window. Prefer the version of the extent
+        for (layer, entry) in chain.filter(|(_, entry)| entry.generation <= newest_generation(view)) {
+            if let Some(mut found) = self.resolve(layer, &entry, block % BLOCKS_PER_EXTENT) {
+                // A marker shares its stored version with its whole window. Prefer the version of the layer
                 // above it, which is newer than the marker's real one.
-                if physical.is_marker() {
+                if layer.is_marker() {
                     found.version = newer_version.unwrap_or(found.version);
                 }
                 return found;
             }
-            newer_version = Some(self.version(physical));
+            newer_version = Some(entry.version);
         }
         ResolvedBlock::ABSENT
     }
 
-    /// Resolves a block (0 to 15) within one physical extent. Returns `None` if it is absent there.
-    pub(crate) fn lookup_in(&self, physical: PhysicalExtent, block: u32) -> Option<ResolvedBlock> {
-        let entry = self.table.get(physical);
-        let (state, checksum, location) = match self.overlay.get(physical, block) {
-            Some(dirty) => match dirty.content {
-                Content::Absent => return None,
-                Content::Zero => (BlockState::Zero, 0, Location::None),
-                Content::Bad => (BlockState::Bad, dirty.checksum, Location::None),
-                Content::Data => {
-                    let offset = self.layout.journal(dirty.position);
-                    (BlockState::Data, dirty.checksum, Location::Drive { offset, pin: Pin::Batch(dirty.seq) })
-                }
-            },
-            None => match entry.states.get(block) {
-                Presence::Absent => return None,
-                Presence::Zero => (BlockState::Zero, 0, Location::None),
-                Presence::Data => {
-                    let location = Location::Drive {
-                        offset: self.layout.data(physical.0, block),
-                        pin: Pin::Extent(physical),
-                    };
-                    (BlockState::Data, entry.checksums[block as usize], location)
-                }
+    /// Resolves a block (0 to 15) within one layer. Returns `None` if it is absent there.
+    pub(crate) fn lookup_in(&self, layer: LayerId, block: u32) -> Option<ResolvedBlock> {
+        self.resolve(layer, &self.table.get(layer), block)
+    }
+
+    fn resolve(&self, layer: LayerId, entry: &TableEntry, block: u32) -> Option<ResolvedBlock> {
+        let (state, checksum, page) = match entry.states.get(block) {
+            Presence::Absent => return None,
+            Presence::Zero => (BlockState::Zero, None, None),
+            Presence::Data => match self.table.loose_block(entry, block) {
+                Some(loose) => (
+                    loose.page.map_or(BlockState::Bad, |_| BlockState::Data),
+                    Some(Checksum(loose.checksum)),
+                    loose.page,
+                ),
+                None => (BlockState::Data, None, Some(layer.page(block))),
             },
         };
-        let (version, generation) = (self.version(physical), entry.generation);
-        Some(ResolvedBlock { state, version, generation, checksum: Checksum(checksum), location, physical })
+        Some(ResolvedBlock {
+            state,
+            version: entry.version,
+            generation: entry.generation,
+            checksum,
+            page,
+            bytes: None,
+            layer,
+        })
     }
 
     /// Checks that a request may read a view, and returns the replica.
@@ -176,7 +154,9 @@ pub(crate) enum Purpose {
     Verify { to: ReplyTo, first_extent: u32 },
     /// The garbage collector is reading the blocks that a merge moves.
     Merge(Box<Merge>),
-    /// The scrubber is reading whole extents, which may belong to different replicas.
+    /// The cleaner is reading the blocks of its job with this key.
+    Clean(usize),
+    /// The scrubber is reading whole layers, which may belong to different replicas.
     Scrub,
 }
 
@@ -188,8 +168,9 @@ pub(crate) struct ReadJob {
     blocks: Vec<ResolvedBlock>,
     /// The ranges of `blocks` that are adjacent on the drive. Each is read by one I/O.
     segments: Vec<Range<usize>>,
+    /// The number of I/Os and checksum pages that the job waits for.
     in_flight: usize,
-    /// The buffer of the only I/O, if all its blocks were intact. It can be sent without copying.
+    /// The buffer of the only I/O. If all its blocks are intact, it can be sent without copying.
     single_buffer: Option<Payload>,
 }
 
@@ -197,6 +178,8 @@ pub(crate) struct ReadJob {
 #[derive(Default)]
 pub(crate) struct Reader {
     jobs: Slab<ReadJob>,
+    /// Each checksum page that is being loaded, with each job that waits for it.
+    waiting: BTreeSet<(u32, usize)>,
 }
 
 impl Reader {
@@ -208,7 +191,9 @@ impl Reader {
         mut job: ReadJob,
     ) -> Option<ReadJob> {
         let mut expected = None;
-        for (index, offset) in job.blocks.iter().map(ResolvedBlock::offset).enumerate() {
+        let disk = cx.disk_mut();
+        for (index, block) in job.blocks.iter().enumerate() {
+            let offset = block.page.inspect(|page| disk.space.pin(*page)).map(|page| disk.layout.data(page));
             match (offset, job.segments.last_mut()) {
                 (None, _) => {}
                 (_, Some(segment)) if offset == expected => segment.end += 1,
@@ -220,7 +205,43 @@ impl Reader {
         for segment in 0..self.jobs[key].segments.len() {
             self.jobs[key].submit_segment(cx, key, segment);
         }
+        self.find_checksums(cx, key);
         self.take_if_finished(cx, reporter, key)
+    }
+
+    /// Completes a job's checksums from the rows in memory, and loads the pages of the others. A row may be newer than
+    /// the job, but the checksum of a pinned page does not change.
+    fn find_checksums(&mut self, cx: &mut Context, key: usize) {
+        let job = &mut self.jobs[key];
+        let mut last = (LayerId::NONE, None);
+        for block in &mut job.blocks {
+            let (Some(page), None) = (block.page, block.checksum) else { continue };
+            if last.0 != block.layer {
+                last = (block.layer, cx.disk().rows.get(&cx.disk().table, block.layer));
+                if last.1.is_none() && self.waiting.insert((page_of(block.layer), key)) {
+                    job.in_flight += 1;
+                    cx.load_checksums(page_of(block.layer), false);
+                }
+            }
+            block.checksum = last.1.map(|row| Checksum(row[usize::from(page.index)]));
+        }
+    }
+
+    /// Handles the end of a checksum page's load, and returns the jobs that are finished.
+    pub fn on_checksums(
+        &mut self,
+        cx: &mut Context,
+        reporter: &mut BadBlockReporter,
+        page: u32,
+    ) -> Vec<ReadJob> {
+        let keys = Vec::from_iter(self.waiting.range((page, 0)..(page + 1, 0)).map(|(_, key)| *key));
+        let resume = |key| {
+            self.waiting.remove(&(page, key));
+            self.jobs[key].in_flight -= 1;
+            self.find_checksums(cx, key);
+            self.take_if_finished(cx, reporter, key)
+        };
+        keys.into_iter().filter_map(resume).collect()
     }
 
     /// Handles the completion of one segment's I/O, and returns the job if it is finished.
@@ -235,19 +256,14 @@ impl Reader {
     ) -> Option<ReadJob> {
         let job = &mut self.jobs[key];
         let range = job.segments[segment].clone();
-        let disk = cx.disk_mut();
-        for block in &job.blocks[range.clone()] {
-            match block.location {
-                Location::Drive { pin: Pin::Extent(physical), offset } => {
-                    disk.table.unpin(physical, disk.layout.block_at(offset))
-                }
-                Location::Drive { pin: Pin::Batch(seq), .. } => disk.journal.get_mut(seq).readers -= 1,
-                _ => {}
-            }
-        }
         job.in_flight -= 1;
         match result {
-            IoResult::Read(bytes) if bytes.blocks() == range.len() => job.verify(cx.cluster, range, &bytes),
+            IoResult::Read(bytes) if bytes.blocks() == range.len() => {
+                for (index, block) in job.blocks[range].iter_mut().enumerate() {
+                    block.bytes = Some(bytes.slice(index, 1));
+                }
+                job.single_buffer = (job.segments.len() == 1).then_some(bytes);
+            }
             IoResult::Failed(errno) if !MEDIA_ERRORS.contains(&errno) => {
                 cx.fail(Failure::from_io(offset, errno));
                 return None;
@@ -274,7 +290,8 @@ impl Reader {
         if self.jobs[key].in_flight > 0 {
             return None;
         }
-        let job = self.jobs.remove(key);
+        let mut job = self.jobs.remove(key);
+        job.verify(cx);
         for (index, block) in
             (job.first..).zip(&job.blocks).filter(|(_, block)| block.state == BlockState::Bad)
         {
@@ -332,35 +349,23 @@ impl ReadJob {
 
     fn submit_segment(&mut self, cx: &mut Context, key: usize, segment: usize) {
         let blocks = &self.blocks[self.segments[segment].clone()];
-        let disk = cx.disk_mut();
-        for block in blocks {
-            match block.location {
-                Location::Drive { pin: Pin::Extent(physical), offset } => {
-                    disk.table.pin(physical, disk.layout.block_at(offset))
-                }
-                Location::Drive { pin: Pin::Batch(seq), .. } => disk.journal.get_mut(seq).readers += 1,
-                _ => {}
-            }
-        }
-        let offset = blocks[0].offset().expect("a segment's blocks are on the drive");
+        let offset = cx.disk().layout.data(blocks[0].page.expect("a segment's blocks are on the drive"));
         let blocks = u32::try_from(blocks.len()).expect("at most the blocks of a chunk");
         self.in_flight += 1;
         cx.submit(Job::Read { job: key, segment }, IoOp::Read { offset, blocks });
     }
 
-    /// Checks the bytes of a segment against the blocks' checksums, and marks mismatches as bad.
-    fn verify(&mut self, cluster: ClusterId, range: Range<usize>, bytes: &Payload) {
-        let mut intact = true;
-        for (index, block) in self.blocks[range].iter_mut().enumerate() {
-            if Checksum::of(cluster, bytes.block(index)) == block.checksum {
-                block.location = Location::Memory(bytes.slice(index, 1));
-            } else {
+    /// Unpins the blocks, and marks those as bad that do not match their checksums.
+    fn verify(&mut self, cx: &mut Context) {
+        for block in &mut self.blocks {
+            block.page.into_iter().for_each(|page| cx.disk_mut().space.unpin(page));
+            if block
+                .bytes
+                .take_if(|bytes| Some(Checksum::of(cx.cluster, bytes.bytes())) != block.checksum)
+                .is_some()
+            {
                 block.state = BlockState::Bad;
-                intact = false;
             }
-        }
-        if intact && self.segments.len() == 1 {
-            self.single_buffer = Some(bytes.clone());
         }
     }
 
@@ -379,8 +384,9 @@ impl ReadJob {
                 _ => runs.push(Run { count: 1, state, version, generation }),
             }
         }
-        let checksums_of =
-            |state| self.blocks.iter().filter(move |block| block.state == state).map(|block| block.checksum);
+        let checksums_of = |state| {
+            self.blocks.iter().filter(move |block| block.state == state).filter_map(|block| block.checksum)
+        };
         let mut checksums: Vec<Checksum> = checksums_of(BlockState::Data).collect();
         let payload = self.payload(checksums.len());
         if resync {
@@ -394,7 +400,7 @@ impl ReadJob {
         if let Some(buffer) = self.single_buffer.as_ref().filter(|buffer| buffer.blocks() == count) {
             return buffer.clone();
         }
-        let data: Vec<&Payload> = self.blocks.iter().filter_map(verified_bytes).collect();
+        let data: Vec<&Payload> = self.blocks.iter().filter_map(|block| block.bytes.as_ref()).collect();
         assert_eq!(data.len(), count, "every intact data block has been read");
         if let [single] = data[..] {
             return single.clone();
@@ -422,7 +428,7 @@ impl ReadJob {
                     BlockState::Zero | BlockState::Absent => 0,
                 };
                 hash = mix(hash, state);
-                if let Some(payload) = verified_bytes(block) {
+                if let Some(payload) = &block.bytes {
                     hash = xxh3(hash, payload.bytes());
                 }
             }
@@ -430,13 +436,5 @@ impl ReadJob {
             extents.push(ManifestEntry { extent, version, hash });
         }
         Reply::Verified { extents, bad }
-    }
-}
-
-fn verified_bytes(block: &ResolvedBlock) -> Option<&Payload> {
-    if let (BlockState::Data, Location::Memory(bytes)) = (block.state, &block.location) {
-        Some(bytes)
-    } else {
-        None
     }
 }

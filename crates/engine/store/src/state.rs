@@ -1,47 +1,102 @@
 //! The in-memory state of a mounted drive, and the operations that keep its structures consistent with each
 //! other.
 //!
-//! The acknowledged state of a block is in the overlay if the overlay has the block, and otherwise in the
-//! extent table. [`Disk`] performs no I/O and sends no messages. Queries that serve a single feature are in
+//! The table has the acknowledged state of every block.
+//! [`Disk`] performs no I/O and sends no messages. Queries that serve a single feature are in
 //! that feature's module.
 
-use crate::checkpoint::pages::Pages;
-use crate::checkpoint::superblock::SuperblockState;
+use crate::checkpoint::log::LogWriter;
+use crate::format::checksums::{Row, digest};
 use crate::format::entry::ExtentKey;
-use crate::format::layout::Layout;
-use crate::format::page::{ReplicaRecord, Zone, record_page_of, table_page_of};
-use crate::ids::{BlockRef, PhysicalExtent, ReplicaIndex};
-use crate::journal::Journal;
-use crate::journal::index::Index;
-use crate::journal::overlay::{Block, Content, Overlay};
+use crate::format::layout::{Layout, Pages};
+use crate::format::log::LooseBlock;
+use crate::format::slot::ReplicaRecord;
+use crate::format::states::{Presence, blocks_in};
+use crate::format::superblock::Superblock;
+use crate::ids::{LayerId, ReplicaIndex, Round};
+use crate::journal::{Journal, JournalPoint};
 use crate::replica::records::Records;
-use crate::space::table::Table;
+use crate::space::free::FreeSpace;
+use crate::table::rows::Rows;
+use crate::table::{Allocation, Table, TableEntry};
 use proto::bugs::Bug;
+use proto::limits::BLOCK;
 use proto::message::Scope;
+use proto::record::Checksum;
 use proto::{BlockRange, DriveId, Generation, Refusal, Version};
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
+
+/// The freed entries that are released per event.
+const RELEASES_PER_STEP: usize = 1024;
 
 /// The in-memory counterpart of everything that is stored on the drive.
 pub(crate) struct Disk {
     pub layout: Layout,
     pub drive: DriveId,
-    pub superblock: SuperblockState,
+    /// The superblock of the last committed checkpoint.
+    pub superblock: Superblock,
     pub table: Table,
-    pub table_pages: Pages,
+    pub rows: Rows,
+    pub space: FreeSpace,
     pub records: Records,
-    pub record_pages: Pages,
-    pub overlay: Overlay,
     pub journal: Journal,
-    pub index: Index,
-    pub bad_blocks: BadBlocks,
+    pub log: LogWriter,
+    /// The blocks that are known to be corrupt, with the checksums that they should have.
+    pub bad_blocks: BTreeMap<BlockAddress, Checksum>,
+    /// The round that takes new changes, and the one that is being committed.
+    pub round: Round,
+    committing: Option<Round>,
+    /// The pages that admitted operations will add to sparse layers.
+    pub promised_pages: u64,
+    /// The memory that the map may take, in bytes.
+    pub map_limit: u64,
+    /// The configured memory, of which a drive that has grown may use more.
+    memory: u64,
 }
 
 impl Disk {
-    pub fn pages_mut(&mut self, zone: Zone) -> &mut Pages {
-        match zone {
-            Zone::Table => &mut self.table_pages,
-            Zone::Records => &mut self.record_pages,
+    /// Creates the empty state into which a mount loads the table log and the journal up to `end`.
+    pub fn new(superblock: Superblock, end: JournalPoint) -> Disk {
+        let mut space = FreeSpace::default();
+        space.grow(superblock.layout.extents);
+        Disk {
+            layout: superblock.layout.clone(),
+            drive: superblock.drive,
+            table: Table::default(),
+            rows: Rows::default(),
+            space,
+            records: Records::default(),
+            journal: Journal::new(&superblock.layout, superblock.tail, end),
+            log: LogWriter::new(&superblock, Vec::new(), None),
+            superblock,
+            bad_blocks: BTreeMap::new(),
+            round: Round(1),
+            committing: None,
+            promised_pages: 0,
+            map_limit: u64::MAX,
+            memory: 0,
         }
+    }
+
+    /// Divides the configured memory. An eighth caches checksums, and another is left for the list of holes.
+    pub fn set_memory(&mut self, bytes: u64) {
+        self.memory = bytes;
+        // A lowered limit follows the map downwards, or writes would wait until all of the excess is cleaned.
+        let present = self.map_limit.min((self.table.sparse_bytes() + self.table.shadow_bytes()) * 16 / 15);
+        self.map_limit = (bytes / 4 * 3).max(present).min(self.layout.map_bytes_max());
+        self.rows.set_capacity(usize::try_from(bytes / 8 / BLOCK as u64).unwrap_or(usize::MAX));
+    }
+
+    /// Returns false if the table log may not be able to store further sparse layers.
+    pub fn can_log_more(&self) -> bool {
+        self.table.sparse_bytes() <= self.layout.map_bytes_max()
+    }
+
+    /// Returns the number of extents that new data can still take. Shadows and freed pages count as free, because a write
+    /// only has to wait for them.
+    pub fn free_extents(&self) -> u64 {
+        u64::from(self.layout.usable_extents())
+            .saturating_sub((self.table.census().used_pages() + self.promised_pages).div_ceil(16))
     }
 
     /// Accepts a request only from the branch's current session.
@@ -80,147 +135,225 @@ impl Disk {
         ExtentKey { branch, chunk, incarnation, extent, generation }
     }
 
-    /// Returns the extent's version, including all acknowledged writes.
-    pub fn version(&self, physical: PhysicalExtent) -> Version {
-        self.overlay
-            .extent(physical)
-            .map_or_else(|| self.table.get(physical).version(), |dirty| dirty.version)
+    /// Returns the layer's version, including all acknowledged writes.
+    pub fn version(&self, layer: LayerId) -> Version {
+        self.table.get(layer).version
     }
 
-    /// Returns the physical extent of exactly this generation, which may be only reserved.
-    pub fn find(&self, replica: ReplicaIndex, extent: u32, generation: Generation) -> Option<PhysicalExtent> {
+    /// Returns the layer of exactly this generation, which may be only reserved.
+    pub fn find(&self, replica: ReplicaIndex, extent: u32, generation: Generation) -> Option<LayerId> {
         self.table.find(&self.records.replica(replica).index, extent, generation)
     }
 
     /// Returns the zero marker of exactly this generation.
-    pub fn find_marker(
-        &self,
-        replica: ReplicaIndex,
-        extent: u32,
-        generation: Generation,
-    ) -> Option<PhysicalExtent> {
+    pub fn find_marker(&self, replica: ReplicaIndex, extent: u32, generation: Generation) -> Option<LayerId> {
         self.table.find_marker(&self.records.replica(replica).index, extent, generation)
     }
 
-    /// Returns the newest entry in the chain of a logical extent, or [`PhysicalExtent::NONE`].
-    pub fn newest(&self, replica: ReplicaIndex, extent: u32) -> PhysicalExtent {
+    /// Returns the newest entry in the chain of a logical extent, or [`LayerId::NONE`].
+    pub fn newest(&self, replica: ReplicaIndex, extent: u32) -> LayerId {
         self.records.replica(replica).index.get(extent)
     }
 
-    /// Returns true if an older generation has a physical extent or zero marker for this logical extent.
+    /// Returns true if an older generation has a layer or zero marker for this logical extent.
     pub fn has_older(&self, replica: ReplicaIndex, extent: u32, generation: Generation) -> bool {
         self.table.walk(self.newest(replica, extent)).any(|(_, entry)| entry.generation < generation)
     }
 
-    /// Keeps the replica's upper bound on versions at or above a version of this extent.
-    pub fn note_version(&mut self, physical: PhysicalExtent, version: Version) {
-        let replica = self.records.replica_mut(self.table.get(physical).replica);
+    /// Inserts a layer into its chain, which must not have one of the same generation.
+    pub fn link(&mut self, layer: LayerId) {
+        assert!(self.try_link(layer), "{layer:?} duplicates a generation of its chain");
+    }
+
+    pub fn try_link(&mut self, layer: LayerId) -> bool {
+        let TableEntry { replica, version, .. } = self.table.get(layer);
+        let replica = self.records.replica_mut(replica);
         replica.newest = replica.newest.max(version);
+        self.table.try_link(&mut replica.index, layer)
     }
 
-    /// Inserts a physical extent into its chain, which must not have one of the same generation.
-    pub fn link(&mut self, physical: PhysicalExtent) {
-        assert!(self.try_link(physical), "{physical:?} duplicates a generation of its chain");
-    }
-
-    pub fn try_link(&mut self, physical: PhysicalExtent) -> bool {
-        self.note_version(physical, self.table.get(physical).version());
-        let replica = self.table.get(physical).replica;
-        self.table.try_link(&mut self.records.replica_mut(replica).index, physical)
-    }
-
-    /// Removes a physical extent or zero marker from the chain of a logical extent, and returns the entry
+    /// Removes a layer or zero marker from the chain of a logical extent, and returns the entry
     /// that was directly above it.
-    pub fn unlink(&mut self, extent: u32, physical: PhysicalExtent) -> Option<PhysicalExtent> {
-        let index = &mut self.records.replica_mut(self.table.get(physical).replica).index;
-        let newer = self.table.newer(index, extent, physical);
-        self.table.unlink(index, extent, physical);
+    pub fn unlink(&mut self, extent: u32, layer: LayerId) -> Option<LayerId> {
+        let index = &mut self.records.replica_mut(self.table.get(layer).replica).index;
+        let newer = self.table.newer(index, extent, layer);
+        self.table.unlink(index, extent, layer);
         newer
     }
 
-    /// Raises the extent's acknowledged version to at least `version`, and prepares it for overlay blocks.
-    pub fn raise_version(&mut self, physical: PhysicalExtent, version: Version) {
-        self.note_version(physical, version);
-        let dirty = self.overlay.get_or_insert(physical, self.table.get(physical).version());
-        dirty.version = dirty.version.max(version);
+    /// Returns the layer of exactly this generation, and reserves a sparse one if there is none.
+    pub fn find_or_reserve(&mut self, replica: ReplicaIndex, extent: u32, generation: Generation) -> LayerId {
+        self.find(replica, extent, generation).unwrap_or_else(|| {
+            let layer = self.table.reserve(None, replica, extent, generation);
+            self.link(layer);
+            layer
+        })
     }
 
-    /// Adds a block to the overlay. It supersedes any earlier version, including a corrupt one.
-    pub fn insert_block(&mut self, physical: PhysicalExtent, block: Block) {
-        let seq = block.seq;
-        self.bad_blocks.remove(physical, u32::from(block.block));
-        if block.content == Content::Data {
-            self.journal.get_mut(seq).blocks.push((physical, block.block));
+    /// Returns true if data in the blocks of `mask` would take no more space than the layer has.
+    pub fn has_room_in(&self, layer: Option<LayerId>, mask: u16) -> bool {
+        layer.is_some_and(|layer| layer.has_home() || mask & !self.table.get(layer).states.data_mask() == 0)
+    }
+
+    /// Reserves a layer with a home, without linking it. A whole extent must be free.
+    pub fn reserve_home(&mut self, replica: ReplicaIndex, extent: u32, generation: Generation) -> LayerId {
+        let home = self.space.take_whole().expect("the caller has found a whole extent");
+        self.table.reserve(Some(home), replica, extent, generation)
+    }
+
+    /// Cancels the reservation of a layer that is not linked.
+    pub fn unreserve(&mut self, layer: LayerId) {
+        assert_eq!(
+            self.table.get(layer).allocation,
+            Allocation::Reserved,
+            "only a reserved layer can be unreserved"
+        );
+        self.table.update_unlogged(layer, |entry| *entry = TableEntry::FREE);
+        if layer.has_home() {
+            self.space.release(Pages::whole(layer.0));
         }
-        let replaced = self.overlay.insert(physical, block);
-        self.journal.block_added(seq, replaced);
     }
 
-    /// Returns the overlay block, unless a newer write has replaced this version of it.
-    pub fn current_block(&self, at: BlockRef) -> Option<&Block> {
-        self.overlay.get(at.physical, at.block).filter(|block| block.seq == at.seq)
-    }
-
-    /// Moves a durable block from the overlay into the table.
-    pub fn commit_block(&mut self, physical: PhysicalExtent, index: u32) {
-        let (block, final_version) = self.overlay.remove(physical, index);
-        let entry = self.table.get_mut(physical);
-        entry.states.set(index, block.content.presence());
-        entry.checksums[index as usize] = block.checksum;
-        entry.set_version(final_version.unwrap_or(entry.version().max(block.version)));
-        self.journal.block_committed(block.seq);
-        self.table_pages.mark_dirty(table_page_of(physical.0), block.seq);
-    }
-
-    /// Returns true if the extent has no data in the table and no blocks in the overlay.
-    pub fn holds_no_data(&self, physical: PhysicalExtent) -> bool {
-        !self.table.get(physical).states.any_data() && self.overlay.extent(physical).is_none()
-    }
-
-    /// Records that the writes up to stamp `mark` and the batches up to `upto` are durable.
-    pub fn on_flushed(&mut self, mark: u64, upto: u64) {
-        let Disk { table, table_pages, records, record_pages, journal, index, .. } = self;
-        table_pages.on_flushed(mark);
-        record_pages.on_flushed(mark);
-        journal.flush_to(upto);
-        if let Some(indexed) = index.last_durable_batch(mark) {
-            journal.index_to(indexed.min(journal.flushed()));
-        }
-        table.on_flushed(journal.flushed(), |physical, seq| {
-            table_pages.mark_dirty(table_page_of(physical.0), seq)
+    /// Sets the version of a layer, and turns a reservation into an allocation.
+    pub fn set_version(&mut self, layer: LayerId, version: Version) {
+        let replica = self.records.replica_mut(self.table.get(layer).replica);
+        replica.newest = replica.newest.max(version);
+        self.table.update(layer, |entry| {
+            entry.version = version;
+            entry.allocation = Allocation::Owned;
         });
-        records
-            .on_flushed(journal.flushed(), |slot, seq| record_pages.mark_dirty(record_page_of(slot.0), seq));
-    }
-}
-
-/// A physical extent, and the index of a block within it.
-pub(crate) type BlockAddress = (PhysicalExtent, u32);
-
-/// The blocks that are known to be corrupt. Code that overwrites or frees a block must remove it here.
-#[derive(Default)]
-pub(crate) struct BadBlocks {
-    pub(crate) blocks: BTreeSet<BlockAddress>,
-}
-
-impl BadBlocks {
-    pub fn len(&self) -> usize {
-        self.blocks.len()
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = BlockAddress> {
-        self.blocks.iter().copied()
+    pub fn raise_version(&mut self, layer: LayerId, version: Version) {
+        self.set_version(layer, version.max(self.version(layer)));
     }
 
-    pub fn remove(&mut self, physical: PhysicalExtent, block: u32) {
-        if !self.blocks.is_empty() {
-            self.blocks.remove(&(physical, block));
+    /// Sets or removes the loose copy of a block, and frees the page of the previous one.
+    pub fn set_loose(&mut self, layer: LayerId, block: u32, new: Option<LooseBlock>) {
+        if let Some(page) =
+            self.table.set_loose(layer, block, new.map(|new| (new, self.round))).and_then(|old| old.page)
+        {
+            self.space.free(page.into());
         }
     }
 
-    pub fn remove_extent(&mut self, physical: PhysicalExtent) {
-        if !self.blocks.is_empty() {
-            self.blocks.retain(|(extent, _)| *extent != physical);
+    /// Stores a block of data. It supersedes any earlier version, including a corrupt one.
+    pub fn put_data(&mut self, layer: LayerId, new: LooseBlock) {
+        self.bad_blocks.remove(&(layer, new.block));
+        self.set_loose(layer, new.block, Some(new));
+        if self.table.get(layer).states.get(new.block) != Presence::Data {
+            self.table.update(layer, |entry| entry.states.set(new.block, Presence::Data));
         }
     }
+
+    /// Makes the blocks of `mask` zero or absent.
+    pub fn clear_blocks(&mut self, layer: LayerId, mask: u16, presence: Presence) {
+        let entry = self.table.get(layer);
+        if entry.loose > 0 || !self.bad_blocks.is_empty() {
+            for block in blocks_in(mask & entry.states.data_mask()) {
+                self.bad_blocks.remove(&(layer, block));
+                self.set_loose(layer, block, None);
+            }
+        }
+        self.table.update(layer, |entry| blocks_in(mask).for_each(|block| entry.states.set(block, presence)));
+    }
+
+    /// Removes a layer from its chain and frees its pages. Returns the entry that was directly above it.
+    pub fn free_layer(&mut self, layer: LayerId) -> Option<LayerId> {
+        self.clear_blocks(layer, u16::MAX, Presence::Absent);
+        let newer = self.unlink(self.table.get(layer).extent.into(), layer);
+        let allocation = if layer.has_home() { Allocation::Freed } else { Allocation::Free };
+        self.table.update(layer, |entry| {
+            entry.allocation = allocation;
+            entry.replica = ReplicaIndex::NONE;
+        });
+        if layer.has_home() {
+            self.space.free(Pages::whole(layer.0));
+        }
+        newer
+    }
+
+    /// Moves the blocks of `mask` from a sparse layer into another layer without copying them, and frees the sparse one.
+    pub fn dissolve(&mut self, sparse: LayerId, into: LayerId, mask: u16) {
+        let TableEntry { states, version, .. } = self.table.get(sparse);
+        self.raise_version(into, version);
+        self.clear_blocks(into, mask & states.present_mask() & !states.data_mask(), Presence::Zero);
+        for block in blocks_in(mask & states.data_mask()) {
+            let loose =
+                self.table.set_loose(sparse, block, None).expect("the data of a sparse layer is loose");
+            self.put_data(into, loose);
+            if let Some(checksum) = self.bad_blocks.remove(&(sparse, block)) {
+                self.bad_blocks.insert((into, block), checksum);
+            }
+        }
+        self.free_layer(sparse);
+    }
+
+    /// Lays a sparse layer over `base`, which is not linked, and puts the result in the sparse layer's place.
+    pub fn absorb(&mut self, base: LayerId, sparse: LayerId) {
+        let TableEntry { replica, extent, generation, .. } = self.table.get(sparse);
+        self.table.update(base, |entry| {
+            (entry.replica, entry.extent, entry.generation) = (replica, extent, generation)
+        });
+        let hidden = if Bug::MergeOverNewer.fires() { self.table.get(base).states.present_mask() } else { 0 };
+        self.dissolve(sparse, base, !hidden);
+        self.link(base);
+    }
+
+    /// Records that a home now holds `blocks`, besides those of `row`. See [`Rows::insert`] for `replaces`.
+    pub fn settle(
+        &mut self,
+        layer: LayerId,
+        mut row: Row,
+        replaces: Option<u64>,
+        blocks: impl IntoIterator<Item = LooseBlock>,
+    ) {
+        for LooseBlock { block, checksum, .. } in blocks {
+            row[block as usize] = checksum;
+            self.set_loose(layer, block, None);
+        }
+        self.table.update(layer, |entry| entry.digest = digest(&row));
+        self.rows.insert(layer, row, self.round, replaces);
+    }
+
+    /// Returns true if a durable checkpoint includes the changes of this round.
+    pub fn is_committed(&self, round: Round) -> bool {
+        round != self.round && Some(round) != self.committing
+    }
+
+    /// Ends the open round, whose changes are all logged.
+    pub fn on_cut(&mut self) {
+        self.committing = Some(self.round);
+        self.round = Round(self.round.0.wrapping_add(1));
+        self.space.on_cut();
+    }
+
+    /// Installs the superblock of that round, whose copies are both flushed.
+    pub fn on_committed(&mut self, superblock: Superblock) {
+        self.committing = None;
+        self.space.on_committed();
+        self.journal.advance_tail(superblock.tail);
+        self.log.advance_tail(superblock.log_tail);
+        if self.layout != superblock.layout {
+            self.layout.clone_from(&superblock.layout);
+            self.space.grow(self.layout.extents);
+            self.log.grow(self.layout.log_pages());
+            self.records.grow(self.layout.slots);
+        }
+        self.set_memory(self.memory);
+        self.superblock = superblock;
+    }
+
+    /// Makes a bounded number of freed pages allocatable, if their round is committed.
+    pub fn release_committed(&mut self) {
+        self.space.release_committed(RELEASES_PER_STEP, |pages| {
+            if pages.mask == u16::MAX {
+                self.table.update_unlogged(LayerId(pages.physical), |entry| *entry = TableEntry::FREE);
+                self.rows.remove(LayerId(pages.physical));
+            }
+        });
+    }
 }
+
+/// A layer, and the index of a block within it.
+pub(crate) type BlockAddress = (LayerId, u32);

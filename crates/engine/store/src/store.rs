@@ -6,16 +6,20 @@
 //! in [`crate::write`] and [`crate::replica`].
 
 use crate::background::bad_blocks::BadBlockReporter;
+use crate::background::cleaner::Cleaner;
 use crate::background::discard::Discarder;
-use crate::background::gc::{GarbageCollector, MergeDeps};
+use crate::background::gc::{Deps, GarbageCollector};
 use crate::background::scrub::Scrubber;
 use crate::background::watchdog::Watchdog;
 use crate::checkpoint::Checkpointer;
 use crate::context::{Context, Job, Phase};
-use crate::event::{Effect, Event, Failure, IoId, IoOp, IoResult};
-use crate::format::page::TABLE_PER_PAGE;
-use crate::read::{Purpose, ReadJob, Reader};
-use crate::recovery::{MountParams, OnLoss, Progress, Recovery};
+use crate::event::{Effect, Event, Failure, IoId, IoResult, MetadataKind, Notice};
+use crate::replica::waiting::{Postponed, WaitingRoom};
+use crate::table::rows::Loaded;
+use proto::{Payload, Version};
+
+use crate::read::{MEDIA_ERRORS, Purpose, ReadJob, Reader};
+use crate::recovery::{MountParams, OnLoss, Recovery};
 use crate::replica::admin::{self, Tombstones};
 use crate::replica::retention;
 use crate::space::allocator::Allocator;
@@ -35,12 +39,17 @@ pub struct Store {
     pub(crate) trusted: bool,
     /// The bytes of data that have been written to replicas since the mount, each counted once.
     pub(crate) data_bytes: u64,
+    pub(crate) mount_read_bytes: u64,
+    /// The configured memory for the map and the checksums, in bytes.
+    map_memory: u64,
     pub(crate) watermarks: WatermarkWriter,
     pub(crate) allocator: Allocator,
     pub(crate) reclaimer: Reclaimer,
     pub(crate) tombstones: Tombstones,
     pub(crate) reader: Reader,
     pub(crate) checkpointer: Checkpointer,
+    pub(crate) waiting: WaitingRoom,
+    pub(crate) cleaner: Cleaner,
     pub(crate) collector: GarbageCollector,
     pub(crate) scrubber: Scrubber,
     discarder: Discarder,
@@ -57,8 +66,8 @@ impl Store {
 
     /// Starts mounting a possibly damaged drive, skipping any metadata that is lost.
     ///
-    /// The caller must report the store's writes as successful without performing them. Once mounted, the
-    /// store does no background work, and the remaining data can be located with [`Store::bytes_at`].
+    /// The store writes nothing and needs no [`Event::Wake`]. Once mounted, it
+    /// does no background work, and the remaining data can be located with [`Store::bytes_at`].
     pub fn salvage(params: MountParams) -> Store {
         Store::mount(params, OnLoss::Skip)
     }
@@ -72,6 +81,10 @@ impl Store {
             on_loss,
             trusted: false,
             data_bytes: 0,
+            mount_read_bytes: 0,
+            map_memory: proto::limits::MAP_BYTES_DEFAULT,
+            waiting: WaitingRoom::default(),
+            cleaner: Cleaner::default(),
             watermarks: WatermarkWriter::default(),
             allocator: Allocator::new(),
             reclaimer: Reclaimer::default(),
@@ -98,7 +111,7 @@ impl Store {
         match event {
             Event::Io { io, result } => self.on_io(io, result),
             Event::Request { source, frame } => self.on_request(source, frame),
-            Event::ResyncFetch(fetched) => self.on_fetch(fetched),
+            Event::ResyncFetch(fetched) => self.on_fetch(fetched, Default::default()),
             Event::SourceClosed { source } => self.on_source_closed(source),
             Event::Confirmed => self.on_confirmed(),
             Event::Fail(failure) => self.cx.fail(failure),
@@ -115,6 +128,18 @@ impl Store {
                 self.cx.durability.set_volatile_cache(true);
                 // The latest writes may have been acknowledged as durable although they went to the cache.
                 self.cx.flusher.request();
+                self.checkpointer.request();
+            }
+            Event::MapLimit { bytes } => {
+                self.map_memory = bytes;
+                if self.cx.phase.is_mounted() {
+                    self.cx.disk_mut().set_memory(bytes);
+                }
+            }
+            Event::Grow { offset, length } => {
+                if let Err(error) = self.checkpointer.grow(&self.cx, offset, length) {
+                    self.cx.emit(Effect::Grown(Err(error)));
+                }
             }
             Event::Scrub { period } => self.scrubber.set_period(&self.cx, period),
             Event::Close => self.on_close(),
@@ -131,19 +156,19 @@ impl Store {
     /// Returns the time at which the store needs an [`Event::Wake`], or `Time::NEVER` if it needs none.
     pub fn next_wake(&self) -> Time {
         let cx = &self.cx;
-        if !cx.phase.is_mounted() {
-            return self.watchdog.deadline(cx);
-        }
-        let mut next = Time::NEVER;
-        if self.can_seal() {
-            let unthrottled = cx.intake.throttle.next_batch_at();
-            if !cx.intake.has_queued() {
-                next = self.watermarks.deadline().max(unthrottled);
-            } else if unthrottled <= cx.now {
-                return cx.now;
+        let mut next = self.watchdog.deadline(cx);
+        if let Some(recovery) = self.recovery.as_ref().filter(|_| cx.phase == Phase::Mounting) {
+            return next.min(if cx.is_replayed {
+                self.checkpointer.deadline(cx)
             } else {
-                next = unthrottled;
-            }
+                recovery.deadline()
+            });
+        }
+        if !cx.phase.is_mounted() {
+            return next;
+        }
+        if self.can_seal() {
+            next = next.min(if cx.intake.has_queued() { cx.now } else { self.watermarks.deadline() });
         }
         if cx.phase == Phase::Running {
             next = next
@@ -151,82 +176,120 @@ impl Store {
                 .min(self.scrubber.deadline())
                 .min(self.reporter.deadline());
         }
-        next = next.min(self.discarder.deadline(cx)).min(self.watchdog.deadline(cx));
+        next = next.min(self.discarder.deadline(cx)).min(self.cleaner.deadline(cx));
         next.min(cx.flusher.deadline()).min(self.checkpointer.deadline(cx)).min(self.allocator.deadline())
     }
 
     /// Starts all work that can proceed without another event.
     fn advance(&mut self) {
+        if self.cx.phase == Phase::Mounting {
+            self.advance_mount();
+        }
         if !self.cx.phase.is_mounted() || self.on_loss == OnLoss::Skip {
             return;
         }
         self.admit_unblocked();
         let Store { cx, allocator, reader, reporter, .. } = self;
-        self.collector.advance(cx, &mut MergeDeps { allocator, reader, reporter });
+        self.collector.advance(cx, &mut Deps { allocator, reader, reporter });
         allocator.retry_waiting(cx, self.collector.is_freeing());
-        self.scrubber.advance(cx, reader, reporter);
+        if self.scrubber.advance(cx, reader, reporter) {
+            // This rewrites both superblocks, which a drive that is only read would otherwise never repair.
+            self.checkpointer.request();
+        }
         reporter.advance(cx);
         self.discarder.advance(cx, allocator);
-        if cx.intake.take_seal_request() {
+        if cx.intake.take_seal_request() || cx.intake.is_stalled() {
             self.seal_batches();
         }
         self.cx.complete_durable_requests();
-        self.cx.start_flush_if_due();
-        self.write_index_chunk();
-        self.checkpointer.advance(&mut self.cx, self.scrubber.position());
-        self.cx.start_flush_if_due();
-        if self.cx.phase == Phase::Running && self.cx.disk().superblock.needs_confirmation_write() {
-            self.cx.write_superblock(self.scrubber.position(), |_| ());
-        }
-        if self.cx.phase == Phase::Running
-            && self.is_cache_unrecorded()
-            && !self.cx.disk().superblock.is_writing()
-        {
-            self.cx.write_superblock(self.scrubber.position(), |superblock| superblock.write_through = false);
-        }
         self.advance_close();
+        self.checkpointer.advance(&mut self.cx, self.scrubber.position());
+        if self.cx.phase.is_mounted() && self.cx.intake.is_stalled() {
+            self.seal_batches();
+        }
+        let Store { cx, allocator, reader, reporter, .. } = self;
+        if cx.phase.is_mounted() && self.cleaner.advance(cx, &mut Deps { allocator, reader, reporter }) {
+            self.checkpointer.request();
+        }
+        cx.start_flush_if_due();
+        if cx.phase == Phase::MarkingClean && cx.disk().superblock.clean && !cx.has_io_in_flight() {
+            self.finish_close();
+        }
     }
 
-    /// Returns true if a cache was enabled during this mount, and the superblock does not show it yet. The setting
-    /// may not survive a power loss, so the next mount depends on the superblock to put the branches in doubt.
-    fn is_cache_unrecorded(&self) -> bool {
-        self.cx.durability.has_volatile_cache() && self.cx.disk().superblock.current().write_through
+    fn advance_mount(&mut self) {
+        if self.cx.is_replayed {
+            self.scrubber.resume_at(self.cx.disk().superblock.scrub_position);
+            self.checkpointer.advance(&mut self.cx, self.scrubber.position());
+            self.cx.start_flush_if_due();
+        }
+        let Some(mut recovery) = self.recovery.take() else { return };
+        match recovery.advance(self) {
+            Ok(false) => self.recovery = Some(recovery),
+            Ok(true) => self.on_mounted(&recovery),
+            Err(failure) => self.cx.fail(failure),
+        }
     }
 
     fn on_io(&mut self, io: IoId, result: IoResult) {
         let cx = &mut self.cx;
         let Some((job, offset)) = cx.complete(io, &result) else { return };
-        let stamp = cx.stamp();
+
         match (job, result) {
             (Job::Read { job, segment }, result) => {
                 if let Some(job) = self.reader.on_io(cx, &mut self.reporter, job, segment, offset, result) {
                     self.finish_read(&job);
                 }
             }
-            (Job::Mount, result) => self.on_mount_io(offset, result),
-            (Job::Load(run), result) => {
-                self.checkpointer.loader_mut().on_io(cx, &mut self.reporter, run, offset, result);
+            (Job::Mount, result) => {
+                let mut recovery = self.recovery.take().expect("a mount is in progress");
+                match recovery.on_io(self, offset, result) {
+                    Ok(()) => self.recovery = Some(recovery),
+                    Err(failure) => self.cx.fail(failure),
+                }
             }
-            (Job::ScrubPage { zone, page, sequence }, result) => {
-                Scrubber::on_page_read(cx, zone, page, sequence, &result);
+            (Job::Checksums { page, copy }, IoResult::Read(bytes)) => {
+                self.on_checksums_read(page, copy, bytes)
             }
+            (Job::Checksums { page, copy }, IoResult::Failed(errno)) if MEDIA_ERRORS.contains(&errno) => {
+                self.on_checksums_read(page, copy, Payload::empty())
+            }
+            (Job::ScrubLog(page), result) => Scrubber::on_log_read(cx, page, &result),
             (Job::Discard(extents), result) => self.discarder.on_io(cx, extents, &result),
             // The jobs above handle media errors themselves. A failed write or flush stops the drive.
             (_, IoResult::Failed(errno)) => cx.fail(Failure::from_io(offset, errno)),
             (Job::Batch(seq), _) => self.on_batch_written(seq),
             (Job::LargeWrite(key), _) => cx.on_large_written(key),
-            (Job::Writeback(blocks), _) => self.checkpointer.on_blocks_written(cx, &blocks),
-            (Job::Page(zone, page), _) => self.checkpointer.on_page_written(cx, zone, page),
-            (Job::IndexChunk(number), _) => {
-                cx.disk_mut().index.on_written(number, stamp);
-                cx.flusher.request_if(cx.disk().journal.index_lags());
-            }
-            (Job::Superblock, _) => {
-                cx.disk_mut().superblock.on_written(stamp);
-                let urgent = cx.is_under_pressure() || cx.phase.is_closing() || self.is_cache_unrecorded();
-                self.cx.flusher.request_if(urgent);
-            }
+            (Job::Clean(key), _) => self.cleaner.on_written(cx, key),
+            (Job::Checkpoint(pages), _) => self.checkpointer.on_written(cx, pages),
+            (Job::Checksums { .. }, _) => unreachable!("a read returns bytes or fails"),
             (Job::Flush, _) => self.on_flushed(),
+        }
+    }
+
+    /// Continues the reads and requests that wait for a checksum page.
+    fn on_checksums_read(&mut self, page: u32, copy: u8, bytes: Payload) {
+        let Disk { rows, table, .. } = self.cx.disk_mut();
+        match rows.on_read(table, page, copy, bytes) {
+            Loaded::Pending => return,
+            Loaded::Lost => return self.cx.fail(Failure::ChecksumsLost(page)),
+            Loaded::Repairable => {
+                self.cx.notice(Notice::BadPage { kind: MetadataKind::Checksums, page: page.into() })
+            }
+            Loaded::Intact => {}
+        }
+        for job in self.reader.on_checksums(&mut self.cx, &mut self.reporter, page) {
+            self.finish_read(&job);
+        }
+        for (request, rows) in self.waiting.take_ready(&mut self.cx) {
+            match request {
+                Postponed::Fetch(fetched) => self.on_fetch(fetched, rows),
+                Postponed::Describe(to, request) => {
+                    if let Err(refusal) = self.describe(to, request.0, request.1, rows) {
+                        self.cx.refuse(to, refusal, Version::ZERO);
+                    }
+                }
+            }
         }
     }
 
@@ -240,16 +303,8 @@ impl Store {
                 self.cx.reply(*to, job.verify_reply(*first_extent, has_parent));
             }
             Purpose::Merge(_) => self.collector.on_merge_read(&mut self.cx, job),
+            Purpose::Clean(key) => self.cleaner.on_read(&mut self.cx, *key, job),
             Purpose::Scrub => self.scrubber.on_slice_read(),
-        }
-    }
-
-    fn on_mount_io(&mut self, offset: Option<u64>, result: IoResult) {
-        let mut recovery = self.recovery.take().expect("a mount is in progress");
-        match recovery.on_io(&mut self.cx, offset, result) {
-            Ok(Progress::Pending) => self.recovery = Some(recovery),
-            Ok(Progress::Done) => self.on_mounted(&recovery),
-            Err(failure) => self.cx.fail(failure),
         }
     }
 
@@ -257,20 +312,19 @@ impl Store {
     fn on_mounted(&mut self, recovery: &Recovery) {
         let cx = &mut self.cx;
         recovery.finish(cx);
-        self.trusted = cx.disk().superblock.current().trusted;
-        self.reclaimer.scan_table(cx.disk());
-        let ever_used = cx.disk().table_pages.end() as usize * TABLE_PER_PAGE;
-        cx.disk_mut().table.assume_undiscarded(ever_used);
+        self.trusted = cx.disk().superblock.trusted;
+        cx.disk_mut().set_memory(self.map_memory);
+        self.reclaimer.scan_markers(cx.disk());
         for replica in cx.disk().records.replicas().map(|(index, _)| index).collect::<Vec<_>>() {
             self.collector.schedule_if_listed(cx, replica);
         }
-        self.scrubber.resume_at(cx.disk().superblock.current().scrub_position);
-        self.reporter.add_replayed(cx);
     }
 
     fn on_confirmed(&mut self) {
         if self.cx.phase == Phase::Running && !std::mem::replace(&mut self.trusted, true) {
-            self.cx.disk_mut().superblock.confirm();
+            let next = self.checkpointer.amend();
+            next.trusted = true;
+            next.confirmed = *next.mounts.last().expect("the history contains this mount");
         }
     }
 
@@ -279,33 +333,23 @@ impl Store {
         let cx = &mut self.cx;
         let flush = cx.flusher.complete();
         cx.durability.on_flushed(cx.now.since(flush.submitted_at));
-        cx.intake.clear_stall();
+
         cx.broadcast(Reply::FlushDone { drive: cx.drive(), flush: flush.number });
         for to in flush.requests {
             cx.reply(to, Reply::Flushed);
         }
-        cx.on_superblock_flushed(flush.mark);
-        let disk = cx.disk.as_mut().expect("the drive is mounted");
-        disk.on_flushed(flush.mark, flush.upto);
-        cx.flusher.commit_blocks(disk, |extent| self.reclaimer.add(extent));
+        let disk = cx.disk_mut();
+        disk.journal.flush_to(flush.upto);
+        disk.records.on_flushed(flush.upto);
         self.watermarks.on_flushed(disk);
         let flushed = disk.journal.flushed();
         while let Some(response) = cx.flusher.pop_deferred(flushed) {
             admin::respond(cx, response);
         }
-        self.reclaimer.run(cx, &self.allocator, self.checkpointer.guests_paused(cx.now));
-    }
-
-    fn write_index_chunk(&mut self) {
-        if self.cx.phase != Phase::Running {
-            return;
+        for layer in self.cleaner.empty_homes.drain(..) {
+            self.reclaimer.add_if_empty(cx.disk(), layer);
         }
-        let disk = self.cx.disk_mut();
-        let flushed = disk.journal.flushed();
-        if let Some((number, bytes)) = disk.index.start_write(flushed, disk.superblock.current().tail_chunk) {
-            let offset = disk.layout.chunk(number);
-            self.cx.submit(Job::IndexChunk(number), IoOp::Write { offset, pieces: vec![bytes], fua: false });
-        }
+        self.reclaimer.run(cx, &self.allocator);
     }
 
     fn on_close(&mut self) {
@@ -316,30 +360,17 @@ impl Store {
         }
     }
 
-    /// Advances a clean shutdown: journals the queued entries, flushes, marks the superblock clean, and
-    /// flushes again.
+    /// Advances a clean shutdown: journals the queued entries, and then starts the last checkpoint.
     fn advance_close(&mut self) {
-        if !self.cx.phase.is_closing() {
+        if self.cx.phase != Phase::Draining {
             return;
         }
         if self.cx.intake.has_queued() && self.can_seal() {
             self.seal_batches();
         }
-        let cx = &mut self.cx;
-        let Disk { journal, superblock, .. } = cx.disk();
-        if !cx.intake.is_empty() || cx.has_io_in_flight() || superblock.is_writing() {
-            return;
-        }
-        if cx.phase == Phase::MarkingClean {
-            if superblock.current().clean {
-                self.finish_close();
-            }
-        } else if journal.flushed() < journal.applied() || cx.stamp() > cx.flusher.durable_mark() {
-            cx.flusher.request();
-            cx.start_flush_if_due();
-        } else {
-            cx.phase = Phase::MarkingClean;
-            cx.write_superblock(self.scrubber.position(), |superblock| superblock.clean = true);
+        if self.cx.intake.is_empty() && !self.cx.has_io_in_flight() {
+            self.cx.phase = Phase::MarkingClean;
+            self.checkpointer.amend().clean = true;
         }
     }
 

@@ -4,19 +4,23 @@
 //! mounted or does not hold the replica. Block and extent indexes are relative to the chunk.
 
 use crate::context::Phase;
-use crate::format::page::{Presence, ReplicaRecord, RetentionRecord};
-use crate::ids::{BranchIndex, PhysicalExtent, ReplicaIndex};
-use crate::read::{Location, ResolvedBlock};
+use crate::format::checksums::{Row, digest, row_at};
+use crate::format::layout::Page;
+use crate::format::slot::{ReplicaRecord, RetentionRecord};
+use crate::format::states::blocks_in;
+use crate::ids::{BranchIndex, LayerId, ReplicaIndex};
+use crate::read::ResolvedBlock;
 use crate::replica::manifest::newest_generation;
 use crate::replica::records::{Branch, Replica};
 use crate::space::markers::extents_in_window;
-use crate::space::table::Allocation;
 use crate::state::Disk;
 use crate::store::Store;
+
+use crate::table::rows::page_of;
 use crate::write::op::Op;
 use proto::control::{BadBlockCount, StoredReplica};
 use proto::inventory::{BranchInventory, ReplicaInventory, StoredRetention};
-use proto::limits::BLOCKS_PER_EXTENT;
+use proto::limits::{BLOCK, BLOCKS_PER_EXTENT};
 use proto::message::{BlockState, View};
 use proto::record::Checksum;
 use proto::{
@@ -27,7 +31,8 @@ use proto::{
 /// The state of a block according to the store's metadata.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum BlockView {
-    /// The block holds data with this checksum. The bytes on the drive may still be corrupt.
+    /// The block holds data with this checksum. The bytes on the drive may still be corrupt. The checksum is 0 if both
+    /// copies of it are lost.
     Data(Checksum),
     /// The block was discarded or zeroed.
     Zero,
@@ -35,13 +40,10 @@ pub enum BlockView {
     Absent,
 }
 
-/// The location of a block's bytes.
-#[derive(Clone, Debug)]
-pub enum BytesAt {
-    /// In memory.
-    Memory(Payload),
-    /// At this byte offset on the drive, in the data zone or the journal.
-    Drive(u64),
+/// Synchronous access to a drive, for the checksums that its store does not have in memory.
+pub trait ReadPage {
+    /// Returns the 4 KiB at a byte offset of the store, or `None` if they are unreadable.
+    fn read_page(&self, offset: u64) -> Option<Payload>;
 }
 
 /// The state of a branch on this drive.
@@ -66,9 +68,9 @@ pub struct BranchView {
 /// A drive's statistics. Extents are 64 KiB and pages are 4 KiB.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Usage {
-    /// Physical extents in the data zone.
+    /// The capacity in extents.
     pub extents: u32,
-    /// Extents that can be allocated now.
+    /// Extents that new data can still take.
     pub free_extents: u32,
     /// Extents reserved by large writes in flight.
     pub reserved_extents: u32,
@@ -80,12 +82,28 @@ pub struct Usage {
     pub journal_used: u64,
     /// Size of the journal in pages.
     pub journal_capacity: u64,
-    /// Bytes of data written to replicas since the mount. Headers, writeback and metadata do not count.
+    /// Bytes of data written to replicas since the mount. Headers, cleaning and metadata do not count.
     pub data_bytes: u64,
     /// True if completed writes are durable without a flush.
     pub write_through: bool,
-    /// Blocks that are in the journal and not yet written back.
-    pub overlay_blocks: usize,
+    /// The space that homes and the blocks of sparse layers take.
+    pub used_bytes: u64,
+    /// Blocks that are not in their homes.
+    pub loose_blocks: u64,
+    /// The memory of the block map in bytes.
+    pub map_bytes: u64,
+    /// The size of the map in bytes at which writes wait for the cleaner.
+    pub map_limit: u64,
+    /// The memory of the layers with a home, in bytes.
+    pub table_bytes: u64,
+    /// Bytes that the cleaner has copied since the mount.
+    pub cleaned_bytes: u64,
+    /// Checksum pages read since the mount.
+    pub checksum_reads: u64,
+    /// Bytes that the mount has read.
+    pub mount_read_bytes: u64,
+    /// True while garbage collection, cleaning or a checkpoint has work left.
+    pub busy: bool,
     /// Operations that are waiting for a batch, a lock or a large write.
     pub waiting: usize,
     /// Blocks currently known to be corrupt.
@@ -96,13 +114,13 @@ pub struct Usage {
     pub blocks_repaired: u64,
     /// Bytes that the scrub has read since the mount.
     pub scrubbed_bytes: u64,
-    /// The physical extent that the scrub reads next.
+    /// The extent that the scrub reads next. It equals `extents` while the scrub reads the sparse layers.
     pub scrub_position: u32,
 }
 
 impl Store {
     fn locate(&self, branch: BranchId, chunk: ChunkIndex) -> Option<(&Disk, ReplicaIndex)> {
-        let disk = self.cx.disk.as_ref()?;
+        let disk = self.cx.replayed()?;
         Some((disk, disk.records.replica_index(branch, chunk)?))
     }
 
@@ -115,13 +133,13 @@ impl Store {
         &self,
         branch: BranchId,
         chunk: ChunkIndex,
-        select: impl Fn(&Disk, ReplicaIndex, u32) -> Vec<PhysicalExtent>,
+        select: impl Fn(&Disk, ReplicaIndex, u32) -> Vec<LayerId>,
     ) -> Vec<(u32, Generation)> {
         let Some((disk, replica)) = self.locate(branch, chunk) else { return Vec::new() };
         let entries = |(extent, _)| {
             select(disk, replica, extent)
                 .into_iter()
-                .map(move |physical| (extent, disk.table.get(physical).generation))
+                .map(move |layer| (extent, disk.table.get(layer).generation))
         };
         disk.records.replica(replica).index.range(0, u32::MAX).flat_map(entries).collect()
     }
@@ -140,17 +158,18 @@ impl Store {
     }
     /// Returns the drive's id, or `None` until the mount has read the metadata.
     pub fn drive_id(&self) -> Option<DriveId> {
-        self.cx.disk.as_ref().map(|disk| disk.drive)
+        self.cx.replayed().map(|disk| disk.drive)
     }
-    /// Returns the acknowledged state of a block in a view, and the version of the extent that provides it.
+    /// Returns the acknowledged state of a block in a view, and the version of the layer that provides it.
     pub fn block(
         &self,
         branch: BranchId,
         chunk: ChunkIndex,
         block: u32,
         view: View,
+        drive: &dyn ReadPage,
     ) -> Option<(BlockView, Version)> {
-        self.blocks(branch, chunk, block..block + 1, view)?.next()
+        self.blocks(branch, chunk, block..block + 1, view, drive)?.next()
     }
     /// Like [`Store::block`], for a range of blocks.
     pub fn blocks(
@@ -159,19 +178,28 @@ impl Store {
         chunk: ChunkIndex,
         blocks: std::ops::Range<u32>,
         view: View,
-    ) -> Option<impl Iterator<Item = (BlockView, Version)> + '_> {
+        drive: &dyn ReadPage,
+    ) -> Option<impl Iterator<Item = (BlockView, Version)>> {
+        let mut last = (LayerId::NONE, Row::default());
         let (disk, replica) = self.locate(branch, chunk)?;
         Some(blocks.map(move |block| {
             let resolved = disk.lookup(replica, block, view);
             let state = match resolved.state {
-                BlockState::Data | BlockState::Bad => BlockView::Data(resolved.checksum),
+                BlockState::Data | BlockState::Bad => {
+                    BlockView::Data(resolved.checksum.unwrap_or_else(|| {
+                        if last.0 != resolved.layer {
+                            last = (resolved.layer, disk.read_row(resolved.layer, drive).unwrap_or_default());
+                        }
+                        Checksum(last.1[(block % BLOCKS_PER_EXTENT) as usize])
+                    }))
+                }
                 BlockState::Zero => BlockView::Zero,
                 BlockState::Absent => BlockView::Absent,
             };
             (state, resolved.version)
         }))
     }
-    /// Returns the generation of the physical extent that provides a block in a view. Returns generation 0 if
+    /// Returns the generation of the layer that provides a block in a view. Returns generation 0 if
     /// the block is absent or comes from a zero marker.
     pub fn generation(
         &self,
@@ -182,7 +210,7 @@ impl Store {
     ) -> Option<Generation> {
         let (disk, replica) = self.locate(branch, chunk)?;
         let resolved = disk.lookup(replica, block, view);
-        Some(if resolved.physical.is_marker() { Generation(0) } else { resolved.generation })
+        Some(if resolved.layer.is_marker() { Generation(0) } else { resolved.generation })
     }
     /// Like [`Store::is_flushed_in`], for the head.
     pub fn is_flushed(&self, branch: BranchId, chunk: ChunkIndex, block: u32) -> bool {
@@ -191,32 +219,30 @@ impl Store {
     /// Returns true if the block is present in the view and its current state would survive a power loss.
     pub fn is_flushed_in(&self, branch: BranchId, chunk: ChunkIndex, block: u32, view: View) -> bool {
         let Some((disk, replica)) = self.locate(branch, chunk) else { return false };
-        let (index, durable) = (block % BLOCKS_PER_EXTENT, self.cx.durability.durable(&disk.journal));
-        for (physical, entry) in disk.table.walk(disk.newest(replica, block / BLOCKS_PER_EXTENT)) {
-            let seq = disk.overlay.get(physical, index).map(|block| block.seq);
-            let present = seq.is_some() || entry.states.get(index) != Presence::Absent;
-            if present && entry.generation <= newest_generation(view) {
-                if physical.is_marker() {
-                    return disk.table.marker_state(physical).seq <= durable;
-                }
-                let allocated = entry.allocation == Allocation::Owned
-                    || disk.table.unflushed_allocation(physical).is_some_and(|seq| seq <= durable);
-                return allocated && seq.is_none_or(|seq| seq <= durable);
-            }
+        let durable = self.cx.durability.durable(&disk.journal);
+        let ResolvedBlock { layer, generation, .. } = disk.lookup(replica, block, view);
+        if layer.is_marker() {
+            return disk.table.marker_state(layer).seq <= durable;
         }
-        false
+        let mut changes =
+            disk.journal.unflushed.iter().filter(|change| change.seq > durable && change.replica == replica);
+        layer.is_some()
+            && !changes.any(|change| {
+                (generation..=newest_generation(view)).contains(&change.generation)
+                    && change.range.overlaps(BlockRange::new(block, 1))
+                    && change.mask >> (block % BLOCKS_PER_EXTENT) & 1 == 1
+            })
     }
-    /// Returns true if an extent merge has been applied but not flushed. After a power loss the merged blocks
-    /// may be back in their old extent.
+    /// Returns true if a copying merge has been applied but not flushed. After a power loss the merged blocks
+    /// may be back in their old layer.
     pub fn has_unflushed_merge(&self) -> bool {
-        self.cx.disk.as_ref().is_some_and(|disk| disk.journal.flushed() < self.collector.last_merge_seq())
+        self.cx.replayed().is_some_and(|disk| disk.journal.flushed() < self.collector.last_merge_seq())
     }
     /// Returns the block ranges changed by batches that are submitted but not applied. If the process dies
     /// now, each change may or may not survive.
     pub fn ranges_in_flight(&self) -> Vec<(BranchId, ChunkIndex, BlockRange)> {
-        let Some(disk) = &self.cx.disk else { return Vec::new() };
-        let batches =
-            (disk.journal.applied() + 1..disk.journal.next_seq()).filter_map(|seq| disk.journal.get(seq));
+        let Some(disk) = self.cx.replayed() else { return Vec::new() };
+        let batches = disk.journal.in_flight();
         let range = |op: &Op| {
             let branch = BranchId(op.raw.branch.get());
             if let Some(change) = op.markers.as_ref().filter(|change| change.version.is_some()) {
@@ -231,52 +257,50 @@ impl Store {
         };
         batches.flat_map(|b| b.ops.iter().filter_map(range)).collect()
     }
-    /// Returns the location of a block's bytes, or `None` if the view has no readable data there.
-    pub fn bytes_at(&self, branch: BranchId, chunk: ChunkIndex, block: u32, view: View) -> Option<BytesAt> {
+    /// Returns the byte offset of a block's data, or `None` if the view has no readable data there.
+    pub fn bytes_at(&self, branch: BranchId, chunk: ChunkIndex, block: u32, view: View) -> Option<u64> {
         let (disk, replica) = self.locate(branch, chunk)?;
-        match disk.lookup(replica, block, view).location {
-            Location::None => None,
-            Location::Memory(payload) => Some(BytesAt::Memory(payload)),
-            Location::Drive { offset, .. } => Some(BytesAt::Drive(offset)),
-        }
+        Some(disk.layout.data(disk.lookup(replica, block, view).page?))
     }
     /// Like [`Store::data_offset_in`], for the head.
     pub fn data_offset(&self, branch: BranchId, chunk: ChunkIndex, block: u32) -> Option<u64> {
         self.data_offset_in(branch, chunk, block, View::Head)
     }
-    /// Returns the byte offset of a block on the drive, if reads of it go to the data zone. Used for fault
+    /// Returns the byte offset of a block on the drive, if a checkpoint has recorded it there. Used for fault
     /// injection.
     pub fn data_offset_in(&self, branch: BranchId, chunk: ChunkIndex, block: u32, view: View) -> Option<u64> {
         let (disk, replica) = self.locate(branch, chunk)?;
-        Some(disk.lookup(replica, block, view)).filter(ResolvedBlock::is_in_data_zone)?.offset()
+        let layer = Some(disk.lookup(replica, block, view).layer).filter(|layer| layer.is_some())?;
+        disk.committed_offset(layer, block % BLOCKS_PER_EXTENT)
     }
     /// Returns the replica that owns the data-zone block at a byte offset, if any view references the block.
-    /// The flag is true if reads go to that offset, and false if they still go to the journal.
+    /// The flag is true if reads go to that offset, and false if they go to a shadow. Scans the whole table.
     pub fn owner_at_offset(&self, offset: u64) -> Option<(BranchId, ChunkIndex, bool)> {
-        let disk = self.cx.disk.as_ref()?;
-        let page = (offset / proto::limits::BLOCK as u64).checked_sub(disk.layout.data_start)?;
-        let extent = u32::try_from(page / u64::from(BLOCKS_PER_EXTENT))
-            .ok()
-            .filter(|extent| *extent < disk.table.len())?;
-        let (physical, block) = (PhysicalExtent(extent), disk.layout.block_at(offset));
-        let owner = disk.live_owner(physical)?;
-        disk.view_of(physical, block)?;
-        Some((owner.branch, owner.chunk, disk.lookup_in(physical, block)?.is_in_data_zone()))
+        let disk = self.cx.replayed()?;
+        let is_there = |page: Page| disk.layout.data(page) == offset;
+        disk.data_blocks().find_map(|(layer, block)| {
+            let is_read = disk.lookup_in(layer, block)?.page.is_some_and(is_there);
+            let owner = (is_read || (layer.has_home() && is_there(layer.page(block))))
+                .then(|| disk.live_owner(layer))??;
+            disk.view_of(layer, block).map(|_| (owner.branch, owner.chunk, is_read))
+        })
     }
-    /// Returns the byte offsets of all referenced blocks that are read from the data zone, in ascending
+    /// Returns the byte offsets of all referenced blocks that a checkpoint has recorded, in ascending
     /// order. Scans the whole table; used for fault injection.
     pub fn data_offsets(&self) -> Vec<u64> {
-        let Some(disk) = &self.cx.disk else { return Vec::new() };
-        let extents =
-            (0..disk.table.len()).filter(|extent| disk.table.get(PhysicalExtent(*extent)).states.any_data());
-        let offsets = extents
-            .flat_map(|extent| (0..BLOCKS_PER_EXTENT).map(move |block| disk.layout.data(extent, block)));
-        offsets.filter(|offset| matches!(self.owner_at_offset(*offset), Some((_, _, true)))).collect()
+        let Some(disk) = self.cx.replayed() else { return Vec::new() };
+        let referenced = disk.data_blocks().filter(|(layer, block)| {
+            disk.live_owner(*layer).is_some() && disk.view_of(*layer, *block).is_some()
+        });
+        let mut offsets =
+            Vec::from_iter(referenced.filter_map(|(layer, block)| disk.committed_offset(layer, block)));
+        offsets.sort_unstable();
+        offsets
     }
     /// Returns the state of a branch.
     pub fn branch(&self, branch: BranchId) -> Option<BranchView> {
         let &Branch { ref record, in_doubt, uncompared, credits, .. } =
-            self.cx.disk.as_ref()?.records.branch(branch)?;
+            self.cx.replayed()?.records.branch(branch)?;
         Some(BranchView {
             epoch: record.epoch,
             holder: record.holder,
@@ -289,14 +313,14 @@ impl Store {
     }
     /// Returns the branches that are in doubt, sorted by id. The node reports them in handshakes.
     pub fn in_doubt(&self) -> Vec<BranchId> {
-        self.cx.disk.as_ref().map_or_else(Vec::new, |disk| disk.records.branches_in_doubt())
+        self.cx.replayed().map_or_else(Vec::new, |disk| disk.records.branches_in_doubt())
     }
     /// Returns the branches that have not been compared with their other replicas since an unclean mount,
     /// sorted by id.
     pub fn uncompared(&self) -> Vec<BranchId> {
-        self.cx.disk.as_ref().map_or_else(Vec::new, |disk| disk.records.uncompared_branches())
+        self.cx.replayed().map_or_else(Vec::new, |disk| disk.records.uncompared_branches())
     }
-    /// Returns true if a mount dropped a large write of this replica that other replicas may still have.
+    /// Returns true if a mount in format 7 dropped a large write of this replica that other replicas may still have.
     pub fn has_lost_write(&self, branch: BranchId, chunk: ChunkIndex) -> bool {
         self.find_replica(branch, chunk).is_some_and(|replica| replica.record.lost != Version::ZERO)
     }
@@ -311,24 +335,17 @@ impl Store {
     }
     /// Returns all replicas, sorted by branch and chunk.
     pub fn replicas(&self) -> Vec<StoredReplica> {
-        self.cx.disk.as_ref().map_or_else(Vec::new, |disk| disk.records.held_replicas())
+        self.cx.replayed().map_or_else(Vec::new, |disk| disk.records.held_replicas())
     }
     /// Returns the drive's inventory for a metad that was restored from a backup, sorted by branch and chunk.
-    /// Scans the whole table.
     pub fn inventory(&self) -> Vec<BranchInventory> {
-        let Some(Disk { table, records, .. }) = &self.cx.disk else { return Vec::new() };
-        // The records learn of a new generation late or never, so take it from the extents. Otherwise the
+        let Some(Disk { table, records, .. }) = self.cx.replayed() else { return Vec::new() };
+        // The records learn of a new generation late or never, so take it from the layers. Otherwise the
         // restored head could be older than existing data.
         let mut newest: Map<BranchIndex, (Generation, Epoch)> = Map::default();
-        let markers = table.markers().map(|(marker, _)| marker);
-        for entry in (0..table.len()).map(PhysicalExtent).chain(markers).map(|physical| table.get(physical)) {
-            if let Some(replica) =
-                records.try_replica(entry.replica).filter(|_| entry.allocation != Allocation::Free)
-            {
-                let (generation, epoch) = newest.entry(replica.branch).or_default();
-                *generation = entry.generation.max(*generation);
-                *epoch = entry.version().epoch.max(*epoch);
-            }
+        for (replica, generation, epoch) in table.owners().filter(|(replica, ..)| records.is_live(*replica)) {
+            let newest = newest.entry(records.replica(replica).branch).or_default();
+            *newest = (generation.max(newest.0), epoch.max(newest.1));
         }
         let describe_replica = |index: &ReplicaIndex| {
             let ReplicaRecord { chunk, incarnation, ref configuration, .. } = records.replica(*index).record;
@@ -364,30 +381,42 @@ impl Store {
     /// Returns the index of the branch's newest retention list, its first unsealed generation, and the
     /// retained generations.
     pub fn retention(&self, branch: BranchId) -> Option<(CommitIndex, Generation, Generations)> {
-        let Branch { record, retained, .. } = self.cx.disk.as_ref()?.records.branch(branch)?;
+        let Branch { record, retained, .. } = self.cx.replayed()?.records.branch(branch)?;
         Some((record.retention.index, record.retention.first_unsealed, retained.clone()))
     }
     /// Returns true if a reader without a session may read this generation of the replica.
     pub fn serves_snapshot(&self, branch: BranchId, chunk: ChunkIndex, generation: Generation) -> bool {
         self.locate(branch, chunk).is_some_and(|(disk, replica)| disk.serves(replica, generation))
     }
-    /// Returns the logical extent and generation of each physical extent of a replica. Extents freed by an
+    /// Returns the logical extent and generation of each layer of a replica. Layers freed by an
     /// applied entry are excluded.
     pub fn extents(&self, branch: BranchId, chunk: ChunkIndex) -> Vec<(u32, Generation)> {
         self.list_chains(branch, chunk, false)
     }
+    /// Returns true if the layer of this logical extent and generation has a home, and so takes a whole extent.
+    pub fn has_home(&self, branch: BranchId, chunk: ChunkIndex, extent: u32, generation: Generation) -> bool {
+        self.locate(branch, chunk)
+            .and_then(|(disk, replica)| disk.find(replica, extent, generation))
+            .is_some_and(LayerId::has_home)
+    }
+
+    /// Returns the positions of the drive's zones, or `None` until the mount has read the metadata.
+    pub fn layout(&self) -> Option<&crate::layout::Layout> {
+        self.cx.replayed().map(|disk| &disk.layout)
+    }
+
     /// Returns the logical extent and generation of each zero marker of a replica.
     pub fn zero_extents(&self, branch: BranchId, chunk: ChunkIndex) -> Vec<(u32, Generation)> {
         self.list_chains(branch, chunk, true)
     }
-    /// Lists either the zero markers or the physical extents of a replica.
+    /// Lists either the zero markers or the layers of a replica.
     fn list_chains(&self, branch: BranchId, chunk: ChunkIndex, markers: bool) -> Vec<(u32, Generation)> {
         self.list_entries(branch, chunk, |disk, replica, extent| {
             let chain = disk.chain(disk.newest(replica, extent));
-            chain.into_iter().filter(|physical| physical.is_marker() == markers).collect()
+            chain.into_iter().filter(|layer| layer.is_marker() == markers).collect()
         })
     }
-    /// Returns the physical extents and zero markers that no view references and that garbage collection has
+    /// Returns the layers and zero markers that no view references and that garbage collection has
     /// not freed yet.
     pub fn unreferenced_extents(&self, branch: BranchId, chunk: ChunkIndex) -> Vec<(u32, Generation)> {
         self.list_entries(branch, chunk, |disk, replica, extent| disk.unreferenced(replica, extent))
@@ -398,13 +427,13 @@ impl Store {
     }
     /// Returns the drive's statistics, which are all zero before the mount.
     pub fn usage(&self) -> Usage {
-        let Some(disk) = &self.cx.disk else { return Usage::default() };
+        let Some(disk) = self.cx.replayed() else { return Usage::default() };
         let (found, repaired) = self.reporter.counts();
 
         let usable_slots = disk.records.free_slots().saturating_sub(disk.records.spare_slots());
         Usage {
-            extents: disk.table.len(),
-            free_extents: disk.table.free_count() + disk.table.discarding_count(),
+            extents: disk.layout.usable_extents(),
+            free_extents: u32::try_from(disk.free_extents()).unwrap_or(u32::MAX),
             reserved_extents: u32::try_from(self.cx.intake.large_count()).unwrap_or(u32::MAX),
             marker_entries: disk.table.marker_count(),
             replicas_left: u32::try_from(usable_slots).unwrap_or(u32::MAX),
@@ -413,28 +442,65 @@ impl Store {
             journal_capacity: disk.journal.capacity(),
             data_bytes: self.data_bytes,
             write_through: self.cx.durability.is_write_through(),
-            overlay_blocks: disk.overlay.len(),
+            used_bytes: disk.table.census().used_pages() * BLOCK as u64,
+            loose_blocks: disk.table.census().loose_blocks(),
+            map_bytes: disk.table.sparse_bytes() + disk.table.shadow_bytes(),
+            map_limit: disk.map_limit,
+            table_bytes: disk.table.home_bytes(),
+            cleaned_bytes: self.cleaner.cleaned_bytes,
+            checksum_reads: disk.rows.reads,
+            mount_read_bytes: self.mount_read_bytes,
+            busy: self.has_background_work(disk),
             waiting: self.cx.intake.len(),
             bad_blocks: disk.bad_blocks.len(),
             bad_blocks_found: found,
             blocks_repaired: repaired,
             scrubbed_bytes: self.scrubber.bytes_read(),
-            scrub_position: self.scrubber.position(),
+            scrub_position: self.scrubber.position().min(disk.layout.usable_extents()),
         }
     }
 
     /// Returns the number of known bad blocks per branch, sorted by branch.
     pub fn damage(&self) -> Vec<BadBlockCount> {
-        self.cx.disk.as_ref().map_or_else(Vec::new, |disk| self.reporter.damage(disk))
+        self.cx.replayed().map_or_else(Vec::new, |disk| self.reporter.damage(disk))
     }
-    /// Returns true if no work is in flight or pending: all blocks are written back and the journal is empty.
+    /// Returns true if no work is in flight or pending, and a checkpoint has emptied the journal.
     pub fn is_idle(&self) -> bool {
-        let Some(disk) = &self.cx.disk else { return false };
-        self.cx.intake.is_empty()
-            && !self.cx.has_io_in_flight()
-            && self.collector.is_idle()
-            && disk.overlay.len() == 0
-            && disk.journal.first_seq() == disk.journal.next_seq()
-            && !disk.superblock.is_writing()
+        self.cx.replayed().is_some_and(|disk| {
+            self.cx.intake.is_empty() && !self.cx.has_io_in_flight() && !self.has_background_work(disk)
+        })
+    }
+
+    fn has_background_work(&self, disk: &Disk) -> bool {
+        !self.collector.is_idle()
+            || !self.cleaner.is_idle()
+            || !self.checkpointer.is_idle()
+            || disk.journal.used() > 0
+            || disk.round_percent() > 0
+    }
+}
+
+impl Disk {
+    fn read_row(&self, layer: LayerId, drive: &dyn ReadPage) -> Option<Row> {
+        let copies =
+            (0..2).filter_map(|copy| drive.read_page(self.layout.checksum_page(page_of(layer), copy)));
+        self.rows.get(&self.table, layer).or_else(|| {
+            copies
+                .map(|page| row_at(page.bytes(), layer.0))
+                .find(|row| digest(row) == self.table.get(layer).digest)
+        })
+    }
+
+    fn data_blocks(&self) -> impl Iterator<Item = (LayerId, u32)> {
+        self.table.layers(LayerId(0)).flat_map(|layer| {
+            blocks_in(self.table.get(layer).states.data_mask()).map(move |block| (layer, block))
+        })
+    }
+
+    fn committed_offset(&self, layer: LayerId, block: u32) -> Option<u64> {
+        let loose = self.table.loose(&self.table.get(layer)).find(|(loose, _)| loose.block == block);
+        let is_committed =
+            loose.map_or(self.rows.new_row(layer).is_none(), |(_, round)| self.is_committed(round));
+        Some(self.layout.data(self.lookup_in(layer, block)?.page.filter(|_| is_committed)?))
     }
 }

@@ -1,9 +1,9 @@
-//! Passes examination orders to the nodes, and collects the results.
+//! Passes the orders of `blockctl doctor` and `blockctl drive grow` to the nodes, and collects the results.
 //!
 //! The nodes keep a stream open for the orders, because the leader may be unable to connect to them. A witness, for
 //! example, need not be on the storage network.
 
-use api::v1::{Examination, ExaminationOrder, ExamineRequest, NodeExamination};
+use api::v1::{Examination, ExaminationOrder, NodeExamination};
 use platform::locked;
 use proto::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
@@ -60,16 +60,17 @@ impl Examinations {
         }
     }
 
-    /// Sends an order with the unique `id` to those of `nodes` that are connected, and waits for their results.
-    pub async fn examine(&self, id: u64, nodes: &[NodeId], request: ExamineRequest) -> Examination {
+    /// Sends an order, whose id must be unique, to those of `nodes` that are connected, and waits for their results.
+    pub async fn examine(&self, nodes: &[NodeId], order: ExaminationOrder) -> Examination {
         let (sender, mut results) = mpsc::channel(nodes.len().max(1));
         let mut pending: BTreeSet<u32> = {
             let mut state = locked(&self.0);
             state.waiting.retain(|_, results| !results.is_closed());
-            state.waiting.insert(id, sender);
-            let order = || Ok(ExaminationOrder { id, request: Some(request.clone()) });
-            let is_sent =
-                |node: &&NodeId| state.nodes.get(node).is_some_and(|orders| orders.try_send(order()).is_ok());
+            state.waiting.insert(order.id, sender);
+
+            let is_sent = |node: &&NodeId| {
+                state.nodes.get(node).is_some_and(|orders| orders.try_send(Ok(order.clone())).is_ok())
+            };
             nodes.iter().filter(is_sent).map(|node| node.0).collect()
         };
         let (mut nodes, deadline) = (Vec::new(), Instant::now() + TIMEOUT);

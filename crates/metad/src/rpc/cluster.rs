@@ -291,7 +291,8 @@ impl ClusterService for ClusterRpc {
         let nodes = Vec::from_iter(self.driver.roster().nodes.keys().copied());
         let (id, examinations) =
             (platform::random_u64().map_err(super::internal)?, &self.members.observer.examinations);
-        Ok(Response::new(examinations.examine(id, &nodes, request.into_inner()).await))
+        let order = v1::ExaminationOrder { id, request: Some(request.into_inner()), growth: None };
+        Ok(Response::new(examinations.examine(&nodes, order).await))
     }
 
     async fn create_api_token(&self, request: Request<v1::CreateApiTokenRequest>) -> RpcResult<v1::ApiToken> {
@@ -416,6 +417,10 @@ impl ClusterService for ClusterRpc {
         self.ask_one(AdminRequest::DriveShow { drive: DriveId(request.into_inner().drive) }).await
     }
 
+    async fn grow_drive(&self, request: Request<v1::GrowDriveRequest>) -> RpcResult<v1::DriveGrowth> {
+        self.order_growth(request.into_inner()).await.map(Response::new)
+    }
+
     async fn drain_drive(&self, request: Request<v1::DrainDriveRequest>) -> RpcResult<v1::DrainResponse> {
         let args = request.into_inner();
         let op = AdminRequest::DriveRetire { drive: DriveId(args.drive), retire: args.drain };
@@ -483,6 +488,15 @@ impl ClusterService for ClusterRpc {
             safety: (!args.no_safety_snapshot).then_some(id),
         };
         self.perform(&args.request_id, op).await
+    }
+
+    async fn rewind_volumes(&self, request: Request<v1::RewindVolumesRequest>) -> RpcResult<Done> {
+        let v1::RewindVolumesRequest { names, minute_ms, check_only, request_id } = request.into_inner();
+        if check_only {
+            return self.perform(&[], AdminRequest::RewindCheck { names, minute_ms }).await;
+        }
+        let id = snapshots::implicit_snapshot_id(&request_id)?;
+        self.perform(&request_id, AdminRequest::VolumeRewind { names, minute_ms, id }).await
     }
 
     async fn list_volumes(&self, _: Request<v1::ListVolumesRequest>) -> RpcResult<v1::Volumes> {

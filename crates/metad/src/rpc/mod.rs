@@ -8,6 +8,7 @@ mod cache;
 mod catalog;
 pub mod cluster;
 pub mod convert;
+mod drive_growth;
 pub mod dry_run;
 pub mod execute;
 pub mod leadership;

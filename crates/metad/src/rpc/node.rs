@@ -143,6 +143,16 @@ impl NodeRpc {
         let (node, identity) = (self.sender(Claim::Node(NodeId(request.node))).await?, gate::peer()?.key);
         let (zone, address) = (request.zone.clone(), request.data_address.clone());
         let process = ProcessNumber(request.process);
+        // Guests wait while a restarted node registers, so nothing is committed unless it changes something.
+        let known = self.driver.read(move |state| state.nodes().get(&node).cloned()).await?;
+        if known.is_some_and(|row| {
+            row.identity == identity
+                && row.process <= process
+                && row.address == address
+                && (zone.is_empty() || row.zone == zone)
+        }) {
+            return Ok(node);
+        }
         let request = if self.driver.read(move |state| state.may_rejoin(node)).await? {
             AdminRequest::NodeRejoin { node, name: request.name.clone(), zone, address, identity, process }
         } else {
@@ -200,7 +210,11 @@ impl NodeService for NodeRpc {
             if self.driver.read(move |s| s.was_removed(id)).await? || !self.may_register(node, id).await? {
                 continue;
             }
-            self.admin(pools::registration(node, drive)).await?;
+            let known =
+                self.driver.read(move |s| s.drives().contains_key(&id).then(|| s.media_of(id))).await?;
+            if known != Some(drive.media.parse().ok()) {
+                self.admin(pools::registration(node, drive)).await?;
+            }
         }
         let metad = self.leadership.member_addresses();
         let response = self.driver.read(move |state| register_response(state, node, cluster, metad));

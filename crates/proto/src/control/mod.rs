@@ -102,7 +102,7 @@ pub struct DriveStatus {
     pub capacity: u64,
     /// The space used by data, in bytes. Space that is only promised to sessions does not count.
     pub used: u64,
-    /// The bytes that were added to the device after it was formatted, and that the drive cannot use. The I/O
+    /// The bytes that were added to the device and that the drive does not use yet. The I/O
     /// layer fills this in, because only it sees the device's current size.
     pub grown_by: u64,
     /// The number of additional replicas that the drive can store records for.
@@ -991,4 +991,9 @@ pub enum WatchUpdate {
     Limits(crate::qos::LimitsUpdate),
     /// When resyncs may copy data. It is sent from feature level 3 on, while any chunk is unhealthy.
     RebuildSchedule(rebuild::RebuildSchedule),
+    /// Sets the memory for block maps and checksum caches. It is sent from feature level 4 on.
+    MapLimit {
+        /// The bytes for each drive, which its slices share.
+        bytes: u64,
+    },
 }

@@ -282,6 +282,16 @@ error_codes! {
     /// object can have at most 32 labels.
     INVALID_LABEL = 1411, USAGE, "Invalid label"
 
+    /// The volume's history does not have this minute, and blockd never substitutes another one. The minute may be
+    /// older than the property `rewind` allows, may have given way on a full drive, or may have been missed during an
+    /// outage. `blockctl volume show` lists the minutes that exist. See `docs/guides/rewind.md`.
+    NO_REWIND_POINT = 1421, NOT_FOUND, "No state of this minute"
+
+    /// Each volume has a state of this minute, but these states are from different instants, so a database that spans
+    /// the volumes might not recover from them. If that does not matter, rewind each volume by itself. Volumes with
+    /// the same `rewind_group` are captured at one instant. See `docs/guides/rewind.md`.
+    NOT_CAPTURED_TOGETHER = 1431, PRECONDITION, "Volumes were not captured together"
+
     /// A protection that has already ended would protect nothing. Give a later date, or a duration such
     /// as `30d`. If the date is right, check the clocks of the cluster and of this machine.
     PROTECTION_IN_PAST = 1476, USAGE, "Protection date is in the past"
@@ -498,7 +508,7 @@ error_codes! {
     DEV_PATH_TOO_LONG = 1953, USAGE, "Socket path is too long"
 
     /// The drives are sparse files, but formatting writes each drive's journal in full. A journal takes
-    /// one sixteenth of the drive, at least 64 MiB and at most 2 GiB. Free some space, or lower
+    /// 1/64 of the drive, at least 4 MiB and at most 128 MiB. Free some space, or lower
     /// `--nodes` or `--drive-size`.
     DEV_NO_SPACE = 1954, FULL, "Not enough free space for the development cluster"
 
@@ -546,7 +556,8 @@ error_codes! {
     DRIVE_IN_USE = 1970, CONFLICT, "Drive is in use"
 
     /// The device contains a file system, a RAID member or a blockd drive. Nothing was changed. To
-    /// erase it, run `blockctl drive add PATH --force=REASON`.
+    /// erase it, run `blockctl drive add PATH --force=REASON`. For the added space of an enlarged device, give the same
+    /// option to `blockctl drive grow`.
     DRIVE_NOT_EMPTY = 1971, PRECONDITION, "Drive is not empty"
 
     /// The device is too small, is neither a block device nor a regular file, belongs to another node
@@ -1015,6 +1026,10 @@ error_codes! {
     /// blockd mounts a drive only if all its slices are in their places. Either the path names only a part of the
     /// drive, or the drive was partly overwritten and must be replaced. `blockd salvage` still reads its intact slices.
     SLICE_MISSING = 2912, PRECONDITION, "Slice is missing or misplaced"
+
+    /// A drive can grow only while it is serving, at most 63 times, and up to the largest supported size. The drive
+    /// keeps its data. If some of its slices have already grown, running `blockctl drive grow` again adds the rest.
+    DRIVE_CANNOT_GROW = 2913, STATE, "Drive cannot grow"
 
     /// `blockctl bench` fills its scratch volume completely, and must leave space for the guests. Use a smaller `--size`.
     BENCH_NO_SPACE = 2940, FULL, "Too little space for the benchmark"

@@ -128,7 +128,7 @@ pub struct RawRecord {
     pub generation: U32,
     /// The epoch of the record's version.
     pub epoch: U32,
-    /// In the journal, 1 plus the index of the physical extent to which the blocks will be written back. It
+    /// In the journal, 1 plus the index of the physical extent of a large write, or of a record slot. It
     /// is 0 on the wire.
     pub physical_extent: U32,
     /// The sequence number of the record's version.

@@ -209,6 +209,13 @@ events! {
         DriveMoved { drive: DriveId, from: String, to: String } => {
             format!("Drive {drive} has moved from node {from} to node {to}")
         },
+        DriveGrown { drive: DriveId, node: String, capacity: u64 } => {
+            format!("Drive {drive} on node {node} has grown to {}", proto::text::format_size(*capacity))
+        },
+        HistoryShortened { names: Vec<String>, drive: DriveId } => format!(
+            "Dropped the oldest rewind history of {}, because drive {drive} is short of space",
+            proto::text::abbreviate(names)
+        ),
     }
 }
 
@@ -227,6 +234,7 @@ impl EventKind {
             | EventKind::DriveDown { .. }
             | EventKind::Released { .. }
             | EventKind::SealAborted { .. }
+            | EventKind::HistoryShortened { .. }
             | EventKind::SnapshotProtected { forced: Some(_), .. }
             | EventKind::Shrinking { discard: true, .. }
             | EventKind::BadBlocks { found: 1.., .. }

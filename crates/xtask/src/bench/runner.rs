@@ -10,6 +10,9 @@ use anyhow::{Context, Result, ensure};
 use std::fs;
 use std::path::{Path, PathBuf};
 
+/// The factor by which `--quick` shrinks drives and volumes.
+const QUICK_SCALE: u64 = 8;
+
 #[derive(clap::Args)]
 pub struct Options {
     /// Run one short round on small volumes, and do not fail if a target is missed
@@ -21,7 +24,11 @@ pub struct Options {
     /// Duration of each job, in seconds [default: that of the scenario]
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     secs: Option<u64>,
-    /// Also measure the binaries of an earlier build, which are in this directory (for `targets`)
+    /// Divide the sizes of drives, volumes and jobs by this number [default: 1, or 8 with --quick]
+    #[arg(long, value_name = "N", conflicts_with = "update_docs")]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..=16))]
+    scale: Option<u64>,
+    /// Also measure the binaries of an earlier build, which are in this directory (for `targets` and `store`)
     #[arg(long, value_name = "DIR")]
     before: Option<PathBuf>,
     /// Measure only these rows, and keep the earlier results of the others
@@ -38,11 +45,29 @@ pub struct Options {
     from: Option<PathBuf>,
 }
 
+impl Options {
+    /// Makes the previous release the default of `--before`, and builds it if it is needed.
+    pub fn with_previous_release(mut self) -> Result<Options> {
+        if self.before.is_none() && self.from.is_none() {
+            self.before = Some(crate::previous::build_optimized()?);
+        }
+        Ok(self)
+    }
+
+    fn divisor(&self) -> u64 {
+        self.scale.unwrap_or(if self.quick { QUICK_SCALE } else { 1 })
+    }
+
+    fn is_reduced(&self) -> bool {
+        self.quick || self.divisor() > 1
+    }
+}
+
 pub fn run(file: &Path, options: &Options) -> Result<()> {
     let scenario = Scenario::read(file)?;
     let name = Path::new(file.file_name().context("the scenario is not a file")?).with_extension("json");
-    // Quick runs have a directory of their own, so that they never replace the results of a full run.
-    let dir = e2e::binaries::target_dir().join(if options.quick { "bench/quick" } else { "bench" });
+    // Reduced runs have a directory of their own, so that they never replace the results of a full run.
+    let dir = e2e::binaries::target_dir().join(if options.is_reduced() { "bench/quick" } else { "bench" });
     fs::create_dir_all(&dir)?;
     let saved = dir.join(&name);
     let published = Path::new("docs/benchmarks").join(&name);
@@ -52,7 +77,7 @@ pub fn run(file: &Path, options: &Options) -> Result<()> {
         Some(file) => Results::read(file)?,
         None if options.rows.is_empty() => Results::default(),
         None if saved.exists() => Results::read(&saved)?,
-        None if published.exists() && !options.quick => Results::read(&published)?,
+        None if published.exists() && !options.is_reduced() => Results::read(&published)?,
         None => Results::default(),
     };
     let failed = match options.from {
@@ -98,7 +123,7 @@ fn measure(
     file: &Path,
 ) -> Result<Vec<String>> {
     let machine = std::cell::OnceCell::new();
-    let mut lab = Lab::new(scenario, &machine, options.before.as_deref(), options.quick)?;
+    let mut lab = Lab::new(scenario, &machine, options.before.as_deref(), options.divisor())?;
     let mut ceph = None;
     if !options.no_ceph && scenario.systems.values().any(|system| system.probe == Some(Probe::Ceph)) {
         ceph = Ceph::installed_version()?;
@@ -143,7 +168,7 @@ fn describe_machine(options: &Options) -> Result<String> {
     let model = model.map_or("an unknown processor", |(_, model)| model);
     let release = fs::read_to_string("/proc/sys/kernel/osrelease")?;
     let linux = Vec::from_iter(release.split(['.', '-']).take(2)).join(".");
-    let quick = if options.quick { " This was a quick run, so the figures are rough." } else { "" };
+    let quick = if options.is_reduced() { " This was a quick run, so the figures are rough." } else { "" };
     Ok(format!(
         "Measured on {} cores ({model}) with Linux {linux}.{quick}",
         std::thread::available_parallelism()?

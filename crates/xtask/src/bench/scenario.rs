@@ -51,7 +51,7 @@ pub struct Layout {
     pub drive_mib: u64,
     /// The size of the volumes that do not state their own.
     pub volume_mib: u64,
-    /// Keeps `--quick` from shrinking the two sizes.
+    /// Keeps `--quick` and `--scale` from shrinking the two sizes.
     pub fixed_size: bool,
     pub sparse_zeroes: bool,
     pub setup: Vec<Step>,
@@ -88,6 +88,13 @@ pub enum Step {
     Tls(bool),
     /// Restarts the nodes with a key and a value in their configuration.
     Restart(String, String),
+    /// Creates the volume `v` with a copy on each node, and fills it. Its size is the layout's, or this percentage of a
+    /// drive's capacity. With `sparse_zeroes`, it holds allocated zeroes.
+    Data { percent: Option<u64> },
+    /// Writes random 4 KiB blocks to `v`, in total this percentage of its size.
+    Scatter(u64),
+    /// Limits the block map so that `v` has this many times the blocks that fit. The previous build has no such map.
+    ExceedMap(u64),
 }
 
 /// A way to take a sample. The function of the same name in `lab` describes it.
@@ -108,6 +115,10 @@ pub enum Probe {
     Ceph,
     Guest,
     Simulation,
+    WriteCost,
+    Footprint,
+    RestartPause,
+    Churn,
 }
 
 /// One side of a comparison. Its `probe` and `cluster` override those of the row.
@@ -141,6 +152,8 @@ pub struct Row {
     pub rounds: Option<u64>,
     /// Whether each turn begins with a run that is discarded.
     pub warm_up: bool,
+    /// Whether each turn gets a new cluster, because a turn changes what the next one would measure.
+    pub fresh: bool,
     pub needs_root: bool,
     /// Whether `--quick` leaves the row out.
     pub slow: bool,
@@ -149,7 +162,7 @@ pub struct Row {
     pub goals: Vec<Goal>,
 }
 
-/// A time-based job on a whole volume. `rw` and `bs` are fio's options.
+/// A job on a whole volume. `rw` and `bs` are fio's options.
 #[derive(Clone, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Job {
@@ -162,11 +175,23 @@ pub struct Job {
     pub secs: u64,
     /// The guest's node, if it is not n1.
     pub node: Option<String>,
+    /// The amount to write as a percentage of the volume, for the probes that ignore the duration.
+    pub percent: u64,
 }
 
 impl Job {
     pub fn new(rw: &str, bs: &str, depth: usize, secs: u64) -> Job {
         Job { rw: rw.into(), bs: bs.into(), depth, secs, ..Job::default() }
+    }
+
+    /// Returns the options that write [`Job::percent`] of a volume, however long that takes.
+    pub fn fio_options_by_size(&self, volume_mib: u64) -> String {
+        let Job { rw, bs, depth, percent, .. } = self;
+        let fsync = u8::from(self.flush);
+        let mib = (volume_mib * percent).div_ceil(100);
+        format!(
+            "--rw={rw} --bs={bs} --iodepth={depth} --io_size={mib}m --fsync={fsync} --randrepeat=0 --norandommap"
+        )
     }
 
     pub fn fio_options(&self) -> String {

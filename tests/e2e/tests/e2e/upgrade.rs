@@ -1,12 +1,15 @@
 //! Upgrades from the previous release, one host at a time and under load (`docs/guides/upgrade.md`).
 
+use crate::operations::growth;
 use crate::{BLOCK_SIZE, random_bytes};
 use anyhow::{Context, Result, ensure};
 use client::nbd_client::{Client, Settings};
 use e2e::load::Load;
-use e2e::{Cluster, Host, Json, Run, eventually};
+use e2e::{Cluster, Host, Json, Outcome, Run, eventually};
 use proto::compat::{SUPPORTED, VERSION};
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 /// The volumes that guests write to during the upgrade, with the guests' nodes and the options of `volume create`.
 const BUSY: [(&str, &str, &str); 3] =
@@ -17,9 +20,7 @@ const TEMPLATE_SIZE: usize = 2 << 20;
 #[test]
 #[ignore = "needs the previous release"]
 fn a_cluster_of_the_previous_release_is_upgraded_under_load() -> Result<()> {
-    let previous = std::env::var_os("BLOCKD_PREVIOUS_BIN_DIR").map(PathBuf::from);
-    let previous =
-        previous.context("run `cargo xtask verify --suite upgrade`, which builds the previous release")?;
+    let previous = previous_binaries()?;
     let host = Host::optimized()?;
     let mut cluster = host.with_binaries(&previous).cluster(3).shards(1).set("hold_level=on").start()?;
     let backup = populate(&cluster)?;
@@ -28,12 +29,17 @@ fn a_cluster_of_the_previous_release_is_upgraded_under_load() -> Result<()> {
     };
     let mut guests = BUSY.into_iter().map(start).collect::<Result<Vec<_>>>()?;
     assert_eq!(upgraded_daemons(&cluster)?, 0);
-
-    // While the level is held, a host can go back.
-    for (bin_dir, upgraded) in [(host.bin_dir(), 2), (&previous, 0)] {
-        install(&mut cluster, 1, bin_dir, &mut guests)?;
-        wait_for_upgraded_daemons(&cluster, upgraded)?;
+    for (guest, (volume, ..)) in guests.iter_mut().zip(BUSY) {
+        guest.wait_for_writes(200)?;
+        cluster.ctl(&format!("snapshot create {volume}@before"))?;
     }
+
+    // While the level is held, a host can go back, at the price of refilling its drive.
+    install(&mut cluster, 1, host.bin_dir(), &mut guests)?;
+    wait_for_upgraded_daemons(&cluster, 2)?;
+    take_first_host_back(&mut cluster, &previous)?;
+    wait_for_upgraded_daemons(&cluster, 0)?;
+    let drives = drive_ids(&cluster)?;
     for number in 1..=3 {
         // A host may gain shards in the same restart.
         cluster.set_shards(&format!("n{number}"), 2)?;
@@ -49,13 +55,135 @@ fn a_cluster_of_the_previous_release_is_upgraded_under_load() -> Result<()> {
         Ok(())
     })?;
 
+    double_first_drive(&cluster, &mut guests)?;
     for (guest, (volume, node, _)) in guests.into_iter().zip(BUSY) {
         guest.stop()?;
         cluster.verify(volume)?;
         cluster.check(node, volume, &log_of(volume))?;
     }
     check_objects(&cluster, &backup)?;
+    assert_eq!(drive_ids(&cluster)?, drives);
     cluster.destroy()
+}
+
+/// No other replica can hide a loss here.
+#[test]
+#[ignore = "needs the previous release"]
+fn a_single_host_is_upgraded_after_a_crash_with_its_only_copies() -> Result<()> {
+    let host = Host::optimized()?;
+    let mut cluster = host.with_binaries(&previous_binaries()?).cluster(1).drive_size("256MiB").start()?;
+    let sliced = cluster.path("sliced");
+    std::fs::File::create(&sliced)?.set_len(512 << 20)?;
+    eventually(60, || cluster.command("drive add --node n1 --slices 2 --yes").arg(&sliced).run())?;
+    cluster.ctl("key generate")?;
+    let busy = [("plain", ""), ("secret", "--encrypt")];
+    let mut guests = Vec::new();
+    for (volume, options) in busy {
+        create_template(&cluster, &format!("{volume}-template"), &format!("--copies 1 {options}"))?;
+        cluster.ctl(&format!("snapshot create {volume}-template@s"))?;
+        cluster.ctl(&format!("volume clone {volume}-template@s {volume}-clone"))?;
+        cluster.create_volume(volume, &format!("16MiB --copies 1 {options}"))?;
+        let mut guest = cluster.start_load("n1", volume, &log_of(volume), "--reconnect --depth 2")?;
+        guest.wait_for_writes(200)?;
+        cluster.ctl(&format!("snapshot create {volume}@before"))?;
+        guest.wait_for_writes(200)?;
+        guests.push(guest);
+    }
+
+    cluster.use_binaries(host.bin_dir());
+    for metad in ["m1", "m2", "m3"] {
+        cluster.signal(metad, "TERM")?;
+        cluster.start(metad)?;
+    }
+    cluster.kill("n1")?;
+    let slice = || inspect(host.bin_dir(), &sliced, 1)?.success()?.json();
+    assert_eq!(slice()?["pending_conversion"], serde_json::json!({ "damage": null }));
+    cluster.start("n1")?;
+
+    let id = eventually(60, || {
+        Ok(inspect(host.bin_dir(), &sliced, 0)?.success()?.json()?.string("superblock/drive")?.to_owned())
+    })?;
+    std::fs::File::options().write(true).open(&sliced)?.set_len(1024 << 20)?;
+    eventually(150, || cluster.ctl(&format!("drive grow {id} --dry-run")))?;
+    growth::kill_while_growing(&cluster, &id)?;
+    cluster.start("n1")?;
+    eventually(60, || cluster.ctl(&format!("drive grow {id}")))?;
+    // Only a slice that has grown can hold this chunk.
+    cluster.create_volume("large", "288MiB --chunk-size 512MiB")?;
+    growth::exceed_old_size(&cluster, "large", "write", 1)?;
+    growth::exceed_old_size(&cluster, "large", "read", 1)?;
+    for (mut guest, (volume, _)) in guests.into_iter().zip(busy) {
+        guest.wait_for_writes(200)?;
+        guest.stop()?;
+        cluster.check("n1", volume, &log_of(volume))?;
+        for suffix in ["template", "template@s", "clone"] {
+            check_template(&cluster, "n1", &format!("{volume}-{suffix}"))?;
+        }
+    }
+    e2e::wait_until("the slice is converted", 60, || Ok(slice()?["pending_conversion"].is_null()))?;
+    cluster.destroy()
+}
+
+/// Doubles the drive of n1, whose blockd is killed before the command has its response.
+fn double_first_drive(cluster: &Cluster, guests: &mut [Load]) -> Result<()> {
+    let path = cluster.drive_path("n1");
+    let drive = inspect(cluster.host().bin_dir(), &path, 0)?.success()?.json()?;
+    let id = drive.string("superblock/drive")?;
+    let size = 2 * path.metadata()?.len();
+    std::fs::File::options().write(true).open(&path)?.set_len(size)?;
+    eventually(60, || cluster.ctl(&format!("drive grow {id} --dry-run")))?;
+    growth::kill_while_growing(cluster, id)?;
+    cluster.start("n1")?;
+    growth::grow_to(cluster, id, size)?;
+    guests.iter_mut().try_for_each(|guest| guest.wait_for_writes(200))?;
+    BUSY.iter().try_for_each(|(volume, ..)| cluster.wait(volume, "healthy"))
+}
+
+fn previous_binaries() -> Result<PathBuf> {
+    let previous = std::env::var_os("BLOCKD_PREVIOUS_BIN_DIR").map(PathBuf::from);
+    previous.context("run `cargo xtask verify --suite upgrade`, which builds the previous release")
+}
+
+fn inspect(bin_dir: &Path, drive: &Path, slice: u8) -> Result<Outcome> {
+    Command::new(bin_dir.join("blockd"))
+        .words(&format!("inspect --force --slice {slice}"))
+        .arg(drive)
+        .outcome()
+}
+
+fn drive_ids(cluster: &Cluster) -> Result<BTreeSet<String>> {
+    Ok(cluster.json("drive list")?.strings("drives", "id")?.into_iter().collect())
+}
+
+/// Follows the steps of `docs/guides/upgrade.md#go-back-to-010`.
+fn take_first_host_back(cluster: &mut Cluster, previous: &Path) -> Result<()> {
+    eventually(120, || cluster.ctl("node ok-to-stop n1"))?;
+    let path = cluster.drive_path("n1");
+
+    let converted = inspect(cluster.host().bin_dir(), &path, 0)?.success()?.json()?;
+    let drive = converted.string("superblock/drive")?;
+    cluster.use_binaries(previous);
+    inspect(previous, &path, 0)?.mentions(&["format version 8"])?;
+    cluster.signal("m1", "TERM")?;
+    cluster.start("m1")?;
+    cluster.signal("b1 n1", "TERM")?;
+    // The command returns only when the node no longer misses its drive.
+    let starting = cluster.command("dev start n1").start()?;
+    eventually(30, || cluster.command("drive add --node n1 --force=downgrade --yes").arg(&path).run())?;
+    cluster.ctl(&format!("drive drain {drive} --wait"))?;
+    cluster.ctl(&format!("drive remove {drive} --yes"))?;
+    starting.wait()?.success()?;
+    cluster.start("b1")?;
+    BUSY.iter().try_for_each(|(volume, ..)| cluster.wait(volume, "healthy"))
+}
+
+fn create_template(cluster: &Cluster, volume: &str, options: &str) -> Result<()> {
+    cluster.create_volume(volume, &format!("2MiB {options}"))?;
+    let mut client = Client::connect(&cluster.uri("n1", volume).parse()?, Settings::default())?;
+    client.write(0, &random_bytes(TEMPLATE_SIZE))?;
+    client.flush()?;
+    client.disconnect();
+    cluster.wait(volume, "detached")
 }
 
 fn log_of(volume: &str) -> String {
@@ -70,18 +198,15 @@ fn populate(cluster: &Cluster) -> Result<String> {
     for (volume, _, options) in BUSY {
         cluster.create_volume(volume, &format!("32MiB {options}"))?;
     }
-    for volume in ["template", "cold"] {
-        cluster.create_volume(volume, "2MiB")?;
-        let mut client = Client::connect(&cluster.uri("n1", volume).parse()?, Settings::default())?;
-        client.write(0, &random_bytes(TEMPLATE_SIZE))?;
-        client.flush()?;
-        client.disconnect();
-        cluster.wait(volume, "detached")?;
+    for (volume, options) in [("template", ""), ("cold", ""), ("vault", "--encrypt")] {
+        create_template(cluster, volume, options)?;
     }
     cluster.command("repository add r").arg(cluster.path("repo")).run()?;
     for command in [
         "snapshot create template@s",
         "volume clone template@s clone",
+        "snapshot create vault@s",
+        "volume clone vault@s vault-clone",
         "policy create nightly --schedule yearly --keep-last 2",
         "policy attach nightly clone",
         "backup policy create p --volumes template --schedule yearly --keep-last 3",
@@ -97,8 +222,11 @@ fn populate(cluster: &Cluster) -> Result<String> {
 fn check_objects(cluster: &Cluster, backup: &str) -> Result<()> {
     cluster.ctl(&format!("backup restore {backup} --as restored"))?;
     cluster.ctl("tier recall cold")?;
-    for export in ["template", "template@s", "clone", "restored", "cold"] {
+    for export in ["template", "template@s", "clone", "restored", "cold", "vault@s", "vault-clone"] {
         check_template(cluster, "n2", export)?;
+    }
+    for volume in ["template", "vault"] {
+        cluster.verify(volume)?;
     }
     let made = cluster.json("backup policy run p")?;
     ensure!(

@@ -1,6 +1,7 @@
 //! A simulated drive: a `Medium` that holds the bytes, a latency model, and the state of injected drive
 //! faults.
 
+use crate::cluster::bad_sectors::BadSectors;
 use crate::counts::Fault;
 use crate::rng::Rng;
 use medium::Medium;
@@ -37,8 +38,8 @@ pub struct CorruptBlock {
 /// A lost or misdirected write that is being injected.
 #[derive(Debug)]
 pub enum WriteFault {
-    /// The next suitable writeback will be affected.
-    Armed(Fault),
+    /// The cleaner's next write into a home will be affected. `cleaned_bytes` is the store's counter at its last write.
+    Armed { kind: Fault, cleaned_bytes: u64 },
     /// Write `io` is in flight. When it completes, the block at offset `at` reverts to `before`.
     InFlight { kind: Fault, io: IoId, at: u64, before: Payload },
 }
@@ -51,6 +52,8 @@ pub struct Disk {
     pub slow: Option<(Time, Span)>,
     /// No flush completes before this time.
     pub flushes_from: Time,
+    /// No read completes before this time.
+    pub reads_from: Time,
     /// Each write of an extent or more that starts before this time takes a second longer.
     pub large_writes_stall_until: Time,
     pub mount_id: MountId,
@@ -68,6 +71,9 @@ pub struct Disk {
     pub lost_flushed: bool,
     /// An earlier copy of the medium, to which a fault can roll the drive back.
     pub image: Option<Medium>,
+    /// The capacity in bytes that the store has reported after its latest growth, or 0.
+    pub grown_to: u64,
+    pub bad_sectors: BadSectors,
 }
 
 impl Disk {
@@ -78,6 +84,7 @@ impl Disk {
             latency,
             slow: None,
             flushes_from: Time::ZERO,
+            reads_from: Time::ZERO,
             large_writes_stall_until: Time::ZERO,
             mount_id: MountId(0),
             failing: false,
@@ -87,6 +94,8 @@ impl Disk {
             reverted: false,
             lost_flushed: false,
             image: None,
+            grown_to: 0,
+            bad_sectors: BadSectors::default(),
         }
     }
 
@@ -131,7 +140,9 @@ impl Disk {
         };
         let large = matches!(op, IoOp::Write { .. }) && blocks >= LARGE_WRITE_BLOCKS;
         let flushes = matches!(op, IoOp::Flush);
+        let reads = matches!(op, IoOp::Read { .. });
         self.forget_rewritten(&op);
+        self.bad_sectors.on_submit(&self.medium, io, &op);
         self.medium.submit(io, op);
         let slow = match self.slow {
             Some((until, by)) if until > now => rng.within(by.0 / 4, by.0),
@@ -144,6 +155,7 @@ impl Disk {
         match (flushes, large) {
             (true, _) => at.max(self.flushes_from),
             (_, true) if now < self.large_writes_stall_until => at + Span::secs(1),
+            _ if reads => at.max(self.reads_from),
             _ => at,
         }
     }

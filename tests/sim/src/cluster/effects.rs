@@ -4,12 +4,13 @@
 use crate::cluster::host::Input;
 use crate::cluster::net::{Endpoint, HostIndex, index_of, node_of};
 use crate::cluster::shards;
-use crate::counts::Fault;
+use crate::counts::{Fault, Property};
 use crate::directed::Trigger;
 use crate::world::{Scheduled, World, describe};
 use node::{Effect, Event, LinkId};
 use proto::Span;
 use proto::control::MetaRequest;
+use store::event::Notice::{BadPage, Repaired};
 use volume::Notice::{Outdated, Reconciled, ResyncStarted};
 
 impl World {
@@ -58,6 +59,7 @@ impl World {
             }
             Effect::DriveMounted { handle, drive } => self.drive_opened(host, handle as usize, drive),
             Effect::DriveFailed { handle, failure } => self.drive_failed(host, handle as usize, &failure),
+            Effect::DriveGrown { handle, result } => self.drive_grown(host, handle as usize, result),
             Effect::Stopped => self.process_exited(host),
             Effect::Notice(node::event::Notice::Volume { branch, notice: Reconciled { .. }, .. }) => {
                 self.check_reconciled_flushed(branch, host);
@@ -70,6 +72,11 @@ impl World {
             Effect::Notice(node::event::Notice::Volume { notice: ResyncStarted { .. }, .. }) => {
                 self.on_trigger(Trigger::ResyncStarted)
             }
+            Effect::Notice(node::event::Notice::Store { notice, .. }) => match notice {
+                BadPage { .. } => self.counts.checked(Property::BadCopy, 1),
+                Repaired { .. } => self.counts.checked(Property::Repair, 1),
+                _ => {}
+            },
             Effect::Notice(_) => {}
         }
     }
@@ -183,7 +190,9 @@ impl World {
             if !d.lost_flushed {
                 d.medium.honor_flushes();
             }
-            d.medium.power_loss(&mut |n| rng.below(n));
+            if d.bad_sectors.power_loss(&mut d.medium, &mut rng) {
+                self.counts.fault(Fault::SectorsDestroyed);
+            }
         }
         let transits = self.net.machine_gone(now, host, &mut self.rng);
         self.schedule_transits(transits);

@@ -6,10 +6,11 @@ use crate::cluster::disk::Block;
 use crate::cluster::metad::CLUSTER;
 use crate::cluster::net::{HostIndex, index_of};
 use crate::world::World;
+use medium::Medium;
 use proto::message::View;
 use proto::record::Checksum;
 use proto::{BlockRange, BranchId, ChunkIndex, DriveId, Epoch, Payload, ReplicaLocation, Version};
-use store::view::{BlockView, BytesAt};
+use store::view::BlockView;
 
 impl World {
     /// Iterates over a host's mounted stores, except those on drives that have reverted to older contents.
@@ -21,6 +22,12 @@ impl World {
     pub fn store(&self, host: HostIndex, drive: DriveId) -> Option<&store::Store> {
         self.stores(host).find(|s| s.0 == drive).map(|s| s.1)
     }
+    /// Returns the medium of an installed drive, which has the checksums that its store does not keep in memory.
+    pub fn medium(&self, drive: DriveId) -> &Medium {
+        let mut disks = self.hosts.iter().flat_map(|host| &host.disks);
+        &disks.find(|disk| disk.id == drive).expect("the drive is installed").medium
+    }
+
     pub fn session(&self, host: HostIndex, branch: BranchId) -> Option<&volume::Session> {
         self.hosts[host].node.as_ref()?.owner(branch).session(branch)
     }
@@ -89,7 +96,8 @@ impl World {
         block: u32,
         view: View,
     ) -> Option<Block> {
-        let seen = self.store(index_of(location.node), location.drive)?.block(branch, chunk, block, view)?;
+        let store = self.store(index_of(location.node), location.drive)?;
+        let seen = store.block(branch, chunk, block, view, self.medium(location.drive))?;
         Some(self.block_of(branch, seen.0))
     }
     /// Returns a replica's contents of a range of blocks in the head.
@@ -100,8 +108,8 @@ impl World {
         chunk: ChunkIndex,
         blocks: std::ops::Range<u32>,
     ) -> Option<Vec<Block>> {
-        let seen =
-            self.store(index_of(location.node), location.drive)?.blocks(branch, chunk, blocks, View::Head)?;
+        let store = self.store(index_of(location.node), location.drive)?;
+        let seen = store.blocks(branch, chunk, blocks, View::Head, self.medium(location.drive))?;
         let inherits = self.has_parent(branch);
         Some(seen.map(|(view, _)| Block::of(view, inherits)).collect())
     }
@@ -119,12 +127,8 @@ impl World {
     ) -> Option<Payload> {
         let host = index_of(location.node);
         let store = self.store(host, location.drive)?;
-        Some(match store.bytes_at(branch, chunk, block, view)? {
-            BytesAt::Memory(payload) => payload,
-            BytesAt::Drive(offset) => {
-                self.hosts[host].disks[self.disk_of(location.drive)].uncorrupted_block(offset)
-            }
-        })
+        let offset = store.bytes_at(branch, chunk, block, view)?;
+        Some(self.hosts[host].disks[self.disk_of(location.drive)].uncorrupted_block(offset))
     }
     pub fn in_doubt(&self, location: ReplicaLocation, branch: BranchId) -> bool {
         self.store(index_of(location.node), location.drive)
@@ -152,7 +156,7 @@ impl World {
         block: u32,
     ) -> Option<(Block, bool)> {
         let store = self.store(host, drive)?;
-        let (view, _) = store.block(branch, chunk, block, View::Head)?;
+        let (view, _) = store.block(branch, chunk, block, View::Head, self.medium(drive))?;
         Some((self.block_of(branch, view), store.is_flushed(branch, chunk, block)))
     }
     /// Returns the contents and version of a block in the head.
@@ -164,7 +168,8 @@ impl World {
         chunk: ChunkIndex,
         block: u32,
     ) -> Option<(Block, Version)> {
-        let (view, version) = self.store(host, drive)?.block(branch, chunk, block, View::Head)?;
+        let (view, version) =
+            self.store(host, drive)?.block(branch, chunk, block, View::Head, self.medium(drive))?;
         Some((self.block_of(branch, view), version))
     }
 
@@ -179,8 +184,8 @@ impl World {
         block: u32,
     ) -> Option<(Block, Block)> {
         let store = self.store(host, drive)?;
-        let offset = store.data_offset(branch, chunk, block)?;
-        let (view, _) = store.block(branch, chunk, block, View::Head)?;
+        let offset = store.bytes_at(branch, chunk, block, View::Head)?;
+        let (view, _) = store.block(branch, chunk, block, View::Head, self.medium(drive))?;
         let disk = &self.hosts[host].disks[self.disk_of(drive)];
         Some((
             self.block_of(branch, view),

@@ -4,6 +4,7 @@
 //! the drives, the data network (`net`) and `metad`. `cache` configures their read caches. `inspect`
 //! exposes the nodes' internal state to the checks.
 
+pub mod bad_sectors;
 pub mod cache;
 pub mod disk;
 pub mod effects;

@@ -34,6 +34,7 @@ impl World {
         machine.forget_process();
         machine.processes += 1;
         self.create_shards(host);
+        self.slow_down_mounts(host);
         let machine = &mut self.hosts[host];
         let run_id = machine.run_id;
         let (mut drives, mut reset) = (vec![], vec![]);
@@ -55,6 +56,7 @@ impl World {
                 mount_id: d.mount_id,
                 previously_failed: d.failed,
                 disk_sequence: 0,
+                slices: 1,
                 settings: DeviceSettings {
                     io_timeout: IO_TIMEOUT,
                     discard: self.scenario.discard,
@@ -65,7 +67,7 @@ impl World {
         }
         let mut lost = self.metad.drives_of(self.hosts[host].id);
         lost.retain(|d| reset.contains(&self.disk_of(*d)));
-        self.cache_lost(host, &lost);
+        self.cache_lost(&lost);
         self.trace.step(now, 6, host as u64, || format!("n{}: process started", host + 1));
         self.metad_connected(host, run_id);
         self.configure_cache(host);
@@ -81,6 +83,16 @@ impl World {
             } else {
                 let after = Span(self.hosts[host].rng.below(self.scenario.late_drives.0));
                 self.schedule(after, Scheduled::Input { host, run_id, input: add });
+            }
+        }
+    }
+
+    /// Stalls the first reads of a new process, so that its drives finish their mounts one by one while it serves.
+    fn slow_down_mounts(&mut self, host: HostIndex) {
+        let limit = self.scenario.slow_mounts.0;
+        if limit > 0 && self.phase == Phase::Faults {
+            for disk in &mut self.hosts[host].disks {
+                disk.reads_from = self.now + Span(self.rng.below(limit));
             }
         }
     }
@@ -109,6 +121,7 @@ impl World {
         let d = &mut self.hosts[host].disks[disk];
         d.failed = false;
         self.check_wal(host, drive);
+        self.check_growth_is_durable(host, disk);
     }
 
     /// Handles a drive failure that a node reports. It violates WAL unless an injected fault explains it.

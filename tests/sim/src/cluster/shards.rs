@@ -76,6 +76,7 @@ impl Shards {
             Event::AddDrive(node::event::DriveParams { handle, .. })
             | Event::Io { handle, .. }
             | Event::StopDrive { handle, .. }
+            | Event::GrowDrive { handle, .. }
             | Event::CacheEnabled { handle } => self.pick(u64::from(*handle)),
             Event::Accepted { link, .. } | Event::Dialled { link } | Event::LinkClosed { link } => {
                 let (shard, own) = split(*link);

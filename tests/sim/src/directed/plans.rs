@@ -24,10 +24,28 @@ impl Plan {
             // The journal and the checkpoints.
             Bug::AckBeforeJournal => warm(&[]),
             Bug::AckWithoutPrefix => cold(&[Busy]).then(&[SlowDrive(Peer, 1500), Wait(1500, 1500)]),
-            Bug::WritebackBeforeFlush => power_loss_at_the_switch(&[Extents(2), NoFlushes, Busy], 60),
-            Bug::ReuseBeforeFlush => power_loss_at_the_switch(&[LargeRequests, NoFlushes], 300),
-            Bug::PageAhead => power_loss_at_the_switch(&[LargeRequests, Busy, SmallJournals], 10),
-            Bug::IndexEarly => power_loss_at_the_switch(&[Busy, NoFlushes, Extents(16), LargeRequests], 40),
+            Bug::ReplayUnverified => {
+                warm(&[NoFlushes, Extents(16)]).then(&[PowerLoss(All, 100), SETTLE]).rounds(3)
+            }
+            Bug::ReuseBeforeCheckpoint => power_loss_at_the_switch(&[LargeRequests, NoFlushes, Busy], 300),
+            Bug::CheckpointUnflushed => power_loss_at_the_switch(&[Busy, SmallJournals], 20).rounds(3),
+            // The table must be larger than the last page of the log.
+            Bug::LogTailEarly => cold(&[Extents(128), DeepQueue, Busy, SmallJournals]).then(&[
+                Wait(2000, 2500),
+                Kill(All, 50),
+                SETTLE,
+            ]),
+            Bug::OneSuperblock => warm(&[Busy, SmallJournals])
+                .then(&[DamageSuperblock(Others), Kill(Others, 50), SETTLE])
+                .rounds(2),
+            // The process ends after both copies of the page are written, and before the next checkpoint.
+            Bug::ChecksumsAhead => warm(&[BlockMap(1024), Extents(8), Busy, SmallJournals])
+                .then(&[Until(SwitchReached), Wait(20, 45), Kill(All, 50), SETTLE])
+                .rounds(3),
+            // Both copies are in flight, and they hold rows that the log no longer has.
+            Bug::ChecksumCopiesTogether => warm(&[LargeRequests, Extents(32), Busy, SmallJournals])
+                .then(&[Until(SwitchReached), PowerLoss(All, 100), SETTLE])
+                .rounds(3),
             // The broken link cancels the stalled write. A flush would wait for it, so that nothing could overtake it.
             Bug::LateLargeEntry => warm(&[LargeRequests, NoFlushes])
                 .then(&[StallLargeWrites(Others, 150), Wait(150, 150)])
@@ -36,9 +54,17 @@ impl Plan {
                 cold(&[Busy, FastScrub, SmallJournals]).then(&[Wait(100, 300), Corrupt(Guest)]).rounds(10)
             }
 
-            // Full drives. Without flushes, large overwrites use up the free extents while others are still unwritten.
-            Bug::RefuseFreed => cold(&[Extents(24), TightDrives, LargeRequests, NoFlushes, Busy])
-                .then(&[StallFlushes(All, 1200), Wait(1200, 1200)]),
+            // The cleaner.
+            Bug::SettleBeforeCheckpoint => {
+                power_loss_at_the_switch(&[BlockMap(1024), Extents(8), NoFlushes, Busy], 60).rounds(4)
+            }
+            Bug::SettleOverNewer => {
+                warm(&[BlockMap(2048), Extents(8), Busy, SmallJournals]).then(&[Until(SwitchReached), SETTLE])
+            }
+
+            // Full drives. Large overwrites in flight hold the free extents while others are still unwritten.
+            Bug::RefuseFreed => warm(&[Extents(24), TightDrives, LargeRequests, NoFlushes, Busy])
+                .then(&[SlowDrive(All, 2000), Wait(2000, 2000)]),
             Bug::FullReplicaStaysInSync => {
                 cold(&[SmallDrives, LargeRequests, Busy]).then(&[Wait(150, 300), Snapshot]).rounds(8)
             }
@@ -171,6 +197,9 @@ impl Plan {
             Bug::WriteIntoSealed | Bug::SupersedeSealed | Bug::FreeRetained => {
                 warm(&[]).then(&[Snapshot, SETTLE]).rounds(2)
             }
+            Bug::MergeOverNewer => {
+                warm(&[Reads, Busy]).then(&[Snapshot, Wait(200, 400), DeleteSnapshots, SETTLE])
+            }
             Bug::DropHidingZero => warm(&[Discards, LargeRequests]).then(&[Snapshot, SETTLE]).rounds(2),
             // The drive misses two lists, and its next mount collects garbage according to the old one.
             Bug::LateListFrees => cold(&[LargeRequests])
@@ -204,7 +233,10 @@ impl Plan {
             // The read cache.
             Bug::CacheIgnoresGeneration => remote_reader(&[RemoteGuest, Cache], &[]),
             Bug::SharedNameWithoutGeneration => remote_reader(&[RemoteGuest, SharedCache], &[]),
-            Bug::CacheKeepsBadBlock => remote_reader(&[RemoteGuest, Cache, LargeRequests], &[Corrupt(Peer)]),
+            // Only blocks that a checkpoint has recorded are corrupted.
+            Bug::CacheKeepsBadBlock => {
+                remote_reader(&[RemoteGuest, Cache, LargeRequests, SmallJournals], &[Corrupt(Peer)])
+            }
         }
     }
 

@@ -12,7 +12,7 @@ pub enum Feature {
     Busy,
     /// The guest issues a quarter as many requests.
     Calm,
-    /// Most requests cover whole extents, so that writes bypass the journal.
+    /// Most requests cover whole extents, so that writes get a home at once.
     LargeRequests,
     /// Most requests address sectors, so that writes must first read their block.
     SubBlockWrites,
@@ -48,6 +48,8 @@ pub enum Feature {
     TightDrives,
     /// The journals are so small that checkpoints run all the time.
     SmallJournals,
+    /// Each drive has this many bytes for its block map. A few KiB keep the cleaner busy.
+    BlockMap(u64),
     /// The scrubber checks each drive once per second.
     FastScrub,
     /// metad takes about 100 ms for each message and each commit.
@@ -103,10 +105,11 @@ impl Feature {
                 scenario.small_drives = true;
             }
             Feature::TightDrives => {
-                scenario.extents = vec![layout.blocks / u64::from(BLOCKS_PER_EXTENT) + 4; scenario.nodes];
+                scenario.extents = vec![layout.blocks / u64::from(BLOCKS_PER_EXTENT) + 6; scenario.nodes];
                 (scenario.small_drives, scenario.data_fits) = (true, true);
             }
-            Feature::SmallJournals => scenario.journal = 1 << 19,
+            Feature::SmallJournals => scenario.journal = 1 << 17,
+            Feature::BlockMap(bytes) => scenario.block_map = Some(bytes),
             Feature::FastScrub => scenario.scrub = Span::secs(1),
             Feature::SlowMetad => scenario.meta_delay = Span::millis(100),
             Feature::Surge => {

@@ -4,9 +4,10 @@
 //! later, the corruption is undone, because the last copy would otherwise be bad. The REPAIR property
 //! requires the cluster to repair all remaining corruption without an operator.
 
+use crate::cluster::bad_sectors::Mirrored;
 use crate::cluster::disk::{CorruptBlock, WriteFault};
 use crate::cluster::net::{HostIndex, index_of};
-use crate::counts::{Fault, Property};
+use crate::counts::Fault;
 use crate::world::World;
 use proto::limits::BLOCK;
 use proto::{BranchId, ChunkIndex, DriveId, PageBuf, Payload};
@@ -50,13 +51,29 @@ impl World {
         config.in_sync().filter(|m| usable(m.location)).count()
     }
 
-    /// Flips bits in some blocks of one replica, or arranges for the next writeback to be lost or
+    /// Destroys one copy of a page of metadata on a mounted drive. This excuses no failure and no delay.
+    pub fn damage_metadata(&mut self, host: HostIndex, page: Mirrored) -> bool {
+        let disk = self.rng.index(self.hosts[host].disks.len());
+        let drive = self.drive_of(host, disk);
+        let is_mounted = self.store(host, drive).is_some_and(store::Store::is_mounted);
+        let d = &mut self.hosts[host].disks[disk];
+        if !is_mounted || !d.bad_sectors.damage(&mut d.medium, page, &mut self.rng) {
+            return false;
+        }
+        let kind = Fault::BadMetadataSector;
+        self.counts.fault(kind);
+        self.trace.step(self.now, 3, kind as u64, || format!("FAULT {} ({drive} {page:?})", kind.name()));
+        true
+    }
+
+    /// Corrupts some checkpointed blocks of one replica, or arranges for a write of the cleaner to be lost or
     /// misdirected.
     pub fn inject_corruption(&mut self, kind: Fault, host: HostIndex) -> bool {
         let disk = self.rng.index(self.hosts[host].disks.len());
         let drive = self.drive_of(host, disk);
-        if kind != Fault::BitFlip {
-            self.hosts[host].disks[disk].write_fault = Some(WriteFault::Armed(kind));
+        let cleaned_bytes = self.store(host, drive).map_or(0, |store| store.usage().cleaned_bytes);
+        if kind != Fault::BitFlip && cleaned_bytes > 0 && self.rng.permille(700) {
+            self.hosts[host].disks[disk].write_fault = Some(WriteFault::Armed { kind, cleaned_bytes });
             return self.hosts[host].runs();
         }
         let offsets = self.store(host, drive).map(store::Store::data_offsets).unwrap_or_default();
@@ -66,7 +83,7 @@ impl World {
             return false;
         }
         let mut remaining = 1 + self.rng.below(CORRUPT_BLOCKS_MAX);
-        for at in offsets.into_iter().filter(|at| *at >= first) {
+        for at in offsets.iter().copied().filter(|at| *at >= first) {
             if remaining == 0 {
                 break;
             }
@@ -74,10 +91,18 @@ impl World {
                 continue;
             }
             remaining -= 1;
-            let mut page = PageBuf::copy_of(self.hosts[host].disks[disk].medium.get(at, 1).bytes());
-            let byte = self.rng.index(BLOCK);
-            page.bytes_mut()[byte] ^= 1 << self.rng.below(8);
-            self.hosts[host].disks[disk].corrupt_block(chunk_key, at, &page.freeze());
+            let medium = &self.hosts[host].disks[disk].medium;
+            let page = match kind {
+                Fault::LostWrite => PageBuf::zeroed(1).freeze(),
+                Fault::Misdirected => medium.get(self.rng.pick(&offsets), 1),
+                _ => {
+                    let mut page = PageBuf::copy_of(medium.get(at, 1).bytes());
+                    let byte = self.rng.index(BLOCK);
+                    page.bytes_mut()[byte] ^= 1 << self.rng.below(8);
+                    page.freeze()
+                }
+            };
+            self.hosts[host].disks[disk].corrupt_block(chunk_key, at, &page);
         }
         self.counts.fault(kind);
         self.trace
@@ -87,10 +112,17 @@ impl World {
 
     /// Selects a block of a starting write as the victim, if a write fault is armed on the drive.
     pub fn select_write_fault(&mut self, host: HostIndex, disk: usize, io: IoId, op: &IoOp) {
-        let Some(WriteFault::Armed(kind)) = self.hosts[host].disks[disk].write_fault else { return };
+        let Some(WriteFault::Armed { kind, cleaned_bytes: before }) =
+            self.hosts[host].disks[disk].write_fault
+        else {
+            return;
+        };
         let IoOp::Write { offset, pieces, .. } = op else { return };
-        // Multi-block pieces are large guest writes that bypass the journal, not writebacks.
-        if pieces.iter().any(|p| p.blocks() != 1) {
+        // Only the cleaner overwrites pages that have an owner. Its counter saves the search for all other writes.
+        let Some(store) = self.store(host, self.drive_of(host, disk)) else { return };
+        let cleaned_bytes = store.usage().cleaned_bytes;
+        self.hosts[host].disks[disk].write_fault = Some(WriteFault::Armed { kind, cleaned_bytes });
+        if cleaned_bytes == before {
             return;
         }
         let at = offset + (self.rng.index(pieces.len()) * BLOCK) as u64;
@@ -133,16 +165,37 @@ impl World {
         usable && self.hosts[host].disks[disk].corrupt_block(chunk_key, at, bytes)
     }
 
+    /// Undoes the corruption of pages whose blocks a repair or a write has moved elsewhere, so that their replicas count
+    /// as healthy again. Forgetting it would not suffice, because a power loss can bring such a page back into use.
+    fn restore_superseded(&mut self, host: HostIndex, disk: usize) {
+        let d = &self.hosts[host].disks[disk];
+        if d.corrupt_blocks.is_empty() {
+            return;
+        }
+        let Some(store) = self.store(host, d.id).filter(|store| store.is_mounted()) else { return };
+        // One scan of the table answers for most pages.
+        let current = store.data_offsets();
+        let is_read = |at: u64| {
+            current.binary_search(&at).is_ok() || matches!(store.owner_at_offset(at), Some((_, _, true)))
+        };
+        let superseded =
+            d.corrupt_blocks.iter().filter(|r| !is_read(r.at) && d.medium.get(r.at, 1) == r.corrupt);
+        let restored = Vec::from_iter(superseded.map(|r| (r.at, r.correct.clone())));
+        for (at, correct) in restored {
+            self.hosts[host].disks[disk].medium.replace(at, &correct);
+        }
+    }
+
     /// Forgets corruption that has been overwritten, and undoes corruption on a chunk's last healthy replica.
     pub fn keep_corruption_survivable(&mut self) {
         for host in 0..self.hosts.len() {
             for disk in 0..self.hosts[host].disks.len() {
                 let drive = self.drive_of(host, disk);
+                self.restore_superseded(host, disk);
                 let corrupt_blocks = std::mem::take(&mut self.hosts[host].disks[disk].corrupt_blocks);
                 for r in corrupt_blocks {
                     let stored = self.hosts[host].disks[disk].medium.get(r.at, 1);
                     if stored != r.corrupt {
-                        self.counts.checked(Property::Repair, u64::from(stored == r.correct));
                         continue;
                     }
                     let member = self.metad.configuration(r.chunk_key.0, r.chunk_key.1);

@@ -165,6 +165,7 @@ impl World {
         let (node, d) = (self.hosts[host].id, &mut self.hosts[host].disks[disk]);
         let old = d.id;
         d.id = DriveId(old.0 + 10);
+        d.grown_to = 0;
         d.medium = Medium::new(d.medium.size(), d.medium.is_volatile());
         let params = FormatParams { size: d.medium.size(), cluster, node, drive: d.id, journal };
         d.medium.format(&params).expect("the simulated drives can be formatted");

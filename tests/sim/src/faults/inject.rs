@@ -1,5 +1,6 @@
 //! Chooses faults at random, and injects them.
 
+use crate::cluster::bad_sectors::Mirrored;
 use crate::cluster::host::Interruption;
 use crate::cluster::net::{ConnId, HostIndex};
 use crate::counts::Fault;
@@ -104,6 +105,15 @@ impl World {
             }
             Fault::Isolate => self.stall_flushes_then_partition(),
             Fault::BitFlip | Fault::LostWrite | Fault::Misdirected => self.inject_corruption(kind, host),
+            Fault::BadMetadataSector => {
+                let page = self.rng.pick(&[Mirrored::Superblock, Mirrored::LogPage, Mirrored::ChecksumPage]);
+                let done = self.damage_metadata(host, page);
+                // A running store replaces most pages before it needs them.
+                if done && self.rng.permille(500) {
+                    self.fault_of_host(Fault::ProcessCrash, host);
+                }
+                done
+            }
             Fault::DriveLost | Fault::RolledBack => self.lose_drive(kind, host),
             Fault::FlushedWritesLost => self.start_ignoring_flushes(host),
             Fault::FullThresholdLowered if self.metad.has_leader() => {
@@ -462,6 +472,7 @@ impl World {
             FaultStep::MetadFast => self.end_metad_slowdown(),
             FaultStep::DiscardLeftovers => self.discard_leftovers(),
             FaultStep::ChangeCopies => self.change_copies(),
+            FaultStep::GrowDrive => self.grow_drive(),
             FaultStep::Pools => self.pool_step(),
             FaultStep::Grow { volume } => self.grow_to_region(volume),
             FaultStep::Undrain { drive } if self.metad.has_leader() => {

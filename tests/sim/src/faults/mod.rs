@@ -62,6 +62,8 @@ pub enum FaultStep {
     },
     /// The operator changes the number of copies of a volume.
     ChangeCopies,
+    /// The operator enlarges a device and grows its drive.
+    GrowDrive,
     /// The operator moves a volume or a drive to another pool.
     Pools,
     /// The operator discards obsolete replicas that a restored metad has found.

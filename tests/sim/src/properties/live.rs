@@ -49,7 +49,7 @@ impl World {
         if self.scenario.small_drives && self.scenario.seed.is_multiple_of(2) && !self.space_is_freed() {
             return Some("the operator has not freed space yet".into());
         }
-        if let Some(reason) = self.unfinished_reader() {
+        if let Some(reason) = self.unfinished_reader().or_else(|| self.unrecorded_growth()) {
             return Some(reason);
         }
         if let Some(reason) =

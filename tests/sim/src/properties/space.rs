@@ -1,5 +1,5 @@
-//! SPACE: after recovery, each drive stores exactly the extents that its views need, and correctly reports
-//! how many each view references in total and exclusively.
+//! SPACE: after recovery, each drive stores exactly the layers that its views need, and correctly reports
+//! how much space each view references in total and exclusively.
 //!
 //! The store computes usage from the range of generations in which each extent is visible. This module
 //! recomputes it independently by examining every block of every view.
@@ -7,14 +7,16 @@
 use crate::cluster::net::index_of;
 use crate::counts::Property;
 use crate::world::World;
+use medium::Medium;
 use proto::limits::BLOCKS_PER_EXTENT;
 use proto::message::{Usage, View, ViewUsage};
 use proto::{BranchId, BranchViews, ChunkIndex, DriveId, Generation, Incarnation};
-use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use store::view::BlockView;
 use store::{Store, UsageCounter};
 
-/// One generation's version of an extent, as (extent index, generation).
-type ExtentVersion = (u32, Generation);
+/// Blocks of one generation that are freed only together: those of a home, or one block of a layer without a home.
+type Allocation = (Range<u32>, Generation);
 
 impl World {
     /// Describes two versions of an extent that no view distinguishes and that have yet to be merged, if any.
@@ -50,7 +52,9 @@ impl World {
                 let Some(location) = config.in_sync().next().map(|m| m.location) else { continue };
                 let Some(store) = self.store(index_of(location.node), location.drive) else { continue };
                 let of = (branch, chunk, location.incarnation);
-                let (counted, seen) = (counted(store, of, &views), recomputed_usage(store, of, &views));
+                let counted = counted(store, of, &views);
+                let seen =
+                    Some(recomputed_usage(store, self.medium(location.drive), (branch, chunk), &views));
                 self.counts.checked(Property::Space, 1);
                 if counted != seen {
                     let text = format!(
@@ -70,42 +74,56 @@ fn counted(store: &Store, of: (BranchId, ChunkIndex, Incarnation), views: &Branc
     Some(tally.usage())
 }
 
-fn recomputed_usage(
-    store: &Store,
-    (branch, chunk, _): (BranchId, ChunkIndex, Incarnation),
-    views: &BranchViews,
-) -> Option<Usage> {
-    let versions: BTreeSet<ExtentVersion> = store.extents(branch, chunk).into_iter().collect();
-    let extents: BTreeSet<u32> = versions.iter().map(|h| h.0).collect();
-    let seen_by = |view: View| -> Option<BTreeSet<ExtentVersion>> {
-        let blocks =
-            extents.iter().flat_map(|e| (0..BLOCKS_PER_EXTENT).map(move |b| (*e, e * BLOCKS_PER_EXTENT + b)));
-        let versions = blocks.map(|(e, block)| Some((e, store.generation(branch, chunk, block, view)?)));
-        // Absent blocks and unallocated zeroes use no space.
-        versions.filter(|h| h.is_none_or(|h| h.1 > Generation(0))).collect()
-    };
-    let mut all: Vec<(Option<Generation>, BTreeSet<ExtentVersion>)> = Vec::new();
-    for g in views.retained.iter() {
-        all.push((Some(g), seen_by(View::At(g))?));
-    }
-    if views.has_volume {
-        all.push((None, seen_by(View::Head)?));
-    }
-    let mut references: BTreeMap<ExtentVersion, u32> = BTreeMap::new();
-    all.iter().flat_map(|(_, versions)| versions).for_each(|h| *references.entry(*h).or_default() += 1);
-    let mut usage = Usage { total: versions.len() as u64, ..Usage::default() };
-    usage.unreferenced = versions.iter().filter(|h| !references.contains_key(h)).count() as u64;
-    for (generation, versions) in &all {
-        let exclusive = versions.iter().filter(|h| references[h] == 1).count() as u64;
-        let view = ViewUsage {
-            generation: generation.unwrap_or_default(),
-            referenced: versions.len() as u64,
-            exclusive,
+fn allocations(store: &Store, medium: &Medium, (branch, chunk): (BranchId, ChunkIndex)) -> Vec<Allocation> {
+    let mut all = Vec::new();
+    for (extent, generation) in store.extents(branch, chunk) {
+        let blocks = extent * BLOCKS_PER_EXTENT..(extent + 1) * BLOCKS_PER_EXTENT;
+        let own = View::At(generation);
+        let has_data = |block: &u32| {
+            store.generation(branch, chunk, *block, own) == Some(generation)
+                && matches!(store.block(branch, chunk, *block, own, medium), Some((BlockView::Data(_), _)))
         };
-        match generation {
-            Some(_) => usage.views.push(view),
-            None => usage.head = view,
+        if store.has_home(branch, chunk, extent, generation) {
+            all.push((blocks, generation));
+        } else {
+            all.extend(blocks.filter(has_data).map(|block| (block..block + 1, generation)));
         }
     }
-    Some(usage)
+    all
+}
+
+fn recomputed_usage(
+    store: &Store,
+    medium: &Medium,
+    (branch, chunk): (BranchId, ChunkIndex),
+    views: &BranchViews,
+) -> Usage {
+    let views =
+        Vec::from_iter(views.retained.iter().map(View::At).chain(views.has_volume.then_some(View::Head)));
+    // The size of each allocation in blocks, and the views that read from it.
+    let mut sizes: Vec<(u64, Vec<View>)> = Vec::new();
+    for (blocks, generation) in allocations(store, medium, (branch, chunk)) {
+        let reads = |view: &View| {
+            blocks.clone().any(|block| store.generation(branch, chunk, block, *view) == Some(generation))
+        };
+        sizes.push((blocks.len() as u64, views.iter().copied().filter(reads).collect()));
+    }
+    let extents = |counts: &dyn Fn(&[View]) -> bool| {
+        let blocks: u64 = sizes.iter().filter(|(_, readers)| counts(readers)).map(|(size, _)| size).sum();
+        blocks.div_ceil(BLOCKS_PER_EXTENT.into())
+    };
+    let mut usage = Usage {
+        total: extents(&|_| true),
+        unreferenced: extents(&|readers| readers.is_empty()),
+        ..Usage::default()
+    };
+    for view in views {
+        let referenced = extents(&|readers| readers.contains(&view));
+        let exclusive = extents(&|readers| readers == [view]);
+        match view {
+            View::At(generation) => usage.views.push(ViewUsage { generation, referenced, exclusive }),
+            View::Head => usage.head = ViewUsage { generation: Generation(0), referenced, exclusive },
+        }
+    }
+    usage
 }

@@ -53,7 +53,9 @@ impl World {
                 }
                 for ((_, block), kept) in image.own.range((chunk, 0)..=(chunk, u32::MAX)) {
                     let view = View::At(generation);
-                    let Some(held) = store.block(branch, chunk, *block, view) else { continue };
+                    let Some(held) = store.block(branch, chunk, *block, view, self.medium(*d)) else {
+                        continue;
+                    };
                     let held = self.block_of(branch, held.0);
                     checked += 1;
                     if *kept != held {
@@ -87,6 +89,9 @@ impl World {
 
     /// Describes unfinished work on snapshots, retention or garbage collection, if there is any.
     pub fn pending_view_work(&mut self) -> Option<String> {
+        if let Some(name) = self.volumes_with_history(true).first() {
+            return Some(format!("{name} still records its history"));
+        }
         let rows = self.snapshot_rows();
         if let Some(r) = rows.iter().find(|r| !r.sealed) {
             return Some(format!("{} of {} is not sealed", r.name, self.volumes[r.volume].name));
@@ -95,7 +100,7 @@ impl World {
             return Some(format!("a retention list is unacknowledged: {list}"));
         }
         if let Some(r) = rows.iter().find(|r| r.hidden) {
-            return Some(format!("a fork point without a clone remains: {r:?}"));
+            return Some(format!("a rewind point, or a fork point without a clone, remains: {r:?}"));
         }
         let state = &self.metad.state;
         if let Some(branch) = state.branches().keys().find(|b| state.due_consolidation(**b).is_some()) {

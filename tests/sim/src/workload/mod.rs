@@ -1,10 +1,11 @@
 //! The simulated users of the cluster.
 //!
 //! `guest` generates requests within the region that `layout` defines, and `driver` submits them and keeps the
-//! guests attached. `migration` moves guests between nodes. `operator`, `offline` and `pools` issue admin requests,
+//! guests attached. `migration` moves guests between nodes. `operator`, `offline`, `rewind` and `pools` issue admin requests,
 //! `lineage` follows the resulting clones and rollbacks, and `readers` reads snapshots.
 
 pub mod cipher;
+mod drive_growth;
 pub mod driver;
 pub mod encryption;
 pub mod guest;
@@ -15,3 +16,4 @@ mod offline;
 pub mod operator;
 mod pools;
 pub mod readers;
+mod rewind;

@@ -68,6 +68,7 @@ pub fn code(e: &Event) -> u64 {
         Event::Shutdown => 13 << 32,
         Event::CacheEnabled { handle } => 44 << 32 | u64::from(*handle),
         Event::StopDrive { handle, .. } => 21 << 32 | u64::from(*handle),
+        Event::GrowDrive { handle, .. } => 23 << 32 | u64::from(*handle),
         Event::CacheSettings(_) => 14 << 32,
         Event::SharedCacheValues { token, .. } => 15 << 32 ^ *token,
     }
@@ -116,6 +117,7 @@ pub fn effect_code(e: &Effect) -> u64 {
         Effect::ExportReconnect { export } => 11 << 60 ^ export.0 ^ 1 << 59,
         Effect::Complete { ticket, .. } => 12 << 60 ^ ticket.0,
         Effect::DriveMounted { .. } => 13 << 60,
+        Effect::DriveGrown { .. } => 13 << 60 ^ 1 << 59,
         Effect::DriveFailed { .. } => 14 << 60,
         Effect::Stopped => 15 << 60,
         Effect::SharedCacheGet { token, .. } => *token,

@@ -587,7 +587,7 @@ impl World {
         }
         let d = &mut machine.disks[disk];
         let mut result = d.medium.complete(io);
-        if d.failing {
+        if d.failing || d.bad_sectors.fails(io) {
             result = store::IoResult::Failed(5);
         }
         self.apply_write_fault(host, disk, io);

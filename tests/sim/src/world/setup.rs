@@ -28,12 +28,16 @@ impl World {
             self.create_drives(i);
             self.schedule(Span::millis(1), Scheduled::Start { host: i });
         }
-        if self.scenario.shards != [1] {
+        if self.scenario.shards != [1] || self.scenario.drive_growths > 0 {
             self.metad.apply_directly(Op::LevelRaise { to: proto::compat::FeatureLevel::NEWEST });
         }
         self.create_pools();
         self.allow_encryption();
         self.choose_rebuild_pace();
+        if let Some(bytes) = self.scenario.block_map {
+            self.metad.apply_directly(Op::LevelRaise { to: proto::compat::FeatureLevel::NEWEST });
+            self.metad.apply_directly(Op::SettingSet { setting: meta::Setting::BlockMap(bytes) });
+        }
         if let Some(d) = self.scenario.down_out {
             self.metad
                 .apply_directly(Op::SettingSet { setting: meta::settings::Setting::DownOut(d.as_millis()) });
@@ -162,6 +166,10 @@ impl World {
             for _ in 0..self.scenario.redundancy.changes {
                 let after = Span(self.rng.below(self.scenario.duration.0));
                 self.schedule_step(after_surge(after), FaultStep::ChangeCopies);
+            }
+            for _ in 0..self.scenario.drive_growths {
+                let after = Span(self.rng.below(self.scenario.duration.0));
+                self.schedule_step(after_surge(after), FaultStep::GrowDrive);
             }
             for _ in 0..self.scenario.fault_count {
                 let after = Span(self.rng.below(self.scenario.duration.0));

@@ -6,6 +6,7 @@ mod grant;
 mod map;
 mod recover;
 mod resize;
+mod rewind;
 mod salvage;
 pub mod select;
 mod set;
@@ -46,6 +47,7 @@ pub enum Command {
     Purge(trash::Purge),
     Clone(create::CloneVolume),
     Rollback(create::Rollback),
+    Rewind(rewind::Rewind),
     Recover(recover::Recover),
     Flatten(resize::Flatten),
     Move(super::pool::Move),
@@ -85,6 +87,7 @@ impl Command {
             Command::Purge(args) => block_on(args.run(context)),
             Command::Clone(args) => block_on(args.run(context)),
             Command::Rollback(args) => block_on(args.run(context)),
+            Command::Rewind(args) => block_on(args.run(context)),
             Command::Recover(args) => block_on(args.run(context)),
             Command::Flatten(args) => block_on(args.run(context)),
             Command::Move(args) => block_on(args.run(context)),

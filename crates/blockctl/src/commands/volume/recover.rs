@@ -78,6 +78,10 @@ fn diagnose(volume: &v1::Volume) -> Vec<String> {
     if findings.is_empty() {
         findings.push("Its replicas are healthy, so any damage was written by its guest".into());
     }
+    if volume.rewind.as_ref().is_some_and(|history| !history.ranges.is_empty()) && !is_unreadable(volume) {
+        findings
+            .push(format!("It can also return to a recent minute: blockctl volume rewind {name} --to TIME"));
+    }
     findings.extend(
         guest_node(volume)
             .map(|node| format!("It is attached on {node}, and must be detached to be replaced")),

@@ -2,7 +2,7 @@
 
 use super::grant::grant_text;
 use super::select::Selection;
-use super::trash;
+use super::{rewind, trash};
 use crate::commands::pool;
 use crate::prelude::*;
 use std::collections::BTreeMap;
@@ -76,6 +76,7 @@ impl Show {
             .migration
             .iter_mut()
             .for_each(|migration| names.correct(&mut migration.node_name, migration.node));
+        rewind::add_cost(&control, volume).await;
         let text = to_text(volume);
         Ok(Output::new("volume.show/2", json::of(&detail), text))
     }
@@ -190,6 +191,7 @@ fn to_text(volume: &v1::Volume) -> String {
         ("Placement", placement.collect::<Vec<_>>().join("\n")),
         ("Bad blocks", text_if(volume.bad_blocks > 0, format!("{} awaiting repair", volume.bad_blocks))),
         ("Parent", volume.parent.clone()),
+        ("Rewind", volume.rewind.as_ref().map(rewind::history_text).unwrap_or_default()),
         ("Policies", list(&volume.policies)),
         ("Quota", quota.unwrap_or_default()),
         (

@@ -88,6 +88,7 @@ fn format_space(space: &v1::VolumeSpace) -> Output {
             text_if(!space.parent.is_empty(), format!("{} (its data is not counted here)", space.parent)),
         ),
         ("Used", per_replica(space.allocated, space.allocated_all)),
+        ("Rewind", text_if(space.history_all > 0, per_replica(space.history, space.history_all))),
         ("Being freed", per_replica(space.reclaimable, space.reclaimable_all)),
     ]);
     if !space.snapshots.is_empty() {

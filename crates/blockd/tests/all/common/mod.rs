@@ -173,6 +173,8 @@ impl StateMachine for FakeNode {
                     mount_resolved: true,
                     journal: JournalUsage::default(),
                     corruption: node::CorruptionCounters::default(),
+                    map: node::MapUsage::default(),
+                    layout: None,
                 });
             }
             Event::StopDrive { handle, failure } => {

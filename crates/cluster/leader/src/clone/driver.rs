@@ -1,15 +1,16 @@
 //! Takes each clone or rollback request through its steps.
 
-use crate::admin::{AdminRequest, SnapshotName};
+use crate::admin::AdminRequest;
 use crate::catalog;
 use crate::clone::{Point, QueuedRequest, SNAPSHOT_TIMEOUT};
 use crate::ids::{ProposalKey, Token};
 use crate::lookup::{find_snapshot, find_volume};
+use crate::rewind::{find_points, find_source};
 use crate::service::Service;
 use meta::MetaState;
 use meta::answer::Response;
 use meta::catalog::Contents;
-use meta::command::{Command, Op, Plan, SnapshotItem};
+use meta::command::{Command, Op, Plan, RewindItem, SnapshotItem};
 use meta::model::{Class, SnapshotState};
 use meta::pools::Placement;
 use meta::refusal::{AdminRefusal, ObjectKind};
@@ -39,6 +40,10 @@ enum Progress {
     Wait,
 }
 
+fn safety_name(id: u128) -> String {
+    format!("{}{:08x}", schema::marks::BEFORE_ROLLBACK, id >> 96)
+}
+
 impl Service {
     pub(crate) fn fork_request(
         &mut self,
@@ -47,7 +52,8 @@ impl Service {
         id: Option<RequestId>,
         request: AdminRequest,
     ) {
-        let queued = QueuedRequest { token, id, request, since: self.now, snapshot_proposed: false };
+        let queued =
+            QueuedRequest { token, id, request, since: self.now, snapshot_proposed: false, saved: 0 };
         self.fork_step(state, queued);
     }
 
@@ -57,7 +63,11 @@ impl Service {
         if let Some(Response::Admin(response)) = queued.id.and_then(|id| state.cached_response(id)) {
             return self.on_admin_result(state, queued.token, response);
         }
-        match self.fork_command(state, &mut queued) {
+        let command = match queued.request {
+            AdminRequest::VolumeRewind { .. } => self.rewind_command(state, &mut queued),
+            _ => self.fork_command(state, &mut queued),
+        };
+        match command {
             Ok(Some(op)) => drop(self.propose_for_admin(queued.token, queued.id, op)),
             Ok(None) if queued.snapshot_proposed && self.dry_runs.contains(queued.token) => {
                 let (with_snapshot, _) = self.dry_runs.evaluate(queued.token, state);
@@ -89,8 +99,7 @@ impl Service {
                 )?;
                 match snapshot {
                     Some(s) => {
-                        let of = SnapshotName { volume: source.clone(), snapshot: s.clone() };
-                        let (point, _) = find_snapshot(state, &of)?;
+                        let point = find_source(state, source, s)?;
                         Step::Propose(self.clone_op(state, point, &queued.request)?)
                     }
                     None => Step::SnapshotFirst { volume: find_volume(state, source)?, id: *id, name: None },
@@ -101,10 +110,7 @@ impl Service {
                 let volume = find_volume(state, &name.volume)?;
                 match safety {
                     None => Step::Propose(self.rollback_op(state, volume, point, None)?),
-                    Some(id) => {
-                        let name = Some(format!("{}{:08x}", schema::marks::BEFORE_ROLLBACK, id >> 96));
-                        Step::SnapshotFirst { volume, id: *id, name }
-                    }
+                    Some(id) => Step::SnapshotFirst { volume, id: *id, name: Some(safety_name(*id)) },
                 }
             }
             _ => unreachable!("the caller matched the variant"),
@@ -141,6 +147,58 @@ impl Service {
         Ok(Some(op))
     }
 
+    /// Returns the rewind command, or `None` while the request waits for a safety snapshot. No guest is writing, so these
+    /// snapshots are consistent although they are taken in turn.
+    fn rewind_command(
+        &mut self,
+        state: &MetaState,
+        queued: &mut QueuedRequest,
+    ) -> Result<Option<Op>, AdminRefusal> {
+        let AdminRequest::VolumeRewind { ref names, minute_ms, id } = queued.request else {
+            unreachable!("the caller matched the variant")
+        };
+        let points = find_points(state, names, minute_ms)?;
+        let name = safety_name(id);
+        let mut is_busy = false;
+        // Refuse an impossible rewind before taking any snapshot.
+        for &(volume, point) in &points {
+            let branch = state.volumes()[&volume].branch;
+            state.check_not_held(volume)?;
+            match state.check_rollback(volume, branch, point) {
+                Ok(()) => is_busy |= self.is_recording(state, branch),
+                Err(AdminRefusal::SealBusy { .. }) => is_busy = true,
+                Err(refusal) => return Err(refusal),
+            }
+            if state.snapshot_named(volume, &name).is_none() {
+                state.check_quota(volume)?;
+            }
+        }
+        // A dry run continues on a copy of the state, in which no seal would end.
+        let may_wait = self.now < queued.since + SNAPSHOT_TIMEOUT && !queued.snapshot_proposed;
+        if is_busy && may_wait {
+            return Ok(None);
+        }
+        let mut safeties = Vec::new();
+        for &(volume, _) in &points {
+            let progress =
+                self.ensure_snapshot(state, queued, volume, id ^ u128::from(volume.0), Some(name.clone()))?;
+            let Progress::Ready(safety) = progress else { return Ok(None) };
+            safeties.push(safety);
+            if safeties.len() > queued.saved {
+                queued.saved = safeties.len();
+                queued.snapshot_proposed = false;
+            }
+        }
+        if is_busy && !self.dry_runs.contains(queued.token) && self.now < queued.since + SNAPSHOT_TIMEOUT {
+            return Ok(None);
+        }
+        let mut items = Vec::new();
+        for ((volume, point), safety) in points.into_iter().zip(safeties) {
+            items.push(RewindItem { volume, safety, point, plan: self.plan_rollback(state, volume, point)? });
+        }
+        Ok(Some(Op::Rewind { items }))
+    }
+
     /// Proposes the snapshot that the request needs, if that has not been done, and returns its progress.
     fn ensure_snapshot(
         &mut self,
@@ -170,6 +228,9 @@ impl Service {
             return Err(aborted());
         }
         state.check_not_held(volume)?;
+        if self.is_recording(state, branch) && !late && !self.dry_runs.contains(queued.token) {
+            return Ok(Progress::Wait);
+        }
         match state.check_item(&item) {
             Err(AdminRefusal::SealBusy { .. }) if !late => return Ok(Progress::Wait),
             checked => checked?,
@@ -226,11 +287,15 @@ impl Service {
         safety: Option<Generation>,
     ) -> Result<Op, AdminRefusal> {
         let current_branch = state.volumes()[&volume].branch;
-        let row = &state.branches()[&current_branch];
-        let size = state.snapshots()[&(branch, generation)].size;
-        let geometry = Geometry { size, chunk_shift: row.geometry.chunk_shift };
-        let plan = self.plan_like(state, branch, row.class, geometry, None, &state.placement(volume))?;
+        let plan = self.plan_rollback(state, volume, (branch, generation))?;
         Ok(Op::Rollback { volume, current_branch, branch, generation, plan, safety })
+    }
+
+    fn plan_rollback(&self, state: &MetaState, volume: VolumeId, point: Point) -> Result<Plan, AdminRefusal> {
+        let row = &state.branches()[&state.volumes()[&volume].branch];
+        let geometry =
+            Geometry { size: state.snapshots()[&point].size, chunk_shift: row.geometry.chunk_shift };
+        self.plan_like(state, point.0, row.class, geometry, None, &state.placement(volume))
     }
 
     /// Plans the new branch so that each chunk is on the same drives as the parent's replicas, where those drives

@@ -26,6 +26,8 @@ struct QueuedRequest {
     since: Time,
     /// The request's snapshot has been proposed.
     snapshot_proposed: bool,
+    /// For a rewind, the number of volumes whose safety snapshot is sealed.
+    saved: usize,
 }
 
 #[derive(Debug, Default)]

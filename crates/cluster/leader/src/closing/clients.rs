@@ -34,6 +34,9 @@ fn obstacle(state: &MetaState, request: &AdminRequest) -> Option<(NodeId, OpenVi
             let (volume, _) = state.volume_named(volume)?;
             state.client_of(volume, Part::Snapshot(state.snapshot_named(volume, snapshot)?.0))
         }
+        AdminRequest::VolumeRewind { names, .. } => {
+            names.iter().find_map(|name| client(name, Part::Contents))
+        }
         AdminRequest::Backups(request) => match &request.call {
             Call::MoveToTier(call) => client(&call.name, Part::Whole),
             Call::AddStandbys(call) => call.replace.iter().find_map(|name| client(name, Part::Contents)),

@@ -13,35 +13,43 @@ impl Service {
     /// Queues the request if it has to wait, and returns it otherwise.
     pub(crate) fn delay_while_closing(&mut self, state: &MetaState, arrival: Arrival) -> Option<Arrival> {
         let running = |seen: Option<Time>| seen.is_some_and(|at| at >= arrival.at + DISCONNECT_NOTICE_DELAY);
-        let branch = match &arrival.request {
+        let names: &[String] = match &arrival.request {
             AdminRequest::VolumeDelete { name, force: None, .. }
             | AdminRequest::VolumeRename { name, .. }
             | AdminRequest::VolumeResize { name, shrink: Some(_), .. }
             | AdminRequest::VolumeRollback { name: SnapshotName { volume: name, .. }, .. } => {
-                state.volume_named(name).map(|(_, volume)| volume.branch)
+                std::slice::from_ref(name)
             }
-            _ => None,
+            AdminRequest::VolumeRewind { names, .. } => names,
+            _ => &[],
         };
-        let guest = branch.and_then(|branch| Some((branch, state.branches()[&branch].guest()?.node)));
-        let may_be_stopping = match (&arrival.request, guest) {
-            (_, Some((branch, node))) => {
-                state.node_down(node) || !running(self.guest_last_seen(state, branch))
-            }
-            (AdminRequest::NodeRemove { node }, _) => find_node(state, node).is_ok_and(|node| {
+        let branches: Vec<BranchId> =
+            names.iter().filter_map(|name| Some(state.volume_named(name)?.1.branch)).collect();
+        let guest = |branch: &BranchId| Some((*branch, state.branches()[branch].guest()?.node));
+        let may_be_stopping = match &arrival.request {
+            AdminRequest::NodeRemove { node } => find_node(state, node).is_ok_and(|node| {
                 !state.node_down(node) && !running(self.liveness.heartbeats.get(&node).map(|last| last.at))
             }),
-            _ => false,
+            _ => branches
+                .iter()
+                .filter_map(guest)
+                .any(|(branch, node)| state.node_down(node) || !running(self.guest_last_seen(state, branch))),
         };
-        let must_wait = may_be_stopping || self.awaits_clients(state, &arrival);
+        // The user has not asked for the seal of a rewind point, so it must not make the request fail.
+        let is_recording = branches.iter().any(|branch| self.is_recording(state, *branch));
+        let must_wait = may_be_stopping || is_recording || self.awaits_clients(state, &arrival);
         if !must_wait || self.now >= arrival.at + WAIT_TIMEOUT {
-            if let Some(branch) = branch.filter(|_| self.now > arrival.at) {
-                self.planner.release_session(branch);
+            if self.now > arrival.at {
+                for branch in branches {
+                    self.planner.release_session(branch);
+                }
             }
             return Some(arrival);
         }
-        if let Some((branch, _)) = guest.filter(|(_, node)| state.node_down(*node) && self.now == arrival.at)
-        {
-            self.planner.want_session(branch, self.now);
+        for (branch, node) in branches.iter().filter_map(guest) {
+            if state.node_down(node) && self.now == arrival.at {
+                self.planner.want_session(branch, self.now);
+            }
         }
         self.delayed.0.push(arrival);
         None

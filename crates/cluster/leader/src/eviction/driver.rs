@@ -2,6 +2,7 @@
 
 use crate::eviction::Shortage;
 use crate::ids::ProposalKey;
+use crate::rewind::histories_on;
 use crate::service::Service;
 use meta::command::Op;
 use meta::{MetaState, abbreviate};
@@ -15,6 +16,8 @@ use std::collections::BTreeSet;
 const SHORTAGE_GAP: Span = Span::secs(3);
 /// How long a write must still be waiting after the drive has freed space. An earlier request may be outdated.
 const SETTLE_TIME: Span = Span::secs(1);
+/// The same after rewind points were dropped. No drive reports when it has freed their space.
+const HISTORY_SETTLE_TIME: Span = Span::secs(3);
 /// How long a write waits for a job to stop and erase its volume, or for the drive to report that it is filling up.
 const WAIT_MAX: Span = Span::secs(15);
 
@@ -24,6 +27,7 @@ enum Relief {
     // For several drives, the least value decides.
     Impossible,
     Wait,
+    ShortenHistory(DriveId),
     Evict(LogIndex, VolumeId, DriveId),
 }
 
@@ -42,6 +46,16 @@ impl Service {
         match reliefs.min().unwrap_or(Relief::Impossible) {
             Relief::Impossible => return MetaResponse::Refused(MetaRefusal::NoSpace),
             Relief::Wait => {}
+            Relief::ShortenHistory(drive) => {
+                // The other replicas of the same points are freed too, so all drives get time for that.
+                let mut cuts = 0;
+                for shortage in self.shortages.drives.values_mut() {
+                    cuts = cuts.max(shortage.cuts);
+                    shortage.cuts += 1;
+                    shortage.unsettled = self.now;
+                }
+                self.shorten_history(state, drive, cuts, 0);
+            }
             Relief::Evict(trashed, volume, drive) => {
                 self.propose_internal(ProposalKey::Evict, Op::TrashEvict { volume, trashed, drive });
                 for shortage in self.shortages.drives.values_mut() {
@@ -64,22 +78,30 @@ impl Service {
             return Relief::Impossible;
         };
         let now = self.now;
-        let is_freeing = state.garbage_count(drive) > 0 || self.is_in_flight(ProposalKey::Evict);
+        let is_freeing = state.garbage_count(drive) > 0
+            || self.is_in_flight(ProposalKey::Evict)
+            || self.is_in_flight(ProposalKey::HistoryEviction(drive));
+        let has_history = !histories_on(state, drive).is_empty();
         let has_job = !self.volumes_being_filled(state, drive).is_empty();
         let candidates = state.evictable_trash(self.stamp_ms(), drive);
         let all = &mut self.shortages.drives;
         all.retain(|_, shortage| now.since(shortage.last_request) < SHORTAGE_GAP);
-        if !is_freeing && !has_job && candidates.is_empty() && !all.contains_key(&drive) {
+        if !is_freeing && !has_job && !has_history && candidates.is_empty() && !all.contains_key(&drive) {
             return Relief::Impossible;
         }
-        let shortage = all.entry(drive).or_insert(Shortage { began: now, last_request: now, unsettled: now });
+        let shortage =
+            all.entry(drive).or_insert(Shortage { began: now, last_request: now, unsettled: now, cuts: 0 });
         shortage.last_request = now;
         let is_warned = row.fill.is_some();
         if is_freeing || ((has_job || !is_warned) && now.since(shortage.began) < WAIT_MAX) {
             shortage.unsettled = now;
         }
-        if now.since(shortage.unsettled) < SETTLE_TIME {
+        let settle_time = if shortage.cuts > 0 { HISTORY_SETTLE_TIME } else { SETTLE_TIME };
+        if now.since(shortage.unsettled) < settle_time {
             return Relief::Wait;
+        }
+        if has_history && is_warned {
+            return Relief::ShortenHistory(drive);
         }
         for (trashed, volume) in candidates.into_iter().filter(|_| is_warned) {
             match self.has_data_on(state, volume, drive) {

@@ -7,6 +7,7 @@
 //!
 //! - Only a guest's write erases anything, never that of a restore, a drill or an import.
 //! - The health warning `TRASH_AT_RISK` has named a volume before it is erased.
+//! - No volume goes while the drive has rewind history that can be dropped instead.
 //! - One volume goes at a time: the oldest that has data on a full drive. The next goes only if the write still waits
 //!   after the drive has freed the previous one.
 //! - Nothing is erased if the write also needs a drive on which nothing can be freed.
@@ -23,6 +24,8 @@ struct Shortage {
     last_request: Time,
     /// The last time at which the drive was freeing space, or had not raised its warning yet.
     unsettled: Time,
+    /// How often the rewind history has been shortened.
+    cuts: u32,
 }
 
 #[derive(Debug, Default)]

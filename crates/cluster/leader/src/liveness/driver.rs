@@ -165,12 +165,15 @@ impl Service {
         }
     }
 
-    /// Commits changes of the usage level of the node's drives, so that they get an event and a timestamp.
+    /// Commits changes of the capacity and usage level of the node's drives, so that they get an event and a timestamp.
     fn check_drive_usage(&mut self, state: &MetaState, node: NodeId) {
         let Some(heartbeat) = self.liveness.heartbeats.get(&node) else { return };
         let mut crossed = Vec::new();
         for d in heartbeat.drives.iter().filter(|d| d.serving && !d.failed && d.capacity > 0) {
             let Some(row) = state.drives().get(&d.drive).filter(|r| r.node == node) else { continue };
+            if row.has_grown_to(d.capacity) {
+                crossed.push((d.drive, Op::DriveGrown { drive: d.drive, capacity: d.capacity }));
+            }
             let was = row.fill.map(|(f, _)| f);
             let percent = d.used.saturating_mul(100).div_ceil(d.capacity);
             let fill = state.settings().fill(percent, was);

@@ -58,6 +58,10 @@ impl Service {
                 continue;
             }
             match due(policy, binding, key.0, self.wall_ms) {
+                // Runs and rewind points are both due at the start of a minute, so a retry would collide again.
+                Ok(_) if self.is_recording(state, state.volumes()[&key.0].branch) => {
+                    self.runs.next = self.runs.next.min(now + Span::millis(200));
+                }
                 Ok(slot_ms) if !self.runs.tried.contains_key(key) => {
                     self.runs.tried.insert(*key, now);
                     self.run(state, *key, policy, slot_ms);
@@ -221,7 +225,7 @@ action: "correct the clocks if they are behind; otherwise delete these snapshots
 
 /// Returns the reason why no scheduled snapshot is taken of the branch now. A full drive is such a reason:
 /// after a snapshot, overwrites need new space, so the guest's writes would start to fail.
-fn obstacle(state: &MetaState, branch: BranchId) -> Option<String> {
+pub(crate) fn obstacle(state: &MetaState, branch: BranchId) -> Option<String> {
     let row = &state.branches()[&branch];
     let full = |d: &DriveId| state.drives().get(d).is_some_and(|d| d.fill.is_some_and(|f| f.0 == Fill::Full));
     if state.is_paused() && state.level() < proto::compat::FeatureLevel::PROPERTIES {

@@ -5,7 +5,7 @@
 //! snapshot. If several slots were missed, for example without a leader or while the volume was in the trash,
 //! only the latest one is run.
 
-mod driver;
+pub(crate) mod driver;
 
 use meta::MetaState;
 use meta::model::{Policy, PolicyBinding, PolicyId};

@@ -101,6 +101,9 @@ impl AdminRequest {
             }
             // The mount history is the proof that a node has the drive.
             AdminRequest::DriveMove { to, .. } => format!("to={to}"),
+            AdminRequest::VolumeRewind { minute_ms, .. } => {
+                format!("to={}", proto::text::format_minute(*minute_ms))
+            }
             AdminRequest::VolumeGrow { by, .. } => format!("by={by}"),
             AdminRequest::VolumeRollback { safety, .. } => flag("no-safety-snapshot", safety.is_none()),
             AdminRequest::SnapshotCreate { protect_until_ms: until, .. } => {

@@ -142,9 +142,14 @@ impl<'a> Scope<'a> {
                 });
                 self.hide(snapshots.iter_mut().flat_map(|snapshot| &mut snapshot.clones));
             }
+            Ok(AdminResponse::Volume(view)) => {
+                self.hide([&mut view.parent]);
+                if let Some(history) = &mut view.rewind {
+                    history.members.retain(|name| self.sees(state, name));
+                }
+            }
             _ if self.rights.project.is_none() => {}
             Ok(AdminResponse::Cluster(view)) => self.redact_status(state, view),
-            Ok(AdminResponse::Volume(view)) => self.hide([&mut view.parent]),
             Ok(AdminResponse::Space(view)) => {
                 self.hide(
                     view.snapshots.iter_mut().flat_map(|view| &mut view.clones).chain([&mut view.parent]),

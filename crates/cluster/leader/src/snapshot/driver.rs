@@ -93,8 +93,11 @@ impl Service {
     fn obstacle(&mut self, state: &MetaState, items: &[SnapshotItem]) -> Option<AdminRefusal> {
         let name = |i: &SnapshotItem| state.volumes()[&i.volume].name.clone();
         let proposed: BTreeSet<BranchId> = self.seals.proposed.values().flatten().copied().collect();
-        let busy =
-            |i: &&SnapshotItem| state.branches()[&i.branch].sealing.is_some() || proposed.contains(&i.branch);
+        let busy = |i: &&SnapshotItem| {
+            state.branches()[&i.branch].sealing.is_some()
+                || proposed.contains(&i.branch)
+                || self.is_recording(state, i.branch)
+        };
         if let Some(item) = items.iter().find(busy) {
             return Some(AdminRefusal::SealBusy { name: name(item) });
         }
@@ -115,7 +118,7 @@ impl Service {
 
     /// Returns whether the branch is cleanly detached, or its session was reported as serving within two
     /// heartbeat intervals.
-    fn can_seal_now(&self, state: &MetaState, branch: BranchId) -> bool {
+    pub(crate) fn can_seal_now(&self, state: &MetaState, branch: BranchId) -> bool {
         let row = &state.branches()[&branch];
         let Some(session) = row.session else { return row.clean };
         let alive = self.liveness.current(self.now, Span(HEARTBEAT_INTERVAL.0 * 2), session.node).is_some();

@@ -143,9 +143,14 @@ fn view(state: &MetaState, volume: VolumeId, measurement: Option<&Measurement>) 
         view.referenced += bytes(usage.views.head.referenced);
         view.exclusive += bytes(usage.views.head.exclusive);
         view.allocated += bytes(usage.views.total);
-        view.reclaimable += bytes(usage.views.unreferenced);
         view.allocated_all += bytes(usage.taken);
-        view.reclaimable_all += bytes(usage.unseen);
+        if state.points_of(usage.branch).next().is_some() {
+            view.history += bytes(usage.views.unreferenced);
+            view.history_all += bytes(usage.unseen);
+        } else {
+            view.reclaimable += bytes(usage.views.unreferenced);
+            view.reclaimable_all += bytes(usage.unseen);
+        }
         if view.finished {
             let one = |g| view_space(state, volume, (usage.branch, g), usage.views.view(g));
             view.snapshots.extend(usage.kept.iter().map(one));

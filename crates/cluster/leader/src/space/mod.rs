@@ -102,7 +102,7 @@ impl BranchUsage {
     fn new(state: &MetaState, branch: BranchId) -> BranchUsage {
         BranchUsage {
             branch,
-            kept: state.retained(branch),
+            kept: counted_views(state, branch),
             named: state.is_named(branch),
             views: Usage::default(),
             taken: 0,
@@ -141,8 +141,9 @@ impl Measurement {
     }
     /// Returns whether the volume still has the branches and views that this measurement counts.
     fn matches_views(&self, state: &MetaState) -> bool {
-        let same =
-            |c: &BranchUsage, b| c.branch == b && c.named == state.is_named(b) && c.kept == state.retained(b);
+        let same = |c: &BranchUsage, b| {
+            c.branch == b && c.named == state.is_named(b) && c.kept == counted_views(state, b)
+        };
         let mut now = state.branches_of(self.volume);
         self.branches.iter().all(|c| now.next().is_some_and(|b| same(c, b))) && now.next().is_none()
     }
@@ -242,6 +243,13 @@ impl Measurement {
         counted.unseen += sums.unreferenced;
         counted.replicas += counted_there;
     }
+}
+
+/// Returns the views that would remain without the rewind history. The nodes then report the history's space as
+/// unreferenced, and a measurement does not restart every minute.
+fn counted_views(state: &MetaState, branch: BranchId) -> Generations {
+    let stays = |view| !state.is_rewind_point(view) || state.index().forks.contains_key(&view);
+    state.retained(branch).iter().filter(|generation| stays((branch, *generation))).collect()
 }
 
 /// Returns the number of chunks in a full batch.

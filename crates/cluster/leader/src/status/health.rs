@@ -67,6 +67,7 @@ impl Service {
         checks.extend(maintenance_checks(state));
         self.drive_checks(state, &conditions, &placements, &mut checks);
         self.growth_checks(state, &mut checks);
+        self.history_checks(state, &mut checks);
         checks.extend(self.trash_check(state));
         self.report_checks(state, &mut checks);
         self.comparison_checks(state, &mut checks);
@@ -275,8 +276,7 @@ impl Service {
                     "Drive {id} on node {node} does not use the {unused} that were added to its device"
                 ),
                 since_ms: None,
-                action: "to use the space, reformat the drive as blockctl explain DRIVE_GROWN describes"
-                    .into(),
+                action: format!("to use the space: blockctl drive grow {id}"),
             });
         }
     }
@@ -285,6 +285,13 @@ impl Service {
     pub(super) fn is_unserved(&self, state: &MetaState, id: DriveId) -> bool {
         let report = self.current_report(state, state.drives()[&id].node);
         report.is_some_and(|report| !report.drives.iter().any(|d| d.drive == id && d.serving && !d.failed))
+    }
+
+    /// Describes a drive that is marked down. Heartbeats omit a drive until it is mounted, which can take minutes.
+    fn outage_of(&self, state: &MetaState, drive: DriveId) -> &'static str {
+        let node = state.drives()[&drive].node;
+        let failed = state.slices_of(drive).any(|id| self.liveness.drive(node, id).is_some_and(|s| s.failed));
+        if failed { "has failed" } else { "has failed, or is still being mounted" }
     }
 
     /// Returns the slice of the drive that has the most serious problem.
@@ -325,7 +332,7 @@ impl Service {
                 Some((
                     Health::Warn,
                     health_codes::DRIVE_DOWN,
-                    "has failed".to_owned(),
+                    self.outage_of(state, whole).to_owned(),
                     self.capacity_to_evacuate(
                         state,
                         conditions,

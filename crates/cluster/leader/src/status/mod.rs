@@ -134,7 +134,7 @@ impl Service {
         self.liveness.space(drive.node, id).unwrap_or((drive.capacity, 0))
     }
 
-    /// Returns the bytes that were added to a drive's device after it was formatted, as last reported.
+    /// Returns the bytes that were added to a drive's device and that it does not use yet, as last reported.
     pub(crate) fn grown_by(&self, state: &MetaState, id: DriveId) -> u64 {
         self.liveness.drive(state.drives()[&id].node, id).map_or(0, |status| status.grown_by)
     }
@@ -285,6 +285,7 @@ impl Service {
         let resync = status.filter(|_| survey.degraded > 0 || row.unhealthy_since.is_some());
         v1::Volume {
             id: id.0,
+            rewind: self.history_view(state, id),
             branch: volume.branch.0,
             name: volume.name.clone(),
             size: row.geometry.size,
@@ -636,6 +637,10 @@ fn describe_problem(state: &MetaState, branch: BranchId, t: JobBlocker) -> Strin
         }
         JobBlocker::KeyUnavailable => "waiting for the volume's key; see blockctl key status".to_owned(),
         JobBlocker::ParentUnavailable => "no replica of the parent is reachable".to_owned(),
+        JobBlocker::Snapshot { generation } if state.is_rewind_point((branch, generation)) => {
+            "the rewind history still depends on the parent: wait until it has expired, or set rewind=none"
+                .to_owned()
+        }
         JobBlocker::Snapshot { generation } => {
             if state.snapshots().contains_key(&(branch, generation)) {
                 let name = state.snapshot_name(branch, generation);

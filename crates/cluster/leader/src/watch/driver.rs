@@ -4,6 +4,7 @@ use crate::service::Service;
 use crate::watch::{DeleteSchedule, summaries};
 use meta::MetaState;
 use meta::state::changelog::Change;
+use proto::compat::FeatureLevel;
 use proto::control::WatchUpdate;
 use proto::{BranchId, ChunkIndex, DriveId, Epoch, Generation, LogIndex, NodeId, RetentionList, Span, Time};
 use std::collections::{BTreeMap, BTreeSet};
@@ -110,7 +111,7 @@ impl Service {
         }
         if changed.settings {
             let watchers: Vec<NodeId> = self.watch.watchers.keys().copied().collect();
-            watchers.into_iter().for_each(|w| self.send_scrub_period(state, w));
+            watchers.into_iter().for_each(|w| self.send_drive_settings(state, w));
         }
         for (drive, branch) in &changed.lists {
             self.watch.lists.set(*drive, *branch, Time::ZERO);
@@ -233,7 +234,7 @@ impl Service {
         self.notify(node, WatchUpdate::Down(state.drives_down()));
         self.send_level(state, node);
         self.notify(node, WatchUpdate::Assigned(state.assigned_to(node)));
-        self.send_scrub_period(state, node);
+        self.send_drive_settings(state, node);
         for branch in state.sessions_on(node) {
             let chunks: Vec<ChunkIndex> = state
                 .chunks(branch)
@@ -260,9 +261,12 @@ impl Service {
         }
     }
 
-    fn send_scrub_period(&mut self, state: &MetaState, node: NodeId) {
+    fn send_drive_settings(&mut self, state: &MetaState, node: NodeId) {
         let period = Span::millis(state.settings().scrub_ms);
         self.notify(node, WatchUpdate::Scrub { period });
+        if state.level() >= FeatureLevel::PROPERTIES {
+            self.notify(node, WatchUpdate::MapLimit { bytes: state.settings().block_map() });
+        }
     }
 
     pub(crate) fn send_chunks(&mut self, state: &MetaState, branch: BranchId, chunks: &[ChunkIndex]) {

@@ -93,6 +93,19 @@ pub struct SnapshotItem {
     pub id: u128,
 }
 
+/// One volume to rewind.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct RewindItem {
+    /// The volume.
+    pub volume: VolumeId,
+    /// The snapshot of its current contents. The command is refused if the volume may have changed since.
+    pub safety: (BranchId, Generation),
+    /// The rewind point to return to.
+    pub point: (BranchId, Generation),
+    /// The placement of the new branch.
+    pub plan: Plan,
+}
+
 /// An operation on the replicated state.
 ///
 /// A command may be applied late or twice. Most operations therefore carry the state that their proposer saw
@@ -463,6 +476,18 @@ pub enum Op {
     /// Erases a volume from the trash because a guest's write needs space on `drive`. It has no effect unless the
     /// volume's latest deletion is the one at the log index `trashed`.
     TrashEvict { volume: VolumeId, trashed: proto::LogIndex, drive: DriveId },
+    /// Raises the capacity of a drive or slice, in bytes, to the one that its node reports.
+    DriveGrown { drive: DriveId, capacity: u64 },
+
+    // Rewind.
+    /// Records the state of these branches, at one instant, as that of the minute. It has no effect unless each branch
+    /// still has the given head generation.
+    HistoryRecord { heads: Vec<(BranchId, Generation)>, minute_ms: u64 },
+    /// Drops the rewind points that were recorded before the given uptime. If that is early, `for_drive` is the drive
+    /// that needs their space.
+    HistoryDrop { volumes: Vec<VolumeId>, before_uptime_ms: u64, for_drive: Option<DriveId> },
+    /// Rolls back all of these volumes, or none.
+    Rewind { items: Vec<RewindItem> },
 }
 
 impl Op {
@@ -470,11 +495,15 @@ impl Op {
     pub fn level(&self) -> FeatureLevel {
         match self {
             Op::SettingSet { setting: Setting::RebuildPace(_) } => FeatureLevel::SHARDS,
+            Op::SettingSet { setting: Setting::BlockMap(_) } | Op::DriveGrown { .. } => {
+                FeatureLevel::PROPERTIES
+            }
             Op::Provision { .. } | Op::Pools(_) => FeatureLevel::PROVISIONING,
             Op::SettingSet { setting: Setting::TrashGivesWay(_) } | Op::TrashEvict { .. } => {
                 FeatureLevel::PROPERTIES
             }
             Op::Catalog(op) => op.level(),
+            Op::HistoryRecord { .. } | Op::HistoryDrop { .. } | Op::Rewind { .. } => FeatureLevel::PROPERTIES,
             Op::Clients { .. } | Op::NodeRename { .. } | Op::DriveMove { .. } => FeatureLevel::PROPERTIES,
             Op::PolicyCreate { schedules, .. } if schedules.iter().any(Schedule::has_zone) => {
                 FeatureLevel::PROPERTIES

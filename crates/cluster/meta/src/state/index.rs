@@ -4,6 +4,7 @@
 //! `MetaState::rebuild_index` derives it from scratch. `MetaState::check` verifies that both agree.
 
 use crate::state::layouts::Layouts;
+use crate::state::model::Snapshot;
 use proto::{BranchId, Configuration, DriveId, Generation, JobId, Map, NodeId, RequestId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -47,6 +48,18 @@ pub struct Index {
 }
 
 impl Index {
+    /// Indexes a snapshot, and returns false if its name was taken. Rewind points are left out, so that listings and
+    /// quotas need not skip thousands of them.
+    pub(crate) fn add_snapshot(&mut self, key: (BranchId, Generation), row: &Snapshot) -> bool {
+        if row.rewind.is_some() {
+            return true;
+        }
+        if row.hidden {
+            self.hidden.insert(key);
+        }
+        self.snapshots.insert((row.volume, row.name.clone()), key).is_none()
+    }
+
     /// Counts the replicas of one chunk.
     pub(crate) fn add_replicas(&mut self, branch: BranchId, c: &Configuration) {
         for m in &c.members {

@@ -142,6 +142,13 @@ pub struct Drive {
     pub added_ms: u64,
 }
 
+impl Drive {
+    /// Returns whether a reported capacity shows that the drive has grown. Its first mount only establishes the capacity.
+    pub fn has_grown_to(&self, capacity: u64) -> bool {
+        !self.mounts.is_empty() && capacity > self.capacity
+    }
+}
+
 /// The replication settings of a volume.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct Class {
@@ -532,9 +539,30 @@ pub struct Snapshot {
     /// The branch's epoch when the seal completed, or the default epoch if a guest was attached. While the
     /// branch still has this epoch, the snapshot equals the volume.
     pub sealed_in: Epoch,
+    /// Set if the row is part of its volume's rewind history. It is then `hidden`, but outlasts clones and the
+    /// timeout. Its name and its ID are not unique.
+    pub rewind: Option<RewindPoint>,
+}
+
+/// The minutes for which a hidden snapshot holds the state of its volume.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct RewindPoint {
+    /// The start of the first minute.
+    pub first_ms: u64,
+    /// The start of the last minute. It advances for as long as the volume stays detached.
+    pub last_ms: u64,
+    /// When the last minute was recorded. The point's age counts from this time.
+    pub uptime_ms: u64,
+    /// The branch's epoch, if it was cleanly detached. Its contents cannot change while it has this epoch.
+    pub detached_in: Option<Epoch>,
 }
 
 impl Snapshot {
+    /// Returns whether the snapshot exists only until a clone is created from it.
+    pub(crate) fn is_fork_point(&self) -> bool {
+        self.hidden && self.rewind.is_none()
+    }
+
     /// Returns the date until which the snapshot is protected, or `None` if both clocks have passed the end of
     /// its protection.
     pub fn protected_until(&self, wall_ms: u64, uptime_ms: u64) -> Option<u64> {

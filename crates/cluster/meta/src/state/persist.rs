@@ -317,11 +317,7 @@ impl MetaState {
                     "a snapshot and its branch disagree on whether it is sealed",
                 ));
             }
-            if s.hidden {
-                derived.hidden.insert((*branch, *generation));
-            }
-            let name = (s.volume, s.name.clone());
-            if derived.snapshots.insert(name, (*branch, *generation)).is_some() {
+            if !derived.add_snapshot((*branch, *generation), s) {
                 return Err(LoadError::Inconsistent("two snapshots of a volume have the same name"));
             }
         }

@@ -2,9 +2,10 @@
 
 use proto::Span;
 use proto::limits::{
-    DOWN_OUT_DEFAULT, FULL_PERCENT_DEFAULT, HEARTBEAT_INTERVAL, NODE_DEAD_TIMEOUT, SCRUB_DEFAULT,
+    DOWN_OUT_DEFAULT, FULL_PERCENT_DEFAULT, HEARTBEAT_INTERVAL, MAP_BYTES_DEFAULT, NODE_DEAD_TIMEOUT,
+    SCRUB_DEFAULT,
 };
-use proto::text::{format_ms, parse_duration};
+use proto::text::{format_ms, parse_duration, parse_size};
 use schema::event::Fill;
 use schema::refusal::AdminRefusal;
 use schema::v1;
@@ -39,6 +40,8 @@ pub struct Settings {
     pub rebuild_pace: Option<RebuildPace>,
     /// `None` until it is first set. See [`Settings::trash_gives_way()`].
     pub trash_gives_way: Option<bool>,
+    /// `None` until it is first set. See [`Settings::block_map()`].
+    pub block_map: Option<u64>,
 }
 impl Default for Settings {
     fn default() -> Settings {
@@ -56,6 +59,7 @@ impl Default for Settings {
             hold_level: false,
             rebuild_pace: None,
             trash_gives_way: None,
+            block_map: None,
         }
     }
 }
@@ -116,6 +120,8 @@ pub enum Setting {
     RebuildPace(RebuildPace),
     /// See [`Settings::trash_gives_way()`].
     TrashGivesWay(bool),
+    /// See [`Settings::block_map()`].
+    BlockMap(u64),
 }
 
 const MS_PER_DAY: u64 = 86_400_000;
@@ -125,6 +131,9 @@ const HOLD_LEVEL: &str = "hold_level";
 const AUTO_VOTERS: &str = "auto_voters";
 const REBUILD_PACE: &str = "rebuild_pace";
 const TRASH_GIVES_WAY: &str = "trash_gives_way";
+/// The key of the only setting that is a size, and its minimum and maximum in bytes.
+const BLOCK_MAP: &str = "block_map";
+const BLOCK_MAP_LIMITS: [u64; 2] = [64 << 10, 32 << 30];
 /// For each numeric setting: its key, minimum, maximum, and whether it is a duration (in ms) or a percentage.
 const LIMITS: &[(&str, u64, u64, bool)] = &[
     ("down_out", 5_000, 30 * MS_PER_DAY, true),
@@ -149,6 +158,13 @@ impl Setting {
     /// allowed.
     pub fn parse(key: &str, value: &str) -> Result<Setting, AdminRefusal> {
         let bad_word = || AdminRefusal::BadSwitch { key: key.to_owned(), value: value.to_owned() };
+        if key == BLOCK_MAP {
+            let bytes =
+                parse_size(value).ok().filter(|n| (BLOCK_MAP_LIMITS[0]..=BLOCK_MAP_LIMITS[1]).contains(n));
+            let [low, high] = BLOCK_MAP_LIMITS.map(format_bytes);
+            let refusal = AdminRefusal::BadSetting { key: key.into(), value: value.into(), low, high };
+            return bytes.map(Setting::BlockMap).ok_or(refusal);
+        }
         if key == REBUILD_PACE {
             let pace =
                 RebuildPace::ALL.into_iter().find(|pace| v1::RebuildPace::from(*pace).to_string() == value);
@@ -167,7 +183,7 @@ impl Setting {
             let known = LIMITS
                 .iter()
                 .map(|t| t.0)
-                .chain([AUTO_BALANCE, AUTO_VOTERS, HOLD_LEVEL, REBUILD_PACE, TRASH_GIVES_WAY])
+                .chain([AUTO_BALANCE, AUTO_VOTERS, HOLD_LEVEL, REBUILD_PACE, TRASH_GIVES_WAY, BLOCK_MAP])
                 .map(str::to_owned)
                 .collect();
             return Err(AdminRefusal::UnknownSetting { key: key.to_owned(), known });
@@ -209,6 +225,7 @@ impl Setting {
             Setting::OvercommitPercent(_) => "overcommit_percent",
             Setting::RebuildPace(_) => REBUILD_PACE,
             Setting::TrashGivesWay(_) => TRASH_GIVES_WAY,
+            Setting::BlockMap(_) => BLOCK_MAP,
         }
     }
     /// Formats the value so that [`Setting::parse`] accepts it.
@@ -226,6 +243,7 @@ impl Setting {
             | Setting::HoldLevel(on)
             | Setting::TrashGivesWay(on) => if on { "on" } else { "off" }.to_owned(),
             Setting::RebuildPace(pace) => v1::RebuildPace::from(pace).to_string(),
+            Setting::BlockMap(bytes) => format_bytes(bytes),
         }
     }
 }
@@ -255,6 +273,7 @@ impl Settings {
             Setting::OvercommitPercent(n) => self.overcommit_percent = n,
             Setting::RebuildPace(pace) => self.rebuild_pace = Some(pace),
             Setting::TrashGivesWay(on) => self.trash_gives_way = Some(on),
+            Setting::BlockMap(bytes) => self.block_map = Some(bytes),
         }
         Ok(())
     }
@@ -274,6 +293,7 @@ impl Settings {
             Setting::HoldLevel(self.hold_level),
             Setting::RebuildPace(self.rebuild_pace()),
             Setting::TrashGivesWay(self.trash_gives_way()),
+            Setting::BlockMap(self.block_map()),
         ]
     }
     /// Returns how much resyncs may slow down guests.
@@ -283,6 +303,11 @@ impl Settings {
     /// Returns whether volumes in the trash are erased early when a guest's write needs their space.
     pub fn trash_gives_way(&self) -> bool {
         self.trash_gives_way.unwrap_or(true)
+    }
+
+    /// Returns the bytes of memory that each drive may use for its block map and its checksum cache.
+    pub fn block_map(&self) -> u64 {
+        self.block_map.unwrap_or(MAP_BYTES_DEFAULT)
     }
 
     /// Returns the usage level of a drive that is `percent` full. A drive keeps its `previous` level down to
@@ -311,6 +336,12 @@ impl Settings {
 /// Parses a duration into milliseconds. Returns `None` if it is malformed or overflows.
 fn parse_ms(text: &str) -> Option<u64> {
     parse_duration(text).ok()?.as_millis().try_into().ok()
+}
+
+/// Formats a size as a whole number of the largest possible unit, because [`parse_size`] accepts no fractions.
+fn format_bytes(bytes: u64) -> String {
+    let power = (bytes.trailing_zeros() / 10).min(3);
+    format!("{}{}", bytes >> (10 * power), ["B", "KiB", "MiB", "GiB"][power as usize])
 }
 
 #[cfg(test)]
@@ -360,5 +391,18 @@ mod tests {
         assert_eq!((low.as_str(), high.as_str()), ("5s", "30d"));
         assert!(matches!(Setting::parse("down_out", "soon"), Err(AdminRefusal::BadSetting { .. })));
         assert!(matches!(Setting::parse("down_put", "20s"), Err(AdminRefusal::UnknownSetting { .. })));
+    }
+
+    #[test]
+    fn the_block_map_is_a_size_that_is_shown_without_rounding() {
+        for text in ["64KiB", "1536MiB", "32GiB", "100000B"] {
+            assert_eq!(Setting::parse("block_map", text).unwrap().format_value(), text);
+        }
+        for text in ["63KiB", "33GiB", "512", "on"] {
+            assert!(
+                matches!(Setting::parse("block_map", text), Err(AdminRefusal::BadSetting { .. })),
+                "{text}"
+            );
+        }
     }
 }

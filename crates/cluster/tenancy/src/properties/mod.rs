@@ -21,6 +21,8 @@ const THROUGHPUT_MIN: u64 = 5_000_000;
 const RATE_MAX: u64 = 1 << 40;
 const BURST_MAX_MS: u64 = 3_600_000;
 const EXPIRY_MAX_MS: u64 = 36_500 * 86_400_000;
+/// A resync compares each minute of a chunk separately, so a longer history would delay redundancy too much.
+const REWIND_MAX_MS: u64 = 48 * 3_600_000;
 
 /// The kinds of object that have properties.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -286,6 +288,20 @@ properties! {
         default: Some("256MiB"),
         inheritance: Inheritance::LikeSource,
         change: Change::Other("export the volume, and import it with the other value"),
+        level: FeatureLevel::PROPERTIES,
+    }
+    /// For how long the volume keeps a state of every minute, for `volume rewind`.
+    Rewind = "rewind" {
+        syntax: Syntax::Duration(60_000..=REWIND_MAX_MS),
+        values: "a duration from 1m to 48h, or none",
+        level: FeatureLevel::PROPERTIES,
+    }
+    /// The volumes of one project that share this name are captured at the same instant, so that they can be rewound
+    /// together. Unless it is set, a volume named like `vm-100-disk-0` is in the group `vm-100`.
+    RewindGroup = "rewind_group" {
+        syntax: Syntax::Name,
+        values: "a name, or none",
+        owners: &[Volume],
         level: FeatureLevel::PROPERTIES,
     }
 }

@@ -16,9 +16,14 @@ pub use read_ahead::{ReadAhead, Window};
 ///
 /// The configured size applies to all hosts of a cluster, and must not exhaust the memory of the smallest.
 pub fn host_limit(meminfo: &str) -> Option<u64> {
+    Some(host_memory(meminfo)? / 4)
+}
+
+/// Returns the host's memory in bytes, given the text of `/proc/meminfo`.
+pub fn host_memory(meminfo: &str) -> Option<u64> {
     let total = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
     let kib: u64 = total.trim().strip_suffix("kB")?.trim().parse().ok()?;
-    Some(kib.saturating_mul(1024) / 4)
+    Some(kib.saturating_mul(1024))
 }
 
 #[cfg(test)]

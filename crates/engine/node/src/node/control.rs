@@ -81,6 +81,7 @@ impl Node {
             WatchUpdate::Nodes(nodes) => self.links.set_nodes(now, &nodes),
             WatchUpdate::FeatureLevel(level) => {
                 self.links.set_level(level);
+                drives.on_feature_level(level, outbox);
                 attachments.broadcast(outbox, &volume::Event::FeatureLevel(level));
             }
             // The I/O layer, which knows the certificates, enforces this.
@@ -126,6 +127,7 @@ impl Node {
             WatchUpdate::Retention { drive, lists } => drives.set_retention(drive, lists, outbox),
             WatchUpdate::Scrub { period } => drives.set_scrub_period(period, outbox),
             WatchUpdate::FullThreshold { percent } => drives.set_full_percent(percent, outbox),
+            WatchUpdate::MapLimit { bytes } => drives.set_map_limit(bytes, outbox),
             WatchUpdate::RebuildSchedule(schedule) => self.resyncs.set_schedule(now, schedule),
             WatchUpdate::Measure(request) => self.usage_scans.enqueue(request),
             WatchUpdate::ReportInventory { drives: ids, min_epoch } => {

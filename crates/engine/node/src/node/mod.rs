@@ -31,8 +31,9 @@ use shutdown::Shutdown;
 use store::{Source, Store};
 use volume::{ReaderEffect, ReaderEvent, Session};
 
-/// How long after startup incoming handshakes wait for the drives to be mounted.
-const MOUNT_WAIT: Span = Span::secs(1);
+/// How long after startup incoming handshakes wait for the drives to be mounted. A quick mount then saves the peers a
+/// reconnect, and a slow one does not hide the node's other drives from them.
+const MOUNT_WAIT: Span = Span::millis(100);
 /// The maximum number of tasks caused by one event: a few for each of the 2^20 chunks of the largest volume. More
 /// indicates an infinite loop, and a crash is then better than a hang, both in production and in the simulator.
 const TASKS_MAX: u32 = 1 << 24;
@@ -109,6 +110,9 @@ impl Node {
                 self.drain_store(now, index);
             }
             Event::StopDrive { handle, failure } => self.drives.stop(now, handle, failure, &mut self.outbox),
+            Event::GrowDrive { handle, offset, length } => {
+                self.drives.grow(handle, offset, length, &mut self.outbox)
+            }
             Event::CacheEnabled { handle } => {
                 if let Some(drive) = self.drives.with_handle(handle) {
                     drive.send(&mut self.outbox, store::Event::CacheEnabled);

@@ -4,7 +4,7 @@
 //! to a store. A fence first waits for older leases, and requests about leases, resyncs and live migration go to the
 //! part that owns that state.
 
-use super::Node;
+use super::{Node, Shutdown};
 use crate::event::{Effect, Notice};
 use crate::outbox::Task;
 use crate::peer::{Endpoint, Endpoints, Fence, Origin};
@@ -55,8 +55,9 @@ impl Node {
             }
             Request::ResyncBegin { attempt } => {
                 self.resyncs.begin(source, scope.branch, attempt.clone());
-                self.submit_to_store(now, source, frame);
+                self.submit_with_holder(now, source, node, frame);
             }
+            Request::Create { .. } => self.submit_with_holder(now, source, node, frame),
             Request::ResyncFetch { number } => {
                 self.resyncs.compare(source, scope.branch, scope.drive, *number, token)
             }
@@ -112,6 +113,16 @@ impl Node {
                 drive.submit(&mut self.outbox, source, frame);
             }
             Err(refusal) => self.refuse(now, source, &frame, refusal),
+        }
+    }
+
+    /// Submits a request that can store a new epoch, and has the drive record that `holder` runs the session.
+    fn submit_with_holder(&mut self, now: Time, source: Source, holder: NodeId, frame: RequestFrame) {
+        let fence = self.drives.admit(&frame).ok().and_then(|drive| drive.holder_fence(holder, &frame));
+        self.submit_to_store(now, source, frame);
+        if let Some(fence) = fence {
+            // No resync has the fence's token, so its report is discarded.
+            self.submit_to_store(now, Endpoints::RESYNC, fence);
         }
     }
 
@@ -227,6 +238,10 @@ impl Node {
                     self.resyncs.on_drive_failed(drive.id().unwrap_or(DriveId(0)));
                     self.metad.expedite_heartbeat(now);
                 }
+                Grown(result) => {
+                    drive.on_grown(&mut self.outbox, result);
+                    self.metad.expedite_heartbeat(now);
+                }
                 Closed => drive.on_closed(now),
                 Deleted { replicas } => drive.on_replicas_deleted(now, replicas),
                 RetentionApplied { branch, index } => drive.on_retention_stored(now, branch, index),
@@ -246,6 +261,9 @@ impl Node {
     fn on_drive_mounted(&mut self, now: Time, index: DriveIndex, mount: store::event::MountInfo) {
         if !self.drives.on_mounted(now, index, mount, &mut self.leases, &mut self.outbox) {
             return;
+        }
+        if self.shutdown.is_some_and(Shutdown::has_reached_drives) {
+            return self.drives[index].send(&mut self.outbox, store::Event::Close);
         }
         // Sessions learn a node's drives only from the handshake, so all of them have to reconnect. For
         // the local ones, that is a real reconnect only if the links to the siblings are replaced too.

@@ -23,6 +23,11 @@ pub(super) enum Shutdown {
 }
 
 impl Shutdown {
+    /// Returns whether the mounted drives have been told to close.
+    pub fn has_reached_drives(self) -> bool {
+        matches!(self, Shutdown::ClosingDrives | Shutdown::Stopped)
+    }
+
     pub fn deadline(self) -> Time {
         match self {
             Shutdown::ClosingSessions { deadline } | Shutdown::AwaitingSiblings { deadline } => deadline,

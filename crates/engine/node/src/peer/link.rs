@@ -57,6 +57,7 @@ pub(super) struct Link {
     /// When the link entered its current phase.
     pub since: Time,
     pub last_received: Time,
+    /// When the interval before the next ping began.
     pub last_sent: Time,
     /// When the first request was queued since bytes were last received. Starts the response timeout.
     pub awaiting_since: Option<Time>,
@@ -172,7 +173,10 @@ impl Link {
 
     fn send_request(&mut self, now: Time, share: usize, queued_at: Time, frame: &RequestFrame) {
         self.encode(now, share, queued_at, |out| out.push_request(frame));
-        self.last_sent = now;
+        // A digest can take seconds. If a series of such requests kept postponing the ping, the link would time out.
+        if self.awaiting_since.is_none() || matches!(frame.request, Request::Ping) {
+            self.last_sent = now;
+        }
         self.awaiting_since = self.awaiting_since.or(Some(now));
     }
     /// Sends or queues a reply. Consecutive acknowledgements from one drive are merged into a single frame.

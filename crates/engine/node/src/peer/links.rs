@@ -33,6 +33,8 @@ use store::Source;
 /// The shortest and longest delay before redialling a peer.
 const BACKOFF_MIN: Span = Span::millis(50);
 const BACKOFF_MAX: Span = Span::secs(1);
+/// The delay before redialling the siblings. Every mount replaces these links, while guests wait for them.
+const SIBLING_REDIAL: Span = Span::millis(1);
 /// A link is closed if connecting, or waiting for the peer's `Hello`, takes this long.
 const HANDSHAKE_TIMEOUT: Span = Span::secs(2);
 /// An outgoing link is closed if no bytes arrive for this long after a request.
@@ -592,6 +594,7 @@ impl Links {
     pub fn on_closed(&mut self, now: Time, id: LinkId, out: &mut VecDeque<Effect>) -> Option<ClosedLink> {
         let link = self.remove(id)?;
         let node = link.peer()?;
+        let is_sibling = node == self.me.node;
         let peer = self.peer(node);
         if let Role::Acceptor { .. } = link.role {
             peer.accepted.retain(|_, accepted| *accepted != id);
@@ -599,7 +602,7 @@ impl Links {
         }
         // Redial quickly after a working connection, and back off exponentially after failed attempts.
         peer.backoff = if link.is_up() { BACKOFF_MIN } else { Span((peer.backoff.0 * 2).min(BACKOFF_MAX.0)) };
-        peer.dial_at = now + peer.backoff;
+        peer.dial_at = now + if is_sibling && link.is_up() { SIBLING_REDIAL } else { peer.backoff };
         let was_up = peer.outgoing.is_up();
         for other in peer.outgoing.close() {
             out.extend(self.remove(other).map(|_| Effect::CloseLink { link: other }));

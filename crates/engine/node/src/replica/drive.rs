@@ -10,14 +10,15 @@ use super::DriveIndex;
 use crate::event::{DriveParams, Effect, Notice};
 use crate::metad::{MetadClient, Purpose, RESEND_INTERVAL, RETRY_INTERVAL};
 use crate::outbox::{Outbox, Task};
-use crate::status::{CorruptionCounters, DriveState, DriveView, JournalUsage};
+use crate::status::{CorruptionCounters, DriveState, DriveView, JournalUsage, MapUsage};
 use proto::control::{DriveStatus, MetaRefusal, MetaRequest, MetaResponse, StoredReplica};
 use proto::inventory::{self, REPLICAS_MAX};
-use proto::limits::{BLOCK, EXTENT};
-use proto::message::{DriveHello, Request, RequestFrame};
+use proto::limits::{BLOCK, MAP_BYTES_DEFAULT};
+use proto::message::{DriveHello, Request, RequestFrame, Scope};
 use proto::{BranchId, CommitIndex, DriveId, Epoch, NodeId, Refusal, Span, Time, Watermarks};
 use std::collections::{BTreeMap, BTreeSet};
 use store::event::{Failure, MountInfo};
+use store::layout::LayoutError;
 use store::{Source, Store};
 
 /// The delay before stored retention lists are reported. A clone or rollback produces several lists in a row, and
@@ -71,6 +72,8 @@ pub(crate) struct Drive {
     report_retention_at: Time,
     /// The first epoch of the restored metad to which the drive has reported its inventory, or zero.
     restored_epoch: Epoch,
+    /// The session for which `holder_fence` last returned a fence, which the store may not have seen yet.
+    last_holder_fence: Option<(BranchId, Epoch)>,
     /// The state shown to operators, and when the drive entered it.
     status: DriveState,
     status_since: Time,
@@ -94,6 +97,7 @@ impl Drive {
             stored_retention: BTreeMap::new(),
             report_retention_at: now,
             restored_epoch: Epoch::default(),
+            last_holder_fence: None,
             status: DriveState::Mounting,
             status_since: now,
         }
@@ -147,7 +151,7 @@ impl Drive {
 
     /// Returns the stored epoch of `branch` and the node that holds it.
     ///
-    /// The node is 0 if the epoch was stored by a resync rather than a fence. The unknown session may still hold a
+    /// The node is 0 if the epoch was stored without a fence. The unknown session may still hold a
     /// lease from this node.
     pub fn stored_epoch(&self, branch: BranchId) -> Option<(Epoch, NodeId)> {
         self.store.branch(branch).map(|view| (view.epoch, view.holder))
@@ -168,6 +172,18 @@ impl Drive {
     /// Queues an event for the store.
     pub fn send(&self, outbox: &mut Outbox, event: store::Event) {
         outbox.defer(Task::Store(self.index, event));
+    }
+
+    /// Gives the store its share of `limit`, the bytes of memory for the block maps of all slices of its device.
+    ///
+    /// The limit is `None` after a restart until metad reports it, and may be far above the default. The store then gets
+    /// room for twice the map that it has mounted, so that the cleaner does not rewrite those blocks for nothing.
+    pub(super) fn limit_map(&self, outbox: &mut Outbox, limit: Option<u64>) {
+        let mut bytes = limit.unwrap_or(MAP_BYTES_DEFAULT) / u64::from(self.params.slices);
+        if limit.is_none() && self.is_mounted() {
+            bytes = bytes.max(2 * self.store.usage().map_bytes);
+        }
+        self.send(outbox, store::Event::MapLimit { bytes });
     }
 
     pub(super) fn run(&mut self, now: Time, event: store::Event) {
@@ -228,6 +244,28 @@ impl Drive {
         }
     }
 
+    /// Returns a fence to submit right after `frame`, if that request brings a new epoch to the drive.
+    ///
+    /// Only a fence records the session's node. Without that record, the node's next session would have to wait out an
+    /// unknown node's lease after a restart. This fence need not wait for leases itself: either the session has
+    /// finished its recovery, or the drive had no replica on which an older one could rely. It cancels nothing
+    /// either, because the session has not written to the drive yet.
+    pub fn holder_fence(&mut self, holder: NodeId, frame: &RequestFrame) -> Option<RequestFrame> {
+        let Scope { drive, branch, epoch, .. } = frame.scope;
+        let size = match (&frame.request, self.stored_epoch(branch)) {
+            (Request::ResyncBegin { attempt }, Some((stored, _))) if stored < epoch => attempt.size,
+            (Request::Create { info, .. }, None) => info.geometry.size,
+            _ => return None,
+        };
+        let is_first = self.last_holder_fence.replace((branch, epoch)) != Some((branch, epoch));
+        let scope = Scope { drive, branch, epoch, ..Scope::default() };
+        is_first.then_some(RequestFrame {
+            token: 0,
+            scope,
+            request: Request::Fence { number: 0, holder, size },
+        })
+    }
+
     /// Queues an admitted request for the store.
     pub fn submit(&mut self, outbox: &mut Outbox, source: Source, mut frame: RequestFrame) {
         if frame.scope.epoch < self.restored_epoch {
@@ -257,6 +295,13 @@ impl Drive {
         (self.state, self.failure) = (StoreState::Failed, Some(failure.clone()));
         self.update_status(now);
         outbox.emit(Effect::DriveFailed { handle: self.handle(), failure });
+    }
+
+    pub fn on_grown(&mut self, outbox: &mut Outbox, result: Result<u64, LayoutError>) {
+        if let (Some(mount), Ok(capacity)) = (&mut self.mount, &result) {
+            mount.capacity = *capacity;
+        }
+        outbox.emit(Effect::DriveGrown { handle: self.handle(), result });
     }
 
     pub fn on_closed(&mut self, now: Time) {
@@ -457,10 +502,8 @@ impl Drive {
         };
         if self.is_mounted() {
             let usage = self.store.usage();
-            let bytes = |extents: u32| u64::from(extents) * EXTENT as u64;
-
-            (status.capacity, status.used) =
-                (bytes(usage.extents), bytes(usage.extents - usage.free_extents));
+            // Overwrites on a full drive use a reserve beyond the capacity.
+            status.used = usage.used_bytes.min(mount.capacity);
             status.largest = self.store.largest_replicas(round);
             (status.free_replica_slots, status.bad_blocks) = (usage.replicas_left, self.store.damage());
             let scrub_percent = u64::from(usage.scrub_position) * 100 / u64::from(usage.extents.max(1));
@@ -480,6 +523,8 @@ impl Drive {
                 || self.state == StoreState::Failed,
             journal: JournalUsage::default(),
             corruption: CorruptionCounters::default(),
+            map: MapUsage::default(),
+            layout: self.store.layout().filter(|_| self.is_mounted()).cloned(),
         };
         if self.is_mounted() {
             let (usage, block) = (self.store.usage(), BLOCK as u64);
@@ -494,6 +539,16 @@ impl Drive {
                 found_blocks: usage.bad_blocks_found,
                 repaired_blocks: usage.blocks_repaired,
                 scrubbed_bytes: usage.scrubbed_bytes,
+            };
+            view.map = MapUsage {
+                loose_blocks: usage.loose_blocks,
+                map_bytes: usage.map_bytes,
+                limit_bytes: usage.map_limit,
+                table_bytes: usage.table_bytes,
+                cleaned_bytes: usage.cleaned_bytes,
+                checksum_reads: usage.checksum_reads,
+                mount_read_bytes: usage.mount_read_bytes,
+                busy: usage.busy,
             };
         }
         view

@@ -14,12 +14,14 @@ use crate::outbox::Outbox;
 use crate::peer::Leases;
 use crate::status::DriveView;
 use proto::bugs::Bug;
+use proto::compat::FeatureLevel;
 use proto::control::{DriveStatus, StoredReplica};
-use proto::limits::{FULL_PERCENT_DEFAULT, SCRUB_DEFAULT};
+use proto::limits::{FULL_PERCENT_DEFAULT, MAP_BYTES_DEFAULT, SCRUB_DEFAULT};
 use proto::message::{DriveHello, RequestFrame};
 use proto::{BranchId, DriveId, LogIndex, Map, NodeId, Refusal, RetentionList, Span, Time};
 use std::collections::{BTreeMap, BTreeSet};
 use store::event::{Failure, MountInfo};
+use store::layout::LayoutError;
 use store::{MountParams, Source, Store};
 
 /// All drives that have been added, including failed and closed ones.
@@ -36,6 +38,8 @@ pub(crate) struct Drives {
     full_percent: u8,
     /// The duration of one scrub pass over a drive.
     scrub_period: Span,
+    /// The bytes of memory for the block map of each whole drive, or `None` until metad has reported them.
+    map_limit: Option<u64>,
     /// The drives whose store received input in this event loop iteration.
     active: Vec<DriveIndex>,
 }
@@ -63,6 +67,7 @@ impl Drives {
             deferred_retention: BTreeMap::new(),
             full_percent: FULL_PERCENT_DEFAULT,
             scrub_period: SCRUB_DEFAULT,
+            map_limit: None,
             active: Vec::new(),
         }
     }
@@ -126,6 +131,7 @@ impl Drives {
         let drive = Drive::new(now, index, params, store);
         drive.send(outbox, store::Event::Device(settings));
         drive.send(outbox, store::Event::FullThreshold { percent: self.full_percent });
+        drive.limit_map(outbox, self.map_limit);
         if retried.is_some() {
             let previous = std::mem::replace(&mut self[index], drive);
             self.by_handle.remove(&previous.handle());
@@ -187,6 +193,7 @@ impl Drives {
             drive.send(outbox, store::Event::Retention(list));
         }
         drive.send(outbox, store::Event::Scrub { period: self.scrub_period });
+        drive.limit_map(outbox, self.map_limit);
         outbox.emit(Effect::DriveMounted { handle: drive.handle(), drive: id });
         true
     }
@@ -202,6 +209,14 @@ impl Drives {
     pub fn stop(&mut self, now: Time, handle: u32, failure: Failure, outbox: &mut Outbox) {
         let Some(&index) = self.by_handle.get(&handle) else { return };
         self[index].stop(now, failure, outbox);
+    }
+
+    /// Adds a range of its device to a drive that is serving.
+    pub fn grow(&self, handle: u32, offset: u64, length: u64, outbox: &mut Outbox) {
+        match self.with_handle(handle).filter(|drive| drive.is_serving()) {
+            Some(drive) => drive.send(outbox, store::Event::Grow { offset, length }),
+            None => outbox.emit(Effect::DriveGrown { handle, result: Err(LayoutError::Busy) }),
+        }
     }
 
     /// Notifies the stores that have received requests from `source` that it has closed.
@@ -248,6 +263,19 @@ impl Drives {
     pub fn set_full_percent(&mut self, percent: u8, outbox: &mut Outbox) {
         self.full_percent = percent;
         self.all.iter().for_each(|drive| drive.send(outbox, store::Event::FullThreshold { percent }));
+    }
+
+    pub fn set_map_limit(&mut self, bytes: u64, outbox: &mut Outbox) {
+        if self.map_limit.replace(bytes) != Some(bytes) {
+            self.all.iter().for_each(|drive| drive.limit_map(outbox, Some(bytes)));
+        }
+    }
+
+    /// Applies the default of each setting that metad does not send at this level.
+    pub fn on_feature_level(&mut self, level: FeatureLevel, outbox: &mut Outbox) {
+        if level < FeatureLevel::PROPERTIES {
+            self.set_map_limit(MAP_BYTES_DEFAULT, outbox);
+        }
     }
 
     // Driving the stores.

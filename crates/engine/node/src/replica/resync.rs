@@ -11,7 +11,8 @@
 //! 4. `ResyncFetched` reports completion to the session.
 //!
 //! Guest writes continue during the attempt. The store, not this module, skips the blocks that they have
-//! overwritten.
+//! overwritten. It does not matter when a replica evaluates a digest or manifest, or whether writes overtake that
+//! request: both replicas receive those writes, and all other blocks stay as they are until they are fetched.
 //!
 //! # Invariants
 //!
@@ -349,6 +350,7 @@ impl Resyncs {
         let Some((key, purpose)) = self.tokens.remove(&token) else { return };
         match (purpose, reply) {
             (Purpose::SourceDigest | Purpose::TargetDigest, Reply::Digest { hash, extents }) => {
+                self.report_progress(now, key);
                 self.on_digest(key, purpose, (hash, extents));
             }
             (Purpose::SourcePage | Purpose::TargetPage, Reply::Manifest { entries, next }) => {

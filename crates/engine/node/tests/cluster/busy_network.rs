@@ -142,7 +142,10 @@ fn writers_fill_the_link_and_share_it_whatever_their_depth_and_peers() {
     let (mut cluster, branches) = with_volumes(5, &[[1, 2, 3], [1, 4, 5]].repeat(3));
     let mut guests = writers(4);
     guests.extend([Guest::writer(4, MIB / 4, 48), Guest::writer(5, 16 << 10, 64)]);
-    let seconds = 6;
+    // The first guest has the empty link to itself, which is no measure of fairness.
+    run(&mut cluster, &mut guests, Span::secs(1));
+    guests.iter_mut().for_each(|guest| guest.bytes = 0);
+    let seconds = 5;
     let leased = |cluster: &Cluster| cluster.node(1).lease_until(drive_of(2), branches[0]) > cluster.now;
     assert!(!run_until(&mut cluster, &mut guests, Span::secs(seconds), |c| !leased(c)), "a lease has lapsed");
     assert_unharmed(&cluster);

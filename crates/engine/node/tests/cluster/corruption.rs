@@ -11,8 +11,8 @@ fn scrub_finds_bad_blocks_which_are_repaired_and_reported() {
     let data_offsets = |cluster: &Cluster| {
         (0..300).filter_map(|b| cluster.store(3).data_offset(branch, ChunkIndex(0), b)).collect::<Vec<u64>>()
     };
-    // Wait for writeback, because only the data zone is corrupted here.
-    cluster.wait_for(Span::secs(60), |cluster| data_offsets(cluster).len() > 3);
+    // Until the store is idle, the cleaner may still move the blocks.
+    cluster.wait_for(Span::secs(60), |cluster| cluster.store(3).is_idle());
     let corrupted: Vec<u64> = data_offsets(&cluster)[..3].to_vec();
     for offset in &corrupted {
         cluster.host(3).media[0].flip_bit(*offset, 5);
@@ -43,8 +43,8 @@ fn verification_reads_all_replicas_and_finds_corruption() {
     let data_offset = |cluster: &Cluster| {
         (0..300).find_map(|block| cluster.store(3).data_offset(branch, ChunkIndex(0), block))
     };
-    // Wait for writeback, because only the data zone is corrupted here.
-    cluster.wait_for(Span::secs(60), |cluster| data_offset(cluster).is_some());
+    // Until the store is idle, the cleaner may still move the blocks.
+    cluster.wait_for(Span::secs(60), |cluster| cluster.store(3).is_idle());
     for (request, corrupt) in [(1, false), (2, true)] {
         if corrupt {
             let offset = data_offset(&cluster).unwrap();
@@ -93,10 +93,8 @@ fn lose_one_block(snapshot: bool) {
     // Node 3 misses this write to block 5, but still has a good copy of block 6.
     write(&mut cluster, 5, 2);
     let data_offset = |cluster: &Cluster, block| cluster.store(1).data_offset(branch, ChunkIndex(0), block);
-    // Wait for writeback, because only the data zone is corrupted here.
-    cluster.wait_for(Span::secs(60), |cluster| {
-        data_offset(cluster, 5).is_some() && data_offset(cluster, 6).is_some()
-    });
+    // Until the store is idle, the cleaner may still move the blocks.
+    cluster.wait_for(Span::secs(60), |cluster| cluster.store(1).is_idle());
     let in_sync = |cluster: &Cluster| cluster.metad.chunks(branch)[0].in_sync_count();
     cluster.kill(2);
     cluster.wait_for(Span::secs(20), |cluster| in_sync(cluster) == 1);

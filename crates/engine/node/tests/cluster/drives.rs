@@ -250,3 +250,19 @@ fn node_stops_reporting_a_failed_drive_once_it_is_removed() {
     assert_eq!(drive_state(&cluster, 3, 0), Some(DriveState::Failed(Failure::Removed)));
     assert!(cluster.node(3).drives().is_empty(), "the drive is no longer reported");
 }
+
+#[test]
+fn map_limit_reaches_a_mounted_store_and_a_store_that_is_mounted_later() {
+    let (mut cluster, _) = with_volume(1);
+    assert!(cluster.store(3).usage().map_limit > 16 << 10);
+    cluster.metad.apply(Op::LevelRaise { to: proto::compat::FeatureLevel::PROPERTIES });
+    cluster.metad.apply(Op::SettingSet { setting: meta::Setting::BlockMap(16 << 10) });
+    // The map itself gets three quarters of the memory.
+    let is_limited =
+        |cluster: &Cluster| cluster.node(3).drive_views().iter().any(|view| view.map.limit_bytes == 12 << 10);
+    cluster.wait_for(Span::secs(3), is_limited);
+    cluster.kill(3);
+    cluster.drive_delay = Span::millis(100);
+    cluster.start(3);
+    cluster.wait_for(Span::secs(10), is_limited);
+}

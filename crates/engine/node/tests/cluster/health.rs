@@ -64,18 +64,18 @@ fn only_stored_data_counts_as_used() {
         )
     };
     cluster.write(1, 1, 0, &[1; 4096]);
-    assert_eq!(usage(&cluster), (1 << 16, vec![(branch, 0, 1 << 16)]));
+    assert_eq!(usage(&cluster), (4096, vec![(branch, 0, 4096)]));
     let mut written = 0;
     loop {
-        let ticket = cluster.submit_write(1, 1, (16 << 20) + written, &[1; 4096]);
+        let ticket = cluster.submit_write(1, 1, (16 << 20) + written, &[1; 1 << 16]);
         if cluster.wait(1, ticket, Span::secs(15)).is_err() {
             break;
         }
         written += 1 << 16;
     }
-    assert_eq!(usage(&cluster), (written + (1 << 16), vec![(branch, 1, written), (branch, 0, 1 << 16)]));
+    assert_eq!(usage(&cluster), (written + 4096, vec![(branch, 1, written), (branch, 0, 4096)]));
     cluster
         .execute(1, 1, GuestOp::Discard { offset: 16 << 20, len: 16 << 20, fua: true }, Span::secs(5))
         .unwrap();
-    cluster.wait_for(Span::secs(30), |cluster| usage(cluster) == (1 << 16, vec![(branch, 0, 1 << 16)]));
+    cluster.wait_for(Span::secs(30), |cluster| usage(cluster) == (4096, vec![(branch, 0, 4096)]));
 }

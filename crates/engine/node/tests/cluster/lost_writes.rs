@@ -277,7 +277,7 @@ fn an_outdated_replica_gets_no_write_and_no_durable_watermark_before_it_is_dropp
     assert_reads(&mut cluster, 3, 1, NEW);
     let write = cluster.submit_write(3, 1, 4096, &[3; 4096]);
     cluster.run(Span::secs(3));
-    assert_eq!(cluster.store(1).block(branch, ChunkIndex(0), 1, View::Head).unwrap().0, BlockView::Absent);
+    assert_eq!(cluster.block(1, branch, ChunkIndex(0), 1), BlockView::Absent);
     assert_eq!(durable(&cluster), before);
     cluster.metad.set_leader(true);
     cluster.wait(1, write, Span::secs(8)).unwrap();

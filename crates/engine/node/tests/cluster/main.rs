@@ -14,6 +14,7 @@ mod harness;
 mod health;
 mod lost_writes;
 mod migration;
+mod restarts;
 mod resume;
 mod sessions;
 mod snapshots;
@@ -83,7 +84,7 @@ fn assert_replicas_equal(cluster: &Cluster, branch: BranchId, nodes: &[u32]) {
     let Branch { geometry, parent, .. } = cluster.metad.branch(branch);
     for chunk in (0..geometry.chunks()).map(ChunkIndex) {
         for block in 0..geometry.chunk_blocks() {
-            let state = |node| match cluster.store(node).block(branch, chunk, block, View::Head).unwrap().0 {
+            let state = |node| match cluster.block(node, branch, chunk, block) {
                 // Absent blocks read as zeroes, except in a clone, where they read from the parent.
                 BlockView::Absent if parent.is_none() => BlockView::Zero,
                 state => state,

@@ -4,7 +4,7 @@ use super::*;
 use proto::message::{Usage, ViewUsage};
 use proto::space::{MeasureId, MeasureRequest, MeasureResult, MeasuredReplica, UsageTotals};
 use proto::{CommitIndex, Generations, RequestId};
-use std::collections::BTreeSet;
+use std::ops::Range;
 
 /// Returns the scan results that metad has received, with their senders.
 fn results(cluster: &Cluster) -> Vec<(NodeId, &MeasureResult)> {
@@ -44,27 +44,43 @@ fn scan_request(
     }
 }
 
+/// The blocks of a home, or one block of a layer without a home.
+type Allocation = (Range<u32>, Generation);
+
 /// Computes the expected result of a scan by looking at every block.
 fn count_by_block(cluster: &Cluster, node: u32, request: &MeasureRequest) -> UsageTotals {
     let mut totals = UsageTotals::default();
     for replica in &request.replicas {
         let store = cluster.store(node);
-        let blocks = cluster.metad.branch(request.branch).geometry.chunk_blocks();
+        let (branch, chunk) = (request.branch, replica.chunk);
         let views: Vec<View> = request.retained.iter().map(View::At).chain([View::Head]).collect();
-        let seen_by = |view: &View| -> BTreeSet<(u32, Generation)> {
-            let extent_of =
-                |b: u32| (b / 16, store.generation(request.branch, replica.chunk, b, *view).unwrap());
-            (0..blocks).map(extent_of).filter(|x| x.1.0 > 0).collect()
+        let sees = |view: View, (blocks, generation): &Allocation| {
+            blocks.clone().any(|block| store.generation(branch, chunk, block, view) == Some(*generation))
         };
-        let seen: Vec<_> = views.iter().map(seen_by).collect();
-        let extents = store.extents(request.branch, replica.chunk);
-        let references = |x: &(u32, Generation)| seen.iter().filter(|s| s.contains(x)).count();
-        let mut usage = Usage { total: extents.len() as u64, ..Usage::default() };
-        usage.unreferenced = extents.iter().filter(|x| references(x) == 0).count() as u64;
-        for (view, seen) in views.iter().zip(&seen) {
+        let mut allocations: Vec<Allocation> = Vec::new();
+        for (extent, generation) in store.extents(branch, chunk) {
+            let blocks = extent * 16..(extent + 1) * 16;
+            if store.has_home(branch, chunk, extent, generation) {
+                allocations.push((blocks, generation));
+            } else {
+                let own = View::At(generation);
+                let data = blocks.filter(|block| store.bytes_at(branch, chunk, *block, own).is_some());
+                allocations.extend(data.map(|block| (block..block + 1, generation)).filter(|x| sees(own, x)));
+            }
+        }
+        let extents = |counts: &dyn Fn(&Allocation) -> bool| {
+            allocations.iter().filter(|x| counts(x)).map(|x| x.0.len() as u64).sum::<u64>().div_ceil(16)
+        };
+        let references = |x: &Allocation| views.iter().filter(|view| sees(**view, x)).count();
+        let mut usage = Usage {
+            total: extents(&|_| true),
+            unreferenced: extents(&|x| references(x) == 0),
+            ..Usage::default()
+        };
+        for view in &views {
             let generation = if let View::At(g) = view { *g } else { Generation(0) };
-            let exclusive = seen.iter().filter(|x| references(x) == 1).count() as u64;
-            let view_usage = ViewUsage { generation, referenced: seen.len() as u64, exclusive };
+            let exclusive = extents(&|x| sees(*view, x) && references(x) == 1);
+            let view_usage = ViewUsage { generation, referenced: extents(&|x| sees(*view, x)), exclusive };
             if *view == View::Head { usage.head = view_usage } else { usage.views.push(view_usage) }
         }
         totals.add_replica(&usage, replica.count_views);

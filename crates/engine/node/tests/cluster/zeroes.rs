@@ -6,7 +6,7 @@ const EXTENT: u64 = 64 << 10;
 const MIB: u64 = 1 << 20;
 const LIMIT: Span = Span::secs(10);
 
-/// Returns the physical extents and the zero markers of a branch on node 1.
+/// Returns the layers and the zero markers of a branch on node 1.
 fn stored(cluster: &Cluster, branch: BranchId) -> (usize, usize) {
     let chunks = || (0..cluster.metad.branch(branch).geometry.chunks()).map(ChunkIndex);
     let store = cluster.store(1);
@@ -52,7 +52,7 @@ fn hide_in_layer(cluster: &mut Cluster, branch: BranchId, name: &str, export: u6
 #[test]
 fn discarding_a_clone_stores_zeroes_only_near_inherited_data() {
     let (mut cluster, _, clone) = sparse_clone(32);
-    // Unaligned ends would each take an extent.
+    // Unaligned ends would each take a layer.
     discard(&mut cluster, 2, 16 * MIB + 4096, 400 * MIB);
     assert_eq!(stored(&cluster, clone), (0, 0));
     discard(&mut cluster, 2, 0, 512 * MIB);
@@ -154,12 +154,12 @@ fn a_consolidation_copies_nothing_that_is_shared() {
         let shared = (parent, Generation::FIRST);
         let link =
             |cluster: &Cluster| cluster.metad.branch(new).parent_link().map(|l| (l.branch, l.generation));
-        cluster.wait_for(LIMIT, |cluster| link(cluster) == Some(shared) && used_extents(cluster) == 3);
+        cluster.wait_for(LIMIT, |cluster| link(cluster) == Some(shared) && used_extents(cluster) == 2);
         let mut expected = pattern(1, 65_536);
         expected[..4096].fill(0);
         assert!(cluster.read(1, export + 1, EXTENT, 65_536) == expected, "{name}");
         assert!(cluster.read(1, export + 1, 20 * MIB, 65_536) == pattern(2, 65_536), "{name}");
-        assert_eq!(cluster.store(1).block(new, ChunkIndex(0), 17, View::Head).unwrap().0, BlockView::Absent);
+        assert_eq!(cluster.block(1, new, ChunkIndex(0), 17), BlockView::Absent);
     }
 }
 
@@ -168,7 +168,7 @@ fn a_consolidation_waits_until_its_copies_fit_easily() {
     let (mut cluster, branch) = with_guest(3, 4);
     let extents = cluster.store(1).usage().extents * 2 / 5;
     for extent in 0..extents {
-        cluster.write(1, 1, u64::from(extent) * EXTENT, &[1; 4096]);
+        cluster.write(1, 1, u64::from(extent) * EXTENT, &[1; 1 << 16]);
     }
     let new = hide_in_layer(&mut cluster, branch, "v", 1);
     cluster.run(Span::secs(5));

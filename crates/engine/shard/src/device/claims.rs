@@ -39,8 +39,8 @@ impl Identity {
 pub struct Claimed {
     /// The path under which it was claimed.
     pub path: PathBuf,
-    /// The drive's id and its size in bytes when it was formatted, once the superblock has been read.
-    pub drive: Option<(DriveId, u64)>,
+    /// The drive's id, once the superblock has been read.
+    pub drive: Option<DriveId>,
 }
 
 type ClaimTable = BTreeMap<Identity, Claimed>;
@@ -93,6 +93,15 @@ impl Claims {
         locked(&self.0).values().cloned().collect()
     }
 
+    /// Returns the path under which a drive was claimed, unless that path now names another device or none. This can
+    /// block.
+    #[must_use]
+    pub fn current_path(&self, drive: DriveId) -> Option<PathBuf> {
+        let table = locked(&self.0).clone();
+        let (identity, claimed) = table.into_iter().find(|(_, claimed)| claimed.drive == Some(drive))?;
+        (Identity::of(&claimed.path).ok()? == identity).then_some(claimed.path)
+    }
+
     /// Returns whether the drive with this id is mounted or being mounted.
     #[must_use]
     pub fn holds(&self, drive: DriveId) -> bool {
@@ -101,17 +110,16 @@ impl Claims {
 }
 
 fn holds(table: &ClaimTable, drive: DriveId) -> bool {
-    table.values().any(|claimed| claimed.drive.is_some_and(|(id, _)| id == drive))
+    table.values().any(|claimed| claimed.drive == Some(drive))
 }
 
 impl Claim {
-    /// Records which drive the claimed device holds, and its formatted size in bytes. Returns false if another
-    /// claimed device holds the same drive.
+    /// Records which drive the claimed device holds. Returns false if another claimed device holds the same drive.
     #[must_use]
-    pub fn identify(&self, drive: DriveId, formatted: u64) -> bool {
+    pub fn identify(&self, drive: DriveId) -> bool {
         let mut table = locked(&self.claimed);
         let unique = !holds(&table, drive);
-        table.entry(self.identity).and_modify(|claimed| claimed.drive = unique.then_some((drive, formatted)));
+        table.entry(self.identity).and_modify(|claimed| claimed.drive = unique.then_some(drive));
         unique
     }
 }

@@ -6,6 +6,7 @@
 
 pub mod cache;
 pub mod claims;
+pub mod growth;
 pub mod slices;
 
 pub use platform::devices::signature;
@@ -75,6 +76,8 @@ pub struct Drive {
     pub offset: u64,
     /// Size in bytes, rounded down to a multiple of the block size.
     pub size: u64,
+    /// The bytes from `offset` to the end of the device. A slice that has grown has parts beyond the other slices.
+    pub reach: u64,
     /// Whether a power failure can lose writes that have not been flushed. Always true for a file.
     pub volatile_cache: bool,
     /// True for a block device, false for a file.
@@ -87,6 +90,8 @@ pub struct Drive {
     pub claim: Option<Arc<claims::Claim>>,
     /// The link to the other slices of the device, if it has several.
     pub siblings: Option<Arc<slices::Siblings>>,
+    /// The number of slices on the device, which is 1 until it has been [split](slices::split).
+    pub slices: u8,
     /// Drive id from the superblock, or 0 if the superblock has not been read.
     pub id: DriveId,
     /// Whether the drive has failed since it was last mounted.
@@ -149,8 +154,10 @@ pub fn open(path: &Path, access: Access, wait: Duration) -> Result<Drive, Device
         preallocated: !is_device && meta.blocks() * SECTOR >= size,
         submission_blocks,
         offset: 0,
+        reach: size,
         claim: None,
         siblings: None,
+        slices: 1,
         id: DriveId(0),
         failed: false,
         disk: disk_number(sys, numbers),

@@ -5,8 +5,8 @@
 
 use super::Drive;
 use proto::limits::BLOCK;
-use proto::{DriveId, PageBuf};
-use std::collections::BTreeSet;
+use proto::{DriveId, PageBuf, Payload};
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::{FileExt, FileTypeExt};
@@ -19,7 +19,7 @@ use store::format::superblock::Superblock;
 const CORES_PER_SLICE: usize = 4;
 /// By default, no slice is smaller. Slices fill independently, which wastes space if they hold few replicas.
 const DEFAULT_SLICE_BYTES_MIN: u64 = 128 << 30;
-/// The most slices that a drive gets by default. Each has a journal, which costs memory and time to replay.
+/// The most slices that a drive gets by default. Each has its own journal, checkpoints and flushes.
 const DEFAULT_SLICES_MAX: u8 = 4;
 
 /// Returns the number of slices for a new drive at `path`, if the operator has not chosen one.
@@ -52,9 +52,11 @@ pub fn split(device: Drive, superblock: &Superblock) -> io::Result<Vec<Drive>> {
             fd: device.fd.try_clone()?,
             path: device.path.clone(),
             offset: u64::from(index) * size,
+            reach: device.size.saturating_sub(u64::from(index) * size),
             size,
             claim: device.claim.clone(),
             siblings: Some(siblings.clone()),
+            slices: own.count,
             id: whole.slice(index),
             ..device
         })
@@ -81,17 +83,32 @@ pub struct Reader {
     pub file: File,
     /// The byte offset of the slice on the device.
     pub start: u64,
+    /// Pages that are read instead of those on the drive, by their byte offsets within the slice.
+    pub overlay: BTreeMap<u64, Payload>,
 }
 
 impl Reader {
     /// Opens a reader for a drive or a slice. Fails if the descriptor cannot be duplicated.
     pub fn new(drive: &Drive) -> io::Result<Reader> {
-        Ok(Reader { file: drive.fd.try_clone()?.into(), start: drive.offset })
+        Ok(Reader::at(drive.fd.try_clone()?.into(), drive.offset))
     }
 
-    /// Fills `bytes` from the byte `offset` within the slice.
+    /// Returns a reader for the part of `file` from the byte offset `start` on.
+    pub fn at(file: File, start: u64) -> Reader {
+        Reader { file, start, overlay: BTreeMap::new() }
+    }
+
+    /// Fills `bytes` with whole pages from the byte `offset` within the slice.
     pub fn read_exact_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
-        self.file.read_exact_at(bytes, self.start + offset)
+        if self.overlay.range(offset..offset + bytes.len() as u64).count() * BLOCK < bytes.len() {
+            self.file.read_exact_at(bytes, self.start + offset)?;
+        }
+        for (at, to) in (offset..).step_by(BLOCK).zip(bytes.chunks_exact_mut(BLOCK)) {
+            if let Some(page) = self.overlay.get(&at) {
+                to.copy_from_slice(page.bytes());
+            }
+        }
+        Ok(())
     }
 
     /// Reads 4 KiB pages from the byte `offset` within the slice.
@@ -177,7 +194,7 @@ mod tests {
         };
         subscribe(0);
         siblings.report(&Failure::JournalLost);
-        siblings.report(&Failure::PageLost);
+        siblings.report(&Failure::Inconsistent);
         subscribe(1);
         siblings.report(&Failure::Removed);
         siblings.report(&Failure::Removed);

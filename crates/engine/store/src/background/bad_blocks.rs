@@ -1,23 +1,23 @@
 //! Tracking and reporting of corrupt blocks.
 //!
-//! Every read compares a block with the checksum in memory, which detects flipped bits, lost writes and
+//! Every read compares a block with a checksum that is stored apart from it, which detects flipped bits, lost writes and
 //! misdirected writes alike. The store cannot repair a block itself. It reports the block to the branch's
 //! session, which rewrites it from another replica. The report is sent immediately and repeated with
 //! exponential backoff until the block is repaired, overwritten or freed.
 //!
-//! A repair never changes content: it is admitted only for a block in [`BadBlocks`], and only with data that
+//! A repair never changes content: it is admitted only for a block that is known to be bad, and only with data that
 //! matches the stored checksum. See `docs/internals/consistency.md#corruption-and-repair`.
 
 use crate::context::{Context, Phase};
 use crate::event::{Effect, Notice};
-use crate::format::page::ReplicaRecord;
-use crate::ids::{PhysicalExtent, ReplicaIndex};
-use crate::journal::overlay::Content;
+use crate::format::slot::ReplicaRecord;
+use crate::ids::{LayerId, ReplicaIndex};
+
 use crate::read::ResolvedBlock;
-use crate::space::table::TableEntry;
 use crate::state::{BlockAddress, Disk};
+use crate::table::TableEntry;
 use proto::control::BadBlockCount;
-use proto::message::{BadBlock, BlockState, Reply, ReplyFrame, View};
+use proto::message::{BadBlock, Reply, ReplyFrame, View};
 use proto::record::Checksum;
 use proto::{BranchId, Span, Time};
 use std::collections::BTreeMap;
@@ -53,19 +53,19 @@ pub(crate) struct BadBlockReporter {
 }
 
 impl Disk {
-    /// Returns a view that reads this block of a physical extent, preferring the head. The head of an
+    /// Returns a view that reads this block of a layer, preferring the head. The head of an
     /// unnamed branch does not count, because its content may differ between replicas.
-    pub(crate) fn view_of(&self, physical: PhysicalExtent, block: u32) -> Option<View> {
-        let entry = self.table.get(physical);
+    pub(crate) fn view_of(&self, layer: LayerId, block: u32) -> Option<View> {
+        let entry = self.table.get(layer);
         let branch = self.records.branch_of(entry.replica);
         let head = branch.head_is_view().then_some(View::Head);
         let mut views = head.into_iter().chain(branch.retained.at_or_above(entry.generation).map(View::At));
-        views.find(|view| self.lookup(entry.replica, entry.chunk_block(block), *view).physical == physical)
+        views.find(|view| self.lookup(entry.replica, entry.chunk_block(block), *view).layer == layer)
     }
 
-    /// Returns the replica that owns a physical extent, unless that replica has been deleted.
-    pub(crate) fn live_owner(&self, physical: PhysicalExtent) -> Option<&ReplicaRecord> {
-        let replica = self.table.get(physical).replica;
+    /// Returns the replica that owns a layer, unless that replica has been deleted.
+    pub(crate) fn live_owner(&self, layer: LayerId) -> Option<&ReplicaRecord> {
+        let replica = self.table.get(layer).replica;
         self.records.is_live(replica).then(|| &self.records.replica(replica).record)
     }
 }
@@ -82,71 +82,51 @@ impl BadBlockReporter {
 
     /// Records a block that failed a read, unless it was overwritten or moved while the read was in flight.
     pub fn on_bad_read(&mut self, cx: &mut Context, block: u32, read: &ResolvedBlock) {
-        let unchanged = |now: ResolvedBlock| {
-            now.checksum == read.checksum && (now.state == BlockState::Bad || now.offset() == read.offset())
+        let unchanged = |now: &ResolvedBlock| {
+            now.page == read.page && (now.page.is_some() || now.checksum == read.checksum)
         };
-        if !read.physical.is_marker() && cx.disk().lookup_in(read.physical, block).is_some_and(unchanged) {
-            self.add(cx, read.physical, block);
+        if let Some((_, checksum)) =
+            cx.disk().lookup_in(read.layer, block).filter(unchanged).zip(read.checksum)
+        {
+            self.add(cx, read.layer, block, checksum);
         }
     }
 
     /// Records a bad block and schedules its report. Does nothing if the block is already known.
-    pub fn add(&mut self, cx: &mut Context, physical: PhysicalExtent, block: u32) {
+    pub fn add(&mut self, cx: &mut Context, layer: LayerId, block: u32, checksum: Checksum) {
         let disk = cx.disk_mut();
-        let Some(&ReplicaRecord { branch, chunk, .. }) = disk.live_owner(physical) else { return };
-        if disk.bad_blocks.len() >= MAX_TRACKED || !disk.bad_blocks.blocks.insert((physical, block)) {
+        let Some(&ReplicaRecord { branch, chunk, .. }) = disk.live_owner(layer) else { return };
+        if disk.bad_blocks.len() >= MAX_TRACKED || disk.bad_blocks.insert((layer, block), checksum).is_some()
+        {
             return;
         }
         self.found += 1;
-        self.report_at((physical, block), cx.now);
+        self.report_at((layer, block), cx.now);
         self.reminders.insert(
             branch,
             Reminder { due: cx.now + INITIAL_BACKOFF, backoff: INITIAL_BACKOFF, session_seen: false },
         );
-        cx.notice(Notice::BadBlock {
-            branch,
-            chunk,
-            block: cx.disk().table.get(physical).chunk_block(block),
-        });
-    }
-
-    /// Records the bad blocks that journal replay has put into the overlay.
-    pub fn add_replayed(&mut self, cx: &mut Context) {
-        let overlay = &cx.disk().overlay;
-        let bad_in = |physical| {
-            overlay
-                .blocks_of(physical)
-                .filter(|block| block.content == Content::Bad)
-                .map(move |block| block.reference(physical))
-        };
-        for at in overlay.iter().flat_map(|(physical, _)| bad_in(physical)).collect::<Vec<_>>() {
-            self.add(cx, at.physical, at.block);
-        }
+        cx.notice(Notice::BadBlock { branch, chunk, block: cx.disk().table.get(layer).chunk_block(block) });
     }
 
     /// Returns true if the block is known to be bad and `checksum` is the one that it should have.
     ///
-    /// `unchanged` is false if the extent has been written since the report, or is being written. The repair
+    /// `unchanged` is false if the layer has been written since the report, or is being written. The repair
     /// is then refused and the block is reported again with the new version.
     pub fn accepts_repair(
         &mut self,
         cx: &Context,
-        physical: PhysicalExtent,
+        layer: LayerId,
         block: u32,
         checksum: Checksum,
         unchanged: bool,
     ) -> bool {
-        if !cx.disk().bad_blocks.blocks.contains(&(physical, block)) {
-            return false;
-        }
+        let Some(expected) = cx.disk().bad_blocks.get(&(layer, block)) else { return false };
         if !unchanged {
-            self.report_at((physical, block), cx.now + REPAIR_RETRY_DELAY);
+            self.report_at((layer, block), cx.now + REPAIR_RETRY_DELAY);
             return false;
         }
-        let stored = cx.disk().lookup_in(physical, block);
-        stored.is_some_and(|stored| {
-            stored.checksum == checksum && matches!(stored.state, BlockState::Data | BlockState::Bad)
-        })
+        *expected == checksum
     }
 
     /// Reports a branch's bad blocks to the session that has just fenced it.
@@ -160,7 +140,7 @@ impl BadBlockReporter {
     /// Returns the number of bad blocks per branch, and whether a session is needed to repair them.
     pub fn damage(&self, disk: &Disk) -> Vec<BadBlockCount> {
         let mut counts: BTreeMap<BranchId, u32> = BTreeMap::new();
-        for owner in disk.bad_blocks.iter().filter_map(|(physical, _)| disk.live_owner(physical)) {
+        for owner in disk.bad_blocks.keys().copied().filter_map(|(layer, _)| disk.live_owner(layer)) {
             *counts.entry(owner.branch).or_default() += 1;
         }
         let needs_session =
@@ -183,7 +163,7 @@ impl BadBlockReporter {
         }
         if self.unreported_due <= cx.now {
             let mut blocks = std::mem::take(&mut self.unreported);
-            blocks.retain(|address| cx.disk().bad_blocks.blocks.contains(address));
+            blocks.retain(|address| cx.disk().bad_blocks.contains_key(address));
             broadcast(cx, &blocks);
         }
         let mut due = Vec::new();
@@ -203,10 +183,9 @@ impl BadBlockReporter {
     /// Reports all bad blocks of a branch, or cancels its reminder if none remain.
     fn report_branch(&mut self, cx: &mut Context, branch: BranchId) {
         let disk = cx.disk();
-        let in_branch = |(physical, _): &BlockAddress| {
-            disk.live_owner(*physical).is_some_and(|owner| owner.branch == branch)
-        };
-        let blocks: Vec<BlockAddress> = disk.bad_blocks.iter().filter(in_branch).collect();
+        let in_branch =
+            |(layer, _): &BlockAddress| disk.live_owner(*layer).is_some_and(|owner| owner.branch == branch);
+        let blocks: Vec<BlockAddress> = disk.bad_blocks.keys().copied().filter(in_branch).collect();
         if blocks.is_empty() {
             self.reminders.remove(&branch);
         }
@@ -219,22 +198,18 @@ impl BadBlockReporter {
 fn broadcast(cx: &mut Context, blocks: &[BlockAddress]) {
     let mut by_replica: BTreeMap<ReplicaIndex, Vec<BadBlock>> = BTreeMap::new();
     let disk = cx.disk_mut();
-    for &(physical, block) in blocks {
-        let entry @ TableEntry { replica, generation, .. } = *disk.table.get(physical);
+    for &(layer, block) in blocks {
+        let entry @ TableEntry { replica, generation, .. } = disk.table.get(layer);
         if !disk.records.is_live(replica) {
             continue;
         }
-        if let Some(view) = disk.view_of(physical, block) {
-            let bad = BadBlock {
-                block: entry.chunk_block(block),
-                view,
-                generation,
-                version: disk.version(physical),
-            };
+        if let Some(view) = disk.view_of(layer, block) {
+            let bad =
+                BadBlock { block: entry.chunk_block(block), view, generation, version: disk.version(layer) };
             by_replica.entry(replica).or_default().push(bad);
         } else if generation < disk.records.branch_of(replica).record.retention.first_unsealed {
             // The block is sealed and no view references it, so it will never be read again.
-            disk.bad_blocks.remove(physical, block);
+            disk.bad_blocks.remove(&(layer, block));
         }
     }
     for (replica, blocks) in by_replica {

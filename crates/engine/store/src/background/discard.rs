@@ -6,13 +6,14 @@
 //!
 //! # Invariants
 //!
-//! - Only allocatable extents are discarded, so the entry that freed them is flushed and no I/O on them is in
+//! - Only allocatable extents are discarded, so no checkpoint refers to them and no I/O on them is in
 //!   flight.
 //! - An extent is not allocatable while its discard is in flight.
 //! - A batch takes only space that guests could allocate, and never space that was promised as a credit.
 
 use crate::context::{Context, Job, Phase};
 use crate::event::{DiscardPolicy, IoOp, IoResult, Notice};
+use crate::format::layout::Page;
 use crate::space::allocator::Allocator;
 use proto::limits::{BLOCKS_PER_EXTENT, EXTENT};
 use proto::{Span, Time};
@@ -46,23 +47,26 @@ impl Discarder {
 
     pub fn deadline(&self, cx: &Context) -> Time {
         let idle = self.policy.is_some() && self.in_flight == 0 && cx.phase == Phase::Running;
-        if idle && !cx.disk().table.undiscarded().is_empty() { self.next_at } else { Time::NEVER }
+        if idle && cx.disk().space.has_undiscarded() { self.next_at } else { Time::NEVER }
     }
 
     /// Starts the next batch if it is due. If no extent is old enough, starts the delay for the newer ones.
     pub fn advance(&mut self, cx: &mut Context, allocator: &Allocator) {
         let Some(policy) = self.policy.filter(|_| self.deadline(cx) <= cx.now) else { return };
-        if cx.disk_mut().table.undiscarded_mut().age() {
+        if cx.disk_mut().space.age_undiscarded() {
             self.next_at = cx.now + policy.delay;
             return;
         }
-        let spare = u32::try_from(allocator.available_to_guests(cx) / 4).unwrap_or(u32::MAX);
+        let spare =
+            u32::try_from(allocator.available_to_guests(cx).min(cx.disk().space.free_pages() / 16) / 4)
+                .unwrap_or(u32::MAX);
         let (mut left, mut charged) = (spare.min(BATCH_EXTENTS), 0);
         while self.in_flight < BATCH_OPERATIONS
-            && let Some(extents) = cx.disk_mut().table.begin_discard(left)
+            && let disk = cx.disk_mut()
+            && let Some(extents) = disk.space.begin_discard(&disk.layout, left)
         {
             let count = extents.end - extents.start;
-            let offset = cx.disk().layout.data(extents.start, 0);
+            let offset = cx.disk().layout.data(Page { physical: extents.start, index: 0 });
             cx.submit(Job::Discard(extents), IoOp::Discard { offset, blocks: count * BLOCKS_PER_EXTENT });
             self.in_flight += 1;
             left -= count;
@@ -75,7 +79,7 @@ impl Discarder {
     /// Makes the extents allocatable again. A failure only ends discarding, because no data depends on it.
     pub fn on_io(&mut self, cx: &mut Context, extents: Range<u32>, result: &IoResult) {
         self.in_flight -= 1;
-        cx.disk_mut().table.end_discard(extents);
+        cx.disk_mut().space.end_discard(extents);
         if let IoResult::Failed(errno) = *result
             && self.policy.take().is_some()
         {

@@ -1,8 +1,8 @@
-//! Garbage collection: frees the extents of sealed generations that no retained view references.
+//! Garbage collection: frees the layers of sealed generations that no retained view references.
 //!
 //! The collector examines a replica's extents when they are *scheduled*. All of them are scheduled after a
 //! mount and after a retention list that may have created garbage. A single extent is scheduled when a write
-//! hides older blocks in it. The schedule is not stored on the drive. Extents that are only partly hidden are
+//! hides older blocks in it. The schedule is not stored on the drive. Layers that are only partly hidden are
 //! first merged (see [`super::merge`]).
 //!
 //! # Invariants
@@ -17,28 +17,29 @@ use crate::background::bad_blocks::BadBlockReporter;
 use crate::background::merge::MergePlan;
 use crate::context::{Context, Phase};
 use crate::format::entry::DROP_EXTENTS;
-use crate::ids::{PhysicalExtent, ReplicaIndex};
+use crate::ids::{LayerId, ReplicaIndex};
 use crate::read::{Purpose, ReadJob, Reader};
-use crate::replica::records::{GcSchedule, Records, Replica};
+use crate::replica::records::{GcSchedule, Replica};
 use crate::space::allocator::Allocator;
-use crate::space::table::Allocation;
 use crate::state::Disk;
+use crate::table::Allocation;
 use crate::write::op::Completion;
 use proto::bugs::Bug;
 use proto::{Generation, Span, Time};
 use std::collections::{BTreeMap, VecDeque};
 
-/// Logical extents examined per step.
-const EXTENTS_PER_STEP: usize = 256;
+/// The effort of one step. An extent that cannot have garbage costs 1, and each layer of another one `LAYER_EFFORT`.
+const EFFORT_PER_STEP: usize = 4096;
+const LAYER_EFFORT: usize = 8;
 /// The delay between steps.
 const STEP_INTERVAL: Span = Span::millis(1);
 /// The delay between steps while merges are the bottleneck.
 const MERGE_INTERVAL: Span = Span::millis(4);
 /// The delay after a step that met busy extents. Newly scheduled single extents accumulate for as long.
 const RETRY_INTERVAL: Span = Span::millis(20);
-/// Maximum drop entries that are queued but not applied.
+/// Maximum drop and merge entries that are queued but not applied.
 const MAX_DROPS_IN_FLIGHT: usize = 4;
-/// Maximum merges in flight.
+/// Maximum copying merges in flight.
 const MAX_MERGES: usize = 8;
 /// The limit for merges into a writable generation while guests are active and space is not short. A merge
 /// locks its extent, so guest writes may have to wait for it.
@@ -46,8 +47,8 @@ const MAX_MERGES_UNDER_LOAD: usize = 1;
 /// Guests count as active for this long after their last read or write.
 const GUEST_ACTIVITY: Span = Span::millis(10);
 
-/// The other parts of the store that a merge needs.
-pub(crate) struct MergeDeps<'a> {
+/// The other parts of the store that a merge or the cleaner needs.
+pub(crate) struct Deps<'a> {
     pub allocator: &'a Allocator,
     pub reader: &'a mut Reader,
     pub reporter: &'a mut BadBlockReporter,
@@ -61,7 +62,7 @@ pub(crate) struct GarbageCollector {
     next_step: Time,
     drops_in_flight: usize,
     merges_in_flight: usize,
-    /// The batch of the last applied merge.
+    /// The batch of the last applied copying merge.
     last_merge_seq: u64,
     last_guest_io: Time,
     /// True if the current step has postponed a busy extent.
@@ -122,13 +123,13 @@ impl GarbageCollector {
     }
 
     pub fn schedule_all(&mut self, cx: &mut Context, replica: ReplicaIndex) {
-        cx.disk_mut().records.replica_mut(replica).gc_schedule.scan_from = Some(0);
+        cx.disk_mut().records.replica_mut(replica).gc_schedule.insert_all();
         self.enqueue(cx, replica, STEP_INTERVAL);
     }
 
-    /// Schedules `extent` if new blocks in its entry `physical` may have turned older entries into garbage.
-    pub fn schedule_older(&mut self, cx: &mut Context, extent: u32, physical: PhysicalExtent) {
-        let (entry, records) = (cx.disk().table.get(physical), &cx.disk().records);
+    /// Schedules `extent` if new blocks in its entry `layer` may have turned older entries into garbage.
+    pub fn schedule_older(&mut self, cx: &mut Context, extent: u32, layer: LayerId) {
+        let (entry, records) = (cx.disk().table.get(layer), &cx.disk().records);
         // The replica may already be deleted, and its branch with it.
         if entry.older.is_none() || !records.is_live(entry.replica) {
             return;
@@ -139,9 +140,9 @@ impl GarbageCollector {
         }
     }
 
-    /// Schedules `extent` if its entry `physical` belongs to a sealed generation.
-    pub fn schedule_if_sealed(&mut self, cx: &mut Context, extent: u32, physical: PhysicalExtent) {
-        let (entry, records) = (cx.disk().table.get(physical), &cx.disk().records);
+    /// Schedules `extent` if its entry `layer` belongs to a sealed generation.
+    pub fn schedule_if_sealed(&mut self, cx: &mut Context, extent: u32, layer: LayerId) {
+        let (entry, records) = (cx.disk().table.get(layer), &cx.disk().records);
         if records.is_live(entry.replica)
             && entry.generation < records.branch_of(entry.replica).record.retention.first_unsealed
         {
@@ -170,22 +171,22 @@ impl GarbageCollector {
     }
 
     /// Runs one step if it is due.
-    pub fn advance(&mut self, cx: &mut Context, deps: &mut MergeDeps<'_>) {
+    pub fn advance(&mut self, cx: &mut Context, deps: &mut Deps<'_>) {
         self.expects_garbage &= !self.is_idle();
         if cx.phase != Phase::Running || cx.now < self.deadline() {
             return;
         }
-        if self.drops_in_flight >= MAX_DROPS_IN_FLIGHT || cx.is_under_pressure() {
-            (self.next_step, self.expects_garbage) = (cx.now + RETRY_INTERVAL, true);
+        if self.drops_in_flight >= MAX_DROPS_IN_FLIGHT || cx.disk().awaits_checkpoint() {
+            self.next_step = cx.now + STEP_INTERVAL;
+            self.expects_garbage = true;
             return;
         }
         (self.met_busy_extent, self.met_merge_limit) = (false, false);
-        let mut remaining = EXTENTS_PER_STEP;
+        let mut remaining = EFFORT_PER_STEP;
         // Visit each replica at most once, because postponed extents are rescheduled immediately.
         for _ in 0..self.queue.len() {
             let Some(replica) = self.queue.front().copied().filter(|_| remaining > 0) else { break };
-            let extents = take_scheduled(&mut cx.disk_mut().records, replica, remaining);
-            remaining = remaining.saturating_sub(extents.len().max(1));
+            let extents = take_scheduled(cx.disk_mut(), replica, &mut remaining);
             self.collect(cx, deps, replica, &extents);
             self.queue.pop_front();
             if let Some(Replica { gc_schedule, .. }) = cx.disk_mut().records.try_replica_mut(replica) {
@@ -199,7 +200,7 @@ impl GarbageCollector {
         // One busy extent must not slow down the merges of the others.
         let delay = if self.met_merge_limit || self.met_busy_extent && self.merges_in_flight > 0 {
             MERGE_INTERVAL
-        } else if self.met_busy_extent {
+        } else if self.met_busy_extent && self.drops_in_flight == 0 {
             RETRY_INTERVAL
         } else {
             STEP_INTERVAL
@@ -208,36 +209,36 @@ impl GarbageCollector {
     }
 
     /// Frees the garbage in the chains of `extents`, and starts the merges that will create more.
-    fn collect(
-        &mut self,
-        cx: &mut Context,
-        deps: &mut MergeDeps<'_>,
-        replica: ReplicaIndex,
-        extents: &[u32],
-    ) {
+    fn collect(&mut self, cx: &mut Context, deps: &mut Deps<'_>, replica: ReplicaIndex, extents: &[u32]) {
         // Extents are grouped so that one drop entry can free each group.
         let mut groups: BTreeMap<(Generation, u32), Vec<u32>> = BTreeMap::new();
         let mut markers = Vec::new();
-        for (index, &extent) in extents.iter().enumerate() {
+        let mut merges: BTreeMap<_, Vec<u32>> = BTreeMap::new();
+        for &extent in extents {
             let garbage = cx.disk().unreferenced(replica, extent);
             let plan = MergePlan::find(cx, deps.allocator, replica, extent, &garbage);
             self.expects_garbage |= plan.is_some() || !garbage.is_empty();
-            if let Some(plan) = plan {
+            if let Some(generations) = plan
+                .filter(|plan| garbage.is_empty() && !plan.is_busy(cx))
+                .and_then(|plan| plan.without_copying())
+            {
+                merges.entry((generations, extent / DROP_EXTENTS)).or_default().push(extent);
+            } else if let Some(plan) = plan {
                 if !self.has_merge_capacity(cx, deps.allocator, &plan) {
-                    extents[index..].iter().for_each(|extent| self.schedule(cx, replica, *extent));
+                    self.schedule(cx, replica, extent);
                     self.met_merge_limit = true;
-                    break;
+                    continue;
                 }
                 // A merge that starts schedules its extent again when it is applied.
                 if !garbage.is_empty() || !self.start_merge(cx, deps, plan) {
                     self.postpone(cx, replica, extent);
                 }
             }
-            for physical in garbage {
-                let generation = cx.disk().table.get(physical).generation;
-                if !can_free_now(cx, extent, physical) {
+            for layer in garbage {
+                let generation = cx.disk().table.get(layer).generation;
+                if !can_free_now(cx, layer) {
                     self.postpone(cx, replica, extent);
-                } else if physical.is_marker() {
+                } else if layer.is_marker() {
                     markers.push((generation, extent));
                 } else {
                     groups.entry((generation, extent / DROP_EXTENTS)).or_default().push(extent);
@@ -251,17 +252,21 @@ impl GarbageCollector {
                 extents.iter().for_each(|extent| self.postpone(cx, replica, *extent));
             }
         }
+        for (((source, target), _), extents) in merges {
+            cx.queue_merge(replica, source, target, &extents);
+            self.drops_in_flight += 1;
+        }
         cx.clear_marker_list(replica, &markers);
     }
 
     fn has_merge_capacity(&self, cx: &Context, allocator: &Allocator, plan: &MergePlan) -> bool {
-        let has_space = u64::from(cx.disk().table.free_count()) > allocator.headroom(cx.disk());
+        let has_space = cx.disk().free_extents() > allocator.headroom(cx.disk());
         let yields = plan.target_is_writable() && has_space && cx.now < self.last_guest_io + GUEST_ACTIVITY;
         self.merges_in_flight < if yields { MAX_MERGES_UNDER_LOAD } else { MAX_MERGES }
     }
 
     /// Starts a merge. Returns false if its extents are busy.
-    fn start_merge(&mut self, cx: &mut Context, deps: &mut MergeDeps<'_>, plan: MergePlan) -> bool {
+    fn start_merge(&mut self, cx: &mut Context, deps: &mut Deps<'_>, plan: MergePlan) -> bool {
         if plan.is_busy(cx) {
             return false;
         }
@@ -277,35 +282,46 @@ impl GarbageCollector {
     }
 }
 
-/// Takes up to `limit` scheduled extents of a replica. The schedule of a deleted replica is discarded.
-fn take_scheduled(records: &mut Records, replica: ReplicaIndex, limit: usize) -> Vec<u32> {
-    let live = records.is_live(replica);
-    let Some(Replica { gc_schedule, index, .. }) = records.try_replica_mut(replica) else {
-        return Vec::new();
-    };
-    if !live {
+/// Takes scheduled extents of a replica until `effort` is used up. The schedule of a deleted replica is discarded.
+fn take_scheduled(
+    Disk { records, table, .. }: &mut Disk,
+    replica: ReplicaIndex,
+    effort: &mut usize,
+) -> Vec<u32> {
+    let head_is_view = records.is_live(replica).then(|| records.branch_of(replica).head_is_view());
+    let mut extents = Vec::new();
+    *effort = effort.saturating_sub(LAYER_EFFORT);
+    let Some(Replica { gc_schedule, index, .. }) = records.try_replica_mut(replica) else { return extents };
+    if head_is_view.is_none() {
         *gc_schedule = GcSchedule { queued: true, ..GcSchedule::default() };
     }
-    gc_schedule.take(index, limit)
+    gc_schedule.begin_step();
+    while let Some(extent) = gc_schedule.take(index) {
+        let length = table.walk(index.get(extent)).count();
+        // The head sees the only layer of a chain.
+        let is_needed = length == 1
+            && head_is_view == Some(true)
+            && table.get(index.get(extent)).states.present_mask() != 0;
+        extents.extend((!is_needed).then_some(extent));
+        *effort = effort.saturating_sub(if is_needed { 1 } else { LAYER_EFFORT * length });
+        if *effort == 0 {
+            break;
+        }
+    }
+    extents
 }
 
-/// Returns true if no pending operation involves this piece of garbage, and everything that hides it is
-/// flushed. A power loss can drop an unflushed large write but keep a later drop entry, which would lose
-/// both the new and the old data.
-fn can_free_now(cx: &Context, extent: u32, garbage: PhysicalExtent) -> bool {
-    let disk = cx.disk();
-    let entry = disk.table.get(garbage);
-    let chain = disk.table.walk(disk.newest(entry.replica, extent));
-    let mut newer = chain.take_while(|(physical, _)| *physical != garbage);
-    matches!(entry.allocation, Allocation::Owned | Allocation::Unflushed | Allocation::Marker)
+/// Returns true if no pending operation involves this piece of garbage.
+fn can_free_now(cx: &Context, garbage: LayerId) -> bool {
+    let entry = cx.disk().table.get(garbage);
+    matches!(entry.allocation, Allocation::Owned | Allocation::Marker)
         && !cx.intake.has_pending_write(garbage)
-        && (!garbage.is_marker() || disk.records.replica(entry.replica).pending_marker_changes == 0)
-        && newer.all(|(_, entry)| entry.allocation != Allocation::Unflushed)
+        && (!garbage.is_marker() || cx.disk().records.replica(entry.replica).pending_marker_changes == 0)
 }
 
 impl Disk {
     /// Returns the sealed entries of an extent's chain from which no view reads any block.
-    pub(crate) fn unreferenced(&self, replica: ReplicaIndex, extent: u32) -> Vec<PhysicalExtent> {
+    pub(crate) fn unreferenced(&self, replica: ReplicaIndex, extent: u32) -> Vec<LayerId> {
         let branch = self.records.branch_of(replica);
         if !branch.has_list() {
             return Vec::new();
@@ -328,7 +344,7 @@ impl Disk {
     }
 
     /// Returns the blocks of `chain[0]` that a view sees. The other entries are newer, in ascending order.
-    pub(crate) fn visible_mask(&self, chain: &[PhysicalExtent], view: Generation) -> u16 {
+    pub(crate) fn visible_mask(&self, chain: &[LayerId], view: Generation) -> u16 {
         let mut visible = self.present_mask(chain[0]);
         for newer in chain[1..].iter().take_while(|newer| self.table.get(**newer).generation <= view) {
             if visible == 0 {

@@ -1,9 +1,9 @@
-//! Extent merging, which lets deleted snapshots release partly overwritten extents.
+//! Merging, which lets deleted snapshots release partly overwritten layers.
 //!
 //! If no retained view lies between two neighboring generations of a chain, the blocks that only the older
-//! one has are copied into the newer one. The older physical extent is then unreferenced, and the garbage
-//! collector frees it. A merge locks the logical extent, reads and verifies the blocks, and journals them as
-//! a fetch entry for the newer physical extent.
+//! one has pass to the newer one. If one of the two layers is sparse, a merge entry does that in the map, and the
+//! result has the other one's home. If both have a home, a *copying* merge locks the logical extent, reads and verifies
+//! the blocks, and journals them as a fetch entry. The garbage collector then frees the older layer.
 //!
 //! The target may belong to the head, so a snapshot that is created and deleted again leaves nothing behind.
 //!
@@ -13,16 +13,16 @@
 //! - The source generation is sealed, so no write to it can follow.
 //! - The target generation is at most the retention list's `head`, so any snapshot that the drive does not
 //!   know yet is newer than both.
-//! - A merge that finds a bad block moves nothing.
+//! - A copying merge that finds a bad block moves nothing.
 
 use crate::context::Context;
 use crate::event::Source;
 use crate::format::entry::{self, FetchMasks};
-use crate::ids::{LockId, PhysicalExtent, ReplicaIndex};
+use crate::ids::{LayerId, LockId, ReplicaIndex};
 use crate::read::{Purpose, ReadJob, ResolvedBlock};
 use crate::space::allocator::Allocator;
-use crate::space::table::Allocation;
 use crate::state::Disk;
+use crate::table::Allocation;
 use crate::write::intake::ExtentRange;
 use crate::write::op::{Completion, Op};
 use proto::limits::BLOCKS_PER_EXTENT;
@@ -35,19 +35,19 @@ use proto::{Generation, Incarnation, Version};
 pub(crate) struct MergePlan {
     replica: ReplicaIndex,
     extent: u32,
-    source: Layer,
-    target: Layer,
-    /// The blocks to copy. If there are none, the source's zero marker moves to the target instead.
+    source: Level,
+    target: Level,
+    /// The blocks to pass on. If there are none, the source's zero marker moves to the target instead.
     blocks: u16,
     target_is_writable: bool,
 }
 
 /// The entries of one generation in a chain.
 #[derive(Clone, Copy, Debug)]
-struct Layer {
+struct Level {
     generation: Generation,
-    /// [`PhysicalExtent::NONE`] if the generation has only a marker.
-    physical: PhysicalExtent,
+    /// [`LayerId::NONE`] if the generation has only a marker.
+    layer: LayerId,
     has_marker: bool,
 }
 
@@ -61,29 +61,24 @@ pub(crate) struct Merge {
 }
 
 /// Groups the entries of a chain by generation, leaving out `garbage` and everything above `newest`.
-fn layers(
-    disk: &Disk,
-    chain: &[PhysicalExtent],
-    newest: Generation,
-    garbage: &[PhysicalExtent],
-) -> Vec<Layer> {
-    let mut layers: Vec<Layer> = Vec::new();
-    for &physical in chain {
-        let generation = disk.table.get(physical).generation;
-        if generation > newest || garbage.contains(&physical) {
+fn levels(disk: &Disk, chain: &[LayerId], newest: Generation, garbage: &[LayerId]) -> Vec<Level> {
+    let mut levels: Vec<Level> = Vec::new();
+    for &layer in chain {
+        let generation = disk.table.get(layer).generation;
+        if generation > newest || garbage.contains(&layer) {
             continue;
         }
-        if layers.last().is_none_or(|layer| layer.generation != generation) {
-            layers.push(Layer { generation, physical: PhysicalExtent::NONE, has_marker: false });
+        if levels.last().is_none_or(|level| level.generation != generation) {
+            levels.push(Level { generation, layer: LayerId::NONE, has_marker: false });
         }
-        let layer = layers.last_mut().expect("a layer was just added");
-        if physical.is_marker() {
-            layer.has_marker = true;
+        let level = levels.last_mut().expect("a level was just added");
+        if layer.is_marker() {
+            level.has_marker = true;
         } else {
-            layer.physical = physical;
+            level.layer = layer;
         }
     }
-    layers
+    levels
 }
 
 impl MergePlan {
@@ -93,7 +88,7 @@ impl MergePlan {
         allocator: &Allocator,
         replica: ReplicaIndex,
         extent: u32,
-        garbage: &[PhysicalExtent],
+        garbage: &[LayerId],
     ) -> Option<MergePlan> {
         let disk = cx.disk();
         let branch = disk.records.branch_of(replica);
@@ -103,19 +98,16 @@ impl MergePlan {
         let into_head = list.has_volume && disk.records.replica(replica).attempt.is_none();
         let newest = if into_head { list.head } else { Generation(list.first_unsealed.0 - 1) };
         let chain = disk.chain(disk.newest(replica, extent));
-        // Unflushed extents do not count as hiding anything, because a power loss may still drop them.
-        let visible = |physical: PhysicalExtent, view: Generation| {
-            let newer = chain.iter().copied().skip_while(|entry| *entry != physical).skip(1);
-            let durable = newer.filter(|entry| disk.table.get(*entry).allocation != Allocation::Unflushed);
-            disk.visible_mask(&std::iter::once(physical).chain(durable).collect::<Vec<_>>(), view)
+        let visible = |layer: LayerId, view| {
+            disk.visible_mask(&chain[chain.iter().take_while(|entry| **entry != layer).count()..], view)
         };
-        layers(disk, &chain, newest, garbage).windows(2).find_map(|pair| {
+        levels(disk, &chain, newest, garbage).windows(2).find_map(|pair| {
             let (source, target) = (pair[0], pair[1]);
             // A target with a marker already hides the whole source.
             if branch.has_view_between(source.generation, target.generation)
                 || source.generation >= list.first_unsealed
                 || target.has_marker
-                || target.physical.is_none()
+                || target.layer.is_none()
             {
                 return None;
             }
@@ -123,11 +115,11 @@ impl MergePlan {
             // replicas may have freed it, so it could never be repaired.
             let wanted = match branch.retained.at_or_above(source.generation).or(into_head.then_some(newest))
             {
-                _ if source.physical.is_none() => 0,
-                Some(view) => visible(source.physical, view),
-                None => disk.present_mask(source.physical),
+                _ if source.layer.is_none() => 0,
+                Some(view) => visible(source.layer, view),
+                None => disk.present_mask(source.layer),
             };
-            let missing = !disk.present_mask(target.physical);
+            let missing = !disk.present_mask(target.layer);
             let (blocks, target_is_writable) = (missing & wanted, target.generation >= list.first_unsealed);
             // A marker moves only after the blocks, which it would otherwise hide. It occupies no extent, so
             // it may stay below a writable generation.
@@ -153,18 +145,23 @@ impl MergePlan {
         self.target_is_writable
     }
 
+    /// Returns the generations of the source and the target, if a merge entry can combine them.
+    pub fn without_copying(&self) -> Option<(Generation, Generation)> {
+        let has_sparse = !self.source.layer.has_home() || !self.target.layer.has_home();
+        (has_sparse && !self.moves_marker()).then_some((self.source.generation, self.target.generation))
+    }
+
     pub fn moves_marker(&self) -> bool {
         self.blocks == 0
     }
 
     /// Returns true if the extent is locked, or if a write to the source or target is pending.
     pub fn is_busy(&self, cx: &Context) -> bool {
-        let is_stable = |physical: PhysicalExtent| {
-            matches!(cx.disk().table.get(physical).allocation, Allocation::Owned | Allocation::Unflushed)
-                && !cx.intake.has_pending_write(physical)
+        let is_stable = |layer: LayerId| {
+            cx.disk().table.get(layer).allocation == Allocation::Owned && !cx.intake.has_pending_write(layer)
         };
-        let stable = is_stable(self.target.physical)
-            && (self.source.physical.is_none() || is_stable(self.source.physical));
+        let stable =
+            is_stable(self.target.layer) && (self.source.layer.is_none() || is_stable(self.source.layer));
         !stable || cx.intake.conflicts(&ExtentRange::single(self.replica, self.extent))
     }
 
@@ -178,7 +175,7 @@ impl MergePlan {
         else {
             return false;
         };
-        let version = disk.table.get(marker).version();
+        let version = disk.table.get(marker).version;
         cx.set_markers(self.replica, self.target.generation, &[self.extent], version, true);
         true
     }
@@ -188,12 +185,11 @@ impl MergePlan {
         let lock = cx.intake.lock(ExtentRange::single(self.replica, self.extent));
         let disk = cx.disk();
         let blocks = (0..BLOCKS_PER_EXTENT).map(|block| match self.blocks >> block & 1 {
-            1 => disk.lookup_in(self.source.physical, block).expect("the source has the block"),
+            1 => disk.lookup_in(self.source.layer, block).expect("the source has the block"),
             _ => ResolvedBlock::ABSENT,
         });
         let incarnation = disk.records.replica(self.replica).record.incarnation;
-        let merge =
-            Merge { plan: self, incarnation, source_version: disk.version(self.source.physical), lock };
+        let merge = Merge { plan: self, incarnation, source_version: disk.version(self.source.layer), lock };
         ReadJob::new(Purpose::Merge(Box::new(merge)), 0, blocks.collect())
     }
 }
@@ -217,17 +213,16 @@ impl Merge {
             match block.state {
                 BlockState::Data => {
                     masks.data |= 1 << index;
-                    checksums[index] = block.checksum;
+                    checksums[index] = block.checksum.expect("the block was verified");
                 }
                 BlockState::Zero => masks.zero |= 1 << index,
                 _ => {}
             }
         }
-        let key = disk.extent_key(replica, extent, disk.table.get(target.physical).generation);
-        let raw =
-            entry::fetch(&key, self.source_version.max(disk.version(target.physical)), masks, &checksums);
+        let key = disk.extent_key(replica, extent, disk.table.get(target.layer).generation);
+        let raw = entry::fetch(&key, self.source_version.max(disk.version(target.layer)), masks, &checksums);
         let payload = (masks.data != 0).then(|| job.payload(masks.data.count_ones() as usize));
-        let op = cx.data_op(Source(0), raw, payload, replica, target.physical);
+        let op = cx.data_op(Source(0), raw, payload, replica, target.layer);
         cx.queue_data(Op { completion: Completion::Merged, lock: Some(self.lock), ..op });
         true
     }

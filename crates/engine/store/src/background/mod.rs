@@ -1,7 +1,8 @@
-//! Work that the store does on its own: freeing the space of deleted snapshots, discarding freed space,
+//! Work that the store does on its own: cleaning, freeing the space of deleted snapshots, discarding freed space,
 //! finding and reporting corruption, and detecting hung I/O.
 
 pub mod bad_blocks;
+pub mod cleaner;
 pub mod discard;
 pub mod gc;
 pub mod merge;

@@ -1,24 +1,25 @@
 //! The scrub, which periodically reads the whole data zone to find corruption before a guest does.
 //!
-//! The scrubber reads the physical extents in order, one slice at a time and with one slice in flight. On a
+//! The scrubber reads the layers in order, one slice at a time and with one slice in flight. On a
 //! busy drive it falls behind and does not catch up. Its position is saved whenever the superblock is written
-//! for another reason. It skips blocks that are still in the journal, because writeback verifies those.
+//! for another reason.
 //!
-//! With each slice it also checks one table page or record page, and has a corrupt page rewritten from
-//! memory. Otherwise the damage would first be noticed by the next mount, which would fail.
+//! It also checks both copies of the checksum pages and of the table log, so that damage to one copy is repaired before
+//! the other is needed.
 
 use crate::background::bad_blocks::BadBlockReporter;
 use crate::context::{Context, Job, Phase};
-use crate::event::{IoOp, IoResult, Notice};
-use crate::format::page::{Zone, newest_slot};
-use crate::ids::PhysicalExtent;
+use crate::event::{IoOp, IoResult, MetadataKind, Notice};
+use crate::format::checksums::ROWS_PER_PAGE;
+use crate::format::log::LogPoint;
+use crate::ids::LayerId;
 use crate::read::{Purpose, ReadJob, Reader, ResolvedBlock};
-use crate::space::table::Allocation;
-use crate::write::op::Completion;
+use crate::table::Allocation;
+
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT};
 use proto::{Span, Time};
 
-/// Physical extents per slice (1 MiB).
+/// Layers per slice (1 MiB).
 const SLICE_EXTENTS: u32 = 16;
 
 /// The schedule and position of the scrub.
@@ -26,12 +27,12 @@ const SLICE_EXTENTS: u32 = 16;
 pub(crate) struct Scrubber {
     /// The time for one pass, or `None` if the scrub is disabled.
     period: Option<Span>,
-    /// The index of the first physical extent of the next slice.
+    /// The number of the first layer of the next slice.
     position: u32,
     next_slice_at: Time,
     in_flight: bool,
-    /// The next metadata page, counting the table pages first and then the record pages.
-    next_page: u32,
+    /// The position of the next page of the table log.
+    next_log_page: u64,
     bytes_read: u64,
 }
 
@@ -58,7 +59,8 @@ impl Scrubber {
     }
 
     fn schedule_next_slice(&mut self, cx: &Context) {
-        let slices = u64::from(cx.disk().table.len().div_ceil(SLICE_EXTENTS)).max(1);
+        let slices = (u64::from(cx.disk().layout.extents) + cx.disk().table.census().sparse_layers)
+            .div_ceil(SLICE_EXTENTS.into());
         self.next_slice_at = cx.now + Span(self.period.map_or(0, |period| period.0 / slices));
     }
 
@@ -66,36 +68,34 @@ impl Scrubber {
         if self.period.is_some() && !self.in_flight { self.next_slice_at } else { Time::NEVER }
     }
 
-    /// Starts reading the next slice and metadata page if they are due.
-    pub fn advance(&mut self, cx: &mut Context, reader: &mut Reader, reporter: &mut BadBlockReporter) {
+    /// Starts reading the next slice and metadata page if they are due. Returns true for the last slice of a pass.
+    pub fn advance(
+        &mut self,
+        cx: &mut Context,
+        reader: &mut Reader,
+        reporter: &mut BadBlockReporter,
+    ) -> bool {
         if cx.phase != Phase::Running || cx.now < self.deadline() {
-            return;
+            return false;
         }
         self.schedule_next_slice(cx);
-        let extents = cx.disk().table.len();
-        let first = if self.position < extents { self.position } else { 0 };
-        let end = (first + SLICE_EXTENTS).min(extents);
-        self.position = if end == extents { 0 } else { end };
-        self.read_next_page(cx);
+        let slice = self.next_slice(cx);
+        self.read_log_page(cx);
         let disk = cx.disk();
-        let in_use = |physical: &PhysicalExtent| {
-            let entry = disk.table.get(*physical);
+        let in_use = |layer: &LayerId| {
+            let entry = disk.table.get(*layer);
             entry.allocation == Allocation::Owned && disk.records.is_live(entry.replica)
         };
-        let resolve = |physical, block| {
-            disk.lookup_in(physical, block)
-                .filter(ResolvedBlock::is_in_data_zone)
-                .unwrap_or(ResolvedBlock::ABSENT)
-        };
-        let slice = (first..end).map(PhysicalExtent).filter(in_use);
-        let blocks: Vec<_> = slice
-            .flat_map(|physical| (0..BLOCKS_PER_EXTENT).map(move |block| resolve(physical, block)))
-            .collect();
-        let count = blocks.iter().filter(|block| block.is_in_data_zone()).count();
+        let resolve = |layer, block| disk.lookup_in(layer, block).unwrap_or(ResolvedBlock::ABSENT);
+        let slice = slice.into_iter().filter(in_use);
+        let blocks: Vec<_> =
+            slice.flat_map(|layer| (0..BLOCKS_PER_EXTENT).map(move |block| resolve(layer, block))).collect();
+        let count = blocks.iter().filter(|block| block.checksum.is_some() || block.page.is_some()).count();
         if count > 0 {
             self.bytes_read += (count * BLOCK) as u64;
             self.in_flight = reader.start(cx, reporter, ReadJob::new(Purpose::Scrub, 0, blocks)).is_none();
         }
+        self.position == 0
     }
 
     /// Allows the next slice to start. The reader has already reported any bad blocks.
@@ -103,41 +103,54 @@ impl Scrubber {
         self.in_flight = false;
     }
 
-    fn read_next_page(&mut self, cx: &mut Context) {
-        let disk = cx.disk_mut();
-        let table_pages = disk.table_pages.end();
-        let total = table_pages + disk.record_pages.end();
-        let index = if self.next_page < total { self.next_page } else { 0 };
-        self.next_page = index + 1;
-        let (zone, page) =
-            if index < table_pages { (Zone::Table, index) } else { (Zone::Records, index - table_pages) };
-        if index < total
-            && let Some(sequence) = disk.pages_mut(zone).clean_sequence(page)
+    /// Returns the next layers: first those with a home, at an even pace over the drive, and then the sparse ones.
+    fn next_slice(&mut self, cx: &mut Context) -> Vec<LayerId> {
+        let first = self.position;
+        let table = &cx.disk().table;
+        let (slice, next): (Vec<_>, _) = if first < cx.disk().layout.extents {
+            ((first..first + SLICE_EXTENTS).map(LayerId).collect(), LayerId(first + SLICE_EXTENTS))
+        } else {
+            let slice = Vec::from_iter(table.layers(LayerId(first)).take(SLICE_EXTENTS as usize));
+            let next = slice.last().map_or(LayerId::NONE, |last| last.successor());
+            (slice, next)
+        };
+        self.position = if next.0 < cx.disk().layout.extents {
+            next.0
+        } else {
+            table.layers(next).next().map_or(0, |layer| layer.0)
+        };
+        if first % ROWS_PER_PAGE < SLICE_EXTENTS
+            && table
+                .layers(LayerId(first))
+                .next()
+                .is_some_and(|layer| layer.has_home() && layer.0 < first + ROWS_PER_PAGE)
         {
-            let offset = disk.layout.page(zone, u64::from(page), 0);
-            cx.submit(Job::ScrubPage { zone, page, sequence }, IoOp::Read { offset, blocks: 2 });
+            cx.load_checksums(first / ROWS_PER_PAGE, true);
+        }
+        slice
+    }
+
+    fn read_log_page(&mut self, cx: &mut Context) {
+        let disk = cx.disk();
+        let committed = |position| {
+            disk.log.page_from(position).filter(|page| page.position < disk.superblock.log_end.position)
+        };
+        let Some(page) = committed(self.next_log_page).or_else(|| committed(0)) else { return };
+        self.next_log_page = page.position + 1;
+        for copy in 0..2 {
+            cx.submit(
+                Job::ScrubLog(page),
+                IoOp::Read { offset: cx.disk().layout.log_page(page.index, copy).0, blocks: 1 },
+            );
         }
     }
 
-    /// Checks that a page has an intact copy with at least this `sequence` number, and dirties it if not.
-    pub fn on_page_read(cx: &mut Context, zone: Zone, page: u32, sequence: u64, result: &IoResult) {
-        let running = cx.phase == Phase::Running;
-        let disk = cx.disk_mut();
-        let intact = matches!(result, IoResult::Read(bytes)
-            if newest_slot(bytes.bytes(), zone, disk.drive, u64::from(page)).is_some_and(|(_, header, _)| header.sequence >= sequence));
-        // A checkpoint may have rewritten the page since the read was submitted.
-        if !running || intact || disk.pages_mut(zone).clean_sequence(page) != Some(sequence) {
-            return;
+    /// Checks one copy of a page of the table log.
+    pub fn on_log_read(cx: &mut Context, page: LogPoint, result: &IoResult) {
+        let is_intact =
+            matches!(result, IoResult::Read(bytes) if page.open(cx.drive(), bytes.bytes(), true).is_some());
+        if !is_intact && cx.disk_mut().log.mark_damaged(page) {
+            cx.notice(Notice::BadPage { kind: MetadataKind::Log, page: page.position });
         }
-        // Checkpoints write pages only on behalf of a batch, so journal any slot without changing it.
-        let Some((branch, slot)) =
-            disk.records.branches().next().map(|branch| (branch.record.branch, branch.slot))
-        else {
-            return;
-        };
-        let seq = disk.journal.next_seq();
-        disk.pages_mut(zone).mark_dirty(page, seq);
-        cx.queue_slot(branch, slot, Completion::None);
-        cx.notice(Notice::BadPage { records: zone == Zone::Records, page });
     }
 }

@@ -1,394 +1,309 @@
-//! Checkpoints, which free room in the journal by moving its contents to their final locations.
+//! Checkpoints, which make the table durable, and so free the journal and the pages that are no longer needed.
 //!
-//! A checkpoint covers the batches that are flushed when it starts. It has three stages, each followed by a
-//! flush:
+//! The changes between two checkpoints are a *round*. A checkpoint moves no guest data, and its work depends only on
+//! the size of its round. It has these stages, each followed by a flush:
 //!
-//! 1. Write the batches' blocks back to the data zone ([`loader`], [`writeback`]).
-//! 2. Write the table and record pages that the batches changed ([`pages`]).
-//! 3. Write a superblock with the new journal tail ([`superblock`]).
+//! 1. Write the round's pages of the table [`log`]. The flush also covers all data that they refer to.
+//! 2. Write one copy of the superblock, and then the other. The round is now *committed*.
+//! 3. Write one copy of the checksum pages that have new rows, and then the other.
 //!
-//! A checkpoint starts when the journal is under pressure, when writes have stopped, or after
-//! [`MAX_INTERVAL`]. Starting late saves work, because blocks that are overwritten in the journal never need
-//! writeback. Without pressure each stage waits for the next regular flush; under pressure it requests one.
+//! Every update of the superblock is a checkpoint, including those that end a mount and a clean shutdown. While guests
+//! are writing and nothing is short, each stage waits for the next regular flush instead of requesting one.
 
-pub mod loader;
-pub mod pages;
-pub mod superblock;
-mod writeback;
+pub mod log;
 
-use crate::checkpoint::loader::Loader;
-use crate::context::{Context, Job};
-use crate::event::IoOp;
-use crate::format::page::{
-    PageHeader, RECORDS_PER_PAGE, RECORDS_PER_PAGE_U32, RawExtent, TABLE_PER_PAGE, TABLE_PER_PAGE_U32, Zone,
-    put_extent, put_slot, seal_page,
-};
+use crate::context::{Context, Job, Phase};
+use crate::event::{Effect, Failure, IoOp};
+use crate::format::layout::{Layout, LayoutError};
 use crate::format::superblock::Superblock;
-use crate::ids::{BlockRef, PhysicalExtent, SlotIndex};
-use crate::space::table::Allocation;
-use crate::state::Disk;
 use proto::bugs::Bug;
-use proto::{PageBuf, Span, Time};
-use std::collections::VecDeque;
+use proto::limits::BLOCK;
+use proto::{Payload, Span, Time};
+use std::collections::{BTreeSet, VecDeque};
 
-/// A checkpoint starts at most this long after the journal became non-empty.
+/// A checkpoint starts at most this long after the first change of its round.
 const MAX_INTERVAL: Span = Span::secs(30);
-/// A checkpoint also starts when no batch has been sealed for this long.
-const IDLE_DELAY: Span = Span::secs(2);
-/// The delay after a checkpoint that could not move the tail.
-const RETRY_INTERVAL: Span = Span::millis(10);
-/// Under pressure, a checkpoint covers only this fraction of the ring, so that waiting writes resume sooner.
-const PRESSURE_FRACTION: u64 = 8;
-/// A checkpoint submits this many writes at once, and waits for all of them. The kernel then notifies the device once
-/// and needs few interrupts, which halves its CPU time per write. Longer bursts would delay the journal's writes.
-const BURST_WRITES: usize = 32;
-/// The number of bursts in flight when the journal's writes are waiting for the checkpoint anyway.
-const URGENT_BURSTS: usize = 2;
-/// Pages that a checkpoint may write per page that guests journal. Tying the two rates together spreads the
-/// work evenly, instead of stalling guests in bursts.
-const BUDGET_PER_PAGE: u64 = 1;
-/// The additional budget per page when the ring is 7/8 full. It rises linearly from zero at 3/4.
-const EXTRA_BUDGET_PER_PAGE: u64 = 3;
-/// Unused budget accumulates up to this many pages.
-const MAX_BUDGET: u64 = 256;
-/// Once guests have not written for this long, the budget no longer applies.
-const GUEST_PAUSE: Span = Span::millis(5);
+/// The delay between two bounded steps of logging or releasing, in which the guests' requests are served.
+const STEP_INTERVAL: Span = Span::micros(100);
+/// The most pages in flight, and the most in one write.
+const PAGES_IN_FLIGHT: usize = 128;
+const PAGES_PER_WRITE: usize = 64;
+/// The most checksum pages that are written between two flushes, and that are loaded at a time.
+const CHECKSUM_PAGES_PER_FLUSH: usize = 1024;
+const CHECKSUM_LOADS: usize = 16;
 
 #[derive(Default)]
 enum Stage {
     #[default]
     Idle,
-    Writeback(WritebackProgress),
-    /// The table pages and record pages that remain to be written.
-    Pages([(Zone, VecDeque<u32>); 2]),
-    Superblock,
+    /// The last changes of the round are being appended.
+    Cutting,
+    /// The log, or `written` copies of the superblock, are being written.
+    Committing {
+        next: Box<Superblock>,
+        written: u8,
+    },
+    /// The first copies of some checksum pages are being written.
+    FirstChecksums,
+    SecondChecksums,
 }
 
-/// The writeback stage. It loads one slice of the ring at a time, which bounds its memory use.
-struct WritebackProgress {
-    /// The first batch of the next slice.
-    next: u64,
-    /// The last batch of the checkpoint.
-    last: u64,
-    /// The journal position at which the checkpoint may end early under pressure.
-    early_end: u64,
-    /// The blocks of the current slice that remain to be written, in the order of the data zone.
-    blocks: VecDeque<BlockRef>,
-}
-
-/// Runs checkpoints and paces them against guest writes.
+/// Runs checkpoints.
 #[derive(Default)]
 pub(crate) struct Checkpointer {
     stage: Stage,
-    loader: Loader,
-    /// Block and page writes in flight.
-    in_flight: usize,
-    /// Pages that may be written before guests must write more or pause.
-    budget: u64,
-    /// True if only the budget holds back the next write.
-    out_of_budget: bool,
-    /// When guests count as paused, unless another batch is sealed first.
-    paused_at: Time,
-    /// When guests count as idle, unless another batch is sealed first.
-    idle_at: Time,
-    /// The latest start of the next checkpoint.
+    /// The pages that the stage has yet to submit, each with its byte offset.
+    queue: VecDeque<(u64, Payload)>,
+    pages_in_flight: usize,
+    /// The write stamp that must be flushed before the next stage.
+    stamp: u64,
+    /// The copy of the superblock that is written first. At the mount, it was not the newest.
+    first_copy: u8,
+    /// The checksum pages that are still to be started, those that wait for a load, and the second copies of the others.
+    outdated: BTreeSet<u32>,
+    loading: Vec<u32>,
+    second_copies: VecDeque<(u64, Payload)>,
+    /// The superblock with all amendments so far.
+    draft: Option<Superblock>,
+    /// Whether the next checkpoint, and the running one, have been requested.
+    requested: bool,
+    was_requested: bool,
+    /// The latest start of the next checkpoint, if anything has changed.
     start_by: Option<Time>,
-    /// The earliest start of the next checkpoint, after one that made no progress.
-    retry_at: Option<Time>,
-    /// True while the current event is submitting a burst.
-    in_burst: bool,
-}
-
-/// Returns true during a shutdown, which needs no checkpoint unless queued entries are waiting for room.
-fn is_suspended(cx: &Context) -> bool {
-    cx.phase.is_closing() && !cx.intake.is_stalled()
+    next_step: Time,
 }
 
 impl Checkpointer {
-    pub fn loader_mut(&mut self) -> &mut Loader {
-        &mut self.loader
+    /// Starts the checkpoint that ends a mount, which found the newest superblock in `copy`.
+    pub fn start(&mut self, next: Superblock, copy: u8) {
+        *self = Checkpointer {
+            draft: Some(next),
+            first_copy: 1 - copy,
+            requested: true,
+            ..Checkpointer::default()
+        };
     }
 
-    /// Returns true if no batch has been sealed recently, so that background work delays no guest.
-    pub fn guests_paused(&self, now: Time) -> bool {
-        self.paused_at <= now
+    /// Changes the superblock with a checkpoint that starts as soon as possible.
+    pub fn amend(&mut self) -> &mut Superblock {
+        self.requested = true;
+        self.draft.as_mut().expect("the drive is mounted")
     }
 
-    /// Grants budget for a batch that causes `pages` pages of work, in a ring with `used` of its `capacity`
-    /// pages in use.
-    pub fn on_batch_sealed(&mut self, now: Time, pages: u64, capacity: u64, used: u64) {
-        (self.idle_at, self.paused_at) = (now + IDLE_DELAY, now + GUEST_PAUSE);
-        let excess = used.saturating_sub(capacity / 4 * 3).min(capacity / 8);
-        let extra = pages * EXTRA_BUDGET_PER_PAGE * excess / (capacity / 8).max(1);
-        self.budget = (self.budget + pages * BUDGET_PER_PAGE + extra).min(MAX_BUDGET);
+    /// Starts a checkpoint as soon as possible, because other work waits for one.
+    pub fn request(&mut self) {
+        self.requested = true;
     }
 
-    pub fn on_page_written(&mut self, cx: &mut Context, zone: Zone, page: u32) {
-        self.in_flight -= 1;
-        let stamp = cx.stamp();
-        cx.disk_mut().pages_mut(zone).on_written(page, stamp);
+    /// Adds a region with the next checkpoint. Its space is used only once that is committed.
+    pub fn grow(&mut self, cx: &Context, offset: u64, length: u64) -> Result<(), LayoutError> {
+        let draft = self
+            .draft
+            .as_ref()
+            .filter(|draft| cx.phase == Phase::Running && draft.layout == cx.disk().layout);
+        self.amend().layout = draft.ok_or(LayoutError::Busy)?.layout.grown(offset, length)?;
+        Ok(())
+    }
+
+    pub fn is_idle(&self) -> bool {
+        matches!(self.stage, Stage::Idle) && self.start_by.is_none()
+    }
+
+    pub fn on_written(&mut self, cx: &Context, pages: usize) {
+        self.pages_in_flight -= pages;
+        self.stamp = cx.stamp();
     }
 
     pub fn deadline(&self, cx: &Context) -> Time {
+        let disk = cx.disk();
         match self.stage {
-            _ if is_suspended(cx) => Time::NEVER,
-            Stage::Idle => {
-                self.retry_at.or(self.start_by.map(|time| time.min(self.idle_at))).unwrap_or(Time::NEVER)
+            _ if disk.space.has_releasable() || disk.unlogged_changes() >= log::CHANGES_PER_STEP => {
+                self.next_step
             }
-            _ if self.out_of_budget => self.paused_at,
+            Stage::Cutting => self.next_step,
+            Stage::Idle if self.requested && !disk.superblock.clean => cx.now,
+            Stage::Idle if cx.phase == Phase::Running => {
+                self.start_by.map_or(Time::NEVER, |time| time.min(cx.intake.idle_at()))
+            }
             _ => Time::NEVER,
         }
     }
 
     /// Advances until the checkpoint has to wait. A new superblock also stores `scrub_position`.
     pub fn advance(&mut self, cx: &mut Context, scrub_position: u32) {
-        if is_suspended(cx) {
-            return;
+        if self.next_step <= cx.now
+            && !matches!(self.stage, Stage::Cutting)
+            && cx.disk().unlogged_changes() >= log::CHANGES_PER_STEP
+        {
+            cx.disk_mut().log_step();
+            self.next_step = cx.now + STEP_INTERVAL;
         }
-        self.loader.submit_reads(cx);
-        (self.out_of_budget, self.in_burst) = (false, false);
-        // Each stage stores its successor, or itself if it has to wait, and returns true in the first case.
-        while match std::mem::take(&mut self.stage) {
+        while match self.stage {
             Stage::Idle => self.start_if_due(cx),
-            Stage::Writeback(progress) => self.advance_writeback(cx, progress),
-            Stage::Pages(pages) => self.advance_pages(cx, pages),
-            Stage::Superblock => self.finish(cx, scrub_position),
+            Stage::Cutting => self.cut(cx, scrub_position),
+            Stage::Committing { .. } => self.sync(cx) && self.continue_commit(cx),
+            Stage::FirstChecksums => self.write_first_checksums(cx),
+            Stage::SecondChecksums => self.sync(cx) && self.finish_checksums(cx),
         } {}
-    }
-
-    /// Returns true if the queue depth and the budget allow another write.
-    fn may_write(&mut self, cx: &Context) -> bool {
-        let journal = &cx.disk().journal;
-        let urgent =
-            cx.intake.is_stalled() || journal.used() * 8 > journal.capacity() * 7 || journal.index_lags();
-        let depth = if urgent { URGENT_BURSTS * BURST_WRITES } else { BURST_WRITES };
-        // A burst begins only when there is room and budget for all of it.
-        let needed = if self.in_burst { 1 } else { BURST_WRITES };
-        if self.in_flight + needed > depth {
-            return false;
+        let disk = cx.disk_mut();
+        disk.release_committed();
+        if disk.space.has_releasable() {
+            self.next_step = cx.now + STEP_INTERVAL;
         }
-        self.out_of_budget = !urgent && self.budget < needed as u64 && !self.guests_paused(cx.now);
-        self.in_burst = !self.out_of_budget;
-        self.in_burst
-    }
-
-    fn on_write_submitted(&mut self, pages: u64) {
-        self.in_flight += 1;
-        self.budget = self.budget.saturating_sub(pages);
     }
 
     fn start_if_due(&mut self, cx: &mut Context) -> bool {
-        let journal = &cx.disk().journal;
-        let first = journal.first_seq();
-        if first == journal.next_seq() {
-            (self.start_by, self.retry_at) = (None, None);
-            return false;
-        }
-        let due_at = (*self.start_by.get_or_insert(cx.now + MAX_INTERVAL)).min(self.idle_at);
-        self.retry_at = self.retry_at.filter(|time| *time > cx.now);
-        let (last, early_end) = if Bug::WritebackBeforeFlush.is_enabled() {
-            (journal.applied(), u64::MAX)
-        } else if self.retry_at.is_some() || (!cx.is_under_pressure() && due_at > cx.now) {
-            return false;
-        } else if first > journal.flushed() {
-            cx.flusher.request();
-            self.retry_at = Some(cx.now + RETRY_INTERVAL);
-            return false;
-        } else {
-            // Measure from the first batch, because the unused end of the ring may lie between it and the tail.
-            let start = journal.get(first).expect("the ring is not empty").position;
-            (journal.flushed(), start + (journal.capacity() / PRESSURE_FRACTION).max(1))
-        };
-        self.stage =
-            Stage::Writeback(WritebackProgress { next: first, last, early_end, blocks: VecDeque::new() });
-        true
-    }
-
-    fn advance_writeback(&mut self, cx: &mut Context, mut progress: WritebackProgress) -> bool {
-        while self.loader.is_idle() {
-            while !progress.blocks.is_empty() && self.may_write(cx) {
-                self.write_back_next(cx, &mut progress.blocks);
-            }
-            if !progress.blocks.is_empty() || progress.next > progress.last {
-                break;
-            }
-            // Checked for each slice, because the pressure may have begun after the checkpoint did.
-            let next_batch = cx.disk().journal.get(progress.next);
-            if cx.is_under_pressure() && next_batch.is_some_and(|batch| batch.position >= progress.early_end)
-            {
-                progress.last = progress.next - 1;
-                break;
-            }
-            (progress.next, progress.blocks) = self.loader.start_slice(cx, progress.next, progress.last);
-        }
-        let submitted = progress.blocks.is_empty() && progress.next > progress.last && self.loader.is_idle();
-        let written = submitted && self.in_flight == 0;
-        if !written || cx.flusher.has_unflushed_writeback() {
-            if written {
-                cx.flush_if_under_pressure();
-            }
-            self.stage = Stage::Writeback(progress);
-            return false;
-        }
-        self.loader.release();
-        // Write only the pages that pin the tail. The others may collect more changes until the next time.
-        let dirty = |zone| (zone, cx.disk_mut().pages_mut(zone).dirty_pages(progress.last).into());
-        self.stage = Stage::Pages([Zone::Table, Zone::Records].map(dirty));
-        true
-    }
-
-    fn advance_pages(&mut self, cx: &mut Context, mut remaining: [(Zone, VecDeque<u32>); 2]) -> bool {
-        for (zone, pages) in &mut remaining {
-            while let Some(page) = pages.pop_front_if(|_| self.may_write(cx)) {
-                self.write_page(cx, *zone, page);
-            }
-        }
-        let written = remaining.iter().all(|(_, pages)| pages.is_empty()) && self.in_flight == 0;
-        if !written || cx.disk().table_pages.has_unflushed() || cx.disk().record_pages.has_unflushed() {
-            if written {
-                cx.flush_if_under_pressure();
-            }
-            self.stage = Stage::Pages(remaining);
-            return false;
-        }
-        self.stage = Stage::Superblock;
-        true
-    }
-
-    fn write_page(&mut self, cx: &mut Context, zone: Zone, page: u32) {
-        let Some((copy, sequence)) = cx.disk_mut().pages_mut(zone).start_write(page) else { return };
         let disk = cx.disk();
-        let mut buffer = PageBuf::zeroed(1);
-        match zone {
-            Zone::Table => fill_table_page(disk, page, &mut buffer),
-            Zone::Records => {
-                let slots = page * RECORDS_PER_PAGE_U32..disk.records.slots();
-                for (index, slot) in slots.take(RECORDS_PER_PAGE).enumerate() {
-                    put_slot(&mut buffer, index, &disk.records.stored(SlotIndex(slot)));
-                }
-            }
-        }
-        let ahead = zone == Zone::Table && Bug::PageAhead.is_enabled();
-        let last_batch = if ahead { disk.journal.next_seq() - 1 } else { disk.journal.flushed() };
-        seal_page(&mut buffer, zone, disk.drive, u64::from(page), PageHeader { sequence, last_batch });
-        let offset = disk.layout.page(zone, u64::from(page), copy);
-        self.on_write_submitted(1);
-        cx.submit(Job::Page(zone, page), IoOp::Write { offset, pieces: vec![buffer.freeze()], fua: false });
-    }
-
-    /// Submits the superblock with the new tail. The room becomes usable when that write is flushed.
-    fn finish(&mut self, cx: &mut Context, scrub_position: u32) -> bool {
-        let Disk { superblock, journal, index, table_pages, record_pages, .. } = cx.disk();
-        if superblock.is_writing() {
-            // A flush submitted before that write has completed would not cover it.
-            if superblock.awaits_flush() {
-                cx.flush_if_under_pressure();
-            }
-            self.stage = Stage::Superblock;
+        if disk.superblock.clean && cx.phase.is_closing() {
             return false;
         }
-        self.start_by = None;
-        let seq = journal.oldest_needed(table_pages.pinned().min(record_pages.pinned()));
-        if seq <= superblock.current().tail_seq {
-            self.retry_at = Some(cx.now + RETRY_INTERVAL);
-            cx.flush_if_under_pressure();
-            return false;
-        }
-        let (tail, prev) = journal.tail_at(seq, superblock.current().tail_prev);
-        let chunk = index.chunk_of(seq);
-        cx.write_superblock(scrub_position, |new| {
-            (new.tail, new.tail_seq, new.tail_prev, new.tail_chunk) = (tail, seq, prev, chunk);
-            new.dropped.retain(|entry| entry.seq >= seq);
+        let has_changes = disk.journal.applied() >= disk.superblock.tail_seq || disk.round_percent() > 0;
+        self.start_by = has_changes.then(|| self.start_by.unwrap_or(cx.now + MAX_INTERVAL));
+        let is_due = self.start_by.is_some_and(|time| {
+            time.min(cx.intake.idle_at()) <= cx.now
+                || is_urgent(cx)
+                || disk.journal.used() * 4 > disk.journal.capacity()
+                || disk.round_percent() >= 50
         });
-        false
-    }
-}
-
-/// Encodes the flushed state of a table page's extents.
-fn fill_table_page(disk: &Disk, page: u32, buffer: &mut PageBuf) {
-    for (index, physical) in (page * TABLE_PER_PAGE_U32..disk.table.len()).take(TABLE_PER_PAGE).enumerate() {
-        let entry = disk.table.get(PhysicalExtent(physical));
-        let owned = match entry.allocation {
-            Allocation::Freed if Bug::PageAhead.fires() => false,
-            Allocation::Unflushed if Bug::PageAhead.fires() => true,
-            _ => entry.in_page(),
-        };
-        if owned {
-            let (replica, version) = (&disk.records.replica(entry.replica).record, entry.version());
-            let raw = RawExtent {
-                branch: replica.branch.0.into(),
-                incarnation: replica.incarnation.0.into(),
-                chunk: replica.chunk.0.into(),
-                extent: u32::from(entry.extent).into(),
-                generation: entry.generation.0.into(),
-                epoch: version.epoch.0.into(),
-                seq: version.seq.into(),
-                states: entry.states.0.into(),
-                checksums: entry.checksums.map(Into::into),
-                ..zerocopy::FromZeros::new_zeroed()
-            };
-            put_extent(buffer, index, &raw);
+        // A shutdown ends with a checkpoint anyway.
+        let is_needed = (is_due || disk.log.has_damage() || disk.rows.has_damage())
+            && (cx.phase == Phase::Running || cx.intake.is_stalled());
+        if !is_needed && !self.requested {
+            return false;
         }
+        cx.disk_mut().log.hurry_past_damage();
+        self.stage = Stage::Cutting;
+        self.next_step = cx.now;
+        true
     }
-}
 
-impl Context {
-    /// Submits a superblock update, consisting of `change` and the current values of all progress fields.
-    pub fn write_superblock(&mut self, scrub_position: u32, change: impl FnOnce(&mut Superblock)) {
-        let Disk { superblock: state, journal, table_pages, record_pages, .. } = self.disk_mut();
-        assert!(!state.is_writing(), "a superblock update is already in progress");
-        let mut next = state.current.clone();
-        change(&mut next);
+    /// Ends the round once the log has the exact state after the last applied batch.
+    fn cut(&mut self, cx: &mut Context, scrub_position: u32) -> bool {
+        if cx.now < self.next_step {
+            return false;
+        }
+        if !cx.disk_mut().log_step() {
+            self.next_step = cx.now + STEP_INTERVAL;
+            return false;
+        }
+        let next = self.draft.as_mut().expect("the drive is mounted");
+        // The setting may not survive a power loss, so the next mount depends on this field to put the branches in doubt.
+        next.write_through &= !cx.durability.has_volatile_cache();
+        let disk = cx.disk_mut();
+        let pages = disk.cut_log(next);
+        if disk.log.has_overflowed {
+            cx.fail(Failure::LogFull);
+            return false;
+        }
+        let end = disk.journal.applied_end();
+        (next.tail, next.tail_seq, next.tail_prev) = (end.position, end.seq, end.prev);
         next.sequence += 1;
-        next.flushed = next.flushed.max(journal.flushed());
+        next.high_water = disk.space.high_water();
         next.scrub_position = scrub_position;
-        next.page_writes = table_pages.writes() + record_pages.writes();
-        (next.record_end, next.table_end) = (record_pages.end(), table_pages.end());
-        if std::mem::take(&mut state.confirmation_pending) {
-            next.trusted = true;
-            next.confirmed = *next.mounts.last().expect("the history contains this mount");
+        for copy in 0..2 {
+            self.queue.extend(
+                pages.iter().map(|(index, bytes)| (disk.layout.log_page(*index, copy).0, bytes.clone())),
+            );
         }
-        state.update = Some((next, None));
-        let op = state.write_op();
-        self.submit(Job::Superblock, op);
+        disk.on_cut();
+        self.stamp = cx.stamp();
+        self.start_by = None;
+        self.was_requested = std::mem::take(&mut self.requested);
+        self.stage = Stage::Committing { next: Box::new(next.clone()), written: 0 };
+        if Bug::CheckpointUnflushed.fires() { self.continue_commit(cx) } else { true }
     }
 
-    /// Installs the update if the flush with this `mark` covered it, and releases the ring behind its tail.
-    pub fn on_superblock_flushed(&mut self, mark: u64) {
-        let disk = self.disk_mut();
-        if !matches!(disk.superblock.update, Some((_, Some(stamp))) if stamp <= mark) {
-            return;
+    /// Submits queued pages. Adjacent ones share a write.
+    fn submit(&mut self, cx: &mut Context) {
+        while self.pages_in_flight < PAGES_IN_FLIGHT
+            && let Some((offset, first)) = self.queue.pop_front()
+        {
+            let mut pieces = vec![first];
+            while pieces.len() < PAGES_PER_WRITE
+                && let Some((_, page)) =
+                    self.queue.pop_front_if(|(at, _)| *at == offset + (pieces.len() * BLOCK) as u64)
+            {
+                pieces.push(page);
+            }
+            self.pages_in_flight += pieces.len();
+            cx.submit(Job::Checkpoint(pieces.len()), IoOp::Write { offset, pieces, fua: false });
         }
-        let old_tail_seq = disk.superblock.current.tail_seq;
-        disk.superblock.install();
-        let Superblock { tail, tail_seq, tail_chunk, .. } = disk.superblock.current;
-        if tail_seq > old_tail_seq {
-            disk.journal.advance_tail(tail_seq, tail);
-            disk.index.advance_tail(tail_chunk, tail_seq);
-            disk.table.on_tail_moved(tail_seq);
-            let nearly_full = disk.journal.is_nearly_full();
-            self.intake.on_tail_moved(self.now, nearly_full);
+    }
+
+    /// Returns true once all queued pages are written and flushed.
+    fn sync(&mut self, cx: &mut Context) -> bool {
+        self.submit(cx);
+        if self.pages_in_flight > 0 {
+            return false;
         }
+        if self.requested || self.was_requested || cx.intake.guests_paused(cx.now) || is_urgent(cx) {
+            cx.flusher.request_up_to(self.stamp);
+        }
+        cx.flusher.durable_mark() >= self.stamp
+    }
+
+    fn continue_commit(&mut self, cx: &mut Context) -> bool {
+        let Stage::Committing { next, written } = std::mem::take(&mut self.stage) else {
+            unreachable!("a commit is in progress")
+        };
+        if written == 0 || (written == 1 && !Bug::OneSuperblock.fires()) {
+            self.queue.push_back((Layout::superblock(self.first_copy ^ written), next.encode()));
+            self.stage = Stage::Committing { next, written: written + 1 };
+            return true;
+        }
+        if next.layout != cx.disk().layout {
+            cx.emit(Effect::Grown(Ok(next.layout.capacity())));
+        }
+        let disk = cx.disk_mut();
+        disk.on_committed(*next);
+        // After a shutdown, the next mount finds the new rows in the log.
+        if !disk.superblock.clean {
+            self.outdated = disk.rows.take_outdated_pages(disk.round);
+            self.stage = Stage::FirstChecksums;
+        }
+        true
+    }
+
+    /// Starts the outdated checksum pages that are loaded, and loads further ones.
+    fn write_first_checksums(&mut self, cx: &mut Context) -> bool {
+        let mut waiting = std::mem::take(&mut self.loading).into_iter();
+        while let Some(page) = waiting.next().or_else(|| {
+            let has_room =
+                self.loading.len() < CHECKSUM_LOADS && self.second_copies.len() < CHECKSUM_PAGES_PER_FLUSH;
+            has_room.then(|| self.outdated.pop_first())?
+        }) {
+            let disk = cx.disk_mut();
+            if let Some((copy, bytes)) = disk.rows.start_write(&disk.table, page, disk.round) {
+                self.queue.push_back((disk.layout.checksum_page(page, copy), bytes.clone()));
+                self.second_copies.push_back((disk.layout.checksum_page(page, 1 - copy), bytes));
+            } else {
+                cx.load_checksums(page, true);
+                self.loading.push(page);
+            }
+        }
+        self.submit(cx);
+        if !self.loading.is_empty() || !(self.sync(cx) || Bug::ChecksumCopiesTogether.fires()) {
+            return false;
+        }
+        self.queue.append(&mut self.second_copies);
+        self.stage = Stage::SecondChecksums;
+        true
+    }
+
+    fn finish_checksums(&mut self, cx: &mut Context) -> bool {
+        let disk = cx.disk_mut();
+        disk.rows.finish_writes(disk.round);
+        self.stage = if self.outdated.is_empty() { Stage::Idle } else { Stage::FirstChecksums };
+        true
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_budget_follows_guest_writes_and_grows_as_the_ring_fills() {
-        let budget = |used| {
-            let mut checkpointer = Checkpointer::default();
-            checkpointer.on_batch_sealed(Time::ZERO, 10, 800, used);
-            checkpointer.budget
-        };
-        assert_eq!([0, 600, 650, 700, 800].map(budget), [10, 10, 25, 40, 40]);
-        let mut checkpointer = Checkpointer::default();
-        (0..100).for_each(|_| checkpointer.on_batch_sealed(Time::ZERO, 10, 800, 0));
-        assert_eq!(checkpointer.budget, MAX_BUDGET, "unused budget is capped");
-        checkpointer.on_write_submitted(100);
-        checkpointer.on_write_submitted(200);
-        assert_eq!((checkpointer.budget, checkpointer.in_flight), (0, 2));
-    }
+/// Returns true if writes wait for a checkpoint, or soon will.
+fn is_urgent(cx: &Context) -> bool {
+    let disk = cx.disk();
+    cx.phase != Phase::Running
+        || cx.intake.lacks_pages()
+        || disk.journal.used() * 2 > disk.journal.capacity()
+        || disk.round_percent() >= 100
+        || disk.space.returning_pages() * 2 > disk.space.free_pages()
 }

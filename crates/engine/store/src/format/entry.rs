@@ -1,35 +1,38 @@
 //! Journal entries.
 //!
-//! An entry consists of one or three 128-byte *units*. Its first unit has the layout of a write record on the
+//! An entry consists of one or four 128-byte *units*. Its first unit has the layout of a write record on the
 //! wire ([`RawRecord`]), so writes and discards are journaled almost as they arrive. The other kinds of entry
 //! exist only in the journal and reuse the record's fields.
 
-use super::page::{RECORD_SLOT, Slot};
+use super::layout::Layout;
+use super::slot::{RECORD_SLOT, Slot};
+use super::states::{blocks_in, mask_of};
 use proto::limits::BLOCKS_PER_EXTENT;
 use proto::record::{Checksum, KIND_JOURNAL, KIND_WRITE, KIND_ZERO, RECORD_BYTES, RawRecord};
-use proto::{BranchId, ChunkIndex, Epoch, Generation, Incarnation, Version, Watermarks};
+use proto::{BlockRange, BranchId, ChunkIndex, Epoch, Generation, Incarnation, Version, Watermarks};
 use zerocopy::FromZeros;
 use zerocopy::little_endian::U32;
 
-/// Entry kind: sets some blocks of one extent. Written by a resync fetch or an extent merge.
+/// Entry kind: sets some blocks of one extent. Written by a resync fetch or a copying merge.
 pub const KIND_FETCH: u8 = KIND_JOURNAL;
-/// Entry kind: frees extents that hold no data or that no view references.
+/// Entry kind: frees layers that hold no data or that no view references.
 pub const KIND_DROP: u8 = KIND_JOURNAL + 1;
 /// Entry kind: stores a branch's watermarks.
 pub const KIND_WATERMARKS: u8 = KIND_JOURNAL + 2;
 /// Entry kind: replaces the content of a record slot.
 pub const KIND_SLOT: u8 = KIND_JOURNAL + 3;
-/// Entry flag: the payload is not in the journal. It was written directly to the physical extent before the
-/// entry was queued.
+/// Entry kind: moves the blocks of some layers into those of a newer generation, and frees the older layers.
+pub const KIND_MERGE: u8 = KIND_JOURNAL + 4;
+/// Entry flag: the data was written to a new home before the entry was queued.
 pub const FLAG_LARGE: u8 = 1;
-/// Entry flag: the physical extent was allocated for this entry, so earlier discards do not apply to it.
-pub const FLAG_NEW: u8 = 2;
+/// Entry flag: the entry creates a sparse layer if its generation has no layer in the extent.
+pub const FLAG_LAYER: u8 = 2;
 /// Units in a slot entry: the head, followed by the slot's bytes.
 pub const SLOT_UNITS: usize = 1 + RECORD_SLOT / RECORD_BYTES;
 /// Width of the range of extents that one drop entry can free.
 pub const DROP_EXTENTS: u32 = 512;
 
-/// Identifies the content of a physical extent: one logical extent of one replica in one generation.
+/// Identifies a layer: one logical extent of one replica in one generation.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct ExtentKey {
     /// The replica's branch.
@@ -76,7 +79,7 @@ impl FetchMasks {
         // Reject overlapping masks.
         (blocks == masks.all().count_ones()).then_some(masks)
     }
-    /// Returns true if the entry sets all 16 blocks. The extent then takes the entry's version. Otherwise it
+    /// Returns true if the entry sets all 16 blocks. The layer then takes the entry's version. Otherwise it
     /// keeps the higher of the two versions, so that a fence report still covers the newer blocks that were
     /// left out.
     pub fn covers_extent(self) -> bool {
@@ -109,6 +112,11 @@ pub fn drop_extents(key: &ExtentKey, bits: &[u32; 16]) -> RawRecord {
     raw.checksums = bits.map(U32::new);
     raw
 }
+/// Builds an entry that merges generation `source` into `key.generation`. It selects extents like [`drop_extents`].
+pub fn merge(key: &ExtentKey, source: Generation, bits: &[u32; 16]) -> RawRecord {
+    RawRecord { kind: KIND_MERGE, epoch: source.0.into(), ..drop_extents(key, bits) }
+}
+
 /// Builds an entry that stores the watermarks of the branch in record slot `slot`.
 pub fn watermarks(branch: BranchId, slot: u32, watermarks: Watermarks) -> RawRecord {
     let mut raw = head(KIND_WATERMARKS, branch, ChunkIndex(0), Incarnation(0));
@@ -136,7 +144,7 @@ fn head(kind: u8, branch: BranchId, chunk: ChunkIndex, incarnation: Incarnation)
     raw
 }
 
-/// Returns the key of the extent that contains the entry's first block.
+/// Returns the key of the layer that contains the entry's first block.
 pub fn key_of(raw: &RawRecord) -> ExtentKey {
     ExtentKey {
         branch: BranchId(raw.branch.get()),
@@ -159,161 +167,87 @@ pub fn durable_of(raw: &RawRecord) -> Version {
     )
 }
 
-/// Returns the extents that a drop entry frees, given its first extent and its bitmap.
-pub fn dropped_extents(first: u32, bits: [u32; 16]) -> impl Iterator<Item = u32> {
-    (0..DROP_EXTENTS).filter(move |i| bits[(i / 32) as usize] >> (i % 32) & 1 == 1).map(move |i| first + i)
+/// Returns the logical extents that a drop or merge entry selects.
+pub fn selected_extents(raw: &RawRecord) -> impl Iterator<Item = u32> {
+    (0..DROP_EXTENTS)
+        .filter(|i| raw.checksums[(i / 32) as usize].get() >> (i % 32) & 1 == 1)
+        .map(|i| raw.first.get() + i)
 }
 
-/// A decoded journal entry.
-#[derive(Clone, PartialEq, Eq, Debug)]
-#[expect(
-    clippy::large_enum_variant,
-    reason = "entries exist only briefly during a mount, and boxing would add allocations"
-)]
-pub enum Entry {
-    /// Writes consecutive blocks within one extent.
-    Write {
-        /// The extent written.
-        key: ExtentKey,
-        /// Index of the first block within the extent.
-        first: u32,
-        /// Number of blocks.
-        count: u32,
-        /// The version of the write.
-        version: Version,
-        /// Index of the physical extent that the blocks belong in.
-        physical: u32,
-        /// True if the data is in the physical extent instead of the journal ([`FLAG_LARGE`]).
-        large: bool,
-        /// True if the physical extent was allocated for this entry ([`FLAG_NEW`]).
-        new: bool,
-        /// Checksums of the written blocks, starting at index 0.
-        checksums: [Checksum; 16],
-    },
-    /// Zeroes a range of blocks, which may span extents of the chunk.
-    Zero {
-        /// The extent that contains the first block.
-        key: ExtentKey,
-        /// Index of the first block within the chunk.
-        first: u32,
-        /// Number of blocks.
-        count: u32,
-        /// The version of the discard.
-        version: Version,
-        /// A physical extent allocated for this entry. If set, the range lies within one extent.
-        physical: Option<u32>,
-    },
-    /// Sets some blocks of one extent, for a resync or a merge.
-    Fetch {
-        /// The extent changed.
-        key: ExtentKey,
-        /// The version of the fetched or merged data.
-        version: Version,
-        /// The blocks set, by their new state.
-        masks: FetchMasks,
-        /// Index of the physical extent, or `None` if the result needs no space.
-        physical: Option<u32>,
-        /// True if the physical extent was allocated for this entry ([`FLAG_NEW`]).
-        new: bool,
-        /// Checksums, indexed by block.
-        checksums: [Checksum; 16],
-    },
-    /// Frees extents of one generation.
-    Drop {
-        /// The extent that bit 0 refers to.
-        key: ExtentKey,
-        /// A bitmap of [`DROP_EXTENTS`] extents.
-        bits: [u32; 16],
-    },
-    /// Raises a branch's watermarks.
-    Watermarks {
-        /// The branch.
-        branch: BranchId,
-        /// The record slot of the branch.
-        slot: u32,
-        /// The new watermarks.
-        watermarks: Watermarks,
-    },
-    /// Replaces a record slot.
-    Slot {
-        /// The slot's number.
-        slot: u32,
-        /// The slot's new content.
-        content: Slot,
-    },
+/// Returns the number of blocks that an entry stores in the pages of its batch.
+pub fn payload_blocks(raw: &RawRecord) -> usize {
+    payload_checksums(raw).count()
 }
 
-impl Entry {
-    /// Returns the number of payload blocks that the entry contributes to its batch.
-    pub fn payload_blocks(&self) -> u32 {
-        match self {
-            Entry::Write { count, large: false, .. } => *count,
-            Entry::Fetch { masks, .. } => masks.data.count_ones(),
-            _ => 0,
-        }
-    }
+/// Returns the index within the extent and the checksum of each of those blocks, in the order of their pages.
+pub fn payload_checksums(raw: &RawRecord) -> impl Iterator<Item = (u32, u32)> {
+    let mask = match raw.kind {
+        KIND_WRITE if raw.flags & FLAG_LARGE == 0 => mask_of(key_of(raw).extent, range_of(raw)),
+        KIND_FETCH => FetchMasks::of(raw).data,
+        _ => 0,
+    };
+    blocks_in(mask)
+        .map(|block| (block, raw.checksums[(block - raw.first.get() % BLOCKS_PER_EXTENT) as usize].get()))
 }
 
-/// Returns the unit with the given index.
-fn unit(bytes: &[u8], at: usize) -> Option<&[u8]> {
-    bytes.get(at * RECORD_BYTES..(at + 1) * RECORD_BYTES)
+/// Returns the blocks of the chunk that a write, zero or fetch entry covers.
+pub fn range_of(raw: &RawRecord) -> BlockRange {
+    BlockRange { first: raw.first.get(), count: raw.count.get() }
+}
+
+/// Returns the physical extent of a large write, or the slot of a slot or watermarks entry.
+pub fn target_of(raw: &RawRecord) -> u32 {
+    raw.physical_extent.get().wrapping_sub(1)
+}
+
+/// Returns the generation whose layers a merge entry dissolves.
+pub fn source_of(raw: &RawRecord) -> Generation {
+    Generation(raw.epoch.get())
+}
+
+/// A valid journal entry.
+#[derive(Clone, Debug)]
+pub struct Entry {
+    /// The first unit.
+    pub raw: RawRecord,
+    /// The new content, for a slot entry.
+    pub slot: Option<Box<Slot>>,
 }
 
 /// Decodes all units of a batch header.
 ///
 /// Returns `None` if an entry is invalid. The header's checksum has already been verified, so that indicates
 /// a different software version or a bug.
-pub fn parse(units: &[u8]) -> Option<Vec<Entry>> {
+pub fn parse(mut units: &[u8], layout: &Layout) -> Option<Vec<Entry>> {
     let mut entries = Vec::new();
-    let mut at = 0;
-    while let Some(bytes) = unit(units, at) {
-        let raw = RawRecord::read(bytes)?;
-        at += 1;
-        entries.push(match raw.kind {
-            KIND_WRITE | KIND_ZERO => write_or_zero(&raw)?,
-            KIND_FETCH => Entry::Fetch {
-                key: key_of(&raw),
-                version: version_of(&raw),
-                masks: FetchMasks::unpack(raw.reserved2.get())?,
-                physical: raw.physical_extent.get().checked_sub(1),
-                new: raw.flags & FLAG_NEW != 0,
-                checksums: raw.checksums.map(|s| Checksum(s.get())),
-            },
-            KIND_DROP => Entry::Drop {
-                key: ExtentKey { extent: raw.first.get(), ..key_of(&raw) },
-                bits: raw.checksums.map(U32::get),
-            },
-            KIND_WATERMARKS => parse_watermarks(&raw)?,
-            KIND_SLOT => {
-                let content = Slot::decode(units.get(at * RECORD_BYTES..at * RECORD_BYTES + RECORD_SLOT)?)?;
-                at += SLOT_UNITS - 1;
-                Entry::Slot { slot: raw.physical_extent.get().checked_sub(1)?, content }
-            }
-            _ => return None,
-        });
+    while let Some(unit) = units.split_off(..RECORD_BYTES) {
+        let raw = RawRecord::read(unit).filter(|raw| is_valid(raw, layout))?;
+        let slot = if raw.kind == KIND_SLOT {
+            Some(Box::new(Slot::decode(units.split_off(..RECORD_SLOT)?)?))
+        } else {
+            None
+        };
+        entries.push(Entry { raw, slot });
     }
     Some(entries)
 }
 
-fn parse_watermarks(raw: &RawRecord) -> Option<Entry> {
-    let watermarks = Watermarks { committed: version_of(raw), durable: durable_of(raw) };
-    let branch = BranchId(raw.branch.get());
-    Some(Entry::Watermarks { branch, slot: raw.physical_extent.get().checked_sub(1)?, watermarks })
-}
-
-fn write_or_zero(raw: &RawRecord) -> Option<Entry> {
-    let mut plain = *raw;
-    plain.physical_extent = U32::ZERO;
-    plain.flags = 0;
-    let record = plain.to_record().ok()?;
+fn is_valid(raw: &RawRecord, layout: &Layout) -> bool {
+    let range = range_of(raw);
     let key = key_of(raw);
-    let (first, count, version) = (record.range.first, record.range.count, record.version);
-    let physical = raw.physical_extent.get().checked_sub(1);
-    Some(if raw.kind == KIND_ZERO {
-        Entry::Zero { key, first, count, version, physical }
-    } else {
-        let (large, new) = (raw.flags & FLAG_LARGE != 0, raw.flags & FLAG_NEW != 0);
-        let (first, checksums) = (first % BLOCKS_PER_EXTENT, record.checksums);
-        Entry::Write { key, first, count, version, physical: physical?, large, new, checksums }
-    })
+    let in_chunk = range.count > 0
+        && u64::from(range.first) + u64::from(range.count) <= 1 << 20
+        && key.generation >= Generation::FIRST;
+    let in_extent = in_chunk && range.in_one_extent();
+    let is_whole = in_extent && range.count == BLOCKS_PER_EXTENT;
+    match (raw.kind, raw.flags) {
+        (KIND_WRITE, FLAG_LARGE) => is_whole && target_of(raw) < layout.extents,
+        (KIND_WRITE | KIND_ZERO, FLAG_LAYER) => in_extent,
+        (KIND_FETCH, FLAG_LAYER) => is_whole && FetchMasks::unpack(raw.reserved2.get()).is_some(),
+        (KIND_FETCH, 0) => is_whole && FetchMasks::of(raw).data == 0,
+        (KIND_ZERO | KIND_DROP, 0) => in_chunk,
+        (KIND_MERGE, 0) => in_chunk && source_of(raw) < key.generation,
+        (KIND_WATERMARKS | KIND_SLOT, 0) => target_of(raw) < layout.slots,
+        _ => false,
+    }
 }

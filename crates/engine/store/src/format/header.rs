@@ -1,10 +1,11 @@
 //! The header of a journal batch.
 //!
-//! A header has 128 bytes of fields, followed by the batch's entries, and is padded to whole pages. The
-//! payload follows it. Each header contains the checksum of its predecessor, so recovery can verify that the
+//! A header has 128 bytes of fields, followed by the batch's entries and by the list of the pages that hold their
+//! data. It is padded to whole pages. Each header contains the checksum of its predecessor, so recovery can verify that the
 //! batches form an unbroken chain.
 
 use super::crc_without;
+use super::layout::{HEADER_PAGES_MAX, Pages};
 use proto::limits::BLOCK;
 use proto::record::RECORD_BYTES;
 use proto::{DriveId, PageBuf, Payload};
@@ -13,10 +14,11 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 const MAGIC: [u8; 8] = *b"BLOCKDJR";
 const CRC_AT: usize = 8;
-/// Maximum length of a header in pages.
-pub const HEADER_PAGES_MAX: usize = 4;
 /// Maximum number of 128-byte entry units in a header.
-pub const UNITS_MAX: usize = HEADER_PAGES_MAX * BLOCK / RECORD_BYTES - 1;
+pub const UNITS_MAX: usize =
+    (HEADER_PAGES_MAX * BLOCK - PAYLOAD_BLOCKS_MAX * size_of::<RawPages>()) / RECORD_BYTES - 1;
+/// Maximum data blocks in one batch (512 KiB), without those of large writes.
+pub const PAYLOAD_BLOCKS_MAX: usize = 128;
 
 /// The fields of a batch header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -31,8 +33,25 @@ pub struct Header {
     pub prev: u32,
     /// All batches up to this sequence number were flushed when this one was sealed.
     pub flushed: u64,
-    /// Number of payload blocks after the header.
-    pub payload_blocks: u32,
+}
+
+/// A verified header.
+pub struct Decoded<'a> {
+    /// Its fields.
+    pub header: Header,
+    /// Its checksum.
+    pub crc: u32,
+    /// Its entries.
+    pub units: &'a [u8],
+    /// The pages that hold the entries' data, in the order of the entries.
+    pub payload: Vec<Pages>,
+}
+
+#[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
+#[repr(C)]
+struct RawPages {
+    physical: U32,
+    mask: U16,
 }
 
 #[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
@@ -49,14 +68,14 @@ struct Raw {
     pages: U16,
     reserved: U16,
     units: U32,
-    payload_blocks: U32,
+    payload_extents: U32,
     rest: [u8; 60],
 }
 const _: () = assert!(size_of::<Raw>() == RECORD_BYTES);
 
-/// Returns the length in pages of a header with `units` entry units.
-pub fn header_pages(units: usize) -> usize {
-    ((units + 1) * RECORD_BYTES).div_ceil(BLOCK)
+/// Returns the length in pages of a header with `units` entry units, and data in `extents` physical extents.
+fn header_pages(units: usize, extents: usize) -> usize {
+    ((units + 1) * RECORD_BYTES + extents * size_of::<RawPages>()).div_ceil(BLOCK)
 }
 
 impl Header {
@@ -65,9 +84,15 @@ impl Header {
     /// # Panics
     ///
     /// Panics if `units` exceeds [`UNITS_MAX`].
-    pub fn encode(&self, drive: DriveId, units: usize, fill: impl FnOnce(&mut [u8])) -> (Payload, u32) {
+    pub fn encode(
+        &self,
+        drive: DriveId,
+        units: usize,
+        payload: &[Pages],
+        fill: impl FnOnce(&mut [u8]),
+    ) -> (Payload, u32) {
         assert!(units <= UNITS_MAX, "a batch has at most UNITS_MAX units");
-        let pages = header_pages(units);
+        let pages = header_pages(units, payload.len());
         let mut out = PageBuf::zeroed(pages);
         let bytes = out.bytes_mut();
         let raw = Raw {
@@ -82,11 +107,18 @@ impl Header {
             pages: U16::new(u16::try_from(pages).expect("at most 4")),
             reserved: U16::ZERO,
             units: U32::new(u32::try_from(units).expect("at most UNITS_MAX")),
-            payload_blocks: self.payload_blocks.into(),
+            payload_extents: U32::new(u32::try_from(payload.len()).expect("at most PAYLOAD_BLOCKS_MAX")),
             rest: [0; 60],
         };
         bytes[..RECORD_BYTES].copy_from_slice(raw.as_bytes());
         fill(&mut bytes[RECORD_BYTES..(units + 1) * RECORD_BYTES]);
+        for (to, pages) in
+            bytes[(units + 1) * RECORD_BYTES..].chunks_exact_mut(size_of::<RawPages>()).zip(payload)
+        {
+            to.copy_from_slice(
+                RawPages { physical: pages.physical.into(), mask: pages.mask.into() }.as_bytes(),
+            );
+        }
         let crc = crc_without(bytes, CRC_AT);
         bytes[CRC_AT..CRC_AT + 4].copy_from_slice(&crc.to_le_bytes());
         (out.freeze(), crc)
@@ -101,22 +133,13 @@ impl Header {
         (ours && (1..=HEADER_PAGES_MAX).contains(&pages)).then_some(pages)
     }
 
-    /// Returns the unverified length in bytes, without padding, of the header at the start of `bytes`, or
-    /// `None` if there is no header of this drive.
-    pub fn used(bytes: &[u8], drive: DriveId) -> Option<usize> {
-        Header::claimed_pages(bytes, drive)?;
-        let (raw, _) = Raw::read_from_prefix(bytes).ok()?;
-        let units = raw.units.get() as usize;
-        (units <= UNITS_MAX).then_some((units + 1) * RECORD_BYTES)
-    }
-
-    /// Verifies a header that fills `bytes` exactly, and returns its fields, its checksum and its entry
-    /// units. Returns `None` if it is damaged.
-    pub fn decode(bytes: &[u8], drive: DriveId) -> Option<(Header, u32, &[u8])> {
+    /// Verifies a header that fills `bytes` exactly. Returns `None` if it is damaged.
+    pub fn decode(bytes: &[u8], drive: DriveId) -> Option<Decoded<'_>> {
         let pages = Header::claimed_pages(bytes, drive)?;
         let (raw, _) = Raw::read_from_prefix(bytes).ok()?;
         let units = raw.units.get() as usize;
-        if bytes.len() != pages * BLOCK || units > UNITS_MAX || header_pages(units) != pages {
+        let extents = raw.payload_extents.get() as usize;
+        if bytes.len() != pages * BLOCK || units > UNITS_MAX || header_pages(units, extents) != pages {
             return None;
         }
         if crc_without(bytes, CRC_AT) != raw.crc.get() {
@@ -128,8 +151,11 @@ impl Header {
             position: raw.position.get(),
             prev: raw.prev.get(),
             flushed: raw.flushed.get(),
-            payload_blocks: raw.payload_blocks.get(),
         };
-        Some((header, raw.crc.get(), &bytes[RECORD_BYTES..(units + 1) * RECORD_BYTES]))
+        let (units, rest) = bytes[RECORD_BYTES..].split_at(units * RECORD_BYTES);
+        let (list, _) = <[RawPages]>::ref_from_prefix_with_elems(rest, extents).ok()?;
+        let payload =
+            list.iter().map(|raw| Pages { physical: raw.physical.get(), mask: raw.mask.get() }).collect();
+        Some(Decoded { header, crc: raw.crc.get(), units, payload })
     }
 }

@@ -1,243 +1,378 @@
-//! The positions of a drive's zones. They are computed once, when the drive is formatted, and stored in the
-//! superblock.
+//! The positions of a drive's zones, which are stored in the superblock.
 //!
 //! ```text
-//! | superblock A | superblock B | journal ring | journal index | record pages | table pages | data |
+//! | superblock A | superblock B | journal ring | region | region | ...
+//! region: | log A | checksums A | log B | checksums B | data |
 //! ```
 //!
-//! Each record page and each table page is stored as two adjacent copies that are written alternately.
+//! Formatting creates the first region, and each growth appends one. The physical extents and the pages of the table
+//! log are numbered consecutively through all regions.
 
-use crate::format::chunk::CHUNK_PAGES_MIN;
-use crate::format::page::{RECORDS_PER_PAGE, RECORDS_PER_PAGE_U32, TABLE_PER_PAGE, Zone};
-use proto::limits::{
-    BLOCK, BLOCKS_PER_EXTENT, DRIVE_MIN, JOURNAL_DIVISOR, JOURNAL_MAX, JOURNAL_MIN, REPLAY_MAX,
-};
+use super::checksums::ROWS_PER_PAGE;
+use proto::limits::{BLOCK, BLOCKS_PER_EXTENT, DRIVE_MIN, EXTENT, JOURNAL_DIVISOR, JOURNAL_MAX, JOURNAL_MIN};
 
-/// Pages in one superblock copy: one for the fields, the rest for the list of dropped entries.
+/// The distance between the superblock's copies in pages. Each copy uses only its first page.
 pub const SUPERBLOCK_PAGES: u64 = 16;
-/// Maximum pages in one batch: four header pages and 512 KiB of payload.
-pub const BATCH_PAGES: u32 = 4 + 128;
+/// The longest batch header in pages.
+pub const HEADER_PAGES_MAX: usize = 4;
+/// The most regions of a drive.
+pub const REGIONS_MAX: usize = 64;
+/// The most areas of the table log. A drive that was converted from format 7 has two in its first region.
+pub const LOG_AREAS_MAX: usize = REGIONS_MAX + 1;
+/// The most record slots. Below that, a drive has one for every two extents.
+pub const SLOTS_MAX: u32 = 262_160;
 /// The smallest journal that a test may request, in pages.
-const JOURNAL_PAGES_MIN: u64 = 128;
-/// Lower bound for [`Layout::batch_pages`]. A batch must fit its header pages and one full extent.
-const BATCH_PAGES_MIN: u32 = 24;
-/// The journal index is this fraction of the ring's size.
-const INDEX_SHARE: u64 = 16;
-/// The index is divided into about this many chunks, within the following bounds.
-const CHUNKS: u64 = 32;
-const CHUNK_PAGES_MAX: u32 = 32;
-const CHUNKS_MIN: u64 = 4;
-/// Bounds for the number of record slots, which is otherwise one per two extents.
-const RECORDS_MIN: u64 = 512;
-const RECORDS_MAX: u64 = 262_144;
+const JOURNAL_PAGES_MIN: u64 = 32;
+const LOG_PAGES_MIN: u64 = 64;
+/// The log's bytes per extent and per slot: one and a half times the longest record, plus the pages' overhead.
+const LOG_BYTES_PER_EXTENT: u64 = 67;
+const LOG_BYTES_PER_SLOT: u64 = 448;
+/// The log's room for changes that no checkpoint has committed yet. A short log gives them half of its length.
+const LOG_SLACK_BYTES: u64 = 64 << 20;
+const EXTENTS_MIN: u32 = 16;
+const SIZE_MAX: u64 = 128 << 40;
+const PAGE: u64 = BLOCK as u64;
+const EXTENT_PAGES: u64 = BLOCKS_PER_EXTENT as u64;
 
-/// The zones of a drive. Positions and lengths are in 4 KiB pages from the start of the drive.
+/// A 4 KiB page of the data zone.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub struct Page {
+    /// The physical extent.
+    pub physical: u32,
+    /// The page within that extent, from 0 to 15.
+    pub index: u8,
+}
+
+/// Some pages of one physical extent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Pages {
+    /// The physical extent.
+    pub physical: u32,
+    /// One bit per page.
+    pub mask: u16,
+}
+
+impl Pages {
+    /// Returns all pages of a physical extent.
+    pub fn whole(physical: u32) -> Pages {
+        Pages { physical, mask: u16::MAX }
+    }
+
+    /// Returns the pages in ascending order.
+    pub fn iter(self) -> impl Iterator<Item = Page> {
+        (0..16)
+            .filter(move |index| self.mask >> index & 1 == 1)
+            .map(move |index| Page { physical: self.physical, index })
+    }
+
+    /// Returns the number of pages.
+    pub fn count(self) -> u64 {
+        self.mask.count_ones().into()
+    }
+}
+
+impl From<Page> for Pages {
+    fn from(page: Page) -> Pages {
+        Pages { physical: page.physical, mask: 1 << page.index }
+    }
+}
+
+/// A contiguous part of the drive with extents and their checksums. Positions are in pages from the store's start.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Region {
+    /// The region's first page.
+    pub start: u64,
+    /// The page after the region.
+    pub end: u64,
+    /// The start of each copy of the checksum pages. A page that covers extents of two regions lies in the first.
+    pub checksums: [u64; 2],
+    /// The start of the extents.
+    pub data_start: u64,
+    /// The number of extents in this region.
+    pub extents: u32,
+}
+
+/// A contiguous part of the table log.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct LogArea {
+    /// The start of each copy, in pages from the store's start.
+    pub starts: [u64; 2],
+    /// The length of one copy in pages.
+    pub pages: u32,
+}
+
+/// The zones of a drive. Positions and lengths are in 4 KiB pages from the start of the store.
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Layout {
-    /// Size of the drive when it was formatted.
+    /// Size of the drive when it was formatted. Growth does not change it.
     pub pages: u64,
     /// Start of the journal ring.
     pub journal_start: u64,
     /// Length of the journal ring.
     pub journal_pages: u64,
-    /// Maximum length of a batch. No batch starts closer than this to the end of the ring.
-    pub batch_pages: u32,
-    /// Start of the journal index.
-    pub index_start: u64,
-    /// Length of the journal index.
-    pub index_pages: u64,
-    /// Length of one chunk of the journal index.
-    pub chunk_pages: u32,
-    /// Start of the record zone.
-    pub records_start: u64,
-    /// Number of record pages. The zone is twice as long, because each page has two copies.
-    pub record_pages: u64,
-    /// Start of the extent table.
-    pub table_start: u64,
-    /// Number of table pages. The zone is twice as long, because each page has two copies.
-    pub table_pages: u64,
-    /// Start of the data zone, aligned to an extent.
-    pub data_start: u64,
-    /// Number of 64 KiB physical extents in the data zone.
+    /// Number of record slots.
+    pub slots: u32,
+    /// Number of 64 KiB physical extents in all regions.
     pub extents: u32,
+    /// The regions, in ascending order.
+    pub regions: Vec<Region>,
+    /// The areas of the table log.
+    pub log: Vec<LogArea>,
 }
 
-/// The reason why a drive cannot be formatted.
+/// The reason why a drive cannot be formatted or grown.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum LayoutError {
-    /// The drive is below the minimum size.
+    /// The drive or the added range is below the minimum size.
     #[error("the drive is too small; use a drive of at least {DRIVE_MIN} bytes")]
     TooSmall,
     /// The drive is above the maximum size.
     #[error("the drive is too large; use a drive or partition of at most 128 TiB")]
     TooLarge,
+    /// The drive has [`REGIONS_MAX`] regions.
+    #[error("the drive has already grown 63 times; drain and format it to use more space")]
+    TooManyRegions,
+    /// The added range begins before [`Layout::end`].
+    #[error("the drive already uses a part of the added space; repeat the command")]
+    Overlap,
+    /// The drive is not running, or another growth is in progress.
+    #[error("the drive is starting, stopping or already growing; try again later")]
+    Busy,
 }
 
 impl Layout {
-    /// Computes the zones for a drive of `size` bytes.
-    ///
-    /// `journal` overrides the size of the ring in bytes, for tests. By default the ring takes a sixteenth of
-    /// the drive, between 64 MiB and 2 GiB.
+    /// Computes the zones for a drive of `size` bytes. `journal` overrides the size of the ring in bytes, for tests.
     ///
     /// # Errors
     ///
     /// Fails if the drive exceeds 128 TiB, has room for fewer than 16 extents, or is smaller than
     /// [`DRIVE_MIN`] while `journal` is `None`.
     pub fn plan(size: u64, journal: Option<u64>) -> Result<Layout, LayoutError> {
-        let block = BLOCK as u64;
         if journal.is_none() && size < DRIVE_MIN {
             return Err(LayoutError::TooSmall);
         }
-        if size > 128 << 40 {
-            return Err(LayoutError::TooLarge);
-        }
-        let pages = size / block;
         let journal = journal.unwrap_or((size / JOURNAL_DIVISOR).clamp(JOURNAL_MIN, JOURNAL_MAX));
-        let journal_pages = (journal / block).max(JOURNAL_PAGES_MIN);
-        let journal_start = 2 * SUPERBLOCK_PAGES;
-        let index_start = journal_start + journal_pages;
-        let share = journal_pages / INDEX_SHARE;
-        let chunk_pages = u32::try_from(share / CHUNKS).unwrap_or(u32::MAX);
-        let chunk_pages = chunk_pages.clamp(CHUNK_PAGES_MIN, CHUNK_PAGES_MAX);
-        let index_pages = u64::from(chunk_pages) * (share / u64::from(chunk_pages)).max(CHUNKS_MIN);
-        let records_start = index_start + index_pages;
-        let per_extent = u64::from(BLOCKS_PER_EXTENT);
-        let small = size < DRIVE_MIN;
-        let min_slots = if small { 64 } else { RECORDS_MIN };
-        let slots = (pages / per_extent / 2).clamp(min_slots, RECORDS_MAX);
-        let record_pages = slots.div_ceil(RECORDS_PER_PAGE as u64);
-        let table_start = records_start + 2 * record_pages;
-        let left = pages.checked_sub(table_start).ok_or(LayoutError::TooSmall)?;
-        let per_page = TABLE_PER_PAGE as u64;
-        let mut extents = left * per_page / (per_extent * per_page + 2);
-        let data_start =
-            |extents: u64| (table_start + 2 * extents.div_ceil(per_page)).next_multiple_of(per_extent);
-        while extents > 0 && data_start(extents) + extents * per_extent > pages {
-            extents -= 1;
+        let empty = Layout {
+            pages: size / PAGE,
+            journal_start: 2 * SUPERBLOCK_PAGES,
+            journal_pages: (journal / PAGE).max(JOURNAL_PAGES_MIN),
+            slots: 64,
+            extents: 0,
+            regions: Vec::new(),
+            log: Vec::new(),
+        };
+        empty.grown(empty.end(), size.checked_sub(empty.end()).ok_or(LayoutError::TooSmall)?)
+    }
+
+    /// Returns the layout with a further region, which takes `length` bytes from byte `offset` on.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the range is in use, ends beyond 128 TiB or has room for fewer than 16 extents, or if the drive has
+    /// too many regions.
+    pub fn grown(&self, offset: u64, length: u64) -> Result<Layout, LayoutError> {
+        if offset < self.end() {
+            return Err(LayoutError::Overlap);
         }
-        if extents < 16 {
+        if self.regions.len() >= REGIONS_MAX || self.log.len() >= LOG_AREAS_MAX {
+            return Err(LayoutError::TooManyRegions);
+        }
+        let end =
+            offset.checked_add(length).filter(|end| *end <= SIZE_MAX).ok_or(LayoutError::TooLarge)? / PAGE;
+        let start = offset.div_ceil(PAGE);
+        let narrow = |number: u64| u32::try_from(number).map_err(|_| LayoutError::TooLarge);
+
+        // The metadata is sized as if the whole range held extents, which wastes under a twentieth of it.
+        let added = length / EXTENT as u64;
+        let total = u64::from(self.extents) + added;
+        let slots = narrow(total / 2)?.min(SLOTS_MAX).max(self.slots);
+        let size = total * EXTENT as u64;
+        let for_map = (size / 64).min(1 << 30).max(size / 1024);
+        let log_bytes = total * LOG_BYTES_PER_EXTENT + u64::from(slots) * LOG_BYTES_PER_SLOT + for_map;
+        let log_pages = log_bytes.div_ceil(PAGE).max(LOG_PAGES_MIN).saturating_sub(self.log_pages().into());
+        let copy_pages = log_pages + added.div_ceil(ROWS_PER_PAGE.into());
+        let data_start = (start + 2 * copy_pages).next_multiple_of(EXTENT_PAGES);
+        let extents = narrow(end.saturating_sub(data_start) / EXTENT_PAGES)?;
+        if extents < EXTENTS_MIN {
             return Err(LayoutError::TooSmall);
         }
-        let batch_pages =
-            u32::try_from(journal_pages / 8).unwrap_or(u32::MAX).clamp(BATCH_PAGES_MIN, BATCH_PAGES);
-        Ok(Layout {
-            pages,
-            journal_start,
-            journal_pages,
-            batch_pages,
-            index_start,
-            index_pages,
-            chunk_pages,
-            records_start,
-            record_pages,
-            table_start,
-            table_pages: extents.div_ceil(per_page),
-            data_start: data_start(extents),
-            extents: u32::try_from(extents).map_err(|_| LayoutError::TooLarge)?,
-        })
+
+        let starts = [start, start + copy_pages];
+        let mut grown = Layout { slots, extents: self.extents + extents, ..self.clone() };
+        grown.log.push(LogArea { starts, pages: narrow(log_pages)? });
+        grown.regions.push(Region {
+            start,
+            end,
+            checksums: starts.map(|start| start + log_pages),
+            data_start,
+            extents,
+        });
+        Ok(grown)
+    }
+
+    /// Returns the byte offset after everything that the store uses.
+    pub fn end(&self) -> u64 {
+        self.regions.last().map_or(self.journal_start + self.journal_pages, |region| region.end) * PAGE
+    }
+
+    /// Returns the number of extents that may hold data. The rest lets a full drive accept overwrites, which need
+    /// new pages until the old ones are freed.
+    pub fn usable_extents(&self) -> u32 {
+        self.extents - (self.extents / 256).clamp(2, 1024)
+    }
+
+    /// Returns the size of the usable extents in bytes.
+    pub fn capacity(&self) -> u64 {
+        u64::from(self.usable_extents()) * EXTENT as u64
     }
 
     /// Returns the byte offset of superblock copy 0 or 1.
     pub fn superblock(copy: u8) -> u64 {
-        u64::from(copy) * SUPERBLOCK_PAGES * BLOCK as u64
+        u64::from(copy) * SUPERBLOCK_PAGES * PAGE
     }
+
     /// Converts a journal position (pages since the format) to a page index within the ring.
     pub fn ring(&self, position: u64) -> u64 {
         position % self.journal_pages
     }
+
     /// Returns the byte offset of a journal position.
     pub fn journal(&self, position: u64) -> u64 {
-        (self.journal_start + self.ring(position)) * BLOCK as u64
-    }
-    /// Returns the byte offset of a chunk of the journal index.
-    pub fn chunk(&self, number: u64) -> u64 {
-        let pages = u64::from(self.chunk_pages);
-        (self.index_start + number % (self.index_pages / pages) * pages) * BLOCK as u64
-    }
-    /// Returns the first position at or after `position` where a batch may start. Batches never wrap, so the
-    /// end of the ring is skipped if the longest batch would not fit there.
-    pub fn batch_start(&self, position: u64) -> u64 {
-        let left = self.journal_pages - self.ring(position);
-        if left < u64::from(self.batch_pages) { position + left } else { position }
-    }
-    /// Returns how many pages of the ring are loaded at a time for writeback. The limit of 8 MiB bounds both
-    /// memory use and the delay for guest I/O.
-    pub fn slice(&self) -> u64 {
-        (self.journal_pages / 16).clamp(1, 2048)
-    }
-    /// Returns the byte offset of copy 0 or 1 of a record page.
-    pub fn record_page(&self, page: u64, copy: u8) -> u64 {
-        (self.records_start + 2 * page + u64::from(copy)) * BLOCK as u64
-    }
-    /// Returns the byte offset of copy 0 or 1 of a table page.
-    pub fn table_page(&self, page: u64, copy: u8) -> u64 {
-        (self.table_start + 2 * page + u64::from(copy)) * BLOCK as u64
-    }
-    /// Returns the byte offset of copy 0 or 1 of a page in either zone.
-    pub fn page(&self, zone: Zone, page: u64, copy: u8) -> u64 {
-        if zone == Zone::Table { self.table_page(page, copy) } else { self.record_page(page, copy) }
+        (self.journal_start + self.ring(position)) * PAGE
     }
 
-    /// Returns the byte offset of a block of the physical extent with index `extent`.
-    pub fn data(&self, extent: u32, block: u32) -> u64 {
-        (self.data_start + u64::from(extent) * u64::from(BLOCKS_PER_EXTENT) + u64::from(block)) * BLOCK as u64
+    /// Returns the first position at or after `position` where a header may start. Headers never wrap, so the
+    /// end of the ring is skipped if the longest one would not fit there.
+    pub fn batch_start(&self, position: u64) -> u64 {
+        let left = self.journal_pages - self.ring(position);
+        if left < HEADER_PAGES_MAX as u64 { position + left } else { position }
     }
-    /// Returns the index within its extent (0 to 15) of the block at a byte offset in the data zone.
-    pub fn block_at(&self, offset: u64) -> u32 {
-        let block = (offset / BLOCK as u64 - self.data_start) % u64::from(BLOCKS_PER_EXTENT);
-        u32::try_from(block).expect("below 16")
+
+    /// Returns the length of one copy of the table log in pages.
+    pub fn log_pages(&self) -> u32 {
+        self.log.iter().map(|area| area.pages).sum()
     }
-    /// Returns the number of record slots.
-    pub fn record_slots(&self) -> u32 {
-        u32::try_from(self.record_pages).expect("at most RECORDS_MAX slots") * RECORDS_PER_PAGE_U32
+
+    /// Returns the byte offset of copy 0 or 1 of a log page, and the number of pages from there to the end of its area.
+    ///
+    /// # Panics
+    ///
+    /// Panics unless `index` is below [`Layout::log_pages`].
+    pub fn log_page(&self, mut index: u32, copy: u8) -> (u64, u32) {
+        for area in &self.log {
+            if index < area.pages {
+                return ((area.starts[usize::from(copy)] + u64::from(index)) * PAGE, area.pages - index);
+            }
+            index -= area.pages;
+        }
+        panic!("the page lies beyond the table log")
     }
-    /// Returns true if the zones are in order, fit the drive and respect the bounds that [`Layout::plan`]
-    /// uses.
+
+    /// Returns the size in memory of the largest block map that the table log can always store, in bytes.
+    pub fn map_bytes_max(&self) -> u64 {
+        let bytes = u64::from(self.log_pages()) * PAGE;
+        let fixed =
+            u64::from(self.extents) * LOG_BYTES_PER_EXTENT + u64::from(self.slots) * LOG_BYTES_PER_SLOT;
+        // A sparse layer's longest record is a quarter longer than its entry, and the log holds it one and a half times.
+        bytes.saturating_sub(fixed + LOG_SLACK_BYTES.min(bytes / 2)) / 2
+    }
+
+    /// Returns each region with the number of its first extent.
+    fn numbered_regions(&self) -> impl Iterator<Item = (u32, &Region)> {
+        self.regions
+            .iter()
+            .scan(0, |next, region| Some((std::mem::replace(next, *next + region.extents), region)))
+    }
+
+    fn region_of(&self, physical: u32) -> (u32, &Region) {
+        self.numbered_regions()
+            .find(|(first, region)| physical < first + region.extents)
+            .expect("the extent exists")
+    }
+
+    /// Returns the byte offset of copy 0 or 1 of a checksum page.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the page covers no extent.
+    pub fn checksum_page(&self, page: u32, copy: u8) -> u64 {
+        let (first, region) = self.region_of(page * ROWS_PER_PAGE);
+        (region.checksums[usize::from(copy)] + u64::from(page - first.div_ceil(ROWS_PER_PAGE))) * PAGE
+    }
+
+    /// Returns the byte offset of a page of the data zone.
+    ///
+    /// # Panics
+    ///
+    /// Panics if its extent does not exist.
+    pub fn data(&self, page: Page) -> u64 {
+        let (first, region) = self.region_of(page.physical);
+        (region.data_start + u64::from(page.physical - first) * EXTENT_PAGES + u64::from(page.index)) * PAGE
+    }
+
+    /// Returns the number of extents from `physical` to the end of its region, which are adjacent on the drive.
+    pub(crate) fn adjacent_extents(&self, physical: u32) -> u32 {
+        let (first, region) = self.region_of(physical);
+        first + region.extents - physical
+    }
+
+    /// Returns true if the zones are disjoint, fit the drive and respect the bounds that [`Layout::plan`] uses.
     pub fn is_valid(&self) -> bool {
-        let ends = [
-            (2 * SUPERBLOCK_PAGES, self.journal_start),
-            (self.journal_start.saturating_add(self.journal_pages), self.index_start),
-            (self.index_start.saturating_add(self.index_pages), self.records_start),
-            (self.records_start.saturating_add(self.record_pages.saturating_mul(2)), self.table_start),
-            (self.table_start.saturating_add(self.table_pages.saturating_mul(2)), self.data_start),
-            (self.data_start.saturating_add(u64::from(self.extents) * 16), self.pages),
-        ];
-        ends.iter().all(|(end, next)| end <= next)
-            && self.table_pages * TABLE_PER_PAGE as u64 >= u64::from(self.extents)
-            && self.record_pages > 0
-            && self.record_pages <= RECORDS_MAX
-            && (BATCH_PAGES_MIN..=BATCH_PAGES).contains(&self.batch_pages)
-            && (CHUNK_PAGES_MIN..=CHUNK_PAGES_MAX).contains(&self.chunk_pages)
-            && self.index_pages >= CHUNKS_MIN * u64::from(self.chunk_pages)
-            && self.index_pages <= REPLAY_MAX / BLOCK as u64 / 2
-            && self.journal_pages >= 4 * u64::from(self.batch_pages)
+        let Some(last) = self.regions.last().filter(|last| last.end <= SIZE_MAX / PAGE) else { return false };
+        let mut zones =
+            vec![(0, 2 * SUPERBLOCK_PAGES), (self.journal_start, self.journal_pages), (last.end, 1)];
+        for region in &self.regions {
+            zones
+                .extend(region.checksums.map(|start| (start, region.extents.div_ceil(ROWS_PER_PAGE).into())));
+            zones.push((region.data_start, u64::from(region.extents) * EXTENT_PAGES));
+        }
+        zones.extend(self.log.iter().flat_map(|area| area.starts.map(|start| (start, area.pages.into()))));
+        zones.sort_unstable();
+        let log_pages: u64 = self.log.iter().map(|area| u64::from(area.pages)).sum();
+        zones.windows(2).all(|pair| pair[0].0.saturating_add(pair[0].1) <= pair[1].0)
+            && zones.last() == Some(&(last.end, 1))
+            && self.pages <= last.end
+            && self.regions.iter().all(|region| region.extents >= EXTENTS_MIN)
+            && self.regions.iter().map(|region| region.extents).sum::<u32>() == self.extents
+            && (LOG_PAGES_MIN..1 << 31).contains(&log_pages)
+            && (1..=SLOTS_MAX).contains(&self.slots)
+            && self.journal_pages >= JOURNAL_PAGES_MIN
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use proptest::prelude::*;
 
-    #[test]
-    fn zones_fit_on_drives_of_any_size() {
-        for size in [256u64 << 20, 1 << 30, 10 << 30, (1 << 40) + 12288, 100 << 40] {
-            let layout = Layout::plan(size, None).unwrap();
-            assert!(layout.is_valid(), "{layout:?}");
-            assert!((JOURNAL_MIN..=JOURNAL_MAX).contains(&(layout.journal_pages * 4096)));
-            let data = u64::from(layout.extents) * 65536;
-            assert!(size >= 1 << 30 || data > size / 2);
-            assert!(size < 10 << 30 || data > size / 10 * 8, "{layout:?}");
+    proptest! {
+        #[test]
+        fn growth_moves_nothing(size in DRIVE_MIN..1 << 44, steps in prop::collection::vec((0..1u64 << 30, 28..40u32), 0..8)) {
+            let mut layout = Layout::plan(size, None).unwrap();
+            prop_assert!(layout.is_valid() && layout.end() <= size && layout.capacity() > size / 10 * 9);
+            for (gap, shift) in steps {
+                let grown = layout.grown(layout.end() + gap, (1 << shift) + gap).unwrap();
+                let last = Page { physical: layout.extents - 1, index: 15 };
+                let page = last.physical / ROWS_PER_PAGE;
+                prop_assert!(grown.is_valid());
+                prop_assert_eq!(grown.data(last), layout.data(last));
+                prop_assert_eq!(grown.checksum_page(page, 1), layout.checksum_page(page, 1));
+                prop_assert!(grown.checksum_page(page + 1, 0) >= layout.end());
+                layout = grown;
+            }
         }
-        assert_eq!(Layout::plan(1 << 20, None), Err(LayoutError::TooSmall));
-        assert!(Layout::plan(4 << 20, Some(512 << 10)).unwrap().is_valid());
     }
 
     #[test]
-    fn no_batch_crosses_the_end_of_the_ring() {
-        let layout = Layout::plan(4 << 20, Some(512 << 10)).unwrap();
-        for p in 0..300 {
-            let s = layout.batch_start(p);
-            assert!(s >= p && layout.ring(s) + u64::from(layout.batch_pages) <= layout.journal_pages);
+    fn impossible_sizes_are_refused() {
+        assert_eq!(Layout::plan(DRIVE_MIN - 1, None), Err(LayoutError::TooSmall));
+        assert_eq!(Layout::plan(SIZE_MAX + 1, None), Err(LayoutError::TooLarge));
+        let mut layout = Layout::plan(DRIVE_MIN, None).unwrap();
+        assert_eq!(layout.grown(DRIVE_MIN - PAGE, DRIVE_MIN), Err(LayoutError::Overlap));
+        assert_eq!(layout.grown(DRIVE_MIN, 1 << 20), Err(LayoutError::TooSmall));
+        for _ in 1..REGIONS_MAX {
+            layout = layout.grown(layout.end(), DRIVE_MIN).unwrap();
         }
+        assert_eq!(layout.grown(layout.end(), DRIVE_MIN), Err(LayoutError::TooManyRegions));
     }
 }

@@ -1,16 +1,14 @@
 //! Formatting: the sequence of writes that initializes an empty drive.
 
 use crate::format::layout::{Layout, LayoutError};
+use crate::format::log::LogPoint;
 use crate::format::superblock::{Slice, Superblock};
 use arrayvec::ArrayVec;
-use proto::limits::{BLOCK, DRIVE_MIN, JOURNAL_DIVISOR, JOURNAL_MAX, JOURNAL_MIN, SLICES_MAX};
+use proto::limits::{BLOCK, SLICES_MAX};
 use proto::{ClusterId, DriveId, MountId, NodeId, Payload};
 
 /// The length of a slice is a multiple of this, so that its extents are aligned like those of a whole device.
 const SLICE_ALIGNMENT: u64 = 1 << 20;
-/// The slices of a drive divide [`JOURNAL_MAX`] among them, but by no more than this. A smaller journal would make
-/// writeback less efficient.
-const JOURNAL_SHARES_MAX: u8 = 4;
 
 /// The parameters for formatting a drive.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -23,7 +21,7 @@ pub struct FormatParams {
     pub node: NodeId,
     /// The drive's id, chosen at random by the caller.
     pub drive: DriveId,
-    /// Size of the journal in bytes. `None` selects a sixteenth of the drive, between 64 MiB and 2 GiB. Tests
+    /// Size of the journal in bytes. `None` selects 1/64 of the drive, between 4 and 128 MiB. Tests
     /// set a smaller size, which also permits drives below `DRIVE_MIN`.
     pub journal: Option<u64>,
 }
@@ -51,7 +49,7 @@ pub enum FormatStep {
 
 /// Returns the steps that format a drive.
 ///
-/// All metadata zones are zeroed and flushed before the superblock is written, so an interrupted format never
+/// The superblocks and the journal are zeroed and flushed before the superblock is written, so an interrupted format never
 /// leaves a valid superblock in front of stale metadata.
 ///
 /// # Errors
@@ -60,9 +58,12 @@ pub enum FormatStep {
 pub fn format(params: &FormatParams) -> Result<Vec<FormatStep>, LayoutError> {
     let layout = Layout::plan(params.size, params.journal)?;
     Ok(vec![
-        FormatStep::Zero { offset: 0, length: layout.data_start * BLOCK as u64 },
+        FormatStep::Zero { offset: 0, length: layout.regions[0].start * BLOCK as u64 },
         FormatStep::Flush,
-        FormatStep::Write { offset: Layout::superblock(0), bytes: first_superblock(params, layout).encode() },
+        FormatStep::Write {
+            offset: Layout::superblock(0),
+            bytes: first_superblock(params, &layout).encode(),
+        },
         FormatStep::Flush,
     ])
 }
@@ -78,12 +79,7 @@ pub fn slice_bytes(size: u64, count: u8) -> u64 {
 ///
 /// Fails if a slice would be too small or too large for a drive.
 pub fn slice_layout(size: u64, count: u8) -> Result<Layout, LayoutError> {
-    let bytes = slice_bytes(size, count);
-    if bytes < DRIVE_MIN {
-        return Err(LayoutError::TooSmall);
-    }
-    let journal_max = JOURNAL_MAX / u64::from(count.min(JOURNAL_SHARES_MAX));
-    Layout::plan(bytes, Some((bytes / JOURNAL_DIVISOR).clamp(JOURNAL_MIN, journal_max)))
+    Layout::plan(slice_bytes(size, count), None)
 }
 
 /// Returns the steps that format a device as `count` slices. `params.drive` must come from [`DriveId::for_sliced`], and
@@ -104,10 +100,11 @@ pub fn format_sliced(params: &FormatParams, count: u8) -> Result<Vec<FormatStep>
     assert_eq!(params.drive, DriveId::for_sliced(params.drive.0), "the id has no room for a slice's index");
     let layout = slice_layout(params.size, count)?;
     let start = |index: u8| u64::from(index) * layout.pages * BLOCK as u64;
-    let zero = |index| FormatStep::Zero { offset: start(index), length: layout.data_start * BLOCK as u64 };
+    let zero =
+        |index| FormatStep::Zero { offset: start(index), length: layout.regions[0].start * BLOCK as u64 };
     let write = |index| {
         let (drive, slice) = (params.drive.slice(index), Some(Slice { index, count }));
-        let superblock = Superblock { drive, slice, ..first_superblock(params, layout) };
+        let superblock = Superblock { drive, slice, ..first_superblock(params, &layout) };
         FormatStep::Write { offset: start(index) + Layout::superblock(0), bytes: superblock.encode() }
     };
     let mut steps = vec![zero(0), FormatStep::Flush];
@@ -116,7 +113,7 @@ pub fn format_sliced(params: &FormatParams, count: u8) -> Result<Vec<FormatStep>
     Ok(steps)
 }
 
-fn first_superblock(params: &FormatParams, layout: Layout) -> Superblock {
+fn first_superblock(params: &FormatParams, layout: &Layout) -> Superblock {
     Superblock {
         slice: None,
         compatible: 0,
@@ -132,25 +129,23 @@ fn first_superblock(params: &FormatParams, layout: Layout) -> Superblock {
         tail: 0,
         tail_seq: 1,
         tail_prev: 0,
-        tail_chunk: 0,
-        chain_end: 1,
-        flushed: 0,
+        log_tail: LogPoint::default(),
+        log_end: LogPoint::default(),
+        rows_from: 0,
         doubt_at: 0,
         unclean_at: 0,
         confirmed: MountId(0),
-        page_writes: 0,
-        record_end: 0,
-        table_end: 0,
+        high_water: 0,
         scrub_position: 0,
-        layout,
+        layout: layout.clone(),
         mounts: ArrayVec::new(),
-        dropped: Vec::new(),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use proto::limits::{DRIVE_MIN, JOURNAL_MAX};
 
     fn params(size: u64) -> FormatParams {
         let drive = DriveId::for_sliced(0xabcd_1234);
@@ -180,9 +175,9 @@ mod tests {
     }
 
     #[test]
-    fn slices_share_the_journal_space_and_have_a_minimum_size() {
+    fn slices_have_their_own_journals_and_a_minimum_size() {
         let journals = |count| slice_layout(4 << 40, count).unwrap().journal_pages * 4096 * u64::from(count);
-        assert_eq!([2, 4, 8].map(journals), [JOURNAL_MAX, JOURNAL_MAX, 2 * JOURNAL_MAX]);
+        assert_eq!([2, 4, 8].map(journals), [2, 4, 8].map(|count| count * JOURNAL_MAX));
         assert!(format_sliced(&params(2 * DRIVE_MIN), 2).is_ok());
         assert_eq!(format_sliced(&params(2 * DRIVE_MIN - 4096), 2), Err(LayoutError::TooSmall));
     }

@@ -1,17 +1,19 @@
 //! The on-disk format: the layout of a drive, the encoding of its structures, and the tools to create and
 //! inspect them.
 //!
-//! All structures are little-endian, have fixed offsets and carry a CRC-32C. Decoders treat the drive as
+//! All structures are little-endian, and are protected by a CRC-32C or a digest. Decoders treat the drive as
 //! untrusted input and reject invalid bytes without panicking. `docs/internals/disk-format.md` specifies
 //! every field.
 
-pub mod chunk;
+pub mod checksums;
 pub mod entry;
 pub mod header;
 pub mod inspect;
 pub mod layout;
+pub mod log;
 pub mod mkfs;
-pub mod page;
+pub mod slot;
+pub mod states;
 pub mod superblock;
 
 pub use mkfs::{FormatParams, FormatStep, format};

@@ -1,15 +1,15 @@
-//! The superblock: the drive's identity and layout, the journal's tail, and the outcome of the last mount.
+//! The superblock: the drive's identity and layout, the last checkpoint, and the outcome of the last mount.
 //!
-//! There are two copies of up to 16 pages each. The valid copy with the higher [`Superblock::sequence`] is
-//! current, and the next update overwrites the other copy.
+//! There are two copies of one page each. An update writes and flushes one after the other, so that either suffices.
+//! If they differ after a crash, the valid copy with the higher [`Superblock::sequence`] is current.
 //!
-//! A *batch* is one write to the journal, and *batch numbers* count these writes independently of `sequence`.
-//! *Table pages* describe the drive's data extents. *Record pages* describe its replicas and their *branches*
-//! (lines of a volume's history). `docs/internals/disk-format.md` is the specification.
+//! A *batch* is a journal header with its data, and *batch numbers* count them independently of `sequence`.
+//! `docs/internals/disk-format.md` is the specification.
 
 use super::crc_without;
 use crate::event::Failure;
-use crate::format::layout::{Layout, SUPERBLOCK_PAGES};
+use crate::format::layout::{LOG_AREAS_MAX, Layout, LogArea, REGIONS_MAX, Region, SUPERBLOCK_PAGES};
+use crate::format::log::LogPoint;
 use arrayvec::ArrayVec;
 use proto::limits::{BLOCK, SLICES_MAX};
 use proto::message::DriveOwner;
@@ -19,7 +19,7 @@ use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout, Unaligne
 
 const MAGIC: [u8; 8] = *b"BLOCKDSB";
 /// The version of the disk format. A drive with any other version is refused.
-pub const VERSION: u16 = 7;
+pub const VERSION: u16 = 8;
 /// The incompatible feature bits that this code supports. Any other such bit prevents mounting. Unknown
 /// *compatible* bits are preserved and ignored.
 pub const KNOWN_INCOMPATIBLE: u64 = INCOMPATIBLE_SLICED;
@@ -30,24 +30,12 @@ pub const INCOMPATIBLE_SLICED: u64 = 1;
 pub const KNOWN_READ_ONLY: u64 = 0;
 /// Maximum length of the mount history.
 pub const MOUNTS_MAX: usize = 32;
-/// Capacity of [`Superblock::dropped`].
-pub const DROPPED_MAX: usize = (COPY_PAGES - 1) * BLOCK / DROPPED_BYTES;
-const DROPPED_BYTES: usize = 12;
 const COPY_PAGES: usize = 16;
 const _: () = assert!(COPY_PAGES as u64 == SUPERBLOCK_PAGES);
 const CRC_AT: usize = 8;
 const FLAG_CLEAN: u32 = 1;
 const FLAG_TRUSTED: u32 = 2;
 const FLAG_WRITE_THROUGH: u32 = 4;
-
-/// Identifies a journal entry.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct EntryId {
-    /// The number of the entry's batch.
-    pub seq: u64,
-    /// The entry's index within the batch.
-    pub index: u32,
-}
 
 /// The position of a store on a device that is divided into equal slices.
 ///
@@ -91,15 +79,12 @@ pub struct Superblock {
     pub tail_seq: u64,
     /// The checksum of the header before the tail.
     pub tail_prev: u32,
-    /// The chunk of the journal index where replay starts. The index holds compact copies of batch headers,
-    /// and is written in chunks of a few pages. These are unrelated to the chunks of a volume.
-    pub tail_chunk: u64,
-    /// The number of the first batch that the last mount did not find. Each header holds the checksum of its
-    /// predecessor, and that chain ended here. From this batch on, only headers with at least this
-    /// `mount_count` are valid, so a leftover from before the crash cannot extend the chain.
-    pub chain_end: u64,
-    /// All batches up to this number were flushed when the superblock was written.
-    pub flushed: u64,
+    /// The first page of the table log.
+    pub log_tail: LogPoint,
+    /// The end of the table log. Its records give the state before the batch at the journal's tail.
+    pub log_end: LogPoint,
+    /// The rows of checksums in log pages before this position are also in the checksum pages.
+    pub rows_from: u64,
     /// The number of the first batch after the most recent possible loss of acknowledged but unflushed
     /// writes, as in a power failure. It is 0 if there has been none.
     ///
@@ -111,28 +96,18 @@ pub struct Superblock {
     pub unclean_at: u64,
     /// The last mount that metad confirmed.
     pub confirmed: MountId,
-    /// The total number of flushed writes of table and record pages when the superblock was written. A mount
-    /// that finds fewer has lost the newest copy of a page.
-    pub page_writes: u64,
-    /// When the superblock was written, record pages from this number on had never been written and no
-    /// flushed entry affected them. A mount can skip them.
-    pub record_end: u32,
-    /// The same bound for table pages.
-    pub table_end: u32,
-    /// The physical extent at which the scrub resumes.
+    /// The physical extents from this one on have never been used, and need no discard.
+    pub high_water: u32,
+    /// The layer at which the scrub resumes.
     pub scrub_position: u32,
     /// The positions of the zones.
     pub layout: Layout,
     /// The mount history, oldest first. metad uses it to detect a drive that was restored from an image or
     /// copied.
     pub mounts: ArrayVec<MountId, MOUNTS_MAX>,
-    /// Entries of large writes whose data did not survive a crash. (A large write covers a whole extent, and
-    /// its data bypasses the journal.) Every later replay must skip them. An entry is removed from this list
-    /// when the journal's tail passes its batch.
-    pub dropped: Vec<EntryId>,
 }
 
-/// The first page of a copy as it is stored. [`Superblock`] and [`Layout`] describe the fields.
+/// A copy as it is stored. [`Superblock`] and [`Layout`] describe the fields.
 #[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
 struct Raw {
@@ -154,59 +129,84 @@ struct Raw {
     tail: U64,
     tail_seq: U64,
     tail_prev: U32,
-    batch_pages: U32,
-    chain_end: U64,
-    flushed: U64,
+    slots: U32,
     doubt_at: U64,
+    unclean_at: U64,
     confirmed: U64,
-    /// Reserved for the id of an encryption key. Written as 0, which means unencrypted, and not checked on
-    /// reading.
-    key: U32,
-    extents: U32,
     drive_pages: U64,
     journal_start: U64,
     journal_pages: U64,
-    index_start: U64,
-    index_pages: U64,
-    chunk_pages: U32,
+    log_tail: RawPoint,
+    log_end: RawPoint,
+    rows_from: U64,
+    high_water: U32,
     scrub_position: U32,
-    tail_chunk: U64,
-    records_start: U64,
-    record_pages: U64,
-    table_start: U64,
-    table_pages: U64,
-    data_start: U64,
-    mounts_len: U32,
-    /// The number of dropped entries. The list itself starts on the second page.
-    dropped: U32,
-    mounts: [U64; MOUNTS_MAX],
-    page_writes: U64,
-    record_end: U32,
-    table_end: U32,
-    unclean_at: U64,
     slice_index: u8,
     slice_count: u8,
+    mounts_len: u8,
+    regions_len: u8,
+    log_len: u8,
+    reserved: [u8; 11],
+    mounts: [U64; MOUNTS_MAX],
+    regions: [RawRegion; REGIONS_MAX],
+    log: [RawArea; LOG_AREAS_MAX],
 }
+
 const _: () = assert!(size_of::<Raw>() <= BLOCK);
 
+#[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
+#[repr(C)]
+struct RawPoint {
+    position: U64,
+    index: U32,
+    prev: U32,
+    sweep: U64,
+}
+
+/// A page number in 48 bits, so that all regions fit into one page.
+type U48 = [u8; 6];
+
+#[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
+#[repr(C)]
+struct RawRegion {
+    /// The start, the end, both copies of the checksums, and the data.
+    positions: [U48; 5],
+    extents: U32,
+}
+
+#[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
+#[repr(C)]
+struct RawArea {
+    starts: [U48; 2],
+    pages: U32,
+}
+
+fn narrow(page: u64) -> U48 {
+    std::array::from_fn(|index| page.to_le_bytes()[index])
+}
+
+fn widen(page: U48) -> u64 {
+    page.iter().rev().fold(0, |number, byte| number << 8 | u64::from(*byte))
+}
+
+impl From<LogPoint> for RawPoint {
+    fn from(LogPoint { position, index, prev, sweep }: LogPoint) -> RawPoint {
+        RawPoint { position: position.into(), index: index.into(), prev: prev.into(), sweep: sweep.into() }
+    }
+}
+
+impl From<RawPoint> for LogPoint {
+    fn from(RawPoint { position, index, prev, sweep }: RawPoint) -> LogPoint {
+        LogPoint { position: position.get(), index: index.get(), prev: prev.get(), sweep: sweep.get() }
+    }
+}
+
 impl Superblock {
-    /// Encodes one copy, using only as many pages as the list of dropped entries needs.
-    ///
-    /// # Panics
-    ///
-    /// Panics if there are more than [`DROPPED_MAX`] dropped entries.
+    /// Encodes one copy.
     pub fn encode(&self) -> Payload {
-        assert!(self.dropped.len() <= DROPPED_MAX, "too many dropped entries for the superblock");
-        let pages = 1 + (self.dropped.len() * DROPPED_BYTES).div_ceil(BLOCK);
-        let mut raw = Raw::from_superblock(self);
-        raw.pages = U16::new(u16::try_from(pages).expect("at most 16"));
-        let mut out = PageBuf::zeroed(pages);
+        let mut out = PageBuf::zeroed(1);
         let bytes = out.bytes_mut();
-        bytes[..size_of::<Raw>()].copy_from_slice(raw.as_bytes());
-        for (at, entry) in bytes[BLOCK..].chunks_exact_mut(DROPPED_BYTES).zip(&self.dropped) {
-            at[..8].copy_from_slice(&entry.seq.to_le_bytes());
-            at[8..].copy_from_slice(&entry.index.to_le_bytes());
-        }
+        bytes[..size_of::<Raw>()].copy_from_slice(Raw::from_superblock(self).as_bytes());
         let crc = crc_without(bytes, CRC_AT);
         bytes[CRC_AT..CRC_AT + 4].copy_from_slice(&crc.to_le_bytes());
         out.freeze()
@@ -233,8 +233,20 @@ impl Superblock {
         if unknown != 0 {
             return Some(Err(Failure::UnknownFeatures(unknown)));
         }
-        let superblock = raw.superblock(bytes)?;
-        superblock.layout.is_valid().then_some(Ok(superblock))
+        raw.superblock().filter(Superblock::is_valid).map(Ok)
+    }
+
+    fn is_valid(&self) -> bool {
+        let Superblock { layout, log_tail, log_end, .. } = self;
+        let counters = [self.sequence, self.mount_count, self.tail, self.tail_seq, log_end.position];
+        layout.is_valid()
+            && log_tail.index.max(log_end.index) < layout.log_pages()
+            && log_end
+                .position
+                .checked_sub(log_tail.position)
+                .is_some_and(|pages| pages < layout.log_pages().into())
+            && self.tail_seq > 0
+            && counters.iter().all(|counter| *counter < 1 << 62)
     }
 
     /// Checks that this node may mount the drive, which now has `size` bytes.
@@ -246,7 +258,7 @@ impl Superblock {
         if (self.cluster, self.node) != (cluster, node) {
             return Err(Failure::Foreign(DriveOwner { cluster: self.cluster, node: self.node }));
         }
-        let formatted = self.layout.pages * BLOCK as u64;
+        let formatted = self.layout.end();
         if size < formatted { Err(Failure::Shrunk { formatted, current: size }) } else { Ok(()) }
     }
 
@@ -255,7 +267,7 @@ impl Superblock {
         self.slice.map_or(1, |slice| slice.count)
     }
 
-    /// Returns the bytes that all slices of the device occupy.
+    /// Returns the bytes that all slices of the device occupied when it was formatted.
     pub fn device_bytes(&self) -> u64 {
         self.layout.pages.saturating_mul(BLOCK as u64 * u64::from(self.slice_count()))
     }
@@ -264,7 +276,8 @@ impl Superblock {
     pub fn is_slice_of(&self, sibling: &Superblock, index: u8) -> bool {
         self.slice == Some(Slice { index, count: sibling.slice_count() })
             && self.drive == sibling.drive.whole(|_| true).slice(index)
-            && (self.cluster, self.node, self.layout) == (sibling.cluster, sibling.node, sibling.layout)
+            && (self.cluster, self.node, self.layout.pages)
+                == (sibling.cluster, sibling.node, sibling.layout.pages)
     }
 
     /// Appends a mount to the history. A full history drops its oldest entry, but never the mount that metad
@@ -285,8 +298,10 @@ impl Raw {
         for (raw, o) in mounts.iter_mut().zip(&superblock.mounts) {
             *raw = o.0.into();
         }
-        Raw {
+        let count = |length: usize| u8::try_from(length).expect("the lists are short");
+        let mut raw = Raw {
             magic: MAGIC,
+            pages: 1.into(),
             version: VERSION.into(),
             compatible: superblock.compatible.into(),
             incompatible: superblock.slice.map_or(0, |_| INCOMPATIBLE_SLICED).into(),
@@ -306,40 +321,55 @@ impl Raw {
             tail: superblock.tail.into(),
             tail_seq: superblock.tail_seq.into(),
             tail_prev: superblock.tail_prev.into(),
-            batch_pages: layout.batch_pages.into(),
-            chain_end: superblock.chain_end.into(),
-            flushed: superblock.flushed.into(),
-            doubt_at: superblock.doubt_at.into(),
-            unclean_at: superblock.unclean_at.into(),
-            confirmed: superblock.confirmed.0.into(),
-            extents: layout.extents.into(),
+            slots: layout.slots.into(),
             drive_pages: layout.pages.into(),
             journal_start: layout.journal_start.into(),
             journal_pages: layout.journal_pages.into(),
-            index_start: layout.index_start.into(),
-            index_pages: layout.index_pages.into(),
-            chunk_pages: layout.chunk_pages.into(),
+            confirmed: superblock.confirmed.0.into(),
+            doubt_at: superblock.doubt_at.into(),
+            unclean_at: superblock.unclean_at.into(),
+            log_tail: superblock.log_tail.into(),
+            log_end: superblock.log_end.into(),
+            rows_from: superblock.rows_from.into(),
+            high_water: superblock.high_water.into(),
             scrub_position: superblock.scrub_position.into(),
-            tail_chunk: superblock.tail_chunk.into(),
-            records_start: layout.records_start.into(),
-            record_pages: layout.record_pages.into(),
-            table_start: layout.table_start.into(),
-            table_pages: layout.table_pages.into(),
-            data_start: layout.data_start.into(),
-            mounts_len: U32::new(u32::try_from(superblock.mounts.len()).expect("at most 32")),
-            dropped: U32::new(u32::try_from(superblock.dropped.len()).expect("at most DROPPED_MAX")),
+            mounts_len: count(superblock.mounts.len()),
+            regions_len: count(layout.regions.len()),
+            log_len: count(layout.log.len()),
             mounts,
-            page_writes: superblock.page_writes.into(),
-            record_end: superblock.record_end.into(),
-            table_end: superblock.table_end.into(),
             ..Raw::new_zeroed()
+        };
+        for (to, region) in raw.regions.iter_mut().zip(&layout.regions) {
+            let positions =
+                [region.start, region.end, region.checksums[0], region.checksums[1], region.data_start];
+            *to = RawRegion { positions: positions.map(narrow), extents: region.extents.into() };
         }
+        for (to, area) in raw.log.iter_mut().zip(&layout.log) {
+            *to = RawArea { starts: area.starts.map(narrow), pages: area.pages.into() };
+        }
+        raw
     }
 
-    fn superblock(&self, bytes: &[u8]) -> Option<Superblock> {
-        let mounts = self.mounts.get(..self.mounts_len.get() as usize)?;
-        let dropped = self.dropped.get() as usize;
-        let list = bytes[BLOCK..].get(..dropped.checked_mul(DROPPED_BYTES)?)?;
+    fn layout(&self) -> Option<Layout> {
+        let region = |raw: &RawRegion| {
+            let [start, end, first, second, data_start] = raw.positions.map(widen);
+            Region { start, end, checksums: [first, second], data_start, extents: raw.extents.get() }
+        };
+        let area = |raw: &RawArea| LogArea { starts: raw.starts.map(widen), pages: raw.pages.get() };
+        let regions = Vec::from_iter(self.regions.get(..self.regions_len.into())?.iter().map(region));
+        Some(Layout {
+            pages: self.drive_pages.get(),
+            journal_start: self.journal_start.get(),
+            journal_pages: self.journal_pages.get(),
+            slots: self.slots.get(),
+            extents: regions.iter().try_fold(0u32, |sum, region| sum.checked_add(region.extents))?,
+            regions,
+            log: self.log.get(..self.log_len.into())?.iter().map(area).collect(),
+        })
+    }
+
+    fn superblock(&self) -> Option<Superblock> {
+        let mounts = self.mounts.get(..self.mounts_len.into())?;
         let slice = Slice { index: self.slice_index, count: self.slice_count };
         let slice = (self.incompatible.get() & INCOMPATIBLE_SLICED != 0).then_some(slice);
         if slice.is_some_and(|Slice { index, count }| index >= count || !(2..=SLICES_MAX).contains(&count)) {
@@ -360,39 +390,16 @@ impl Raw {
             tail: self.tail.get(),
             tail_seq: self.tail_seq.get(),
             tail_prev: self.tail_prev.get(),
-            tail_chunk: self.tail_chunk.get(),
-            chain_end: self.chain_end.get(),
-            flushed: self.flushed.get(),
+            log_tail: self.log_tail.into(),
+            log_end: self.log_end.into(),
+            rows_from: self.rows_from.get(),
             doubt_at: self.doubt_at.get(),
             unclean_at: self.unclean_at.get(),
             confirmed: MountId(self.confirmed.get()),
-            page_writes: self.page_writes.get(),
-            record_end: self.record_end.get(),
-            table_end: self.table_end.get(),
+            high_water: self.high_water.get(),
             scrub_position: self.scrub_position.get(),
-            layout: Layout {
-                pages: self.drive_pages.get(),
-                journal_start: self.journal_start.get(),
-                journal_pages: self.journal_pages.get(),
-                batch_pages: self.batch_pages.get(),
-                index_start: self.index_start.get(),
-                index_pages: self.index_pages.get(),
-                chunk_pages: self.chunk_pages.get(),
-                records_start: self.records_start.get(),
-                record_pages: self.record_pages.get(),
-                table_start: self.table_start.get(),
-                table_pages: self.table_pages.get(),
-                data_start: self.data_start.get(),
-                extents: self.extents.get(),
-            },
+            layout: self.layout()?,
             mounts: mounts.iter().map(|o| MountId(o.get())).collect(),
-            dropped: list
-                .chunks_exact(DROPPED_BYTES)
-                .map(|entry| EntryId {
-                    seq: u64::from_le_bytes(entry[..8].try_into().expect("8 bytes")),
-                    index: u32::from_le_bytes(entry[8..].try_into().expect("4 bytes")),
-                })
-                .collect(),
         })
     }
 }

@@ -1,49 +1,48 @@
 //! Finds the valid batches of the journal.
 //!
-//! [`Walk`] follows the chain of headers from the tail: first through the journal index, where headers are
-//! packed together, and then through the ring. It then verifies the payload of every batch that is not
-//! recorded as flushed, and ends the chain before the first torn one. Flushed batches are always valid, so
-//! their payload is not read until it is needed.
+//! [`Walk`] follows the chain of headers from the tail. It then verifies the data of every batch that is not recorded
+//! as flushed, and ends the chain before the first incomplete one. The data of flushed batches is not read.
 //!
 //! The walk performs no I/O itself. [`Walk::step`] returns the next read that it needs.
 
-use crate::format::chunk;
-use crate::format::entry::{Entry, parse};
-use crate::format::header::Header;
-use crate::format::layout::Layout;
+use crate::format::entry::{self, Entry, FLAG_LARGE};
+use crate::format::header::{Decoded, Header};
+use crate::format::layout::{HEADER_PAGES_MAX, Pages};
 use crate::format::superblock::Superblock;
-use crate::journal::index::Chunk;
-use crate::recovery::decide::{CHAIN, ChainVerdict, PAYLOAD, PayloadVerdict, decide};
+use crate::journal::{JournalPoint, MAX_BATCHES_IN_FLIGHT};
+use crate::recovery::decide::{CHAIN, ChainVerdict, DATA, DataVerdict, decide};
+use proto::Payload;
+use proto::bugs::Bug;
 use proto::limits::BLOCK;
 use proto::record::Checksum;
-use proto::{DriveId, PageBuf, Payload};
 use std::collections::{BTreeSet, VecDeque};
 
-/// Maximum pages per read of the ring.
-pub const MAX_RING_READ_PAGES: u64 = 256;
+/// Maximum pages per read.
+const READ_PAGES: u32 = 256;
+/// The pages behind the last header that are searched for the evidence of a lost header.
+const LOOKAHEAD_PAGES: u64 = 256;
 
 /// A batch of the chain.
+#[derive(Clone, Debug)]
 pub struct Link {
-    pub seq: u64,
-    pub position: u64,
-    /// Length in pages, including the header.
+    /// The fields of its header.
+    pub header: Header,
+    /// The length of the header in pages.
     pub pages: u64,
+    /// The checksum of the header.
     pub crc: u32,
+    /// The entries, in journal order.
     pub entries: Vec<Entry>,
-    /// The journal position of the payload.
-    pub payload: u64,
-    /// The header without padding, if the batch was found in the ring and must be added to the index again.
-    pub raw_header: Option<Box<[u8]>>,
+    /// The pages that hold their data, in the same order.
+    pub payload: Vec<Pages>,
 }
 
 /// The result of [`Walk::step`]: a read to perform, or the outcome of the walk.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Read pages of the ring, and pass them to [`Walk::supply_pages`].
-    Read { position: u64, pages: u64 },
-    /// Read the index chunk with this number, and pass it to [`Walk::supply_chunk`].
-    Chunk(u64),
-    /// The page at this position would end the chain but is unreadable. It may hold an acknowledged write.
+    /// Read these blocks, and pass them to [`Walk::supply`].
+    Read { offset: u64, blocks: u32 },
+    /// The page at this byte offset would end the chain but is unreadable. It may hold an acknowledged write.
     Unreadable(u64),
     /// The chain is complete.
     End,
@@ -51,295 +50,254 @@ pub enum Step {
     Lost,
 }
 
-/// The point where the next batch continues the chain.
-#[derive(Clone, Copy)]
-pub struct ChainEnd {
-    pub position: u64,
-    pub next_seq: u64,
-    /// The checksum of the last header.
-    pub crc: u32,
-    /// The highest mount count in any header.
-    pub mount_count: u64,
+/// The way in which the last mount may have ended.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Crash {
+    /// Only the process has died, so every completed write is there.
+    Process,
+    /// The machine has restarted, but the drive claims to have no volatile cache.
+    Reboot,
+    /// Completed writes may be lost, and so the data of large writes.
+    CacheLost,
+}
+
+/// A block of an unflushed batch.
+struct Check {
+    link: usize,
+    offset: u64,
+    checksum: u32,
+    is_large: bool,
 }
 
 /// The state of a walk along the journal.
 pub struct Walk {
-    layout: Layout,
-    drive: DriveId,
-    /// The seed of the block checksums.
-    pub cluster: proto::ClusterId,
-    /// Batches from `chain_end` on are valid only if their mount count is at least `min_mount_count`.
-    chain_end: u64,
-    min_mount_count: u64,
+    superblock: Superblock,
+    crash: Crash,
+    /// Once the chain has ended, the positions that are yet to be searched for later headers.
+    search: Option<std::ops::Range<u64>>,
     /// The highest sequence number known to be flushed.
     pub flushed: u64,
-    /// The parts of the ring read so far, sorted by position.
-    pieces: Vec<(u64, Payload)>,
-    /// Positions of the ring that could not be read.
-    unreadable: BTreeSet<u64>,
     /// The batches found so far.
     pub links: Vec<Link>,
-    /// The end of the chain before its first link.
-    start: ChainEnd,
-    /// The end of the chain so far, which the next header must continue.
-    end: ChainEnd,
-    /// Set once all headers are known. The payloads of the links before this index have been verified.
-    verified: Option<usize>,
-    /// The index chunks followed so far.
-    index_chunks: VecDeque<Chunk>,
-    next_chunk: u64,
-    /// True while the walk is still in the index.
-    in_index: bool,
-    /// Pages of the index read so far.
-    index_pages: u64,
+    /// The pages of the ring from position `window_start` on. Unreadable ones are zero, which matches no header.
+    window: Vec<u8>,
+    window_start: u64,
+    /// The byte offsets of unreadable pages.
+    unreadable: BTreeSet<u64>,
+    /// The last read, and the limit for the next. A failure halves it, so that a bad sector does not hide its neighbors.
+    requested: (u64, u32),
+    read_limit: u32,
+    /// The blocks that are yet to be verified. It is `None` until all headers are known.
+    checks: Option<VecDeque<Check>>,
 }
 
 impl Walk {
-    pub fn new(superblock: &Superblock) -> Walk {
-        let Superblock { tail, tail_seq, tail_prev, .. } = *superblock;
-        let start = ChainEnd { position: tail, next_seq: tail_seq, crc: tail_prev, mount_count: 0 };
+    pub fn new(superblock: &Superblock, crash: Crash) -> Walk {
         Walk {
-            layout: superblock.layout,
-            drive: superblock.drive,
-            cluster: superblock.cluster,
-            chain_end: superblock.chain_end,
-            min_mount_count: superblock.mount_count,
-            flushed: superblock.flushed,
-            pieces: Vec::new(),
-            unreadable: BTreeSet::new(),
+            superblock: superblock.clone(),
+            crash,
+            search: None,
+            flushed: superblock.tail_seq - 1,
             links: Vec::new(),
-            start,
-            end: start,
-            verified: None,
-            index_chunks: VecDeque::new(),
-            next_chunk: superblock.tail_chunk,
-            in_index: true,
-            index_pages: 0,
+            window: Vec::new(),
+            window_start: superblock.tail,
+            unreadable: BTreeSet::new(),
+            requested: (0, 0),
+            read_limit: READ_PAGES,
+            // A clean shutdown leaves the journal empty.
+            checks: superblock.clean.then(VecDeque::new),
         }
-    }
-    fn limit(&self) -> u64 {
-        self.start.position + self.layout.journal_pages
-    }
-    /// Returns a page of the ring, if it has been read.
-    pub fn page(&self, position: u64) -> Option<Payload> {
-        let at = self.pieces.partition_point(|c| c.0 <= position).checked_sub(1)?;
-        let (start, bytes) = &self.pieces[at];
-        let i = usize::try_from(position - start).ok()?;
-        (i < bytes.blocks()).then(|| bytes.slice(i, 1))
-    }
-    /// Supplies the result of a [`Step::Read`].
-    pub fn supply_pages(&mut self, position: u64, bytes: Payload) {
-        let at = self.pieces.partition_point(|c| c.0 <= position);
-        self.pieces.insert(at, (position, bytes));
-    }
-    /// Records that a page of the ring is unreadable. It is treated as zeroes, which match no header.
-    pub fn supply_unreadable(&mut self, position: u64) {
-        self.unreadable.insert(position);
-        self.supply_pages(position, PageBuf::zeroed(1).freeze());
-    }
-    /// Requests up to `max_pages` unread pages from `position` on.
-    fn request(&self, position: u64, max_pages: u64) -> Step {
-        let to_end = self.layout.journal_pages - self.layout.ring(position);
-        let next = self.pieces.get(self.pieces.partition_point(|c| c.0 <= position));
-        let unread = next.map_or(u64::MAX, |c| c.0 - position);
-        let pages = max_pages.min(to_end).min(unread).min((self.limit() - position).max(1));
-        Step::Read { position, pages }
-    }
-    /// Supplies the result of a [`Step::Chunk`]. A chunk is accepted entirely or not at all. After a rejected
-    /// chunk the walk continues in the ring.
-    pub fn supply_chunk(&mut self, bytes: &Payload) {
-        self.index_pages += bytes.blocks() as u64;
-        let (links, end) = (self.links.len(), self.end);
-        let followed =
-            chunk::open(bytes.bytes(), self.drive, self.next_chunk).and_then(|header| self.follow(header));
-        let Some(last) = followed else {
-            self.links.truncate(links);
-            self.end = end;
-            self.in_index = false;
-            return;
-        };
-        // The index lists only flushed batches.
-        self.flushed = self.flushed.max(last);
-        self.index_chunks.push_back(Chunk::found(self.next_chunk, last));
-        self.next_chunk += 1;
-    }
-    /// Links the headers of an index chunk and returns the last sequence number. Returns `None` unless every
-    /// header either precedes the tail or is the next link.
-    fn follow(&mut self, mut headers: &[u8]) -> Option<u64> {
-        let mut last = None;
-        while !headers.is_empty() {
-            let used = Header::used(headers, self.drive)?;
-            let (header, rest) = headers.split_at_checked(used)?;
-            headers = rest;
-            let mut padded = header.to_vec();
-            padded.resize(used.next_multiple_of(BLOCK), 0);
-            let found = Header::decode(&padded, self.drive)?;
-            last = Some(found.0.seq);
-            if found.0.seq < self.end.next_seq {
-                continue;
-            }
-            let start = self.layout.batch_start(self.end.position);
-            if self.try_append(start, (padded.len() / BLOCK) as u64, Some(&found)) != ChainVerdict::Take {
-                return None;
-            }
-        }
-        last
     }
 
-    /// Advances as far as the data read so far allows.
+    /// Returns the point where the next batch continues the chain.
+    pub fn end(&self) -> JournalPoint {
+        let Superblock { tail: position, tail_seq: seq, tail_prev: prev, .. } = self.superblock;
+        self.links.last().map_or(JournalPoint { position, seq, prev }, |link| JournalPoint {
+            position: link.header.position + link.pages,
+            seq: link.header.seq + 1,
+            prev: link.crc,
+        })
+    }
+
+    /// Advances as far as the data read so far allows. Salvage may continue after `Lost` and `Unreadable`.
     pub fn step(&mut self) -> Step {
-        if let Some(from) = self.verified {
-            return self.verify_payloads(from);
+        if self.checks.is_none()
+            && let Some(step) = self.follow_headers()
+        {
+            return step;
         }
-        if self.in_index {
-            return Step::Chunk(self.next_chunk);
+        let Some(checks) = self.checks.as_ref().filter(|checks| !checks.is_empty()) else { return Step::End };
+        let offset = checks[0].offset;
+        if self.unreadable.contains(&offset) {
+            return if self.judge(None) == DataVerdict::Refuse {
+                Step::Unreadable(offset)
+            } else {
+                Step::End
+            };
         }
-        loop {
-            let start = self.layout.batch_start(self.end.position);
-            if start >= self.limit() {
-                return self.finish_headers();
-            }
-            let Some(first) = self.page(start) else { return self.request(start, MAX_RING_READ_PAGES) };
-            let claimed = Header::claimed_pages(first.bytes(), self.drive).unwrap_or(1) as u64;
-            if start + claimed > self.limit() {
-                return self.finish_headers();
-            }
-            let mut bytes = first.bytes().to_vec();
-            for p in start + 1..start + claimed {
-                let Some(page) = self.page(p) else { return self.request(p, start + claimed - p) };
-                bytes.extend_from_slice(page.bytes());
-            }
-            let found = Header::decode(&bytes, self.drive);
-            match self.try_append(start, claimed, found.as_ref()) {
-                ChainVerdict::Take => {
-                    let used = Header::used(&bytes, self.drive).unwrap_or(bytes.len());
-                    let link = self.links.last_mut().expect("a link was just appended");
-                    link.raw_header = Some(bytes[..used].into());
-                }
-                ChainVerdict::End => match self.unreadable.range(start..start + claimed).next() {
-                    Some(position) => return Step::Unreadable(*position),
-                    None => return self.finish_headers(),
-                },
-                ChainVerdict::Lost => return Step::Lost,
-            }
+        let adjacent = checks
+            .iter()
+            .zip(0..READ_PAGES)
+            .take_while(|(check, index)| check.offset == offset + u64::from(*index) * BLOCK as u64);
+        self.request(offset, adjacent.count() as u64)
+    }
+
+    fn request(&mut self, offset: u64, pages: u64) -> Step {
+        let blocks = u32::try_from(pages).unwrap_or(u32::MAX).min(self.read_limit);
+        self.requested = (offset, blocks);
+        Step::Read { offset, blocks }
+    }
+
+    /// Supplies the result of a [`Step::Read`], which is empty if the read failed.
+    pub fn supply(&mut self, bytes: Payload) {
+        let (offset, blocks) = self.requested;
+        self.read_limit = if bytes.is_empty() && blocks > 1 { blocks / 2 } else { READ_PAGES };
+        if bytes.is_empty() && blocks == 1 {
+            self.unreadable.insert(offset);
+            self.window.extend([0; BLOCK]);
+        } else if self.checks.is_none() {
+            self.window.extend_from_slice(bytes.bytes());
+        } else {
+            _ = bytes.bytes().chunks_exact(BLOCK).all(|page| self.judge(Some(page)) == DataVerdict::Take);
         }
     }
 
-    /// Applies the [`CHAIN`] table to the header at `start`, and appends it to the chain if it is the next
-    /// link.
-    fn try_append(&mut self, start: u64, pages: u64, found: Option<&(Header, u32, &[u8])>) -> ChainVerdict {
-        let entries = found.and_then(|(_, _, units)| parse(units));
-        let facts = match found {
-            None => [false; 5],
-            Some((header, _, _)) => {
-                let end = start + pages + u64::from(header.payload_blocks);
-                let current = header.mount_count >= self.end.mount_count
-                    && (header.seq < self.chain_end || header.mount_count >= self.min_mount_count);
-                let fits = self.layout.ring(start) + end - start <= self.layout.journal_pages;
-                let expected = header.seq == self.end.next_seq
-                    && header.position == start
-                    && end <= self.limit()
-                    && fits;
-                [true, expected, header.prev == self.end.crc, current, entries.is_some()]
-            }
-        };
-        let [intact, expected, linked, current, decoded] = facts;
-        let verdict =
-            decide(CHAIN, [intact, expected, linked, current, decoded, self.end.next_seq <= self.flushed]);
-        if let (ChainVerdict::Take, Some((header, crc, _)), Some(entries)) = (verdict, found, entries) {
-            let payload = start + pages;
-            let link = Link {
-                seq: header.seq,
-                position: start,
-                pages: pages + u64::from(header.payload_blocks),
-                crc: *crc,
-                entries,
-                payload,
-                raw_header: None,
-            };
-            self.flushed = self.flushed.max(header.flushed);
-            let (position, mount_count) = (start + link.pages, header.mount_count);
-            self.end = ChainEnd { position, next_seq: header.seq + 1, crc: *crc, mount_count };
-            self.links.push(link);
+    /// Applies the [`DATA`] table to the next block, and ends the chain before its batch unless it is intact.
+    fn judge(&mut self, page: Option<&[u8]>) -> DataVerdict {
+        let checks = self.checks.as_mut().expect("all headers are known");
+        let check = checks.pop_front().expect("the block was requested");
+        let matches = page.is_some_and(|page| {
+            Checksum::of(self.superblock.cluster, page).0 == check.checksum || Bug::ReplayUnverified.fires()
+        });
+        let verdict = decide(DATA, [page.is_some(), matches, check.is_large]);
+        if verdict != DataVerdict::Take {
+            checks.clear();
+            self.links.truncate(check.link);
         }
         verdict
     }
 
-    /// Ends the chain after a [`Step::Lost`], abandoning the flushed batches behind the gap. Used for
-    /// salvage.
-    pub fn end_here(&mut self) {
-        self.flushed = self.end.next_seq.saturating_sub(1);
-        self.verified = Some(0);
+    fn window_index(&self, position: u64) -> usize {
+        usize::try_from(position - self.window_start).expect("within the window") * BLOCK
     }
 
-    /// Called once all headers are known, and with them the highest flushed batch. Continues with the
-    /// payloads.
-    fn finish_headers(&mut self) -> Step {
-        if self.end.next_seq <= self.flushed {
-            return Step::Lost;
-        }
-        self.verify_payloads(0)
+    /// Returns the length in pages that the header at a position claims, and the header if it is intact.
+    fn header_at(&self, position: u64) -> (u64, Option<Decoded<'_>>) {
+        let bytes = &self.window[self.window_index(position)..];
+        let pages = Header::claimed_pages(bytes, self.superblock.drive).unwrap_or(1);
+        (pages as u64, Header::decode(&bytes[..pages * BLOCK], self.superblock.drive))
     }
-    fn verify_payloads(&mut self, from: usize) -> Step {
-        for i in from..self.links.len() {
-            let link = &self.links[i];
-            let flushed = link.seq <= self.flushed;
-            let end = link.position + link.pages;
-            if !flushed && let Some(p) = (link.payload..end).find(|p| self.page(*p).is_none()) {
-                self.verified = Some(i);
-                return self.request(p, MAX_RING_READ_PAGES.min(end - p));
+
+    /// Returns the newest batch that must be complete on the drive, given that this header was written.
+    fn complete_by(&self, header: &Header) -> u64 {
+        let applied = header.seq.saturating_sub(MAX_BATCHES_IN_FLIGHT as u64);
+        header.flushed.max(if self.crash == Crash::Process { applied } else { 0 })
+    }
+
+    /// Appends the headers in the window, and then searches behind them. Returns `None` once the chain has ended without a loss.
+    fn follow_headers(&mut self) -> Option<Step> {
+        loop {
+            let layout = &self.superblock.layout;
+            let end = self.end();
+            let next = layout.batch_start(end.position);
+            let position = self.search.as_ref().map_or(next, |search| search.start);
+            let unread = self.window_start + (self.window.len() / BLOCK) as u64;
+            if unread < position + HEADER_PAGES_MAX as u64 {
+                self.window.drain(..self.window_index(position.min(unread)));
+                self.window_start = position.min(unread);
+                return Some(
+                    self.request(layout.journal(unread), layout.journal_pages - layout.ring(unread)),
+                );
             }
-            if decide(PAYLOAD, [!flushed && self.payload_is_intact(link), flushed]) == PayloadVerdict::Cut {
-                if let Some(position) = self.unreadable.range(link.payload..end).next() {
-                    return Step::Unreadable(*position);
+
+            let (pages, found) = self.header_at(position);
+            let found = found.filter(|found| {
+                (found.header.position, found.header.mount_count) == (position, self.superblock.mount_count)
+            });
+            let header = found.as_ref().map(|found| found.header);
+            let is_next = position == next
+                && header.is_some_and(|header| (header.seq, header.prev) == (end.seq, end.prev));
+            let link = found.and_then(|found| self.link(found, pages));
+            let outcome = match (
+                decide(
+                    CHAIN,
+                    [
+                        is_next,
+                        link.is_some(),
+                        header.is_some_and(|header| self.complete_by(&header) >= end.seq),
+                    ],
+                ),
+                link,
+            ) {
+                (ChainVerdict::Take, Some(link)) => {
+                    self.flushed = self.flushed.max(link.header.flushed);
+                    self.links.push(link);
+                    continue;
                 }
-                self.links.truncate(i);
-                break;
-            }
-        }
-        self.verified = Some(self.links.len());
-        let last = self.links.last();
-        self.end.position = last.map_or(self.start.position, |l| l.position + l.pages);
-        self.end.crc = last.map_or(self.start.crc, |l| l.crc);
-        self.end.next_seq = last.map_or(self.start.next_seq, |l| l.seq + 1);
-        Step::End
-    }
-    fn payload_is_intact(&self, link: &Link) -> bool {
-        let mut at = link.payload;
-        for entry in &link.entries {
-            for (_, checksum) in block_checksums(entry) {
-                if self.page(at).is_none_or(|p| Checksum::of(self.cluster, p.bytes()) != checksum) {
-                    return false;
+                (ChainVerdict::End, _) => {
+                    let unreadable = (position..position + pages)
+                        .map(|position| layout.journal(position))
+                        .find(|offset| position == next && self.unreadable.contains(offset));
+                    let limit = self
+                        .search
+                        .as_ref()
+                        .filter(|_| header.is_none())
+                        .map_or(position + LOOKAHEAD_PAGES.min(layout.journal_pages), |search| search.end);
+                    if unreadable.is_none() && position < limit {
+                        self.search = Some(position + 1..limit);
+                        continue;
+                    }
+                    unreadable.map(Step::Unreadable)
                 }
-                at += 1;
+                _ => Some(Step::Lost),
+            };
+            self.checks = Some(self.list_checks());
+            return outcome;
+        }
+    }
+
+    fn link(&self, Decoded { header, crc, units, payload }: Decoded<'_>, pages: u64) -> Option<Link> {
+        let layout = &self.superblock.layout;
+        let entries = entry::parse(units, layout)?;
+        let blocks: usize = entries.iter().map(|entry| entry::payload_blocks(&entry.raw)).sum();
+        let is_valid = header.flushed < header.seq
+            && payload.iter().all(|pages| pages.physical < layout.extents)
+            && payload.iter().map(|pages| pages.count()).sum::<u64>() == blocks as u64;
+        is_valid.then_some(Link { header, pages, crc, entries, payload })
+    }
+
+    fn list_checks(&self) -> VecDeque<Check> {
+        let mut checks = VecDeque::new();
+        let complete = self.links.last().map_or(0, |link| self.complete_by(&link.header)).max(self.flushed);
+        for (link, batch) in self.links.iter().enumerate().filter(|(_, batch)| batch.header.seq > complete) {
+            let check = |page, checksum, is_large| Check {
+                link,
+                offset: self.superblock.layout.data(page),
+                checksum,
+                is_large,
+            };
+            let small = batch.entries.iter().flat_map(|entry| entry::payload_checksums(&entry.raw));
+            checks.extend(
+                batch
+                    .payload
+                    .iter()
+                    .flat_map(|pages| pages.iter())
+                    .zip(small)
+                    .map(|(page, (_, checksum))| check(page, checksum, false)),
+            );
+            for Entry { raw, .. } in batch
+                .entries
+                .iter()
+                .filter(|entry| self.crash == Crash::CacheLost && entry.raw.flags == FLAG_LARGE)
+            {
+                checks.extend(
+                    Pages::whole(entry::target_of(raw))
+                        .iter()
+                        .zip(raw.checksums)
+                        .map(|(page, checksum)| check(page, checksum.get(), true)),
+                );
             }
         }
-        at == link.position + link.pages
-    }
-
-    /// Takes the index chunks that were followed, and returns the number of the next chunk with them.
-    pub fn take_chunks(&mut self) -> (VecDeque<Chunk>, u64) {
-        (std::mem::take(&mut self.index_chunks), self.next_chunk)
-    }
-    /// Returns the number of pages read from the ring and the index.
-    pub fn pages_read(&self) -> u64 {
-        self.index_pages + self.pieces.iter().map(|c| c.1.blocks() as u64).sum::<u64>()
-    }
-    /// Returns the point where the next batch continues the chain.
-    pub fn end(&self) -> ChainEnd {
-        self.end
-    }
-}
-
-/// Returns the index within the extent and the checksum of each payload block of an entry, in payload order.
-pub fn block_checksums(entry: &Entry) -> Vec<(u32, Checksum)> {
-    match entry {
-        Entry::Write { first, count, large: false, checksums, .. } => {
-            (0..*count).map(|i| (first + i, checksums[i as usize])).collect()
-        }
-        Entry::Fetch { masks, checksums, .. } => {
-            (0..16u32).filter(|b| masks.data >> b & 1 == 1).map(|b| (b, checksums[b as usize])).collect()
-        }
-        _ => Vec::new(),
+        checks
     }
 }

@@ -41,80 +41,42 @@ pub enum ChainVerdict {
 }
 /// Decides whether a header continues the chain. The facts are:
 ///
-/// 1. It is an intact header of this drive.
-/// 2. It has the expected sequence number and position.
-/// 3. It contains the checksum of the previous header.
-/// 4. Its mount count is valid at this point of the chain.
-/// 5. Its entries can be decoded.
-/// 6. The expected sequence number was recorded as flushed.
-pub const CHAIN: &[Row<6, ChainVerdict>] = &[
-    Row { when: [Yes, Yes, Yes, Yes, Yes, Any], then: ChainVerdict::Take, why: "the next link" },
+/// 1. It is an intact header of this drive and of its last mount, with the expected sequence number and position and
+///    the checksum of the previous header.
+/// 2. Its entries can be decoded.
+/// 3. A later header shows that the expected batch was flushed, or was complete when only the process died.
+pub const CHAIN: &[Row<3, ChainVerdict>] = &[
+    Row { when: [Yes, Yes, Any], then: ChainVerdict::Take, why: "the next link" },
     Row {
-        when: [Yes, Yes, Yes, Yes, No, Any],
+        when: [Yes, No, Any],
         then: ChainVerdict::Lost,
         why: "intact but not understood, so it must not be skipped",
     },
-    Row { when: [No, Any, Any, Any, Any, No], then: ChainVerdict::End, why: "never written, or torn" },
-    Row { when: [No, Any, Any, Any, Any, Yes], then: ChainVerdict::Lost, why: "it was flushed" },
-    Row {
-        when: [Yes, No, Any, Any, Any, No],
-        then: ChainVerdict::End,
-        why: "left over from an earlier lap of the ring",
-    },
-    Row { when: [Yes, No, Any, Any, Any, Yes], then: ChainVerdict::Lost, why: "it was flushed" },
-    Row { when: [Yes, Yes, No, Any, Any, No], then: ChainVerdict::End, why: "follows a batch that was lost" },
-    Row { when: [Yes, Yes, No, Any, Any, Yes], then: ChainVerdict::Lost, why: "it was flushed" },
-    Row {
-        when: [Yes, Yes, Yes, No, Any, No],
-        then: ChainVerdict::End,
-        why: "written before the last mount ended the chain",
-    },
-    Row { when: [Yes, Yes, Yes, No, Any, Yes], then: ChainVerdict::Lost, why: "it was flushed" },
+    Row { when: [No, Any, No], then: ChainVerdict::End, why: "never written, torn, or a leftover" },
+    Row { when: [No, Any, Yes], then: ChainVerdict::Lost, why: "it was flushed" },
 ];
 
-/// How to treat a batch of the chain, given the state of its payload.
+/// How to treat a batch that is not recorded as flushed, given one of its blocks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum PayloadVerdict {
-    /// The batch is replayed.
+pub enum DataVerdict {
+    /// The block does not keep the batch from being replayed.
     Take,
     /// The chain ends before this batch.
     Cut,
-    /// The batch is replayed without verifying its payload. Blocks that later fail their checksum are
-    /// repaired.
-    TakeUnverified,
+    /// The mount fails.
+    Refuse,
 }
-/// Decides whether a batch is replayed. The facts are:
-///
-/// 1. The whole payload was read and matches its checksums.
-/// 2. The batch was recorded as flushed.
-pub const PAYLOAD: &[Row<2, PayloadVerdict>] = &[
-    Row { when: [Yes, Any], then: PayloadVerdict::Take, why: "intact" },
-    Row { when: [No, No], then: PayloadVerdict::Cut, why: "torn, and never reported as flushed" },
-    Row { when: [No, Yes], then: PayloadVerdict::TakeUnverified, why: "a flushed batch is never dropped" },
-];
 
-/// How to treat the entry of a large write, whose data bypassed the journal.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum LargeVerdict {
-    /// The entry is replayed.
-    Replay,
-    /// An earlier mount dropped the entry.
-    Skip,
-    /// The data did not survive. The entry is dropped and listed in the superblock.
-    Drop,
-}
-/// Decides whether the entry of a large write is replayed. The facts are:
+/// Decides whether a block was written. The facts are:
 ///
-/// 1. An earlier mount dropped the entry.
-/// 2. The extent's table page already includes the entry.
-/// 3. The entry was recorded as flushed, or no completed write can have been lost since.
-/// 4. Every block that no newer entry covers matches its checksum.
-pub const LARGE: &[Row<4, LargeVerdict>] = &[
-    Row { when: [Yes, Any, Any, Any], then: LargeVerdict::Skip, why: "its extent may have been reallocated" },
-    Row { when: [No, Yes, Any, Any], then: LargeVerdict::Replay, why: "pages include only flushed entries" },
-    Row { when: [No, No, Yes, Any], then: LargeVerdict::Replay, why: "durable, so a mismatch is corruption" },
-    Row { when: [No, No, No, Yes], then: LargeVerdict::Replay, why: "its data is intact" },
-    Row { when: [No, No, No, No], then: LargeVerdict::Drop, why: "its data did not survive" },
+/// 1. The block is readable.
+/// 2. It matches its checksum.
+/// 3. It belongs to a large write. Those are verified only after a power loss.
+pub const DATA: &[Row<3, DataVerdict>] = &[
+    Row { when: [Yes, Yes, Any], then: DataVerdict::Take, why: "intact" },
+    Row { when: [Yes, No, Any], then: DataVerdict::Cut, why: "incomplete, and never recorded as flushed" },
+    Row { when: [No, Any, Yes], then: DataVerdict::Cut, why: "the branches are in doubt anyway" },
+    Row { when: [No, Any, No], then: DataVerdict::Refuse, why: "it may hold an acknowledged write" },
 ];
 
 /// Decides whether a drive's branches are in doubt. The facts are:
@@ -147,24 +109,16 @@ mod tests {
     #[test]
     fn each_table_has_exactly_one_row_for_each_case() {
         assert_one_row_matches(CHAIN);
-        assert_one_row_matches(PAYLOAD);
-        assert_one_row_matches(LARGE);
+        assert_one_row_matches(DATA);
         assert_one_row_matches(DOUBT);
     }
 
     #[test]
     fn flushed_batches_are_never_silently_skipped() {
-        for f in all::<6>() {
-            let good = f[..5].iter().all(|x| *x);
-            let verdict = decide(CHAIN, f);
-            assert_eq!(verdict == ChainVerdict::Take, good, "{f:?}");
-            assert!(verdict != ChainVerdict::End || !f[5], "{f:?}");
-        }
-        for f in all::<2>() {
-            assert!(decide(PAYLOAD, f) != PayloadVerdict::Cut || !f[1]);
-        }
-        for f in all::<4>() {
-            assert!(decide(LARGE, f) != LargeVerdict::Drop || !(f[1] || f[2] || f[3]));
+        for facts in all::<3>() {
+            let verdict = decide(CHAIN, facts);
+            assert_eq!(verdict == ChainVerdict::Take, facts[0] && facts[1], "{facts:?}");
+            assert!(verdict != ChainVerdict::End || !facts[2], "{facts:?}");
         }
     }
 

@@ -7,12 +7,12 @@
 
 use crate::context::{Context, Phase};
 use crate::event::{Effect, Source};
-use crate::format::page::{BranchRecord, ReplicaRecord, RetentionRecord};
+use crate::format::slot::{BranchRecord, ReplicaRecord, RetentionRecord};
 use crate::ids::ReplicaIndex;
 use crate::replica::records::{AttemptState, BlockSet, Branch, Replica};
-use crate::space::table::TableEntry;
 use crate::state::Disk;
 use crate::store::Store;
+use crate::table::TableEntry;
 use crate::write::intake::BlockedRequest;
 use crate::write::op::{Completion, Deferred, Op, ReplyTo};
 use proto::bugs::Bug;
@@ -250,7 +250,7 @@ impl Store {
         self.delete_replica(*last, Completion::AfterFlush(Box::new(response)));
     }
 
-    /// Hides a replica from requests immediately. Its extents are freed when its slot entry is applied.
+    /// Hides a replica from requests immediately. Its layers are freed when its slot entry is applied.
     fn delete_replica(&mut self, replica: ReplicaIndex, mut completion: Completion) {
         let cx = &mut self.cx;
         cx.intake.cancel_large(|large| large.op.replica == replica);
@@ -298,7 +298,7 @@ fn mark_compared(cx: &mut Context, scope: &Scope) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Forgets that a mount dropped a large write of this replica.
+/// Forgets that a mount in format 7 dropped a large write of this replica.
 fn clear_lost_write(cx: &mut Context, replica: ReplicaIndex) {
     let seq = cx.disk().journal.next_seq();
     let Replica { record, slot, .. } = cx.disk_mut().records.replica_mut(replica);
@@ -416,8 +416,7 @@ fn fence_report(disk: &Disk, branch: BranchId, fence: u32) -> Option<FenceReport
             continue;
         }
         for (extent, newest) in replica.index.range(0, u32::MAX) {
-            for (physical, &TableEntry { generation, .. }) in disk.table.walk(newest) {
-                let version = disk.version(physical);
+            for (_, TableEntry { generation, version, .. }) in disk.table.walk(newest) {
                 match runs.last_mut() {
                     _ if version <= watermarks.durable => {}
                     Some(run)
@@ -431,7 +430,7 @@ fn fence_report(disk: &Disk, branch: BranchId, fence: u32) -> Option<FenceReport
             }
         }
     }
-    let free_extents = u64::from(disk.table.free_soon());
+    let free_extents = disk.free_extents();
     Some(FenceReport {
         fence,
         in_doubt,

@@ -1,14 +1,16 @@
-//! Descriptions of a replica's content: manifests, digests and block maps. They are computed from memory
-//! without reading the drive.
+//! Descriptions of a replica's content: manifests, digests and block maps. They read no data, and need
+//! checksum pages only for the extents that are not entirely in one home.
 //!
 //! A manifest lists the extents that differ between two views, each with a hash and a version. The hash
 //! covers the 16 blocks as the view *sees* them, regardless of how they are stored. The version is the
-//! highest among the physical extents that contribute a block, and is zero if the view sees no data there.
+//! highest among the layers that contribute a block, and is zero if the view sees no data there.
 //! Replicas with the same content therefore compare equal even if they have freed or merged different
 //! extents.
 
-use crate::format::page::Presence;
-use crate::ids::{PhysicalExtent, ReplicaIndex};
+use crate::format::checksums::{data_word, mix};
+use crate::format::states::{Presence, blocks_in};
+use crate::ids::{LayerId, ReplicaIndex};
+use crate::replica::waiting::Collected;
 use crate::state::Disk;
 use proto::limits::BLOCKS_PER_EXTENT;
 use proto::message::{BlockState, Fingerprint, ManifestEntry, Reply, Request, Run, Scope, View};
@@ -16,12 +18,6 @@ use proto::{BlockRange, Generation, Generations, Refusal, Version};
 
 /// Maximum entries in one manifest response.
 const MAX_MANIFEST_ENTRIES: usize = 8192;
-
-/// Mixes a word into a non-cryptographic hash. Replicas compare these hashes across nodes and software
-/// versions, so the function must never change.
-pub(crate) fn mix(hash: u64, word: u64) -> u64 {
-    proto::checksum::xxh3(hash, &word.to_le_bytes())
-}
 
 /// Returns the newest generation that a view includes.
 pub(crate) fn newest_generation(view: View) -> Generation {
@@ -31,11 +27,11 @@ pub(crate) fn newest_generation(view: View) -> Generation {
     }
 }
 
-/// One block as a view sees it: its state, its checksum, and the table entry that provides it.
-type VisibleBlock = (Presence, u32, PhysicalExtent);
+/// One block as a view sees it: its state and the table entry that provides it.
+type VisibleBlock = (Presence, LayerId);
 /// The 16 blocks of an extent as a view sees them.
 pub(crate) type VisibleBlocks = [VisibleBlock; 16];
-const ALL_ABSENT: VisibleBlocks = [(Presence::Absent, 0, PhysicalExtent::NONE); 16];
+const ALL_ABSENT: VisibleBlocks = [(Presence::Absent, LayerId::NONE); 16];
 
 /// Returns the mask of the blocks that are not absent.
 pub(crate) fn mask_of_present(states: &VisibleBlocks) -> u16 {
@@ -43,53 +39,39 @@ pub(crate) fn mask_of_present(states: &VisibleBlocks) -> u16 {
 }
 
 impl Disk {
-    /// Returns the blocks of one physical extent, including its overlay blocks.
-    fn blocks_in_extent(&self, physical: PhysicalExtent) -> VisibleBlocks {
-        let entry = self.table.get(physical);
-        let mut out: VisibleBlocks = std::array::from_fn(|i| {
-            (entry.states.get(u32::try_from(i).expect("16")), entry.checksums[i], physical)
-        });
-        for block in self.overlay.blocks_of(physical) {
-            let presence = block.content.presence();
-            out[usize::from(block.block)] =
-                (presence, if presence == Presence::Data { block.checksum } else { 0 }, physical);
-        }
-        out
+    /// Returns the mask of the data and zero blocks of one layer.
+    pub(crate) fn present_mask(&self, layer: LayerId) -> u16 {
+        self.table.get(layer).states.present_mask()
     }
-    /// Returns the mask of the data and zero blocks of one physical extent.
-    pub(crate) fn present_mask(&self, physical: PhysicalExtent) -> u16 {
-        mask_of_present(&self.blocks_in_extent(physical))
-    }
-    /// Returns true if any block of the physical extent holds data.
-    pub(crate) fn has_data(&self, physical: PhysicalExtent) -> bool {
-        self.blocks_in_extent(physical).iter().any(|s| s.0 == Presence::Data)
+    /// Returns true if any block of the layer holds data.
+    pub(crate) fn has_data(&self, layer: LayerId) -> bool {
+        self.table.get(layer).states.any_data()
     }
     /// Returns the chain that starts at `newest`, oldest entry first.
-    pub(crate) fn chain(&self, newest: PhysicalExtent) -> Vec<PhysicalExtent> {
+    pub(crate) fn chain(&self, newest: LayerId) -> Vec<LayerId> {
         let mut chain = Vec::new();
         self.collect_chain(newest, &mut chain);
         chain
     }
     /// Like [`Disk::chain`], but reuses the caller's vector.
-    pub(crate) fn collect_chain(&self, newest: PhysicalExtent, chain: &mut Vec<PhysicalExtent>) {
+    pub(crate) fn collect_chain(&self, newest: LayerId, chain: &mut Vec<LayerId>) {
         chain.clear();
-        chain.extend(self.table.walk(newest).map(|(physical, _)| physical));
+        chain.extend(self.table.walk(newest).map(|(layer, _)| layer));
         chain.reverse();
     }
-    /// Lays the blocks of a physical extent over those of older generations.
-    fn overlay_onto(&self, visible: &mut VisibleBlocks, physical: PhysicalExtent) {
-        for (s, here) in visible.iter_mut().zip(self.blocks_in_extent(physical)) {
-            if here.0 != Presence::Absent {
-                *s = here;
-            }
+    /// Lays the blocks of a layer over those of older generations.
+    fn overlay_onto(&self, visible: &mut VisibleBlocks, layer: LayerId) {
+        let states = self.table.get(layer).states;
+        for block in blocks_in(states.present_mask()) {
+            visible[block as usize] = (states.get(block), layer);
         }
     }
     /// Returns the blocks that a view sees in the chain that starts at `newest`.
-    pub(crate) fn visible_blocks(&self, newest: PhysicalExtent, view: View) -> VisibleBlocks {
+    pub(crate) fn visible_blocks(&self, newest: LayerId, view: View) -> VisibleBlocks {
         let mut visible = ALL_ABSENT;
-        for physical in self.chain(newest) {
-            if self.table.get(physical).generation <= newest_generation(view) {
-                self.overlay_onto(&mut visible, physical);
+        for layer in self.chain(newest) {
+            if self.table.get(layer).generation <= newest_generation(view) {
+                self.overlay_onto(&mut visible, layer);
             }
         }
         visible
@@ -97,18 +79,36 @@ impl Disk {
 
     /// Returns the hash and version of an extent's visible blocks, or `None` if they are equivalent to an
     /// unwritten extent. Zero equals absent unless the branch was created from a parent.
-    fn fingerprint(&self, states: &VisibleBlocks, has_parent: bool) -> Option<(u64, Version)> {
+    fn fingerprint(
+        &self,
+        states: &VisibleBlocks,
+        has_parent: bool,
+        rows: &mut Collected,
+    ) -> Option<(u64, Version)> {
+        if states.iter().all(|block| *block == (Presence::Data, states[0].1))
+            && let entry = self.table.get(states[0].1)
+            && entry.loose == 0
+        {
+            return Some((entry.digest, entry.version));
+        }
+        if *states == ALL_ABSENT {
+            return None;
+        }
+        let mut last = (LayerId::NONE, [0; 16]);
         let (mut hash, mut any, mut data, mut version) = (0, false, false, Version::ZERO);
-        for (presence, checksum, physical) in states {
+        for (block, (presence, layer)) in states.iter().enumerate() {
+            if *presence == Presence::Data && last.0 != *layer {
+                last = (*layer, rows.checksums(self, *layer));
+            }
             let word = match presence {
-                Presence::Data => 1 << 32 | u64::from(*checksum),
+                Presence::Data => data_word(last.1[block]),
                 Presence::Zero if has_parent => 2 << 32,
                 Presence::Zero | Presence::Absent => 0,
             };
             // A zero marker's version is only an upper bound, so it is ignored. Any block above the marker is
             // newer, and an entirely zero extent needs no version.
-            if *presence != Presence::Absent && !physical.is_marker() {
-                version = version.max(self.version(*physical));
+            if *presence != Presence::Absent && !layer.is_marker() {
+                version = version.max(self.version(*layer));
             }
             data |= *presence == Presence::Data;
             any |= word != 0;
@@ -124,28 +124,37 @@ impl Disk {
     /// that became empty also counts as changed.
     fn changes(
         &self,
-        chain: &[PhysicalExtent],
+        chain: &[LayerId],
         after: Generation,
         views: &[View],
         has_parent: bool,
+        rows: &mut Collected,
         mut each: impl FnMut(View, u64, Version),
     ) {
+        // An extent without a layer in these views has not changed, and needs no checksums.
+        let newest = views.last().map_or(after, |view| newest_generation(*view));
+        if !chain
+            .iter()
+            .map(|layer| self.table.get(*layer).generation)
+            .any(|generation| after < generation && generation <= newest)
+        {
+            return;
+        }
         let mut rest = chain;
         let mut visible = ALL_ABSENT;
         let mut advance = |visible: &mut VisibleBlocks, upto: Generation| {
-            let taken =
-                rest.iter().take_while(|physical| self.table.get(**physical).generation <= upto).count();
-            rest[..taken].iter().for_each(|physical| self.overlay_onto(visible, *physical));
+            let taken = rest.iter().take_while(|layer| self.table.get(**layer).generation <= upto).count();
+            rest[..taken].iter().for_each(|layer| self.overlay_onto(visible, *layer));
             rest = &rest[taken..];
             taken > 0
         };
         advance(&mut visible, after);
-        let mut before = self.fingerprint(&visible, has_parent);
+        let mut before = self.fingerprint(&visible, has_parent, rows);
         for view in views {
             if !advance(&mut visible, newest_generation(*view)) {
                 continue;
             }
-            let now = self.fingerprint(&visible, has_parent);
+            let now = self.fingerprint(&visible, has_parent, rows);
             if now != before {
                 let (hash, version) = now.unwrap_or((0, Version::ZERO));
                 each(*view, hash, version);
@@ -154,18 +163,23 @@ impl Disk {
         }
     }
 
-    /// Computes the response to a request that describes a replica's content.
-    pub(crate) fn describe(&self, scope: &Scope, request: &Request) -> Result<Reply, Refusal> {
+    /// Computes the response to a request that describes a replica's content. It is valid only if `rows` is complete afterwards.
+    pub(crate) fn describe(
+        &self,
+        scope: &Scope,
+        request: &Request,
+        rows: &mut Collected,
+    ) -> Result<Reply, Refusal> {
         Ok(match request {
             Request::Manifest { view, after, first_extent, source_process } => {
                 let replica = self.check_reader(scope, *view, source_process.is_some())?;
                 self.check_after(replica, *view, *after)?;
-                self.manifest(replica, *view, *after, *first_extent)
+                self.manifest(replica, *view, *after, *first_extent, rows)
             }
             Request::Digest { views, include_head, source_process } => {
                 let replica = self.check_session(scope, source_process.is_some())?;
                 self.check_views(replica, views)?;
-                let (hash, extents) = self.digest(replica, views, *include_head, true);
+                let (hash, extents) = self.digest(replica, views, *include_head, true, rows);
                 Reply::Digest { hash, extents }
             }
             Request::Fingerprint { views, include_head, first_unsealed } => {
@@ -174,7 +188,7 @@ impl Disk {
                 if *include_head && !self.records.branch_of(replica).head_is_view() {
                     return Err(Refusal::UnknownView);
                 }
-                Reply::Fingerprint(self.summarize(replica, views, *include_head, *first_unsealed))
+                Reply::Fingerprint(self.summarize(replica, views, *include_head, *first_unsealed, rows))
             }
             Request::Map { view, range } => {
                 let replica = self.check_reader(scope, *view, false)?;
@@ -189,7 +203,7 @@ impl Disk {
                 let table = &self.table;
                 let state = |s: VisibleBlock| match s.0 {
                     Presence::Absent => Presence::Absent,
-                    _ if table.get(s.2).generation <= *after => Presence::Absent,
+                    _ if table.get(s.1).generation <= *after => Presence::Absent,
                     present => present,
                 };
                 self.map(replica, *range, state, *view)
@@ -228,15 +242,22 @@ impl Disk {
         if branch.is_withdrawn(after) { Err(Refusal::UnknownView) } else { Ok(()) }
     }
 
-    fn manifest(&self, replica: ReplicaIndex, view: View, after: Generation, from: u32) -> Reply {
+    fn manifest(
+        &self,
+        replica: ReplicaIndex,
+        view: View,
+        after: Generation,
+        from: u32,
+        rows: &mut Collected,
+    ) -> Reply {
         let has_parent = self.has_parent(replica);
         let (mut entries, mut chain) = (Vec::new(), Vec::new());
-        for (extent, physical) in self.records.replica(replica).index.range(from, u32::MAX) {
+        for (extent, layer) in self.records.replica(replica).index.range(from, u32::MAX) {
             if entries.len() == MAX_MANIFEST_ENTRIES {
                 return Reply::Manifest { entries, next: Some(extent) };
             }
-            self.collect_chain(physical, &mut chain);
-            self.changes(&chain, after, &[view], has_parent, |_, hash, version| {
+            self.collect_chain(layer, &mut chain);
+            self.changes(&chain, after, &[view], has_parent, rows, |_, hash, version| {
                 entries.push(ManifestEntry { extent, version, hash });
             });
         }
@@ -245,14 +266,21 @@ impl Disk {
 
     /// Hashes the manifests of all `views` and optionally the head, each relative to the previous view.
     /// Without `versioned`, only the contents count. Also returns the number of manifest entries.
-    fn digest(&self, replica: ReplicaIndex, views: &Generations, head: bool, versioned: bool) -> (u64, u64) {
+    fn digest(
+        &self,
+        replica: ReplicaIndex,
+        views: &Generations,
+        head: bool,
+        versioned: bool,
+        rows: &mut Collected,
+    ) -> (u64, u64) {
         let has_parent = self.has_parent(replica);
         let views: Vec<View> = views.iter().map(View::At).chain(head.then_some(View::Head)).collect();
         let (mut hash, mut extents, mut chain) = (0, 0, Vec::new());
-        for (extent, physical) in self.records.replica(replica).index.range(0, u32::MAX) {
-            self.collect_chain(physical, &mut chain);
+        for (extent, layer) in self.records.replica(replica).index.range(0, u32::MAX) {
+            self.collect_chain(layer, &mut chain);
             let mut previous = (0, Version::ZERO);
-            self.changes(&chain, Generation(0), &views, has_parent, |view, h, version| {
+            self.changes(&chain, Generation(0), &views, has_parent, rows, |view, h, version| {
                 let version = if versioned { version } else { Version::ZERO };
                 if std::mem::replace(&mut previous, (h, version)) == (h, version) {
                     return;
@@ -273,8 +301,9 @@ impl Disk {
         views: &Generations,
         head: bool,
         first_unsealed: Generation,
+        rows: &mut Collected,
     ) -> Fingerprint {
-        let (hash, extents) = self.digest(replica, views, head, false);
+        let (hash, extents) = self.digest(replica, views, head, false, rows);
         let branch = self.records.branch_of(replica);
         // A seal flushes all replicas, even if no watermark has recorded that yet. Versions from after the
         // mount prove nothing, because a drive that lost older writes has received them too.
@@ -282,7 +311,7 @@ impl Disk {
         let flushed = chains
             .flat_map(|(_, newest)| self.table.walk(newest))
             .filter(|(_, entry)| entry.generation < first_unsealed)
-            .map(|(physical, _)| self.version(physical))
+            .map(|(layer, _)| self.version(layer))
             .filter(|version| *version <= branch.newest_at_mount)
             .fold(branch.record.watermarks.durable, Version::max);
         Fingerprint { hash, extents, flushed, newest: branch.newest_at_mount.max(flushed) }

@@ -5,3 +5,4 @@ pub mod admin;
 pub mod manifest;
 pub mod records;
 pub mod retention;
+pub mod waiting;

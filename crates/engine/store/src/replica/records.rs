@@ -1,16 +1,17 @@
 //! The in-memory records of the drive's branches and replicas, and the allocation of their record slots.
 //!
 //! The records hold the *admitted* state: a change is made here immediately, and its journal entry is queued
-//! at the same time. A second copy of each slot holds the *flushed* state, which is the only state that
-//! record pages may show. Callers decide whether a change is permitted; this module does not.
+//! at the same time. A second copy of each slot holds the *applied* state, which is the only state that
+//! the table log may show. Callers decide whether a change is permitted; this module does not.
 
+use crate::bitmap::Bitmap;
 use crate::event::Source;
-use crate::format::page::{
+use crate::format::slot::{
     BranchRecord, EXTENTS_PER_WINDOW, GENERATIONS_PER_WINDOW, RECORD_SLOT, ReplicaRecord, RetentionWindow,
     Slot, ZeroBits, ZeroWindow,
 };
 use crate::ids::{BranchIndex, ReplicaIndex, SlotIndex};
-use crate::space::table::ExtentIndex;
+use crate::table::ExtentIndex;
 use proto::control::StoredReplica;
 use proto::limits::BLOCKS_PER_EXTENT;
 use proto::{
@@ -28,7 +29,7 @@ pub struct Branch {
     pub in_doubt: bool,
     /// True if the drive was mounted uncleanly since the branch's replicas were last compared with their peers.
     pub uncompared: bool,
-    /// The newest version of the branch that the mount found, in an extent or in the committed watermark.
+    /// The newest version of the branch that the mount found, in a layer or in the committed watermark.
     pub newest_at_mount: Version,
     /// The branch's replicas on this drive.
     pub replicas: BTreeMap<ChunkIndex, ReplicaIndex>,
@@ -98,7 +99,7 @@ pub struct Replica {
     pub slot: SlotIndex,
     /// The replica's extents.
     pub index: ExtentIndex,
-    /// An upper bound for the versions of the replica's extents. It lets a fence report skip replicas without
+    /// An upper bound for the versions of the replica's layers. It lets a fence report skip replicas without
     /// recent writes.
     pub newest: Version,
     pub attempt: Option<AttemptState>,
@@ -208,29 +209,29 @@ pub struct Records {
     /// The admitted owner of each slot.
     owners: Vec<Owner>,
     free: Vec<SlotIndex>,
-    /// The flushed content of each slot, or `None` if it is empty.
-    stored: Vec<Option<Image>>,
-    /// Applied but unflushed slot entries with their batches, in journal order.
-    unflushed: VecDeque<(u64, SlotIndex, Image)>,
-    /// Deleted replicas, each with the batch that frees its extents. Table entries refer to the replica until
+    /// The applied content of each slot that is not empty.
+    stored: BTreeMap<SlotIndex, Image>,
+    /// The slots that have changed since they were last logged.
+    dirty: Bitmap,
+    /// Deleted replicas, each with the batch that frees its layers. Its index is not reused until
     /// that batch is flushed.
     deleted: VecDeque<(u64, ReplicaIndex)>,
 }
 
 impl Records {
-    pub fn new(slots: u32) -> Records {
+    /// Adds free slots up to this total.
+    pub fn grow(&mut self, slots: u32) {
         // Reserve the maximum capacity. It costs no memory until it is used, whereas a reallocation stalls
         // the whole node (43 ms with 32,000 replicas).
-        let mut by_chunk = Map::default();
-        by_chunk.reserve(slots as usize);
-        Records {
-            replicas: Slab::with_capacity(slots as usize),
-            by_chunk,
-            owners: vec![Owner::Free; slots as usize],
-            free: (0..slots).rev().map(SlotIndex).collect(),
-            stored: vec![None; slots as usize],
-            ..Records::default()
-        }
+        self.by_chunk.reserve(slots as usize - self.by_chunk.len());
+        self.replicas.reserve((slots as usize).saturating_sub(self.replicas.len()));
+        self.free.splice(..0, (self.owners.len()..slots as usize).rev().map(SlotIndex::new));
+        self.owners.resize(slots as usize, Owner::Free);
+    }
+
+    /// Returns the replica whose record is in a slot.
+    pub fn replica_in(&self, slot: SlotIndex) -> Option<ReplicaIndex> {
+        if let Owner::Replica(replica) = self.owners[slot.index()] { Some(replica) } else { None }
     }
     pub fn branch_index(&self, branch: BranchId) -> Option<BranchIndex> {
         self.by_branch.get(&branch).copied()
@@ -501,7 +502,7 @@ impl Records {
         Some(slot)
     }
 
-    /// Makes a replica invisible to requests. Its extents remain allocated until the deletion is applied.
+    /// Makes a replica invisible to requests. Its layers remain allocated until the deletion is applied.
     ///
     /// Returns the slots that became empty: the replica's marker windows and its own slot, then the branch's
     /// windows and slot if this was its last replica. The caller must journal them in reverse order.
@@ -532,18 +533,30 @@ impl Records {
     pub fn remove_after_flush(&mut self, index: ReplicaIndex, seq: u64) {
         self.deleted.push_back((seq, index));
     }
-    /// Records that an entry of batch `seq` has set a slot.
-    pub fn on_slot_applied(&mut self, seq: u64, slot: SlotIndex, image: Image) {
-        self.unflushed.push_back((seq, slot, image));
+    /// Records that an applied entry has set a slot.
+    pub fn on_slot_applied(&mut self, slot: SlotIndex, image: Image) {
+        _ = if image[0] == 0 { self.stored.remove(&slot) } else { self.stored.insert(slot, image) };
+        self.mark_dirty(slot);
     }
-    /// Updates the flushed state for all batches up to `flushed`. Calls `changed` with each affected slot and
-    /// its batch, so that the caller can dirty the record page. The extent table must have processed the
-    /// flush first.
-    pub fn on_flushed(&mut self, flushed: u64, mut changed: impl FnMut(SlotIndex, u64)) {
-        while let Some((seq, slot, image)) = self.unflushed.pop_front_if(|u| u.0 <= flushed) {
-            self.stored[slot.index()] = (image[0] != 0).then_some(image);
-            changed(slot, seq);
-        }
+
+    pub fn mark_dirty(&mut self, slot: SlotIndex) {
+        self.dirty.insert(slot.0);
+    }
+
+    pub fn dirty_count(&self) -> usize {
+        self.dirty.len() as usize
+    }
+
+    pub fn take_dirty(&mut self) -> Option<SlotIndex> {
+        (self.dirty.len() > 0).then(|| self.dirty.take_next(0))?.map(SlotIndex)
+    }
+
+    /// Returns the first slot from `from` on whose applied content is not empty.
+    pub fn next_stored(&self, from: SlotIndex) -> Option<SlotIndex> {
+        self.stored.range(from..).next().map(|(slot, _)| *slot)
+    }
+    /// Removes the replicas that the batches up to `flushed` have deleted.
+    pub fn on_flushed(&mut self, flushed: u64) {
         while let Some((_, index)) = self.deleted.pop_front_if(|d| d.0 <= flushed) {
             self.replicas.remove(index.index());
         }
@@ -570,12 +583,12 @@ impl Records {
             }
         }
     }
-    /// Returns the content of a slot for its record page, which is the flushed content.
+    /// Returns the content of a slot for the table log, which is the applied content.
     ///
     /// A branch's watermarks are the exception and are written as they are now. They only rise, and a
     /// watermark from a session is true whether or not this drive has flushed it.
     pub fn stored(&self, slot: SlotIndex) -> Slot {
-        let Some(image) = &self.stored[slot.index()] else { return Slot::Empty };
+        let Some(image) = self.stored.get(&slot) else { return Slot::Empty };
         let mut content = Slot::decode(&image[..]).expect("the slot was encoded by this store");
         if let (Slot::Branch(stored), Owner::Branch(owner)) = (&mut content, self.owners[slot.index()]) {
             let now = &self.branches[owner.index()].record;
@@ -592,7 +605,7 @@ impl Records {
 
     /// Removes branches without replicas, which a crash in the middle of a creation or deletion can leave
     /// behind.
-    pub fn remove_empty_branches(&mut self) {
+    fn remove_empty_branches(&mut self) {
         let empty: Vec<BranchIndex> = self
             .by_branch
             .values()
@@ -604,10 +617,10 @@ impl Records {
             self.by_branch.remove(&branch.record.branch);
             for slot in branch.windows.into_values().chain([branch.slot]) {
                 self.owners[slot.index()] = Owner::Free;
-                self.free.push(slot);
             }
         }
     }
+
     /// Asserts that each branch has exactly the retention windows that it needs, each in its own slot.
     pub fn check_windows(&self) {
         for (index, branch) in &self.branches {
@@ -638,60 +651,45 @@ impl Records {
         }
     }
 
-    /// Restores a window of zero markers. Returns false if its replica is missing, or if it is empty or a
+    /// Restores a window of zero markers, unless its replica is missing, or it is empty or a
     /// duplicate.
-    fn insert_markers(&mut self, stored: &ZeroWindow, slot: SlotIndex) -> bool {
-        let Some(index) = self.replica_index(stored.branch, stored.chunk) else { return false };
+    fn insert_markers(&mut self, stored: &ZeroWindow, slot: SlotIndex) {
+        let Some(index) = self.replica_index(stored.branch, stored.chunk) else { return };
         let replica = self.replica_mut(index);
         let key = (stored.generation, stored.window);
         if replica.record.incarnation != stored.incarnation
             || replica.markers.contains_key(&key)
             || stored.bits == ZeroBits::default()
         {
-            return false;
+            return;
         }
         replica.markers.insert(key, MarkerWindow { slot, bits: stored.bits, version: stored.version });
         self.owners[slot.index()] = Owner::Markers(index, stored.generation, stored.window);
-        true
     }
 
-    /// Restores a retention window. Returns false if its branch is missing, or if it is empty or a duplicate.
-    fn insert_window(&mut self, stored: &RetentionWindow, slot: SlotIndex) -> bool {
-        let Some(branch) = self.branch_index(stored.branch) else { return false };
+    /// Restores a retention window, unless its branch is missing, or it is empty or a duplicate.
+    fn insert_window(&mut self, stored: &RetentionWindow, slot: SlotIndex) {
+        let Some(branch) = self.branch_index(stored.branch) else { return };
         let state = &mut self.branches[branch.index()];
         if state.windows.contains_key(&stored.window) || stored.retained.is_empty() {
-            return false;
+            return;
         }
         state.windows.insert(stored.window, slot);
         stored.retained.iter().for_each(|generation| state.retained.insert(generation));
         self.owners[slot.index()] = Owner::Window(branch, stored.window);
-        true
     }
 
-    /// Records a write that replay dropped, and returns the replica's slot. No journal entry carries this
-    /// change, so it goes directly into the flushed state.
-    pub fn set_lost(&mut self, index: ReplicaIndex, lost: Version) -> SlotIndex {
-        let replica = self.replica_mut(index);
-        replica.record.lost = lost;
-        let (slot, record) = (replica.slot, replica.record.clone());
-        self.stored[slot.index()] = Some(Box::new(Slot::Replica(record).encode()));
-        slot
-    }
-
-    /// Rebuilds the records from the replayed slots.
-    ///
-    /// Also returns the slots that were discarded because their branch or replica is missing, which normally
-    /// requires a damaged page.
-    pub fn restore(slots: Vec<Slot>) -> (Records, Vec<SlotIndex>) {
-        let count = u32::try_from(slots.len()).expect("the slot count fits in 32 bits");
-        let mut records = Records::new(count);
+    /// Rebuilds the records of a drive with `count` slots from the replayed ones. It empties those whose branch or
+    /// replica is missing, which a crash in the middle of a deletion can leave behind.
+    pub fn restore(slots: BTreeMap<SlotIndex, Slot>, count: u32) -> Records {
+        let mut records = Records::default();
+        records.grow(count);
         let (mut replicas, mut windows, mut markers) = (Vec::new(), Vec::new(), Vec::new());
-        let mut orphans = Vec::new();
-        let mut empty = Vec::new();
-        for (index, slot) in (0..).map(SlotIndex::new).zip(slots) {
-            records.stored[index.index()] = (slot != Slot::Empty).then(|| Box::new(slot.encode()));
+        for (index, slot) in slots.into_iter().filter(|(_, slot)| *slot != Slot::Empty) {
+            records.stored.insert(index, Box::new(slot.encode()));
             match slot {
-                Slot::Empty => empty.push(index),
+                Slot::Empty => {}
+                Slot::Branch(branch) if records.by_branch.contains_key(&branch.branch) => {}
                 Slot::Branch(branch) => records.insert_branch(branch, index),
                 Slot::Replica(replica) => replicas.push((index, replica)),
                 Slot::Retention(window) => windows.push((index, window)),
@@ -704,65 +702,61 @@ impl Records {
             let known = records.by_branch.contains_key(&replica.branch);
             if known && !records.by_chunk.contains_key(&(replica.branch, replica.chunk)) {
                 records.insert_replica(replica, index);
-            } else {
-                orphans.push(index);
             }
         }
-        windows.retain(|(slot, window)| !records.insert_window(window, *slot));
-        markers.retain(|(slot, window)| !records.insert_markers(window, *slot));
-        orphans.extend(windows.iter().map(|(slot, _)| *slot).chain(markers.iter().map(|(slot, _)| *slot)));
-        for index in &orphans {
-            records.stored[index.index()] = None;
-        }
-        records.free = empty.into_iter().chain(orphans.iter().copied()).rev().collect();
-        (records, orphans)
+        windows.iter().for_each(|(slot, window)| records.insert_window(window, *slot));
+        markers.iter().for_each(|(slot, window)| records.insert_markers(window, *slot));
+        records.remove_empty_branches();
+        let Records { owners, free, stored, dirty, .. } = &mut records;
+        free.retain(|slot| owners[slot.index()] == Owner::Free);
+        stored.retain(|slot, _| owners[slot.index()] != Owner::Free || !dirty.insert(slot.0));
+        records
     }
 }
 
 /// The logical extents of one replica that the collector has yet to examine.
-#[derive(Default, Clone, Debug)]
+#[derive(Default)]
 pub struct GcSchedule {
     /// All extents from this one on are scheduled.
     pub(crate) scan_from: Option<u32>,
-    /// A bitmap of individually scheduled extents.
-    pub(crate) words: Vec<u64>,
+    /// The individually scheduled extents, and the next one to take.
+    pub(crate) singles: Bitmap,
+    pub(crate) cursor: u32,
+    /// Whether another scan follows the running one, and whether the current step belongs to the scan.
+    pub(crate) rescans: bool,
+    pub(crate) is_scanning: bool,
     /// True if the replica is in the collector's queue.
     pub(crate) queued: bool,
 }
 
 impl GcSchedule {
     pub(crate) fn insert(&mut self, extent: u32) {
-        let word = (extent / 64) as usize;
-        if word >= self.words.len() {
-            self.words.resize(word + 1, 0);
-        }
-        self.words[word] |= 1 << (extent % 64);
+        self.singles.insert(extent);
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.scan_from.is_none() && self.words.is_empty()
+        self.scan_from.is_none() && self.singles.len() == 0
     }
 
-    /// Removes and returns up to `limit` extents, the individually scheduled ones first.
-    pub(crate) fn take(&mut self, index: &ExtentIndex, limit: usize) -> Vec<u32> {
-        let mut taken = Vec::new();
-        while taken.len() < limit
-            && let Some(word) = self.words.last_mut()
-        {
-            if *word == 0 {
-                self.words.pop();
-                continue;
-            }
-            let bit = word.trailing_zeros();
-            *word &= *word - 1;
-            taken.push(u32::try_from(self.words.len() - 1).expect("within a chunk") * 64 + bit);
+    /// Schedules all extents. A running scan finishes first, or frequent deletions would keep it from reaching the end.
+    pub(crate) fn insert_all(&mut self) {
+        self.rescans = self.scan_from.is_some_and(|from| from > 0);
+        self.scan_from.get_or_insert(0);
+    }
+
+    /// Begins a step. The scan and the individually scheduled extents take turns.
+    pub(crate) fn begin_step(&mut self) {
+        self.is_scanning = self.singles.len() == 0 || (self.scan_from.is_some() && !self.is_scanning);
+    }
+
+    /// Removes and returns the next extent of this step.
+    pub(crate) fn take(&mut self, index: &ExtentIndex) -> Option<u32> {
+        if !self.is_scanning {
+            return self.singles.take_next(self.cursor).inspect(|extent| self.cursor = extent + 1);
         }
-        if taken.len() < limit
-            && let Some(from) = self.scan_from
-        {
-            taken.extend(index.range(from, u32::MAX).map(|(extent, _)| extent).take(limit - taken.len()));
-            self.scan_from = taken.last().filter(|_| taken.len() == limit).map(|extent| extent + 1);
-        }
-        taken
+        let scanned = index.range(self.scan_from?, u32::MAX).next().map(|(extent, _)| extent);
+        self.scan_from =
+            scanned.map(|extent| extent + 1).or_else(|| std::mem::take(&mut self.rescans).then_some(0));
+        scanned
     }
 }

@@ -16,7 +16,7 @@
 use crate::background::gc::GarbageCollector;
 use crate::context::{Context, Phase};
 use crate::event::Effect;
-use crate::format::page::RetentionRecord;
+use crate::format::slot::RetentionRecord;
 use crate::ids::ReplicaIndex;
 use crate::replica::records::{Branch, Replica};
 use crate::state::Disk;

@@ -1,14 +1,14 @@
 //! The policy for handing out free extents.
 //!
 //! A write that one replica refuses after others accepted it would make that replica stale. Sessions
-//! therefore secure space before they send: a *credit* guarantees one new extent for a write, and a
+//! therefore secure space before they send: a *credit* guarantees up to one extent of new space for a write, and a
 //! *reservation* guarantees the extents and record slots for one particular discard.
 //!
 //! Part of the drive is withheld from guests. The *headroom* lies above the configured fill level. Within it,
 //! a small *emergency reserve* is withheld from resyncs too, for writes that must not fail.
 //!
-//! The first write after a snapshot needs a new extent even if the snapshot is already deleted, in which case
-//! the old extent is freed as soon as the two are merged. On a full drive such a write may borrow from the
+//! The first write after a snapshot needs new space even if the snapshot is already deleted, in which case
+//! the old data is freed as soon as the two layers are merged. On a full drive such a write may borrow from the
 //! headroom, so that creating and deleting a snapshot does not make overwrites fail. Other credit requests
 //! wait for borrowed extents to return. If extents are still being freed when that wait times out, the
 //! request is refused with `SpacePending` and the session retries.
@@ -17,7 +17,8 @@
 
 use crate::context::Context;
 use crate::event::{Notice, Source};
-use crate::ids::{PhysicalExtent, ReplicaIndex};
+use crate::format::states::mask_of;
+use crate::ids::{LayerId, ReplicaIndex};
 use crate::replica::records::Branch;
 use crate::space::markers::ZeroPlan;
 use crate::state::Disk;
@@ -41,8 +42,7 @@ const RESERVATION_TIMEOUT: Span = Span::secs(10);
 pub(crate) enum Budget {
     /// One of the branch's credits. Treated as `Emergency` if the credits have been revoked.
     Credit,
-    /// The redeemed reservation of a discard.
-    Reservation,
+
     /// All space that is not promised to others, including the emergency reserve.
     Emergency,
     /// Space outside the emergency reserve, for allocations that may fail: resyncs and large overwrites.
@@ -111,20 +111,28 @@ fn emergency_reserve(disk: &Disk) -> u64 {
     u64::from(disk.layout.extents / 128).clamp(2, 1024)
 }
 
-fn free_extents(disk: &Disk) -> u64 {
-    u64::from(disk.table.free_count())
-}
-
-/// Returns true if a write to this extent in `generation` would let a merge free the extent's current
-/// physical extent, because no retained view lies between the two.
-fn write_frees_older(disk: &Disk, replica: ReplicaIndex, extent: u32, generation: Generation) -> bool {
+/// Returns true if a merge with the extent's previous layer would free the space that a write takes,
+/// because no retained view lies between the two.
+fn write_frees_older(
+    disk: &Disk,
+    replica: ReplicaIndex,
+    extent: u32,
+    SpaceProbe { generation, range, .. }: SpaceProbe,
+) -> bool {
     let branch = disk.records.branch_of(replica);
-    let (list, newest) = (branch.record.retention, disk.newest(replica, extent));
+    let list = branch.record.retention;
+    let older = disk
+        .table
+        .walk(disk.newest(replica, extent))
+        .find(|(_, entry)| entry.generation < generation)
+        .map(|(layer, _)| layer);
     // A list that predates `generation` may also lack a snapshot before it.
-    if newest.is_none() || newest.is_marker() || !list.has_volume || generation > list.head {
+    let Some(older) = older.filter(|_| {
+        list.has_volume && generation <= list.head && disk.has_room_in(older, mask_of(extent, range))
+    }) else {
         return false;
-    }
-    let old = disk.table.get(newest).generation;
+    };
+    let old = disk.table.get(older).generation;
     old < list.first_unsealed
         && !branch.has_view_between(old, generation)
         && disk.records.replica(replica).attempt.is_none()
@@ -145,7 +153,8 @@ impl Allocator {
 
     /// Returns the number of free extents for which guests get no credits.
     pub fn headroom(&self, disk: &Disk) -> u64 {
-        emergency_reserve(disk).max(u64::from(disk.layout.extents) * u64::from(100 - self.full_percent) / 100)
+        emergency_reserve(disk)
+            .max(u64::from(disk.layout.usable_extents()) * u64::from(100 - self.full_percent) / 100)
     }
 
     /// Returns the number of free extents that are promised as credits or reservations.
@@ -163,35 +172,38 @@ impl Allocator {
 
     /// Returns the number of free extents that are neither promised nor withheld from guests.
     pub fn available_to_guests(&self, cx: &Context) -> u64 {
-        free_extents(cx.disk()).saturating_sub(self.committed(cx.now) + self.headroom(cx.disk()))
+        cx.disk().free_extents().saturating_sub(self.committed(cx.now) + self.headroom(cx.disk()))
     }
 
-    /// Reserves a physical extent if the budget allows it. The caller links the extent into its chain.
-    pub fn reserve(
+    /// Returns true if an extent is free that is neither promised nor part of the emergency reserve.
+    pub fn has_spare(&self, cx: &Context) -> bool {
+        cx.disk().free_extents() > self.committed(cx.now) + emergency_reserve(cx.disk())
+    }
+
+    /// Returns true if the budget lets an operation take up to one extent of space. A credit is then spent.
+    pub fn admit(&mut self, cx: &mut Context, replica: ReplicaIndex, budget: Budget) -> bool {
+        match budget {
+            Budget::Credit if cx.disk().records.branch_of(replica).credits > 0 => {
+                self.credits -= 1;
+                cx.disk_mut().records.branch_of_mut(replica).credits -= 1;
+                true
+            }
+            Budget::Credit | Budget::Emergency => cx.disk().free_extents() > self.committed(cx.now),
+            Budget::Spare => self.has_spare(cx),
+        }
+    }
+
+    /// Reserves a home for a large write, if a whole extent is free and the budget allows it.
+    pub fn reserve_home(
         &mut self,
         cx: &mut Context,
         replica: ReplicaIndex,
         extent: u32,
         generation: Generation,
         budget: Budget,
-    ) -> Option<PhysicalExtent> {
-        let committed = self.committed(cx.now);
-        let disk = cx.disk_mut();
-        let spends_credit = budget == Budget::Credit && disk.records.branch_of(replica).credits > 0;
-        let withheld = match budget {
-            Budget::Credit if spends_credit => 0,
-            Budget::Reservation => 0,
-            Budget::Credit | Budget::Emergency => committed,
-            Budget::Spare => committed + emergency_reserve(disk),
-        };
-        if free_extents(disk) <= withheld {
-            return None;
-        }
-        if spends_credit {
-            self.credits -= 1;
-            disk.records.branch_of_mut(replica).credits -= 1;
-        }
-        disk.table.reserve(replica, extent, generation)
+    ) -> Option<LayerId> {
+        (cx.disk().space.has_whole() && self.admit(cx, replica, budget))
+            .then(|| cx.disk_mut().reserve_home(replica, extent, generation))
     }
 
     /// Responds to a credit request, or queues it if space is about to be freed. `gc_freeing` is true if the
@@ -216,7 +228,7 @@ impl Allocator {
                     && now.since(branch.last_credit_request) > CREDIT_IDLE_TIMEOUT
             });
         }
-        let (free, available) = (free_extents(cx.disk()), self.available_to_guests(cx));
+        let (free, available) = (cx.disk().free_extents(), self.available_to_guests(cx));
         let granted = if allocated {
             // An overwrite needs no credit, but having one saves its session the next probe. Half of the
             // free space stays available for writes that do need one.
@@ -263,11 +275,10 @@ impl Allocator {
             return Ok((self.reserve_for_discard(cx, source, replica, probe), false));
         }
         let mut extents = range.extent()..range.end().div_ceil(BLOCKS_PER_EXTENT);
-        let allocated = extents.clone().all(|extent| disk.find(replica, extent, generation).is_some());
-        Ok((
-            allocated,
-            !allocated && extents.all(|extent| write_frees_older(disk, replica, extent, generation)),
-        ))
+        let allocated = extents
+            .clone()
+            .all(|extent| disk.has_room_in(disk.find(replica, extent, generation), mask_of(extent, range)));
+        Ok((allocated, !allocated && extents.all(|extent| write_frees_older(disk, replica, extent, probe))))
     }
 
     /// Decides on one credit for a write that a guest is waiting for. Returns `None` if the request was
@@ -283,10 +294,13 @@ impl Allocator {
         let full_at = self.reserved_extents(cx.now) + if frees_older { 0 } else { self.headroom(disk) };
         let promised = self.committed(cx.now) + emergency_reserve(disk);
         let suffices = |free: u64| request.wanted > 0 && free > full_at && free > promised;
-        let granted = suffices(free_extents(disk));
+        let granted = suffices(disk.free_extents());
         if request.wanted > 0 && !granted {
-            let space_pending =
-                cx.now < self.borrowed_until || gc_freeing || suffices(u64::from(disk.table.free_soon()));
+            let space_pending = cx.now < self.borrowed_until
+                || gc_freeing
+                || suffices(
+                    disk.free_extents() + disk.promised_pages.div_ceil(16) + cx.intake.large_count() as u64,
+                );
             let expects_space = (frees_older || space_pending) && !Bug::RefuseFreed.fires();
             if expects_space && cx.now < request.deadline {
                 self.waiting.push(request);
@@ -310,7 +324,7 @@ impl Allocator {
         if self.waiting.is_empty() {
             return;
         }
-        // Freed extents become available only after a flush.
+        // The reclaimer runs after a flush.
         cx.flusher.request_if(cx.disk().journal.applied() > cx.disk().journal.flushed());
         for request in std::mem::take(&mut self.waiting) {
             if let Err(refusal) = self.request_credits(cx, request, gc_freeing) {
@@ -372,14 +386,17 @@ impl Allocator {
         let (extents, slots) = if self.can_add_markers(cx, replica, generation, &whole) {
             (partial.len() as u64, disk.marker_slots_needed(replica, generation, &whole))
         } else if optional && !whole.is_empty() {
-            // Physical extents in place of markers would let one large discard fill the drive.
+            // Layers in place of markers would let one large discard fill the map, and then the drive.
             return false;
         } else {
             ((partial.len() + whole.len()) as u64, 0)
         };
         // Half of the emergency reserve stays available for the rewrites of session recovery.
         let withheld = if optional { self.headroom(disk) } else { emergency_reserve(disk) / 2 };
-        if extents > 0 && free_extents(disk) < self.committed(now) + withheld + extents {
+        if extents > 0
+            && (disk.free_extents() < self.committed(now) + withheld + extents
+                || !(disk.can_log_more() || self.has_spare(cx)))
+        {
             return false;
         }
         if extents > 0 || slots > 0 {

@@ -1,10 +1,10 @@
 //! Zero markers: a compact representation of extents that were discarded entirely.
 //!
 //! A discard over an older generation or a parent branch must be stored, or the older data would show
-//! through. A zero marker stores it as one bit in a record slot instead of in a physical extent. It means
+//! through. A zero marker stores it as one bit in a record slot instead of in a layer. It means
 //! that the extent reads as zeroes wherever the marker's generation has no other block.
 //!
-//! Admitted markers are in the replica's record. They appear in the extent table, and so become visible to
+//! Admitted markers are in the replica's record. They appear in the table, and so become visible to
 //! reads, when their slot entry is applied.
 //!
 //! # Invariants
@@ -13,10 +13,10 @@
 //! - Blocks of the same generation take precedence over the marker, so a write never changes a marker.
 //! - A marker is cleared only if that changes no view, and no fence report needs it any more.
 
-use crate::format::page::{EXTENTS_PER_WINDOW, ZeroBits};
-use crate::ids::{PhysicalExtent, ReplicaIndex};
-use crate::space::table::MarkerState;
+use crate::format::slot::{EXTENTS_PER_WINDOW, ZeroBits};
+use crate::ids::{LayerId, ReplicaIndex};
 use crate::state::Disk;
+use crate::table::MarkerState;
 use proto::limits::BLOCKS_PER_EXTENT;
 use proto::{BlockRange, Generation};
 use std::collections::BTreeMap;
@@ -27,11 +27,11 @@ const SPARE_MARKERS: usize = 65_536;
 
 /// The logical extents for which a discard has to store something new.
 ///
-/// Extents that already have a physical extent in the discard's generation are not listed, and neither are
+/// Extents that already have a layer in the discard's generation are not listed, and neither are
 /// extents whose zeroes would hide nothing.
 #[derive(Default)]
 pub(crate) struct ZeroPlan {
-    /// Partly covered extents, which need a physical extent.
+    /// Partly covered extents, which need a layer.
     pub partial: Vec<u32>,
     /// Fully covered extents, which need a new marker.
     pub whole: Vec<u32>,
@@ -40,7 +40,7 @@ pub(crate) struct ZeroPlan {
 }
 
 impl Disk {
-    /// Adds the markers from the records to the extent table, after a mount.
+    /// Adds the markers from the records to the table, after a mount.
     pub(crate) fn load_markers(&mut self) {
         for replica in self.records.replicas().map(|(index, _)| index).collect::<Vec<_>>() {
             for ((generation, number), window) in self.records.replica(replica).markers.clone() {
@@ -58,15 +58,15 @@ impl Disk {
         &mut self,
         extent: u32,
         state: MarkerState,
-        shared: &mut Option<PhysicalExtent>,
-    ) -> PhysicalExtent {
+        shared: &mut Option<LayerId>,
+    ) -> LayerId {
         let replica = self.records.replica_mut(state.replica);
         replica.newest = replica.newest.max(state.version);
         self.table.set_marker(&mut replica.index, extent, state, shared)
     }
 
     pub(crate) fn has_memory_for_markers(&self, additional: usize) -> bool {
-        self.table.marker_count() + additional <= self.table.len() as usize + SPARE_MARKERS
+        self.table.marker_count() + additional <= self.layout.extents as usize + SPARE_MARKERS
     }
 
     /// Returns true if the entry below `generation` is a marker of a sealed generation. Zeroes on top of it
@@ -74,8 +74,8 @@ impl Disk {
     fn rests_on_marker(&self, replica: ReplicaIndex, extent: u32, generation: Generation) -> bool {
         let first_unsealed = self.records.branch_of(replica).record.retention.first_unsealed;
         let below = self.table.walk(self.newest(replica, extent)).find(|(_, e)| e.generation < generation);
-        below.is_some_and(|(physical, entry)| {
-            physical.is_marker()
+        below.is_some_and(|(layer, entry)| {
+            layer.is_marker()
                 && entry.generation < first_unsealed
                 && self.records.replica(replica).has_marker(entry.generation, extent)
         })

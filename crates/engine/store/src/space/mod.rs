@@ -1,8 +1,7 @@
-//! Space management: the extent table, allocation policy, zero markers and usage accounting.
+//! Space management: free pages, allocation policy, zero markers and usage accounting.
 
 pub mod allocator;
+pub mod free;
 pub mod markers;
 pub mod reclaim;
-pub mod table;
-pub mod undiscarded;
 pub mod usage;

@@ -1,17 +1,17 @@
 //! Reclaims the space of discarded extents.
 //!
-//! A physical extent without data, or a zero marker, is freed once it has no purpose left. It has a purpose
+//! A layer without data, or a zero marker, is freed once it has no purpose left. It has a purpose
 //! while it hides older data, while a resync targets its replica, or while its version is above the durable
-//! watermark, because a fence must then report it. An entirely zero extent that is still needed is replaced
+//! watermark, because a fence must then report it. An entirely zero layer that is still needed is replaced
 //! by a marker. Candidates are examined after each flush.
 
 use crate::context::{Context, Phase};
 use crate::format::entry::DROP_EXTENTS;
-use crate::format::page::States;
-use crate::ids::{PhysicalExtent, ReplicaIndex};
+use crate::format::states::States;
+use crate::ids::{LayerId, ReplicaIndex};
 use crate::space::allocator::Allocator;
-use crate::space::table::{Allocation, TableEntry};
 use crate::state::Disk;
+use crate::table::{Allocation, TableEntry};
 use crate::write::intake::ExtentRange;
 use crate::write::op::Completion;
 use proto::bugs::Bug;
@@ -37,16 +37,16 @@ enum Verdict {
 /// An entry of the table that may have no purpose left.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 enum Candidate {
-    Extent(PhysicalExtent),
+    Extent(LayerId),
     /// The marker of a logical extent in one generation. Its entry may be shared, and may be replaced.
     Marker(ReplicaIndex, Generation, u32),
 }
 
 impl Candidate {
     /// Returns the logical extent and the current table entry, if there still is one.
-    fn resolve(self, disk: &Disk) -> Option<(u32, PhysicalExtent)> {
+    fn resolve(self, disk: &Disk) -> Option<(u32, LayerId)> {
         match self {
-            Candidate::Extent(physical) => Some((disk.table.get(physical).extent.into(), physical)),
+            Candidate::Extent(layer) => Some((disk.table.get(layer).extent.into(), layer)),
             Candidate::Marker(replica, ..) if !disk.records.is_live(replica) => None,
             Candidate::Marker(replica, generation, extent) => {
                 Some((extent, disk.find_marker(replica, extent, generation)?))
@@ -55,7 +55,7 @@ impl Candidate {
     }
 }
 
-/// The queue of extents and markers that may hold no data.
+/// The queue of layers and markers that may hold no data.
 #[derive(Default)]
 pub(crate) struct Reclaimer {
     queue: VecDeque<Candidate>,
@@ -64,18 +64,20 @@ pub(crate) struct Reclaimer {
 }
 
 impl Reclaimer {
-    /// Queues a physical extent.
-    pub fn add(&mut self, physical: PhysicalExtent) {
-        self.push(Candidate::Extent(physical));
+    /// Queues a layer if it holds no data.
+    pub fn add_if_empty(&mut self, disk: &Disk, layer: LayerId) {
+        if !disk.has_data(layer) {
+            self.push(Candidate::Extent(layer));
+        }
     }
 
-    /// Queues a physical extent or zero marker in the chain of `extent`.
-    pub fn add_entry(&mut self, disk: &Disk, extent: u32, physical: PhysicalExtent) {
-        if physical.is_marker() {
-            let entry = disk.table.get(physical);
+    /// Queues a layer or zero marker in the chain of `extent`.
+    pub fn add_entry(&mut self, disk: &Disk, extent: u32, layer: LayerId) {
+        if layer.is_marker() {
+            let entry = disk.table.get(layer);
             self.push(Candidate::Marker(entry.replica, entry.generation, extent));
         } else {
-            self.add(physical);
+            self.add_if_empty(disk, layer);
         }
     }
 
@@ -85,18 +87,14 @@ impl Reclaimer {
         }
     }
 
-    /// Finds all candidates after a mount.
-    pub fn scan_table(&mut self, disk: &Disk) {
-        let is_empty = |physical: &PhysicalExtent| {
-            disk.table.get(*physical).allocation == Allocation::Owned && disk.holds_no_data(*physical)
-        };
-        disk.table.used_extents().filter(is_empty).for_each(|physical| self.add(physical));
+    /// Finds the candidates among the markers after a mount.
+    pub fn scan_markers(&mut self, disk: &Disk) {
         for (index, replica) in disk.records.replicas().filter(|(_, replica)| !replica.markers.is_empty()) {
             // A clone may have very many markers, and needs all that have nothing above them.
             let has_parent = disk.has_parent(index);
             for (extent, newest) in replica.index.range(0, u32::MAX) {
                 let chain = disk.table.walk(newest).skip(usize::from(has_parent));
-                for (marker, _) in chain.filter(|(physical, _)| physical.is_marker()) {
+                for (marker, _) in chain.filter(|(layer, _)| layer.is_marker()) {
                     self.add_entry(disk, extent, marker);
                 }
             }
@@ -104,32 +102,33 @@ impl Reclaimer {
     }
 
     /// Reconsiders `newer` after the entry below it was removed, because it may have nothing left to hide.
-    pub fn on_older_removed(&mut self, disk: &Disk, extent: u32, newer: Option<PhysicalExtent>) {
+    pub fn on_older_removed(&mut self, disk: &Disk, extent: u32, newer: Option<LayerId>) {
         if let Some(newer) = newer.filter(|newer| !disk.table.get(*newer).states.any_data()) {
             self.add_entry(disk, extent, newer);
         }
     }
 
     /// Examines a bounded number of candidates, and queues the entries that free or convert them.
-    pub fn run(&mut self, cx: &mut Context, allocator: &Allocator, guests_paused: bool) {
+    pub fn run(&mut self, cx: &mut Context, allocator: &Allocator) {
         if cx.phase != Phase::Running {
             return;
         }
-        let out_of_space = u64::from(cx.disk().table.free_soon()) <= allocator.committed(cx.now);
+        let out_of_space = cx.disk().free_extents() <= allocator.committed(cx.now);
         // Extents are grouped so that one drop entry can free each group.
         let mut groups: BTreeMap<(ReplicaIndex, Generation, u32, Verdict), Vec<u32>> = BTreeMap::new();
         let mut markers: BTreeMap<ReplicaIndex, Vec<(Generation, u32)>> = BTreeMap::new();
-        let limit = if guests_paused { CANDIDATES_PER_IDLE_FLUSH } else { CANDIDATES_PER_FLUSH };
+        let limit =
+            if cx.intake.guests_paused(cx.now) { CANDIDATES_PER_IDLE_FLUSH } else { CANDIDATES_PER_FLUSH };
         for _ in 0..self.queue.len().min(limit) {
             let Some(candidate) = self.queue.pop_front() else { break };
             self.queued.remove(&candidate);
-            let Some((extent, physical)) = candidate.resolve(cx.disk()) else { continue };
-            match examine(cx, extent, physical, out_of_space) {
+            let Some((extent, layer)) = candidate.resolve(cx.disk()) else { continue };
+            match examine(cx, extent, layer, out_of_space) {
                 Verdict::Keep => {}
                 Verdict::Later => self.push(candidate),
                 verdict => {
-                    let TableEntry { replica, generation, .. } = *cx.disk().table.get(physical);
-                    if physical.is_marker() {
+                    let TableEntry { replica, generation, .. } = cx.disk().table.get(layer);
+                    if layer.is_marker() {
                         markers.entry(replica).or_default().push((generation, extent));
                     } else {
                         groups
@@ -150,7 +149,7 @@ impl Reclaimer {
             if !queued {
                 // The range is locked or there is no room for markers. Try again after the next flush.
                 let retry = extents.iter().filter_map(|extent| cx.disk().find(replica, *extent, generation));
-                retry.for_each(|candidate| self.add(candidate));
+                retry.for_each(|candidate| self.push(Candidate::Extent(candidate)));
             }
         }
         for (replica, list) in markers {
@@ -166,7 +165,7 @@ impl Reclaimer {
     }
 }
 
-/// Replaces entirely zero physical extents with markers. Returns false if that is not possible now.
+/// Replaces entirely zero layers with markers. Returns false if that is not possible now.
 fn convert_to_markers(
     cx: &mut Context,
     allocator: &Allocator,
@@ -188,13 +187,13 @@ fn convert_to_markers(
 }
 
 /// Decides what to do with a candidate. `out_of_space` is true if writes are being refused for lack of space.
-fn examine(cx: &Context, extent: u32, candidate: PhysicalExtent, out_of_space: bool) -> Verdict {
+fn examine(cx: &Context, extent: u32, candidate: LayerId, out_of_space: bool) -> Verdict {
     let disk = cx.disk();
 
     let entry = disk.table.get(candidate);
-    let flushed = matches!(entry.allocation, Allocation::Owned | Allocation::Marker);
+    let exists = matches!(entry.allocation, Allocation::Owned | Allocation::Marker);
     // A replica that is being deleted may no longer have a branch record.
-    if !flushed || !disk.holds_no_data(candidate) || !disk.records.is_live(entry.replica) {
+    if !exists || entry.states.any_data() || !disk.records.is_live(entry.replica) {
         return Verdict::Keep;
     }
     let replica = disk.records.replica(entry.replica);
@@ -208,7 +207,7 @@ fn examine(cx: &Context, extent: u32, candidate: PhysicalExtent, out_of_space: b
         let has_own_marker =
             entry.older.is_marker() && disk.table.get(entry.older).generation == entry.generation;
         return match (candidate.is_marker(), all_zero || has_own_marker, replica.attempt.is_none()) {
-            (true, _, _) => examine_hiding_marker(disk, extent, entry),
+            (true, _, _) => examine_hiding_marker(disk, extent, &entry),
             (false, false, _) => Verdict::Keep,
             (false, true, true) => Verdict::ConvertToMarker,
             (false, true, false) => Verdict::Later,
@@ -216,7 +215,7 @@ fn examine(cx: &Context, extent: u32, candidate: PhysicalExtent, out_of_space: b
     }
     if replica.attempt.is_some() {
         Verdict::Later
-    } else if entry.version() <= disk.records.branch_of(entry.replica).stored_durable {
+    } else if entry.version <= disk.records.branch_of(entry.replica).stored_durable {
         Verdict::Free
     } else if out_of_space && !candidate.is_marker() && all_zero {
         // The durable watermark may be waiting for a write that needs this space, so waiting for the
@@ -227,14 +226,13 @@ fn examine(cx: &Context, extent: u32, candidate: PhysicalExtent, out_of_space: b
     }
 }
 
-/// A marker that hides older data may be freed only if the physical extent of its own generation has all 16
-/// blocks. That extent must be flushed, because a power loss can still drop an unflushed large write.
+/// A marker that hides older data may be freed only if the layer of its own generation has all 16
+/// blocks.
 fn examine_hiding_marker(disk: &Disk, extent: u32, marker: &TableEntry) -> Verdict {
     let own = disk.find(marker.replica, extent, marker.generation);
-    // An extent without data does not count, because it will itself be replaced by the marker.
+    // A layer without data does not count, because it will itself be replaced by the marker.
     match own.filter(|own| disk.present_mask(*own) == u16::MAX && disk.has_data(*own)) {
-        Some(own) if disk.table.get(own).allocation == Allocation::Owned => Verdict::Free,
-        Some(_) => Verdict::Later,
+        Some(_) => Verdict::Free,
         None => Verdict::Keep,
     }
 }

@@ -1,11 +1,11 @@
-//! Space accounting per view: how many physical extents of a replica each view references, and how many it
+//! Space accounting per view: how much space of a replica each view references, and how much it
 //! references exclusively. The numbers are computed from memory on request.
 
-use crate::ids::{PhysicalExtent, ReplicaIndex};
+use crate::ids::{LayerId, ReplicaIndex};
 use crate::state::Disk;
 use crate::store::Store;
 use proto::control::{LARGEST_REPLICAS_MAX, ReplicaSize};
-use proto::limits::{BLOCKS_PER_EXTENT, EXTENT};
+use proto::limits::{BLOCK, BLOCKS_PER_EXTENT};
 use proto::message::{Usage, ViewUsage};
 use proto::{BranchId, ChunkIndex, Generation, Generations, Incarnation, Refusal};
 
@@ -20,8 +20,9 @@ pub struct UsageCounter {
     retained: Vec<Generation>,
     /// True if the head counts as a view.
     has_volume: bool,
+    /// The totals so far, in pages.
     usage: Usage,
-    /// A difference array: for each view, the change in the number of referenced extents from the previous
+    /// A difference array: for each view, the change in the number of referenced pages from the previous
     /// view.
     deltas: Vec<i64>,
 }
@@ -38,30 +39,40 @@ impl UsageCounter {
             retained,
         }
     }
-    /// Counts a physical extent of `generation` that is entirely hidden from generation `hidden` on. `None`
-    /// means that the head still references it.
-    fn add_extent(&mut self, generation: Generation, hidden: Option<Generation>) {
+    /// Counts pages of `generation` that are entirely hidden from generation `hidden` on. `None`
+    /// means that the head still references them.
+    fn add_pages(&mut self, pages: u8, generation: Generation, hidden: Option<Generation>) {
         let first = self.retained.partition_point(|v| *v < generation);
         let end =
             hidden.map_or(self.retained.len(), |h| self.retained.partition_point(|v| *v < h)).max(first);
         let head = self.has_volume && hidden.is_none();
-        self.usage.total += 1;
-        self.deltas[first] += 1;
-        self.deltas[end] -= 1;
-        self.usage.head.referenced += u64::from(head);
+        self.deltas[first] += i64::from(pages);
+        self.deltas[end] -= i64::from(pages);
+        let pages = u64::from(pages);
+        self.usage.total += pages;
+        self.usage.head.referenced += pages * u64::from(head);
         match (end - first, head) {
-            (0, false) => self.usage.unreferenced += 1,
-            (0, true) => self.usage.head.exclusive += 1,
-            (1, false) => self.usage.views[first].exclusive += 1,
+            (0, false) => self.usage.unreferenced += pages,
+            (0, true) => self.usage.head.exclusive += pages,
+            (1, false) => self.usage.views[first].exclusive += pages,
             _ => {}
         }
     }
-    /// Finishes the count and returns the result.
+    /// Finishes the count and returns the result, rounded up to whole extents.
     pub fn usage(mut self) -> Usage {
         let mut seen = 0;
         for (view, delta) in self.usage.views.iter_mut().zip(self.deltas) {
             seen += delta;
             view.referenced = u64::try_from(seen).expect("a count is never negative");
+        }
+        let Usage { total, unreferenced, head, views, .. } = &mut self.usage;
+        for pages in views
+            .iter_mut()
+            .chain([head])
+            .flat_map(|view| [&mut view.referenced, &mut view.exclusive])
+            .chain([total, unreferenced])
+        {
+            *pages = pages.div_ceil(BLOCKS_PER_EXTENT.into());
         }
         self.usage
     }
@@ -74,14 +85,14 @@ impl Store {
     /// Successive values of `round` examine different parts of a drive with very many replicas, and choose
     /// differently among replicas of equal size.
     pub fn largest_replicas(&self, round: u64) -> Vec<ReplicaSize> {
-        let Some(disk) = &self.cx.disk else { return Vec::new() };
+        let Some(disk) = self.cx.replayed() else { return Vec::new() };
         let end = disk.records.replica_index_end();
         let stride = end.div_ceil(SAMPLE_REPLICAS).max(1);
         let first = usize::try_from(round % stride as u64).unwrap_or(0);
         let size = |index: usize| {
             let index = ReplicaIndex::new(index);
             let replica = disk.records.try_replica(index).filter(|_| disk.records.is_live(index))?;
-            let bytes = u64::from(replica.index.physical_extents()) * EXTENT as u64;
+            let bytes = disk.table.replica_pages(index) * BLOCK as u64;
             (bytes > 0).then_some(ReplicaSize {
                 branch: replica.record.branch,
                 chunk: replica.record.chunk,
@@ -104,10 +115,10 @@ impl Store {
 
     /// Returns the branch and the allocated bytes of each replica that is not empty, in no particular order.
     pub fn replica_sizes(&self) -> impl Iterator<Item = (BranchId, u64)> {
-        self.cx.disk.iter().flat_map(|disk| {
+        self.cx.replayed().into_iter().flat_map(|disk| {
             (0..disk.records.replica_index_end()).map(ReplicaIndex::new).filter_map(|index| {
                 let replica = disk.records.try_replica(index)?;
-                let bytes = u64::from(replica.index.physical_extents()) * EXTENT as u64;
+                let bytes = disk.table.replica_pages(index) * BLOCK as u64;
                 (bytes > 0 && disk.records.is_live(index)).then_some((replica.record.branch, bytes))
             })
         })
@@ -128,7 +139,7 @@ impl Store {
         budget: &mut usize,
         counter: &mut UsageCounter,
     ) -> Result<Option<u32>, Refusal> {
-        let disk = self.cx.disk.as_ref().ok_or(Refusal::NoDrive)?;
+        let disk = self.cx.replayed().ok_or(Refusal::NoDrive)?;
 
         let replica = disk.records.find_replica(branch, chunk, incarnation).ok_or(Refusal::UnknownReplica)?;
         Ok(disk.count_replica(replica, from, budget, counter))
@@ -165,21 +176,26 @@ impl Disk {
         None
     }
     /// Counts the entries of one chain, which is given oldest first.
-    fn count_chain(&self, chain: &[PhysicalExtent], counter: &mut UsageCounter) {
+    fn count_chain(&self, chain: &[LayerId], counter: &mut UsageCounter) {
         // For each block, the oldest generation visited so far that has it. That generation hides the block
         // in older ones.
         let mut hidden_by = [None; BLOCKS_PER_EXTENT as usize];
-        for physical in chain.iter().rev() {
-            let (present, generation) = (self.present_mask(*physical), self.table.get(*physical).generation);
-            // An extent without any block is hidden from its own generation on.
+        for layer in chain.iter().rev() {
+            let (present, generation) = (self.present_mask(*layer), self.table.get(*layer).generation);
+            // A layer without any block is hidden from its own generation on.
             let mut hidden = Some(generation);
-            for (_, by) in hidden_by.iter_mut().enumerate().filter(|(block, _)| present >> block & 1 == 1) {
+            let loose = if layer.has_home() { 0 } else { self.table.get(*layer).states.data_mask() };
+            for (block, by) in hidden_by.iter_mut().enumerate().filter(|(block, _)| present >> block & 1 == 1)
+            {
+                if loose >> block & 1 == 1 {
+                    counter.add_pages(1, generation, *by);
+                }
                 hidden = hidden.zip(*by).map(|(a, b): (Generation, Generation)| a.max(b));
                 *by = Some(generation);
             }
-            // A zero marker hides older blocks but occupies no space.
-            if !physical.is_marker() {
-                counter.add_extent(generation, hidden);
+            // A home is freed only as a whole.
+            if layer.has_home() {
+                counter.add_pages(16, generation, hidden);
             }
         }
     }

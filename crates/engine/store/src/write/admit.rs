@@ -6,8 +6,10 @@
 
 use crate::context::{Context, Phase};
 use crate::event::Source;
-use crate::ids::{PhysicalExtent, ReplicaIndex};
+use crate::format::states::mask_of;
+use crate::ids::{LayerId, ReplicaIndex};
 use crate::read::ReadJob;
+use crate::replica::waiting::{Collected, Postponed};
 use crate::space::allocator::{Budget, CreditRequest};
 use crate::space::markers::ZeroPlan;
 use crate::store::Store;
@@ -116,11 +118,29 @@ impl Store {
             | Request::Map { .. }
             | Request::Changes { .. }
             | Request::FindAbsent { .. }
-            | Request::Usage => cx.reply(to, cx.disk().describe(&scope, &request)?),
+            | Request::Usage => self.describe(to, scope, request, Collected::default())?,
             Request::Lease { .. } | Request::LeaseReturn { .. } | Request::Ping => {
                 return Err(Refusal::Invalid);
             }
             request => self.on_record_request(to, &scope, request)?,
+        }
+        Ok(())
+    }
+
+    /// Responds to a request that describes a replica, or postpones it until it has the checksums that it needs.
+    pub(crate) fn describe(
+        &mut self,
+        to: ReplyTo,
+        scope: Scope,
+        request: Request,
+        mut rows: Collected,
+    ) -> Result<(), Refusal> {
+        self.check_serving()?;
+        let reply = self.cx.disk().describe(&scope, &request, &mut rows)?;
+        if rows.is_complete() {
+            self.cx.reply(to, reply);
+        } else {
+            self.waiting.add(&mut self.cx, Postponed::Describe(to, Box::new((scope, request))), rows);
         }
         Ok(())
     }
@@ -144,57 +164,50 @@ impl Store {
             existing = newest();
         }
         let budget = if has_credit { Budget::Credit } else { Budget::without_credit(cx.disk(), replica) };
+        let is_overwrite = cx.disk().has_room_in(existing, mask_of(extent, record.range));
         let completion =
-            Completion::Ack { extents: u32::from(existing.is_none() && has_credit), admitted_at: cx.now };
+            Completion::Ack { extents: u32::from(!is_overwrite && has_credit), admitted_at: cx.now };
         if record.range.count == BLOCKS_PER_EXTENT {
-            // An overwrite can fall back to the journal, so it takes a second extent only from spare space.
-            let budget = if existing.is_some() { Budget::Spare } else { budget };
-            if let Some(physical) = allocator.reserve(cx, replica, extent, generation, budget) {
-                cx.start_large_write(source, physical, record, payload, completion);
+            // An overwrite can fall back to loose blocks, so it takes a second extent only from spare space.
+            let budget = if is_overwrite { Budget::Spare } else { budget };
+            if let Some(layer) = allocator.reserve_home(cx, replica, extent, generation, budget) {
+                cx.start_large_write(source, layer, record, payload, completion);
                 return Ok(());
             }
         }
-        let physical = match existing {
-            Some(physical) => physical,
-            None => {
-                let physical =
-                    allocator.reserve(cx, replica, extent, generation, budget).ok_or(Refusal::NoSpace)?;
-                cx.disk_mut().link(physical);
-                physical
-            }
-        };
-        let op = cx.data_op(source, RawRecord::from_record(record), Some(payload), replica, physical);
+        if !is_overwrite && !allocator.admit(cx, replica, budget) {
+            return Err(Refusal::NoSpace);
+        }
+        let layer = existing.unwrap_or_else(|| cx.disk_mut().find_or_reserve(replica, extent, generation));
+        let op = cx.data_op(source, RawRecord::from_record(record), Some(payload), replica, layer);
         cx.queue_data(Op { completion, ..op });
         Ok(())
     }
 
     /// Admits a discard. Where the zeroes must hide something, whole extents get a zero marker and partial
-    /// ones get a physical extent. Whole extents also get a physical extent if there is no room for markers.
+    /// ones get a layer. Whole extents also get a layer if there is no room for markers.
     fn admit_zero(&mut self, source: Source, affected: ExtentRange, record: &Record) -> Result<(), Refusal> {
         let Store { cx, allocator, .. } = self;
         let (replica, range, generation) = (affected.replica, record.range, record.generation);
-        let mut reserved = allocator.redeem_reservation(replica, generation, range);
+        let reserved = allocator.redeem_reservation(replica, generation, range);
         let ZeroPlan { partial: mut to_allocate, whole: mut to_mark, marked } =
             cx.disk().plan_zero(replica, generation, range);
         if !allocator.can_add_markers(cx, replica, generation, &to_mark) {
             to_allocate.append(&mut to_mark);
         }
         to_mark.extend(marked);
-        let mut allocated = Vec::new();
-        for extent in to_allocate {
-            let budget =
-                if reserved > 0 { Budget::Reservation } else { Budget::without_credit(cx.disk(), replica) };
-            reserved = reserved.saturating_sub(1);
-            let Some(physical) = allocator.reserve(cx, replica, extent, generation, budget) else {
-                allocated.into_iter().for_each(|(_, physical)| cx.disk_mut().table.unreserve(physical));
-                return Err(Refusal::NoSpace);
-            };
-            allocated.push((extent, physical));
+        // A new layer takes no page, but it needs a home if the map is full.
+        let unreserved = (to_allocate.len() as u64).saturating_sub(reserved);
+        if unreserved > 0
+            && (cx.disk().free_extents() < unreserved
+                || !allocator.admit(cx, replica, Budget::without_credit(cx.disk(), replica)))
+        {
+            return Err(Refusal::NoSpace);
         }
         cx.set_markers(replica, generation, &to_mark, record.version, false);
-        // An entry can name only one physical extent, so each new extent needs an entry of its own.
-        for (extent, physical) in allocated {
-            cx.disk_mut().link(physical);
+        // An entry can name only one layer, so each new layer needs an entry of its own.
+        for extent in to_allocate {
+            let layer = cx.disk_mut().find_or_reserve(replica, extent, generation);
             let first = range.first.max(extent * BLOCKS_PER_EXTENT);
             let end = range.end().min((extent + 1) * BLOCKS_PER_EXTENT);
             let raw = RawRecord {
@@ -202,22 +215,22 @@ impl Store {
                 count: (end - first).into(),
                 ..RawRecord::from_record(record)
             };
-            let op = cx.data_op(source, raw, None, replica, physical);
+            let op = cx.data_op(source, raw, None, replica, layer);
             cx.queue_data(op);
         }
-        // Until the discard is applied, background work must not rely on the content of these extents.
+        // Until the discard is applied, background work must not rely on the content of these layers.
         let chains = cx.disk().records.replica(replica).index.range(affected.first, affected.end);
-        let zeroed: Box<[PhysicalExtent]> =
+        let zeroed: Box<[LayerId]> =
             chains.filter_map(|(extent, _)| cx.disk().find(replica, extent, generation)).collect();
-        zeroed.iter().for_each(|physical| cx.intake.add_pending_write(*physical));
-        let op = cx.data_op(source, RawRecord::from_record(record), None, replica, PhysicalExtent::NONE);
+        zeroed.iter().for_each(|layer| cx.intake.add_pending_write(*layer));
+        let op = cx.data_op(source, RawRecord::from_record(record), None, replica, LayerId::NONE);
         let completion = Completion::Ack { extents: 0, admitted_at: cx.now };
         cx.queue_data(Op { completion, zeroed: Some(zeroed), ..op });
         Ok(())
     }
 
     /// Admits the repair of one block, if it is still the block that was reported at version `expected_version` and no
-    /// write to its extent is pending. See `docs/internals/consistency.md#corruption-and-repair`.
+    /// write to its layer is pending. See `docs/internals/consistency.md#corruption-and-repair`.
     fn admit_repair(
         &mut self,
         to: ReplyTo,
@@ -230,20 +243,20 @@ impl Store {
             return Err(Refusal::Invalid);
         }
         let cx = &mut self.cx;
-        let physical =
+        let layer =
             cx.disk().find(range.replica, range.first, record.generation).ok_or(Refusal::BlockChanged)?;
         let unchanged = !cx.intake.conflicts(range)
-            && !cx.intake.has_pending_write(physical)
-            && cx.disk().version(physical) == failed;
+            && !cx.intake.has_pending_write(layer)
+            && cx.disk().version(layer) == failed;
         let block = record.range.first % BLOCKS_PER_EXTENT;
-        let accepted = self.reporter.accepts_repair(cx, physical, block, record.checksums[0], unchanged);
+        let accepted = self.reporter.accepts_repair(cx, layer, block, record.checksums[0], unchanged);
         if !accepted && !Bug::RepairOverNewer.fires() {
             return Err(Refusal::BlockChanged);
         }
-        // A repair restores the previous content, so the extent keeps its version.
+        // A repair restores the previous content, so the layer keeps its version.
         let version = if accepted { failed } else { record.version };
         let raw = RawRecord::from_record(&Record { version, ..record.clone() });
-        let op = cx.data_op(to.source, raw, Some(payload), range.replica, physical);
+        let op = cx.data_op(to.source, raw, Some(payload), range.replica, layer);
         cx.queue_data(Op { completion: Completion::Repaired { token: to.token }, ..op });
         Ok(())
     }
@@ -255,7 +268,7 @@ impl Store {
             while let Some((blocked, behind)) = self.cx.intake.take_unblocked(&mut cursor) {
                 match blocked.request {
                     BlockedRequest::Write(source, frame) => self.on_request(source, frame),
-                    BlockedRequest::Fetch(fetched) => self.on_fetch(fetched),
+                    BlockedRequest::Fetch(fetched) => self.on_fetch(fetched, Collected::default()),
                 }
                 self.cx.intake.restore_blocked(behind);
                 self.cx.intake.leave_period(blocked.period);
@@ -276,6 +289,7 @@ impl Store {
             cx.cancel(&op);
         }
         cx.cancel_blocked(|blocked| blocked.source() == source);
+        self.waiting.on_source_closed(source);
         self.allocator.on_source_closed(cx, source);
         self.end_attempts(|_, attempt| attempt.source == source);
     }

@@ -1,37 +1,43 @@
-//! Applies journaled operations to the overlay and the extent table, which makes them visible to reads.
+//! Applies journaled operations to the table, which makes them visible to reads.
 //!
-//! [`crate::recovery::replay`] must reach the same state from the same entries. Applying an operation can also
-//! make older extents obsolete, so it schedules them for the garbage collector and the reclaimer.
+//! [`crate::recovery::replay`] applies the same entries again after a crash. Applying an operation can also
+//! make older layers obsolete, so it schedules them for the garbage collector and the reclaimer.
 
-use crate::format::entry::{FetchMasks, KIND_DROP, KIND_FETCH, KIND_SLOT, version_of};
-use crate::format::page::States;
-use crate::ids::{BlockRef, PhysicalExtent, ReplicaIndex, SlotIndex, blocks_in};
-use crate::journal::overlay::{Block, Content, Writeback};
+use crate::format::entry::{self, FetchMasks, KIND_DROP, KIND_FETCH, KIND_MERGE, KIND_SLOT, version_of};
+use crate::format::layout::Page;
+use crate::format::log::LooseBlock;
+use crate::format::states::{Presence, States, blocks_in, mask_of};
+use crate::ids::{LayerId, ReplicaIndex, SlotIndex};
+use crate::journal::Change;
 use crate::space::markers::extents_in_window;
-use crate::space::table::{Allocation, MarkerState};
 use crate::state::Disk;
 use crate::store::Store;
+use crate::table::{Allocation, MarkerState};
 use crate::write::op::{MarkerChange, Op};
 use proto::Version;
 use proto::bugs::Bug;
 use proto::limits::BLOCKS_PER_EXTENT;
-use proto::message::BlockState;
-use proto::record::{KIND_WRITE, KIND_ZERO};
+
+use proto::record::{Checksum, KIND_WRITE, KIND_ZERO};
 
 impl Store {
-    /// Applies one operation of batch `seq`, whose payload starts at journal position `position`.
-    pub(super) fn apply(&mut self, op: &mut Op, seq: u64, position: u64) {
+    /// Applies one operation of batch `seq`. It takes the places of its data from `pages`.
+    pub(crate) fn apply(&mut self, op: &mut Op, seq: u64, pages: &mut impl Iterator<Item = Page>) {
         match op.raw.kind {
-            KIND_WRITE if op.is_large() => self.apply_large_write(op, seq),
-            KIND_WRITE => self.apply_small_write(op, seq, position),
-            KIND_ZERO => self.apply_zero(op, seq),
-            KIND_FETCH if op.physical.is_some() => self.apply_fetch(op, seq, position),
+            KIND_WRITE if op.is_large() => self.apply_large_write(op),
+            KIND_WRITE => self.apply_small_write(op, pages),
+            KIND_ZERO => self.apply_zero(op),
+            KIND_FETCH if op.layer.is_some() => self.apply_fetch(op, pages),
             KIND_DROP => {
-                for extent in op.dropped_extents() {
-                    let physical = self.cx.disk().find(op.replica, extent, op.generation());
-                    self.free_extent(physical.expect("the drop has locked the extent"), seq);
+                for extent in entry::selected_extents(&op.raw) {
+                    self.cx
+                        .disk()
+                        .find(op.replica, extent, op.generation())
+                        .into_iter()
+                        .for_each(|layer| self.free_extent(layer));
                 }
             }
+            KIND_MERGE => entry::selected_extents(&op.raw).for_each(|extent| self.apply_merge(op, extent)),
             KIND_SLOT => {
                 if op.replica != ReplicaIndex::NONE {
                     self.apply_deletion(op.replica, seq);
@@ -41,47 +47,51 @@ impl Store {
                 }
                 let image = op.slot.take().expect("a slot entry has content");
                 let slot = SlotIndex(op.raw.physical_extent.get() - 1);
-                self.cx.disk_mut().records.on_slot_applied(seq, slot, image);
+                self.cx.disk_mut().records.on_slot_applied(slot, image);
             }
             _ => {}
         }
-        if op.physical.is_some() {
-            self.cx.intake.remove_pending_write(op.physical);
+        if op.is_data() {
+            let mask = if op.raw.kind == KIND_FETCH { FetchMasks::of(&op.raw).all() } else { u16::MAX };
+            let disk = self.cx.disk_mut();
+            disk.promised_pages -= op.promised_pages();
+            disk.journal.unflushed.push_back(Change {
+                seq,
+                replica: op.replica,
+                generation: op.generation(),
+                range: entry::range_of(&op.raw),
+                mask,
+            });
+        }
+        if op.layer.is_some() {
+            self.cx.intake.remove_pending_write(op.layer);
         }
         self.cx.release_zeroed(op);
         self.cx.intake.unlock(op.lock);
         self.cx.intake.leave_period(op.period);
     }
 
-    fn apply_small_write(&mut self, op: &Op, seq: u64, position: u64) {
-        let first = op.raw.first.get() % BLOCKS_PER_EXTENT;
-        let blocks = first..first + op.raw.count.get();
-        if Bug::SupersedeSealed.is_enabled() {
-            evict_older_generations(self.cx.disk_mut(), op.physical, blocks.clone(), seq);
-        }
+    fn apply_small_write(&mut self, op: &Op, pages: &mut impl Iterator<Item = Page>) {
         let disk = self.cx.disk_mut();
+        let before = disk.table.get(op.layer);
+        let mask = mask_of(before.extent.into(), entry::range_of(&op.raw));
+        if Bug::SupersedeSealed.fires_if(|| before.older.is_some() && disk.table.get(before.older).loose > 0)
+        {
+            disk.clear_blocks(before.older, mask, Presence::Absent);
+        }
+        disk.raise_version(op.layer, version_of(&op.raw));
+        for (block, checksum) in entry::payload_checksums(&op.raw) {
+            disk.put_data(op.layer, LooseBlock { block, checksum, page: pages.next() });
+        }
         // Overwriting this generation's own data hides nothing new. After a snapshot most writes soon are of
         // that kind, and checking the older generations for each of them cost a tenth of the write rate.
-        let had_data =
-            |block| disk.lookup_in(op.physical, block).is_some_and(|old| old.state == BlockState::Data);
-        let hides_more = disk.table.get(op.physical).older.is_some() && !blocks.clone().all(had_data);
-        let version = version_of(&op.raw);
-        disk.table.allocate(op.physical, seq);
-        disk.raise_version(op.physical, version);
-        for (index, block) in blocks.enumerate() {
-            let (checksum, position) = (op.raw.checksums[index].get(), position + index as u64);
-            disk.insert_block(
-                op.physical,
-                Block { checksum, position, ..Block::new(block, Content::Data, seq, version) },
-            );
-        }
-        if hides_more {
-            self.recheck_older(op.physical);
+        if before.older.is_some() && mask & !before.states.data_mask() != 0 {
+            self.recheck_older(op.layer);
         }
     }
 
-    /// Replaces the generation's physical extent with the one that the large write has filled.
-    fn apply_large_write(&mut self, op: &Op, seq: u64) {
+    /// Replaces the generation's layer with the one that the large write has filled.
+    fn apply_large_write(&mut self, op: &Op) {
         let cx = &mut self.cx;
         if let Some(old) = cx.disk().find(op.replica, op.raw.first.get() / BLOCKS_PER_EXTENT, op.generation())
         {
@@ -91,90 +101,95 @@ impl Store {
                     Bug::LateLargeEntry.is_enabled(),
                     "a newer write was admitted to an extent that a large write has locked"
                 );
-                return cx.disk_mut().table.unreserve(op.physical);
+                return cx.disk_mut().unreserve(op.layer);
             }
-            self.free_extent(old, seq);
+            self.free_extent(old);
         }
         let disk = self.cx.disk_mut();
-        disk.table.allocate(op.physical, seq);
-        let entry = disk.table.get_mut(op.physical);
-        entry.states = States::ALL_DATA;
-        entry.checksums = op.raw.checksums.map(|checksum| checksum.get());
-        entry.set_version(version_of(&op.raw));
-        disk.link(op.physical);
-        self.recheck_older(op.physical);
+        disk.set_version(op.layer, version_of(&op.raw));
+        disk.table.update(op.layer, |entry| entry.states = States::ALL_DATA);
+        disk.settle(op.layer, op.raw.checksums.map(|checksum| checksum.get()), None, []);
+        disk.link(op.layer);
+        self.recheck_older(op.layer);
     }
 
-    fn apply_zero(&mut self, op: &Op, seq: u64) {
+    fn apply_zero(&mut self, op: &Op) {
         let (first, end) = (op.raw.first.get(), op.raw.first.get() + op.raw.count.get());
         let version = version_of(&op.raw);
         let extent_version = self.version_after_discard(version);
         let disk = self.cx.disk();
-        // An extent that a later write has reserved is not affected.
-        let affected: Vec<(u32, PhysicalExtent)> = (disk.records.replica(op.replica).index)
+        // A layer that a later write has reserved is not affected.
+        let affected: Vec<(u32, LayerId)> = (disk.records.replica(op.replica).index)
             .range(first / BLOCKS_PER_EXTENT, end.div_ceil(BLOCKS_PER_EXTENT))
             .filter_map(|(extent, _)| Some((extent, disk.find(op.replica, extent, op.generation())?)))
-            .filter(|(_, physical)| {
-                *physical == op.physical || disk.table.get(*physical).allocation != Allocation::Reserved
+            .filter(|(_, layer)| {
+                *layer == op.layer || disk.table.get(*layer).allocation != Allocation::Reserved
             })
             .collect();
-        for (extent, physical) in affected {
-            let base = extent * BLOCKS_PER_EXTENT;
-            self.cx.disk_mut().table.allocate(physical, seq);
-            self.cx.disk_mut().raise_version(physical, extent_version);
-            for block in first.saturating_sub(base)..(end - base).min(BLOCKS_PER_EXTENT) {
-                self.cx.disk_mut().insert_block(physical, Block::new(block, Content::Zero, seq, version));
-                self.cx.flusher.add_dataless(BlockRef { seq, physical, block });
-            }
-            self.recheck_older(physical);
+        for (extent, layer) in affected {
+            let disk = self.cx.disk_mut();
+            disk.raise_version(layer, extent_version);
+            disk.clear_blocks(layer, mask_of(extent, entry::range_of(&op.raw)), Presence::Zero);
+            self.reclaimer.add_if_empty(disk, layer);
+            self.recheck_older(layer);
         }
     }
 
-    /// A discard must raise the versions of its extents, because a fence report selects extents by version.
+    /// A discard must raise the versions of its layers, because a fence report selects them by version.
     /// The seeded bug `forget_discards` omits that.
     fn version_after_discard(&self, version: Version) -> Version {
         if Bug::ForgetDiscards.fires() { Version::ZERO } else { version }
     }
 
-    fn apply_fetch(&mut self, op: &Op, seq: u64, mut position: u64) {
-        let (physical, masks, version) = (op.physical, FetchMasks::of(&op.raw), version_of(&op.raw));
-        let skip_newer = Bug::ReplayFetchOverNewer.is_enabled();
-        let disk = self.cx.disk.as_mut().expect("the drive is mounted");
-        disk.table.allocate(physical, seq);
-        disk.note_version(physical, version);
-        let dirty = disk.overlay.get_or_insert(physical, disk.table.get(physical).version());
-        dirty.version = if masks.covers_extent() { version } else { dirty.version.max(version) };
-        let skipped = if skip_newer { written_during_attempt(disk, op) } else { 0 };
-        for block in blocks_in(masks.all()) {
-            let is_in = |mask: u16| mask >> block & 1 == 1;
-            let content = match () {
-                () if is_in(masks.data) => Content::Data,
-                () if is_in(masks.zero) => Content::Zero,
-                () if is_in(masks.bad) => Content::Bad,
-                () => Content::Absent,
-            };
-            if !is_in(skipped) {
-                let mut new = Block::new(block, content, seq, version);
-                new.checksum = op.raw.checksums[block as usize].get();
-                if content == Content::Data {
-                    new.position = position;
-                } else {
-                    self.cx.flusher.add_dataless(BlockRef { seq, physical, block });
-                }
-                disk.insert_block(physical, new);
+    fn apply_fetch(&mut self, op: &Op, pages: &mut impl Iterator<Item = Page>) {
+        let masks = FetchMasks::of(&op.raw);
+        let version = version_of(&op.raw);
+        let disk = self.cx.disk_mut();
+        if masks.covers_extent() {
+            disk.set_version(op.layer, version)
+        } else {
+            disk.raise_version(op.layer, version)
+        }
+        let skipped =
+            if Bug::ReplayFetchOverNewer.is_enabled() { written_during_attempt(disk, op) } else { 0 };
+        disk.clear_blocks(op.layer, masks.zero & !skipped, Presence::Zero);
+        disk.clear_blocks(op.layer, masks.absent & !skipped, Presence::Absent);
+        for ((block, checksum), page) in entry::payload_checksums(&op.raw).zip(pages) {
+            if skipped >> block & 1 == 0 {
+                disk.put_data(op.layer, LooseBlock { block, checksum, page: Some(page) });
+            } else {
+                disk.space.free(page.into());
             }
-            position += u64::from(content == Content::Data);
         }
-        // An entry without blocks must not leave an empty extent in the overlay.
-        if masks.all() == 0 && disk.overlay.extent(physical).is_some_and(|dirty| dirty.count == 0) {
-            let version = disk.version(physical);
-            disk.overlay.clear(physical);
-            disk.table.get_mut(physical).set_version(version);
+        for block in blocks_in(masks.bad & !skipped) {
+            let checksum = op.raw.checksums[block as usize].get();
+            self.cx.disk_mut().put_data(op.layer, LooseBlock { block, checksum, page: None });
+            self.reporter.add(&mut self.cx, op.layer, block, Checksum(checksum));
         }
-        for block in blocks_in(masks.bad) {
-            self.reporter.add(&mut self.cx, physical, block);
-        }
-        self.recheck_with_older(physical);
+        self.reclaimer.add_if_empty(self.cx.disk(), op.layer);
+        self.recheck_with_older(op.layer);
+    }
+
+    /// Combines two layers, of which at most one has a home. That holds in a replay too, because the journal lacks only
+    /// the homes that the cleaner has added.
+    fn apply_merge(&mut self, op: &Op, extent: u32) {
+        let disk = self.cx.disk_mut();
+        let merged = match [entry::source_of(&op.raw), op.generation()]
+            .map(|generation| disk.find(op.replica, extent, generation))
+        {
+            [Some(source), Some(target)] if !target.has_home() => {
+                disk.unlink(extent, source);
+                disk.absorb(source, target);
+                source
+            }
+            [Some(source), Some(target)] if !source.has_home() => {
+                disk.dissolve(source, target, !disk.present_mask(target));
+                target
+            }
+            _ => return,
+        };
+        self.reclaimer.add_if_empty(disk, merged);
+        self.recheck_with_older(merged);
     }
 
     fn apply_markers(&mut self, change: &MarkerChange, seq: u64) {
@@ -205,65 +220,57 @@ impl Store {
         }
     }
 
-    /// Frees all extents and markers of a deleted replica.
+    /// Frees all layers and markers of a deleted replica.
     fn apply_deletion(&mut self, replica: ReplicaIndex, seq: u64) {
         let chains: Vec<_> = self.cx.disk().records.replica(replica).index.range(0, u32::MAX).collect();
-        for (extent, mut physical) in chains {
-            while physical.is_some() {
-                let older = self.cx.disk().table.get(physical).older;
-                if physical.is_marker() {
-                    self.free_marker(extent, physical);
+        for (extent, mut layer) in chains {
+            while layer.is_some() {
+                let older = self.cx.disk().table.get(layer).older;
+                if layer.is_marker() {
+                    self.free_marker(extent, layer);
                 } else {
-                    self.free_extent(physical, seq);
+                    self.free_extent(layer);
                 }
-                physical = older;
+                layer = older;
             }
         }
         self.cx.disk_mut().records.remove_after_flush(replica, seq);
     }
 
-    /// Removes an extent from its chain. It can be reallocated once batch `seq` is flushed.
-    fn free_extent(&mut self, physical: PhysicalExtent, seq: u64) {
+    /// Frees a layer. Its pages can be reused after the next checkpoint.
+    fn free_extent(&mut self, layer: LayerId) {
         let disk = self.cx.disk_mut();
-        for old in disk.overlay.clear(physical) {
-            disk.journal.block_superseded(old, seq);
-        }
-        let extent = u32::from(disk.table.get(physical).extent);
-        let newer = disk.unlink(extent, physical);
-        disk.bad_blocks.remove_extent(physical);
-        disk.table.free(physical, seq);
-        if Bug::ReuseBeforeFlush.fires() {
-            disk.table.reuse_at_once(physical);
-        }
+        let extent = disk.table.get(layer).extent.into();
+        let newer = disk.free_layer(layer);
         self.reclaimer.on_older_removed(disk, extent, newer);
     }
 
-    fn free_marker(&mut self, extent: u32, marker: PhysicalExtent) {
+    fn free_marker(&mut self, extent: u32, marker: LayerId) {
         let disk = self.cx.disk_mut();
         let newer = disk.unlink(extent, marker);
         self.reclaimer.on_older_removed(disk, extent, newer);
     }
 
-    /// Schedules a check of the older entries in a chain, which a physical extent may now hide completely.
-    fn recheck_older(&mut self, physical: PhysicalExtent) {
-        self.recheck_below(self.cx.disk().table.get(physical).extent.into(), physical);
+    /// Schedules a check of the older entries in a chain, which a layer may now hide completely.
+    fn recheck_older(&mut self, layer: LayerId) {
+        self.recheck_below(self.cx.disk().table.get(layer).extent.into(), layer);
     }
 
     /// Like [`Store::recheck_older`], for any entry in the chain of `extent`.
-    fn recheck_below(&mut self, extent: u32, physical: PhysicalExtent) {
-        let older = self.cx.disk().table.get(physical).older;
+    fn recheck_below(&mut self, extent: u32, layer: LayerId) {
+        let older = self.cx.disk().table.get(layer).older;
         if older.is_marker() {
             self.reclaimer.add_entry(self.cx.disk(), extent, older);
         }
-        self.collector.schedule_older(&mut self.cx, extent, physical);
+        self.collector.schedule_older(&mut self.cx, extent, layer);
     }
 
     /// Like [`Store::recheck_older`], for a change that may be in a sealed generation. That generation's view
-    /// may have been withdrawn in the meantime, so `physical` itself may be garbage too.
-    pub(super) fn recheck_with_older(&mut self, physical: PhysicalExtent) {
-        let extent = self.cx.disk().table.get(physical).extent.into();
-        self.collector.schedule_if_sealed(&mut self.cx, extent, physical);
-        self.recheck_older(physical);
+    /// may have been withdrawn in the meantime, so `layer` itself may be garbage too.
+    pub(super) fn recheck_with_older(&mut self, layer: LayerId) {
+        let extent = self.cx.disk().table.get(layer).extent.into();
+        self.collector.schedule_if_sealed(&mut self.cx, extent, layer);
+        self.recheck_older(layer);
     }
 }
 
@@ -273,26 +280,4 @@ fn written_during_attempt(disk: &Disk, op: &Op) -> u16 {
     let attempt = disk.records.replica(op.replica).attempt.as_ref();
     let attempt = attempt.filter(|attempt| attempt.generation == op.generation());
     attempt.map_or(0, |attempt| attempt.written.of_extent(op.raw.first.get() / BLOCKS_PER_EXTENT))
-}
-
-/// Implements the seeded bug `supersede_sealed`: treats overlay blocks of older generations as overwritten.
-fn evict_older_generations(
-    disk: &mut Disk,
-    physical: PhysicalExtent,
-    blocks: std::ops::Range<u32>,
-    seq: u64,
-) {
-    for older in disk.chain(disk.table.get(physical).older) {
-        for block in blocks.clone() {
-            if disk.overlay.get(older, block).is_some_and(|old| old.writeback == Writeback::Pending)
-                && Bug::SupersedeSealed.fires()
-            {
-                let (old, final_version) = disk.overlay.remove(older, block);
-                disk.journal.block_superseded(old.seq, seq);
-                if let Some(version) = final_version {
-                    disk.table.get_mut(older).set_version(version);
-                }
-            }
-        }
-    }
 }

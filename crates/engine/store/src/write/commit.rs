@@ -1,6 +1,6 @@
 //! Group commit: seals queued operations into journal batches, and acknowledges them.
 //!
-//! A *batch* is one write to the journal: a header with one entry per operation, followed by payload blocks.
+//! A *batch* is a header in the journal with one entry per operation, and their data in free pages of the data zone.
 //! Entries are measured in *units* of 128 bytes. Two kinds of entry matter here:
 //!
 //! - A *watermark entry* records up to which version a branch's writes are acknowledged by, and flushed on,
@@ -19,12 +19,13 @@
 use crate::context::{Context, Job, Phase};
 use crate::event::{Effect, IoOp, Notice, Source};
 use crate::format::entry::{self, ExtentKey, KIND_WATERMARKS, version_of};
-use crate::format::header::{Header, UNITS_MAX, header_pages};
-use crate::format::superblock::DROPPED_MAX;
-use crate::journal::Batch;
+use crate::format::header::{Header, PAYLOAD_BLOCKS_MAX, UNITS_MAX};
+use crate::ids::ReplicaIndex;
+use crate::journal::{Batch, JournalPoint};
 use crate::replica::admin;
 use crate::state::Disk;
 use crate::store::Store;
+use crate::write::intake::Stall;
 use crate::write::op::{Completion, Deferred, Op, ReplyTo};
 use proto::BranchId;
 use proto::bugs::Bug;
@@ -32,8 +33,8 @@ use proto::limits::{BLOCK, EXTENT};
 use proto::message::{Ack, Reply};
 use proto::record::{RECORD_BYTES, RawRecord};
 
-/// Maximum payload blocks in one batch (512 KiB).
-const MAX_PAYLOAD_BLOCKS: usize = 128;
+/// A batch ends once its discards and deletions affect this many layers, which bounds the time to apply it.
+const AFFECTED_LAYERS_MAX: u64 = 4096;
 
 /// The size of a batch that is about to be sealed.
 #[derive(Clone, Copy)]
@@ -47,34 +48,31 @@ struct BatchSize {
 }
 
 impl BatchSize {
-    fn pages(self) -> u64 {
-        (header_pages(self.units) + self.blocks) as u64
-    }
-
     /// Returns the size of the longest prefix of the queue that fits in a batch, behind `units` watermark
     /// entries.
     fn fit(cx: &Context, units: usize) -> BatchSize {
         let disk = cx.disk();
-        // A power failure may keep a large write's entry but lose its data. The next mount then lists the
-        // entry in `Superblock::dropped`, so that list needs room for every unflushed large write on top of
-        // its current contents. Filling at most half of the list leaves a safety margin.
-        let mut droppable =
-            disk.superblock.current().dropped.len() + disk.journal.unflushed_large_writes() as usize;
         let mut size = BatchSize { ops: 0, units, blocks: 0 };
+        let mut affected = 0;
         for op in cx.intake.queued() {
             let next = BatchSize {
                 ops: size.ops + 1,
                 units: size.units + op.units(),
                 blocks: size.blocks + op.blocks(),
             };
-            droppable += usize::from(op.is_large());
             if next.units > UNITS_MAX
-                || next.blocks > MAX_PAYLOAD_BLOCKS
-                || next.pages() > u64::from(disk.layout.batch_pages)
-                || (op.is_large() && droppable > DROPPED_MAX / 2)
+                || next.blocks > PAYLOAD_BLOCKS_MAX
+                || next.blocks as u64 > disk.space.free_pages()
+                || affected >= AFFECTED_LAYERS_MAX
             {
                 break;
             }
+            let is_deletion = op.slot.is_some() && op.replica != ReplicaIndex::NONE;
+            affected += if is_deletion {
+                disk.table.replica_pages(op.replica) / 4
+            } else {
+                op.zeroed.as_ref().map_or(0, |layers| layers.len() as u64)
+            };
             size = next;
         }
         size
@@ -83,93 +81,84 @@ impl BatchSize {
 
 impl Store {
     /// Returns true if it is worth waking up to call [`Store::seal_batches`]: another batch may be in flight,
-    /// and the last attempt did not stall. The caller checks for work and for the throttle.
+    /// and the last attempt did not stall. The caller checks for work.
     pub(crate) fn can_seal(&self) -> bool {
-        self.cx.disk().journal.can_write() && !self.cx.intake.is_stalled()
+        self.cx.disk().journal.can_write()
+            && !self.cx.intake.is_stalled()
+            && self.cx.phase != Phase::MarkingClean
     }
 
-    /// Seals queued operations into batches, as far as the journal and the throttle allow.
-    ///
-    /// Unlike [`Store::can_seal`], this ignores an earlier stall. The attempt just fails again if the cause
-    /// remains.
+    /// Seals queued operations into batches, until something is short.
     pub(crate) fn seal_batches(&mut self) {
-        loop {
-            let cx = &self.cx;
-            let throttled = cx.intake.throttle.next_batch_at() > cx.now && cx.phase == Phase::Running;
-            let has_work = cx.intake.has_queued() || self.watermarks.deadline() <= cx.now;
-            if !cx.disk().journal.can_write() || throttled || !has_work || !self.seal_batch() {
+        while self.cx.disk().journal.can_write() && self.cx.phase != Phase::MarkingClean {
+            let has_work = self.cx.intake.has_queued() || self.watermarks.deadline() <= self.cx.now;
+            let stall = has_work.then(|| self.shortage()).flatten();
+            if self.cx.intake.set_stall(stall) != stall && stall == Some(Stall::Checkpoint) {
+                self.cx.notice(Notice::JournalFull);
+            }
+            if !has_work || stall.is_some() {
                 break;
             }
-        }
-    }
-
-    /// Seals and submits one batch. Returns false if the batch would be empty or the journal has no room.
-    fn seal_batch(&mut self) -> bool {
-        let (now, cx) = (self.cx.now, &mut self.cx);
-        let watermarks = self.watermarks.take_entries(&mut cx.disk_mut().records);
-        let size = BatchSize::fit(cx, watermarks.len());
-        if size.ops == 0 && cx.intake.has_queued() {
-            // Any single operation fits the size limits of a batch, so the first one is a large write for
-            // which `Superblock::dropped` has no room. A flush frees the room reserved for unflushed large
-            // writes. Entries that are already listed leave only when a checkpoint moves the journal's tail
-            // past them.
-            cx.flusher.request();
-            cx.intake.stall();
-        }
-        let Some(position) = cx.disk().journal.next_position(size.pages()).filter(|_| size.units > 0) else {
-            self.watermarks.put_back(&mut cx.disk_mut().records, &watermarks);
-            // The journal also refuses batches when too many are missing from its index (the compact copy of
-            // the headers that a mount reads). Only flushed batches can be indexed.
-            cx.flusher.request_if(cx.disk().journal.index_lags());
-            // `stall` returns true only at the start of a stall, so each stall is reported once.
-            if size.units > 0 && cx.intake.stall() {
-                cx.notice(Notice::JournalFull);
+            let watermarks = self.watermarks.take_entries(&mut self.cx);
+            let size = BatchSize::fit(&self.cx, watermarks.len());
+            if size.units > 0 {
+                self.write_batch(&watermarks, size);
             }
-            return false;
-        };
-        self.watermarks.on_sealed(cx.disk_mut(), now, &watermarks);
-        self.write_batch(position, &watermarks, size);
-        true
+        }
     }
 
-    fn write_batch(&mut self, position: u64, watermarks: &[RawRecord], size: BatchSize) {
+    /// Returns the reason why the first queued operation cannot be sealed now.
+    fn shortage(&self) -> Option<Stall> {
+        let disk = self.cx.disk();
+        if disk.awaits_checkpoint() {
+            return Some(Stall::Checkpoint);
+        }
+        let first = self.cx.intake.queued().next()?;
+        if first.blocks() as u64 > disk.space.free_pages() {
+            return Some(Stall::Pages);
+        }
+        (first.raw.flags == entry::FLAG_LAYER && self.cleaner.holds_back_writes(&self.cx, &self.allocator))
+            .then_some(Stall::Map)
+    }
+
+    fn write_batch(&mut self, watermarks: &[RawRecord], size: BatchSize) {
         let cx = &mut self.cx;
-        let mut ops = cx.intake.take_batch(size.ops);
+        let mut ops = cx.intake.take_batch(size.ops, cx.now);
         let fua = replaces_flush(cx, &ops);
-        let Disk { journal, index, superblock, layout, drive, .. } =
+        let Disk { journal, superblock, layout, drive, space, table, .. } =
             cx.disk.as_mut().expect("the drive is mounted");
-        let (seq, pages) = (journal.next_seq(), size.pages());
+        let JournalPoint { position, seq, prev } = journal.head();
+        let position = layout.batch_start(position);
+        let payload = space.take_pages(size.blocks, table.census().loose_blocks());
         let header = Header {
             seq,
-            mount_count: superblock.current().mount_count,
+            mount_count: superblock.mount_count,
             position,
-            prev: journal.crc(),
+            prev,
             flushed: cx.durability.synced(journal),
-            payload_blocks: u32::try_from(size.blocks).expect("at most MAX_PAYLOAD_BLOCKS"),
         };
         let (header, crc) =
-            header.encode(*drive, size.units, |bytes| encode_entries(bytes, watermarks, &ops));
-        // The index gets the header without its padding: one unit of fixed fields, then the entries.
-        index.add(seq, &header.bytes()[..(size.units + 1) * RECORD_BYTES]);
-        let batch = Batch::new(position, pages, header.blocks() as u64, crc);
-        let mut pieces = Vec::with_capacity(1 + ops.len());
-        pieces.push(header);
-        pieces.extend(ops.iter_mut().filter_map(|op| op.payload.take()));
-        let large_writes = ops.iter().map(|op| u32::from(op.is_large())).sum();
-        journal.push(Batch { blocks: Vec::with_capacity(size.blocks), ops, large_writes, ..batch });
-        self.data_bytes += (size.blocks * BLOCK) as u64 + u64::from(large_writes) * EXTENT as u64;
-        // A large write dirties up to two table pages: those of its new and its old physical extent.
-        let work = pages + 2 * u64::from(large_writes);
-        self.checkpointer.on_batch_sealed(cx.now, work, journal.capacity(), journal.used());
-        if journal.is_nearly_full() {
-            cx.intake.throttle.on_batch_sealed(cx.now, pages, journal.capacity() - journal.used());
-        }
+            header.encode(*drive, size.units, &payload, |bytes| encode_entries(bytes, watermarks, &ops));
+        let end = JournalPoint { position: position + header.blocks() as u64, seq: seq + 1, prev: crc };
         let offset = layout.journal(position);
-        cx.flusher.add_dirty_bytes(pages * BLOCK as u64);
+
+        self.data_bytes +=
+            (size.blocks * BLOCK + ops.iter().filter(|op| op.is_large()).count() * EXTENT) as u64;
+        cx.flusher.add_dirty_bytes((header.len() + size.blocks * BLOCK) as u64);
         if fua {
             cx.durability.on_fua_submitted(cx.now, seq);
         }
-        cx.submit(Job::Batch(seq), IoOp::Write { offset, pieces, fua });
+        let blocks = ops
+            .iter_mut()
+            .filter_map(|op| op.payload.take())
+            .flat_map(|data| (0..data.blocks()).map(move |block| data.slice(block, 1)));
+        let data_writes = cx.write_pages(
+            payload.iter().flat_map(|pages| pages.iter()).zip(blocks),
+            || Job::Batch(seq),
+            fua,
+        );
+        cx.submit(Job::Batch(seq), IoOp::Write { offset, pieces: vec![header], fua });
+        cx.disk_mut().journal.push(Batch { ops, payload, writes_in_flight: 1 + data_writes, end });
         if Bug::AckBeforeJournal.fires() {
             self.acknowledge_early(seq);
         }
@@ -177,23 +166,23 @@ impl Store {
 
     /// Applies and acknowledges every written batch that no longer waits for an earlier one.
     pub(crate) fn on_batch_written(&mut self, seq: u64) {
-        self.cx.disk_mut().journal.on_written(seq);
+        let batch = self.cx.disk_mut().journal.get_mut(seq);
+        batch.writes_in_flight -= 1;
+        if batch.writes_in_flight > 0 {
+            return;
+        }
         self.cx.durability.on_batch_written(self.cx.now, seq);
         if Bug::AckWithoutPrefix.fires_if(|| seq > self.cx.disk().journal.applied() + 1) {
             self.acknowledge_early(seq);
         }
-        while let Some((seq, batch)) = self.cx.disk_mut().journal.apply_next() {
-            let mut position = batch.position + batch.header_pages;
-            let mut ops = std::mem::take(&mut batch.ops);
+        while let Some((seq, Batch { mut ops, payload, .. })) = self.cx.disk_mut().journal.apply_next() {
+            let mut pages = payload.iter().flat_map(|pages| pages.iter());
             for op in &mut ops {
-                self.apply(op, seq, position);
-                position += op.blocks() as u64;
+                self.apply(op, seq, &mut pages);
             }
             self.complete_ops(ops, seq);
             // The next batch may not be durable.
             self.cx.complete_durable_requests();
-            // Try sealing again: a smaller batch may fit, or the attempt may request a flush that is needed.
-            self.cx.intake.clear_stall();
         }
     }
 
@@ -231,15 +220,14 @@ impl Store {
                 Completion::Repaired { token } => {
                     self.reporter.on_repaired();
                     // A merge of this extent's generations may have been waiting for this block.
-                    self.recheck_with_older(op.physical);
+                    self.recheck_with_older(op.layer);
                     self.cx.notice(Notice::Repaired { branch, chunk, block: op.raw.first.get() });
                     self.cx.reply(op.reply_to(token), Reply::Done);
                 }
                 Completion::Fetched { token, written } => {
                     self.cx.emit(Effect::FetchApplied { token, result: Ok(written) })
                 }
-                // Garbage collection has freed extents. Its *drop* entries are unrelated to
-                // `Superblock::dropped`.
+
                 Completion::Collected => self.collector.on_drop_applied(),
                 Completion::Merged => self.collector.on_merge_applied(seq),
                 Completion::AfterFlush(response) => {

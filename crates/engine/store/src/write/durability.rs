@@ -4,7 +4,7 @@
 //! batch that a session is waiting to have flushed can be written with FUA (force unit access), which saves the
 //! flush. Recovery stops at the first missing batch, so FUA helps only if all earlier batches are durable too.
 //!
-//! This knowledge only shortens the responses to sessions. Writeback, checkpoints and the reuse of space still
+//! This knowledge only shortens the responses to sessions. Cleaning, checkpoints and the reuse of space still
 //! wait for real flushes. A drive that was wrongly declared as protected can therefore lose its newest writes,
 //! but its metadata stays consistent. See `docs/decisions/0044-flushes-and-writeback.md`.
 

@@ -5,10 +5,10 @@
 
 use crate::context::{Context, Job};
 use crate::event::{Effect, IoOp, Source};
-use crate::format::entry::{self, ExtentKey, FLAG_LARGE, FLAG_NEW};
-use crate::ids::{PhysicalExtent, ReplicaIndex, SlotIndex};
+use crate::format::entry::{self, ExtentKey, FLAG_LARGE, FLAG_LAYER};
+use crate::ids::{LayerId, ReplicaIndex, SlotIndex};
 use crate::space::markers::group_by_window;
-use crate::space::table::Allocation;
+use crate::table::Allocation;
 use crate::write::intake::{Blocked, BlockedRequest, ExtentRange, LargeWrite};
 use crate::write::op::{Completion, MarkerChange, Op};
 use proto::bugs::Bug;
@@ -17,7 +17,7 @@ use proto::{BranchId, Generation, Payload, Record, Refusal, Version};
 use std::collections::BTreeMap;
 
 impl Context {
-    /// Creates an operation on a replica's blocks, and registers it as a pending write to `physical`. The
+    /// Creates an operation on a replica's blocks, and registers it as a pending write to `layer`. The
     /// caller sets the completion action and then queues the operation.
     pub fn data_op(
         &mut self,
@@ -25,17 +25,19 @@ impl Context {
         mut raw: RawRecord,
         payload: Option<Payload>,
         replica: ReplicaIndex,
-        physical: PhysicalExtent,
+        layer: LayerId,
     ) -> Op {
-        if physical.is_some() {
-            raw.physical_extent = (physical.0 + 1).into();
-            let reserved = self.disk().table.get(physical).allocation == Allocation::Reserved;
-            if reserved && !self.intake.has_pending_write(physical) {
-                raw.flags |= FLAG_NEW;
+        if layer.is_some() {
+            if raw.flags == FLAG_LARGE {
+                raw.physical_extent = (layer.0 + 1).into();
+            } else {
+                raw.flags = FLAG_LAYER;
             }
-            self.intake.add_pending_write(physical);
+            self.intake.add_pending_write(layer);
         }
-        Op { payload, replica, physical, source, ..Op::new(raw, self.intake.enter_period()) }
+        let op = Op { payload, replica, layer, source, ..Op::new(raw, self.intake.enter_period()) };
+        self.disk_mut().promised_pages += op.promised_pages();
+        op
     }
 
     /// Queues a data operation. During a resync, a session's write also protects its blocks from being
@@ -78,15 +80,39 @@ impl Context {
         if self.intake.conflicts(&range) {
             return false;
         }
-        let mut bits = [0u32; 16];
-        for offset in extents.iter().map(|extent| extent - range.first) {
-            bits[(offset / 32) as usize] |= 1 << (offset % 32);
-        }
-        let raw = entry::drop_extents(&self.disk().extent_key(replica, range.first, generation), &bits);
+        let raw = entry::drop_extents(
+            &self.disk().extent_key(replica, range.first, generation),
+            &bitmap_of(extents, range.first),
+        );
         let lock = Some(self.intake.lock(range));
         let op = Op { replica, lock, completion, ..Op::new(raw, self.intake.enter_period()) };
         self.intake.push(op);
         true
+    }
+
+    /// Locks `extents` and queues an entry that merges their layers of generation `source` into those of `target`.
+    /// They must lie within `DROP_EXTENTS` of each other, and no other operation may involve them.
+    pub fn queue_merge(
+        &mut self,
+        replica: ReplicaIndex,
+        source: Generation,
+        target: Generation,
+        extents: &[u32],
+    ) {
+        let range = ExtentRange::spanning(replica, extents);
+        let raw = entry::merge(
+            &self.disk().extent_key(replica, range.first, target),
+            source,
+            &bitmap_of(extents, range.first),
+        );
+        let lock = Some(self.intake.lock(range));
+        let op = Op {
+            replica,
+            lock,
+            completion: Completion::Collected,
+            ..Op::new(raw, self.intake.enter_period())
+        };
+        self.intake.push(op);
     }
 
     /// Sets zero markers, or raises the version of existing ones. The caller must have checked
@@ -135,22 +161,22 @@ impl Context {
         self.intake.push(Op { markers: Some(Box::new(change)), ..op });
     }
 
-    /// Locks the logical extent and writes a whole extent of data directly to the reserved `physical`.
+    /// Locks the logical extent and writes a whole extent of data directly to the reserved `layer`.
     pub fn start_large_write(
         &mut self,
         source: Source,
-        physical: PhysicalExtent,
+        layer: LayerId,
         record: &Record,
         payload: Payload,
         completion: Completion,
     ) {
-        let replica = self.disk().table.get(physical).replica;
+        let replica = self.disk().table.get(layer).replica;
         let raw = RawRecord { flags: FLAG_LARGE, ..RawRecord::from_record(record) };
-        let op = self.data_op(source, raw, None, replica, physical);
+        let op = self.data_op(source, raw, None, replica, layer);
         let lock = Some(self.intake.lock(ExtentRange::single(replica, record.range.extent())));
         let epoch = self.disk().records.branch_of(replica).record.epoch;
         let key = self.intake.add_large(Op { completion, lock, ..op }, epoch);
-        let offset = self.disk().layout.data(physical.0, 0);
+        let offset = self.disk().layout.data(layer.page(0));
         self.flusher.add_dirty_bytes(payload.len() as u64);
         self.submit(Job::LargeWrite(key), IoOp::Write { offset, pieces: vec![payload], fua: false });
     }
@@ -173,10 +199,11 @@ impl Context {
         if let Completion::Fetched { token, .. } = op.completion {
             self.emit(Effect::FetchApplied { token, result: Err(Refusal::ResyncAborted) });
         }
+        self.disk_mut().promised_pages -= op.promised_pages();
         self.intake.leave_period(op.period);
         self.intake.unlock(op.lock);
-        if op.physical.is_some() {
-            self.release_extent(op.physical, !op.is_large());
+        if op.layer.is_some() {
+            self.release_extent(op.layer, !op.is_large());
         }
         self.release_zeroed(op);
     }
@@ -190,23 +217,31 @@ impl Context {
         }
     }
 
-    /// Ends a discard's pending writes to the extents in its range.
+    /// Ends a discard's pending writes to the layers in its range.
     pub fn release_zeroed(&mut self, op: &Op) {
-        for physical in op.zeroed.iter().flatten() {
-            self.release_extent(*physical, true);
+        for layer in op.zeroed.iter().flatten() {
+            self.release_extent(*layer, true);
         }
     }
 
-    /// Ends a pending write. If the extent is still only reserved and no other operation needs it, it is
-    /// freed. `linked` is false for a large write, whose extent enters its chain only when it is applied.
-    fn release_extent(&mut self, physical: PhysicalExtent, linked: bool) {
-        let last = self.intake.remove_pending_write(physical);
+    /// Ends a pending write. If the layer is still only reserved and no other operation needs it, it is
+    /// freed. `linked` is false for a large write, whose layer enters its chain only when it is applied.
+    fn release_extent(&mut self, layer: LayerId, linked: bool) {
+        let last = self.intake.remove_pending_write(layer);
         let disk = self.disk_mut();
-        if last && disk.table.get(physical).allocation == Allocation::Reserved {
+        if last && disk.table.get(layer).allocation == Allocation::Reserved {
             if linked {
-                disk.unlink(disk.table.get(physical).extent.into(), physical);
+                disk.unlink(disk.table.get(layer).extent.into(), layer);
             }
-            disk.table.unreserve(physical);
+            disk.unreserve(layer);
         }
     }
+}
+
+fn bitmap_of(extents: &[u32], first: u32) -> [u32; 16] {
+    let mut bits = [0; 16];
+    for offset in extents.iter().map(|extent| extent - first) {
+        bits[(offset / 32) as usize] |= 1 << (offset % 32);
+    }
+    bits
 }

@@ -6,9 +6,7 @@
 //! [durable already](super::durability).
 
 use crate::event::Source;
-use crate::ids::{BlockRef, PhysicalExtent};
-use crate::journal::overlay::{Content, Writeback};
-use crate::state::Disk;
+
 use crate::write::op::{Deferred, ReplyTo};
 use proto::Time;
 use proto::limits::{SELF_FLUSH_AFTER, SELF_FLUSH_BYTES};
@@ -27,7 +25,7 @@ pub(crate) struct Flush {
     pub requests: Vec<ReplyTo>,
 }
 
-/// Decides when to flush, and holds the responses and blocks that are waiting for a flush.
+/// Decides when to flush, and holds the responses that are waiting for a flush.
 #[derive(Default)]
 pub(crate) struct Flusher {
     last_number: u64,
@@ -44,16 +42,17 @@ pub(crate) struct Flusher {
     dirty_bytes: u64,
     /// Responses to send once their batch is flushed, in journal order.
     deferred: VecDeque<(u64, Deferred)>,
-    /// Overlay blocks whose writeback has completed, each with its write stamp.
-    written_back: Vec<(u64, BlockRef)>,
-    /// Overlay blocks that need no writeback (zero, absent or bad), in journal order.
-    dataless: VecDeque<BlockRef>,
 }
 
 impl Flusher {
     /// Requests a flush on behalf of a part of the store.
     pub fn request(&mut self) {
         self.requested = true;
+    }
+
+    /// Requests a flush unless one already covers the writes up to `stamp`.
+    pub fn request_up_to(&mut self, stamp: u64) {
+        self.requested |= self.in_flight.as_ref().map_or(self.durable_mark, |flush| flush.mark) < stamp;
     }
 
     pub fn request_if(&mut self, needed: bool) {
@@ -95,14 +94,6 @@ impl Flusher {
 
     pub fn add_dirty_bytes(&mut self, bytes: u64) {
         self.dirty_bytes += bytes;
-    }
-
-    /// Records that the mount has flushed all writes up to `stamp`.
-    pub fn on_mounted(&mut self, stamp: u64) {
-        self.durable_mark = stamp;
-        self.dirty_since = None;
-        // Replayed blocks without data are already durable, but only a flush moves them into the table.
-        self.requested = !self.dataless.is_empty();
     }
 
     pub fn is_flushing(&self) -> bool {
@@ -156,46 +147,5 @@ impl Flusher {
     /// Takes the next response whose batch is at or before `flushed`.
     pub fn pop_deferred(&mut self, flushed: u64) -> Option<Deferred> {
         self.deferred.pop_front_if(|(seq, _)| *seq <= flushed).map(|(_, response)| response)
-    }
-
-    /// Schedules a block to enter the table once its writeback, completed at `stamp`, is flushed.
-    pub fn add_written_back(&mut self, stamp: u64, block: BlockRef) {
-        self.written_back.push((stamp, block));
-    }
-
-    pub fn has_unflushed_writeback(&self) -> bool {
-        !self.written_back.is_empty()
-    }
-
-    /// Schedules a block that needs no writeback to enter the table once its batch is flushed.
-    pub fn add_dataless(&mut self, block: BlockRef) {
-        self.dataless.push_back(block);
-    }
-
-    /// Schedules a block whose journal copy turned out to be corrupt to enter the table at the next flush.
-    /// Its batch is already flushed, so it goes to the front of the queue.
-    pub fn add_corrupt(&mut self, block: BlockRef) {
-        self.dataless.push_front(block);
-        self.requested = true;
-    }
-
-    /// Moves the blocks that the last flush made durable from the overlay into the table. Blocks that were
-    /// overwritten in the meantime are skipped.
-    pub fn commit_blocks(&mut self, disk: &mut Disk, mut reclaim: impl FnMut(PhysicalExtent)) {
-        self.written_back.retain(|&(stamp, at)| {
-            let durable = stamp <= self.durable_mark;
-            if durable && disk.current_block(at).is_some_and(|b| b.writeback == Writeback::Written(stamp)) {
-                disk.commit_block(at.physical, at.block);
-            }
-            !durable
-        });
-        while let Some(at) = self.dataless.pop_front_if(|at| at.seq <= disk.journal.flushed()) {
-            if disk.current_block(at).is_some_and(|block| block.content != Content::Data) {
-                disk.commit_block(at.physical, at.block);
-                if disk.holds_no_data(at.physical) {
-                    reclaim(at.physical);
-                }
-            }
-        }
     }
 }

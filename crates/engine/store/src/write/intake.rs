@@ -2,7 +2,7 @@
 //!
 //! An operation can wait in three places: in the queue for the next batch, as a large write whose data is in
 //! flight, or blocked behind an extent lock. Large writes, merges and drops take such locks, because they
-//! replace or free a physical extent that other operations would use.
+//! replace or free a layer that other operations would use.
 //!
 //! Operations are also counted by *admission period*. A flush request ends the current period, and the flush
 //! starts once every operation of that period has been applied or cancelled.
@@ -15,15 +15,30 @@
 
 use crate::event::{FetchedExtent, Source};
 use crate::format::entry::version_of;
-use crate::ids::{LockId, PhysicalExtent, ReplicaIndex};
+use crate::ids::{LayerId, LockId, ReplicaIndex};
 use crate::write::op::{Completion, Op, ReplyTo, reply_address};
-use crate::write::throttle::Throttle;
+
 use proto::message::RequestFrame;
-use proto::{Epoch, Generation, Map, Time, Version};
+use proto::{Epoch, Generation, Map, Span, Time, Version};
 use slab::Slab;
 use std::collections::VecDeque;
 
-/// A large write whose data is being written to its physical extent.
+/// The times without a batch after which guests count as paused, and as idle.
+const GUEST_PAUSE: Span = Span::millis(5);
+const IDLE_DELAY: Span = Span::secs(2);
+
+/// The reason why the first queued entry cannot be sealed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Stall {
+    /// The ring or the round is full.
+    Checkpoint,
+    /// All free space is taken by shadows, or awaits its release.
+    Pages,
+    /// The block map is full.
+    Map,
+}
+
+/// A large write whose data is being written to its home.
 pub(crate) struct LargeWrite {
     pub op: Op,
     /// The branch's epoch at admission.
@@ -86,7 +101,7 @@ impl Blocked {
 /// The operations between admission and the journal.
 #[derive(Default)]
 pub(crate) struct Intake {
-    pub throttle: Throttle,
+    last_batch: Time,
     queue: VecDeque<Op>,
     large_writes: Slab<LargeWrite>,
     locks: Vec<(LockId, ExtentRange)>,
@@ -96,10 +111,9 @@ pub(crate) struct Intake {
     retry_blocked: bool,
     /// True if the queue should be sealed into batches after the current event.
     seal_requested: bool,
-    /// True if the first queued entry cannot be sealed until a flush or checkpoint has made room.
-    stalled: bool,
-    /// For each physical extent, the number of unapplied operations that will write to it.
-    pending_writes: Map<PhysicalExtent, u32>,
+    stall: Option<Stall>,
+    /// For each layer, the number of unapplied operations that will write to it.
+    pending_writes: Map<LayerId, u32>,
     /// The number of unfinished operations in each period from `first_period` on. The last one is current.
     periods: VecDeque<u32>,
     first_period: u64,
@@ -134,7 +148,8 @@ impl Intake {
         self.queue.rotate_right(1);
     }
 
-    pub fn take_batch(&mut self, count: usize) -> Vec<Op> {
+    pub fn take_batch(&mut self, count: usize, now: Time) -> Vec<Op> {
+        self.last_batch = now;
         self.queue.drain(..count).collect()
     }
 
@@ -155,23 +170,26 @@ impl Intake {
     }
 
     pub fn is_stalled(&self) -> bool {
-        self.stalled
+        self.stall.is_some()
     }
 
-    /// Marks the intake as stalled, and returns true if it was not stalled before.
-    pub fn stall(&mut self) -> bool {
-        !std::mem::replace(&mut self.stalled, true)
+    /// Sets or clears the stall, and returns the previous one.
+    pub fn set_stall(&mut self, stall: Option<Stall>) -> Option<Stall> {
+        std::mem::replace(&mut self.stall, stall)
     }
 
-    pub fn clear_stall(&mut self) {
-        self.stalled = false;
+    pub fn lacks_pages(&self) -> bool {
+        self.stall == Some(Stall::Pages)
     }
 
-    /// Resumes sealing after the journal's tail has moved.
-    pub fn on_tail_moved(&mut self, now: Time, nearly_full: bool) {
-        self.seal_requested |= self.has_queued();
-        self.stalled = false;
-        self.throttle.on_tail_moved(now, nearly_full);
+    /// Returns true if no batch has been sealed recently, so that background work delays no guest.
+    pub fn guests_paused(&self, now: Time) -> bool {
+        self.last_batch + GUEST_PAUSE <= now
+    }
+
+    /// Returns when guests count as idle, unless another batch is sealed first.
+    pub fn idle_at(&self) -> Time {
+        self.last_batch + IDLE_DELAY
     }
 
     /// Counts a new operation in the current admission period, and returns that period.
@@ -206,22 +224,22 @@ impl Intake {
         self.first_period
     }
 
-    /// Returns true if an admitted operation has yet to write to the extent, whose content may thus change.
-    pub fn has_pending_write(&self, physical: PhysicalExtent) -> bool {
-        self.pending_writes.contains_key(&physical)
+    /// Returns true if an admitted operation has yet to write to the layer, whose content may thus change.
+    pub fn has_pending_write(&self, layer: LayerId) -> bool {
+        self.pending_writes.contains_key(&layer)
     }
 
-    pub fn add_pending_write(&mut self, physical: PhysicalExtent) {
-        *self.pending_writes.entry(physical).or_insert(0) += 1;
+    pub fn add_pending_write(&mut self, layer: LayerId) {
+        *self.pending_writes.entry(layer).or_insert(0) += 1;
     }
 
-    /// Records that an operation no longer needs the extent, and returns true if it was the last one.
-    pub fn remove_pending_write(&mut self, physical: PhysicalExtent) -> bool {
-        let count = self.pending_writes.get_mut(&physical).expect("the extent has a pending write");
+    /// Records that an operation no longer needs the layer, and returns true if it was the last one.
+    pub fn remove_pending_write(&mut self, layer: LayerId) -> bool {
+        let count = self.pending_writes.get_mut(&layer).expect("the extent has a pending write");
         *count -= 1;
         let last = *count == 0;
         if last {
-            self.pending_writes.remove(&physical);
+            self.pending_writes.remove(&layer);
         }
         last
     }
@@ -299,7 +317,7 @@ impl Intake {
         self.large_writes.len()
     }
 
-    /// Cancels the matching large writes. Their locks are released now, and their extents when the I/O ends.
+    /// Cancels the matching large writes. Their locks are released now, and their homes when the I/O ends.
     pub fn cancel_large(&mut self, matches: impl Fn(&LargeWrite) -> bool) {
         let cancelled = self.large_writes.iter_mut().filter(|(_, large)| !large.cancelled && matches(large));
         let locks = cancelled.map(|(_, large)| {
@@ -329,7 +347,7 @@ impl Intake {
     pub fn check(&self) {
         let ops = self.queue.iter().chain(self.large_writes.iter().map(|(_, large)| &large.op));
         let counted: usize = self.pending_writes.values().map(|count| *count as usize).sum();
-        assert!(ops.filter(|op| op.physical.is_some()).count() <= counted, "a pending write is not counted");
+        assert!(ops.filter(|op| op.layer.is_some()).count() <= counted, "a pending write is not counted");
         assert!(
             self.queue
                 .iter()

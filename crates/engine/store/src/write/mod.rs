@@ -2,13 +2,13 @@
 //!
 //! 1. [`admit`] validates the request, allocates its space and creates an [`op::Op`].
 //! 2. The operation waits in the [`intake`] until the end of the event loop iteration.
-//! 3. [`commit`] seals the queued operations into a batch and writes it to the journal.
-//! 4. When that write and all earlier ones have completed, [`apply`] updates memory and acknowledges.
-//! 5. A later [`flush`] makes the batch durable, which allows a checkpoint to write it back. Sessions need
+//! 3. [`commit`] seals the queued operations into a batch and writes its header and its data.
+//! 4. When those writes and all earlier ones have completed, [`apply`] updates memory and acknowledges.
+//! 5. A later [`flush`] makes the batch durable. Sessions need
 //!    not wait for it if [`durability`] knows that the batch is durable already.
 //!
-//! A *large write* covers a whole extent and bypasses the journal. Its data goes directly to a newly
-//! allocated physical extent, and its entry is queued only after that write has completed.
+//! A *large write* covers a whole extent. Its data goes to a new home, and its entry is queued only after that
+//! write has completed, so that small writes need not wait for it.
 //!
 //! See `docs/internals/consistency.md#the-drive` for the reasons behind the rules.
 
@@ -21,5 +21,5 @@ pub mod flush;
 pub mod intake;
 pub mod op;
 pub mod resync;
-pub mod throttle;
+
 pub mod watermarks;

@@ -1,9 +1,9 @@
 //! An admitted operation: a journal entry, together with the action to take once it has been applied.
 
 use crate::event::Source;
-use crate::format::entry::{self, FLAG_LARGE, FetchMasks, KIND_FETCH, SLOT_UNITS};
-use crate::format::page::{RECORD_SLOT, ZeroBits};
-use crate::ids::{LockId, PhysicalExtent, ReplicaIndex};
+use crate::format::entry::{self, FLAG_LARGE, KIND_FETCH, SLOT_UNITS};
+use crate::format::slot::{RECORD_SLOT, ZeroBits};
+use crate::ids::{LayerId, LockId, ReplicaIndex};
 use proto::control::StoredReplica;
 use proto::message::{Request, RequestFrame};
 use proto::record::{KIND_WRITE, KIND_ZERO, RawRecord};
@@ -13,7 +13,7 @@ use proto::{BranchId, Generation, Payload, Time, Version};
 pub(crate) struct Op {
     /// The head unit of the journal entry.
     pub raw: RawRecord,
-    /// The blocks that follow the batch header. Taken when the batch is sealed.
+    /// The data to store as loose blocks. Taken when the batch is sealed.
     pub payload: Option<Payload>,
     /// For a slot entry, the slot's new content.
     pub slot: Option<Box<[u8; RECORD_SLOT]>>,
@@ -21,10 +21,10 @@ pub(crate) struct Op {
     pub markers: Option<Box<MarkerChange>>,
     /// The replica affected. A slot entry has [`ReplicaIndex::NONE`] unless it deletes the replica.
     pub replica: ReplicaIndex,
-    /// The physical extent written, or [`PhysicalExtent::NONE`].
-    pub physical: PhysicalExtent,
-    /// For a discard, the physical extents in its range at admission. The discard will write to them.
-    pub zeroed: Option<Box<[PhysicalExtent]>>,
+    /// The layer written, or [`LayerId::NONE`].
+    pub layer: LayerId,
+    /// For a discard, the layers in its range at admission. The discard will write to them.
+    pub zeroed: Option<Box<[LayerId]>>,
     /// The extent lock to release once the operation has been applied.
     pub lock: Option<LockId>,
     /// The admission period that the operation belongs to. Flush requests wait for whole periods.
@@ -42,7 +42,7 @@ pub struct MarkerChange {
     pub bits: ZeroBits,
     /// The version to set the markers with, or `None` to clear them.
     pub version: Option<Version>,
-    /// True if the markers replace zeroes that were already stored, in a physical extent or in an older
+    /// True if the markers replace zeroes that were already stored, in a layer or in an older
     /// generation's markers.
     pub moved: bool,
 }
@@ -70,9 +70,9 @@ pub(crate) enum Completion {
         token: u64,
         written: u32,
     },
-    /// Notify the garbage collector that one of its drop entries has been applied.
+    /// Notify the garbage collector that one of its drop or merge entries has been applied.
     Collected,
-    /// Notify the garbage collector that one of its merges has been applied.
+    /// Notify the garbage collector that one of its copying merges has been applied.
     Merged,
     /// Send a response once the entry is flushed.
     AfterFlush(Box<Deferred>),
@@ -97,7 +97,7 @@ pub(crate) enum Deferred {
 }
 
 impl Op {
-    /// Creates an operation without a payload, physical extent, lock or completion action.
+    /// Creates an operation without a payload, layer, lock or completion action.
     pub fn new(raw: RawRecord, period: u64) -> Op {
         Op {
             raw,
@@ -105,7 +105,7 @@ impl Op {
             slot: None,
             markers: None,
             replica: ReplicaIndex::NONE,
-            physical: PhysicalExtent::NONE,
+            layer: LayerId::NONE,
             zeroed: None,
             lock: None,
             period,
@@ -122,24 +122,20 @@ impl Op {
         ReplyTo { source: self.source, token, branch: BranchId(self.raw.branch.get()) }
     }
 
-    /// Returns the logical extents that a drop entry frees.
-    pub fn dropped_extents(&self) -> impl Iterator<Item = u32> {
-        entry::dropped_extents(self.raw.first.get(), self.raw.checksums.map(|word| word.get()))
-    }
     /// Returns the number of 128-byte units that the entry occupies in the batch header.
     pub fn units(&self) -> usize {
         if self.slot.is_some() { SLOT_UNITS } else { 1 }
     }
     /// Returns the number of payload blocks that the entry adds to its batch.
     pub fn blocks(&self) -> usize {
-        let blocks = match self.raw.kind {
-            KIND_WRITE if !self.is_large() => self.raw.count.get(),
-            KIND_FETCH => FetchMasks::of(&self.raw).data.count_ones(),
-            _ => 0,
-        };
-        blocks as usize
+        entry::payload_blocks(&self.raw)
     }
-    /// Returns true for a large write, whose data bypasses the journal.
+
+    /// Returns the most pages by which the operation will increase the used space.
+    pub fn promised_pages(&self) -> u64 {
+        if self.layer.has_home() { 0 } else { self.blocks() as u64 }
+    }
+    /// Returns true for a large write, whose data is written before its batch.
     pub fn is_large(&self) -> bool {
         self.raw.flags & FLAG_LARGE != 0
     }

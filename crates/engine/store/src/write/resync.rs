@@ -8,9 +8,11 @@
 use crate::context::Context;
 use crate::event::{Effect, FetchedExtent};
 use crate::format::entry::{self, ExtentKey, FetchMasks};
-use crate::ids::{PhysicalExtent, ReplicaIndex, blocks_in};
+use crate::format::states::blocks_in;
+use crate::ids::{LayerId, ReplicaIndex};
 use crate::replica::manifest::mask_of_present;
 use crate::replica::records::AttemptState;
+use crate::replica::waiting::{Collected, Postponed};
 use crate::space::allocator::{Allocator, Budget};
 use crate::state::Disk;
 use crate::store::Store;
@@ -18,7 +20,7 @@ use crate::write::intake::{BlockedRequest, ExtentRange};
 use crate::write::op::{Completion, Op};
 use proto::bugs::Bug;
 use proto::limits::BLOCKS_PER_EXTENT;
-use proto::message::{BlockState, View};
+use proto::message::{BlockState, Run, View};
 use proto::record::Checksum;
 use proto::{BlockRange, Generation, KeyId, Payload, Record, RecordKind, Refusal, Version};
 
@@ -26,9 +28,9 @@ use proto::{BlockRange, Generation, KeyId, Payload, Record, RecordKind, Refusal,
 type Checksums = [Checksum; 16];
 
 impl Store {
-    pub(crate) fn on_fetch(&mut self, fetched: FetchedExtent) {
+    pub(crate) fn on_fetch(&mut self, fetched: FetchedExtent, rows: Collected) {
         let token = fetched.token;
-        if let Err(refusal) = self.check_serving().and_then(|()| self.admit_fetch(fetched)) {
+        if let Err(refusal) = self.check_serving().and_then(|()| self.admit_fetch(fetched, rows)) {
             self.cx.emit(Effect::FetchApplied { token, result: Err(refusal) });
         }
     }
@@ -40,9 +42,9 @@ impl Store {
         }
     }
 
-    fn admit_fetch(&mut self, fetched: FetchedExtent) -> Result<(), Refusal> {
-        let Store { cx, allocator, .. } = self;
-        let FetchedExtent { token, source, extent, generation, .. } = fetched;
+    fn admit_fetch(&mut self, fetched: FetchedExtent, mut rows: Collected) -> Result<(), Refusal> {
+        let cx = &mut self.cx;
+        let FetchedExtent { source, extent, generation, .. } = fetched;
         let disk = cx.disk();
         let replica =
             disk.records.replica_index(fetched.branch, fetched.chunk).ok_or(Refusal::UnknownReplica)?;
@@ -65,36 +67,57 @@ impl Store {
         let newer = if generation == attempt.generation { attempt.written.of_extent(extent) } else { 0 };
         let overwrites = newer != 0 && (Bug::FetchOverNewer.fires() || Bug::ReplayFetchOverNewer.fires());
         let newer = if overwrites { 0 } else { newer };
-        let payload = without_blocks(&fetched.payload, masks.data, newer);
+        let inherited = inherited(cx, replica, &fetched, &checksums, &mut rows) & !newer;
+        let payload = without_blocks(&fetched.payload, masks.data, newer | inherited);
         masks = FetchMasks {
-            data: masks.data & !newer,
-            zero: (masks.zero | hidden) & !newer,
-            absent: masks.absent & !hidden & !newer,
+            data: masks.data & !newer & !inherited,
+            zero: (masks.zero | hidden) & !newer & !inherited,
+            absent: masks.absent & !hidden & !newer | inherited,
             // A block that is corrupt on the source may still be intact here.
-            bad: masks.bad & !newer & !already_present(disk, replica, &fetched, masks.bad, &checksums),
+            bad: masks.bad
+                & !newer
+                & !already_present(disk, replica, &fetched, masks.bad, &checksums, &mut rows),
         };
-        let key = disk.extent_key(replica, extent, generation);
+        if !rows.is_complete() {
+            self.waiting.add(cx, Postponed::Fetch(fetched), rows);
+            return Ok(());
+        }
+        self.store_fetched(replica, fetched, masks, checksums, payload)
+    }
+
+    /// Queues the entries for the blocks of `masks`. `payload` has the data among them.
+    fn store_fetched(
+        &mut self,
+        replica: ReplicaIndex,
+        fetched: FetchedExtent,
+        masks: FetchMasks,
+        checksums: Checksums,
+        payload: Option<Payload>,
+    ) -> Result<(), Refusal> {
+        let Store { cx, allocator, .. } = self;
+        let FetchedExtent { token, source, extent, generation, .. } = fetched;
+        let key = cx.disk().extent_key(replica, extent, generation);
         // A full extent of data becomes a large write. It hides all older blocks, so none need clearing.
         if masks.data == u16::MAX
-            && let Some(physical) = allocator.reserve(cx, replica, extent, generation, Budget::Spare)
+            && let Some(layer) = allocator.reserve_home(cx, replica, extent, generation, Budget::Spare)
         {
             let record = full_extent_record(&key, fetched.version, checksums);
             let completion = Completion::Fetched { token, written: BLOCKS_PER_EXTENT };
-            cx.start_large_write(source, physical, &record, fetched.payload, completion);
+            cx.start_large_write(source, layer, &record, fetched.payload, completion);
             return Ok(());
         }
-        let physical = choose_extent(cx, allocator, replica, &fetched, masks)?;
+        let layer = choose_extent(cx, allocator, replica, &fetched, masks)?;
         if masks.absent != 0 {
             clear_intermediate_generations(cx, replica, &fetched, masks.absent);
             // This generation's own zero marker must not show through the absent blocks either. Its other
-            // blocks are fetched now, or were written during the attempt and so have a physical extent.
+            // blocks are fetched now, or were written during the attempt and so have a layer.
             cx.clear_markers(replica, generation, &[extent]);
         }
         let stored = std::array::from_fn(|block| {
             if (masks.data | masks.bad) >> block & 1 == 1 { checksums[block] } else { Checksum(0) }
         });
         let raw = entry::fetch(&key, fetched.version, masks, &stored);
-        let op = cx.data_op(source, raw, payload, replica, physical);
+        let op = cx.data_op(source, raw, payload, replica, layer);
         let completion = Completion::Fetched { token, written: masks.all().count_ones() };
         cx.queue_data(Op { completion, ..op });
         Ok(())
@@ -153,43 +176,79 @@ fn already_present(
     fetched: &FetchedExtent,
     mask: u16,
     checksums: &Checksums,
+    rows: &mut Collected,
 ) -> u16 {
     let matches = |block: &u32| {
         let local =
             disk.lookup(replica, fetched.extent * BLOCKS_PER_EXTENT + block, View::At(fetched.generation));
-        local.state == BlockState::Data && local.checksum == checksums[*block as usize]
+        local.state == BlockState::Data
+            && rows.checksums(disk, local.layer)[*block as usize] == checksums[*block as usize].0
     };
     blocks_in(mask).filter(matches).fold(0, |present, block| present | 1 << block)
 }
 
-/// Finds or reserves the physical extent for fetched blocks. Returns [`PhysicalExtent::NONE`] if there is
+/// Returns the blocks that both replicas read from the previous view. Storing them again would turn each small change
+/// after a snapshot into a whole extent.
+fn inherited(
+    cx: &Context,
+    replica: ReplicaIndex,
+    fetched: &FetchedExtent,
+    checksums: &Checksums,
+    rows: &mut Collected,
+) -> u16 {
+    let disk = cx.disk();
+    let is_changing = disk.records.replica(replica).pending_marker_changes > 0
+        || disk.table.walk(disk.newest(replica, fetched.extent)).any(|(layer, entry)| {
+            entry.generation <= fetched.generation && cx.intake.has_pending_write(layer)
+        });
+    // Without a block of its own, the generation could not carry the fetched version.
+    if is_changing || fetched.runs.iter().all(|run| run.generation <= fetched.previous_view) {
+        return 0;
+    }
+    let is_inherited = |&(block, run): &(u32, &Run)| {
+        let local =
+            disk.lookup(replica, fetched.extent * BLOCKS_PER_EXTENT + block, View::At(fetched.generation));
+        run.generation.max(local.generation) <= fetched.previous_view
+            && local.version <= fetched.version
+            && local.state == run.state
+            && (run.state == BlockState::Zero
+                || run.state == BlockState::Data
+                    && !disk.bad_blocks.contains_key(&(local.layer, block))
+                    && rows.checksums(disk, local.layer)[block as usize] == checksums[block as usize].0)
+    };
+    let blocks = (0..).zip(fetched.runs.iter().flat_map(|run| std::iter::repeat_n(run, run.count as usize)));
+    blocks.filter(is_inherited).fold(0, |mask, (block, _)| mask | 1 << block)
+}
+
+/// Finds or reserves the layer for fetched blocks. Returns [`LayerId::NONE`] if there is
 /// nothing to store, or if a zero marker suffices.
 fn choose_extent(
     cx: &mut Context,
-    allocator: &mut Allocator,
+    allocator: &Allocator,
     replica: ReplicaIndex,
     fetched: &FetchedExtent,
     masks: FetchMasks,
-) -> Result<PhysicalExtent, Refusal> {
+) -> Result<LayerId, Refusal> {
     let (disk, extent, generation) = (cx.disk(), fetched.extent, fetched.generation);
-    if let Some(physical) = disk.find(replica, extent, generation) {
-        return Ok(physical);
+    if let Some(layer) = disk.find(replica, extent, generation) {
+        let fits = disk.has_room_in(Some(layer), masks.data | masks.bad) || allocator.has_spare(cx);
+        return fits.then_some(layer).ok_or(Refusal::NoSpace);
     }
     let has_marker = disk.records.replica(replica).has_marker(generation, extent);
     let hides_something =
         has_marker || disk.has_older(replica, extent, generation) || disk.has_parent(replica);
     if masks.data | masks.bad == 0 && !(masks.zero != 0 && hides_something) {
-        return Ok(PhysicalExtent::NONE);
+        return Ok(LayerId::NONE);
     }
     if masks.zero == u16::MAX && (has_marker || allocator.can_add_markers(cx, replica, generation, &[extent]))
     {
         cx.set_markers(replica, generation, &[extent], fetched.version, false);
-        return Ok(PhysicalExtent::NONE);
+        return Ok(LayerId::NONE);
     }
-    let physical =
-        allocator.reserve(cx, replica, extent, generation, Budget::Spare).ok_or(Refusal::NoSpace)?;
-    cx.disk_mut().link(physical);
-    Ok(physical)
+    allocator
+        .has_spare(cx)
+        .then(|| cx.disk_mut().find_or_reserve(replica, extent, generation))
+        .ok_or(Refusal::NoSpace)
 }
 
 /// Removes the `absent` blocks from all generations between the previous view and the fetched one.
@@ -207,20 +266,20 @@ fn clear_intermediate_generations(
     for marked in cx.disk().records.replica(replica).markers_between(previous_view, generation, extent) {
         cx.clear_markers(replica, marked, &[extent]);
     }
-    for physical in cx.disk().chain(cx.disk().newest(replica, extent)) {
+    for layer in cx.disk().chain(cx.disk().newest(replica, extent)) {
         let disk = cx.disk();
-        let own = disk.table.get(physical).generation;
-        if own <= previous_view || own >= generation || physical.is_marker() {
+        let own = disk.table.get(layer).generation;
+        if own <= previous_view || own >= generation || layer.is_marker() {
             continue;
         }
         // A pending write may add any block.
-        let absent = absent
-            & if cx.intake.has_pending_write(physical) { u16::MAX } else { disk.present_mask(physical) };
+        let absent =
+            absent & if cx.intake.has_pending_write(layer) { u16::MAX } else { disk.present_mask(layer) };
         if absent != 0 {
             let masks = FetchMasks { absent, ..FetchMasks::default() };
             let key = disk.extent_key(replica, extent, own);
-            let raw = entry::fetch(&key, disk.version(physical), masks, &[Checksum(0); 16]);
-            let op = cx.data_op(fetched.source, raw, None, replica, physical);
+            let raw = entry::fetch(&key, disk.version(layer), masks, &[Checksum(0); 16]);
+            let op = cx.data_op(fetched.source, raw, None, replica, layer);
             cx.queue_data(op);
         }
     }

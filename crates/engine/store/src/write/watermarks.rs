@@ -1,13 +1,12 @@
 //! Persistence of the watermarks that sessions attach to their requests.
 //!
 //! A raised watermark is journaled with the next batch, or in a batch of its own after [`WATERMARK_INTERVAL`]. The
-//! stored durable watermark limits how much a fence must report, and determines when zeroed extents may be
+//! stored durable watermark limits how much a fence must report, and determines when zeroed layers may be
 //! freed.
 
 use crate::context::Context;
 use crate::format::entry;
-use crate::format::page::record_page_of;
-use crate::replica::records::Records;
+
 use crate::state::Disk;
 use proto::limits::WATERMARK_INTERVAL;
 use proto::message::Scope;
@@ -49,42 +48,23 @@ impl WatermarkWriter {
         self.dirty_since.map_or(Time::NEVER, |since| since + WATERMARK_INTERVAL)
     }
 
-    /// Takes the entries for the next batch. Either `on_sealed` or `put_back` must follow.
-    pub fn take_entries(&mut self, records: &mut Records) -> Vec<RawRecord> {
+    /// Takes the entries for the next batch, which the caller must seal unless it is empty.
+    pub fn take_entries(&mut self, cx: &mut Context) -> Vec<RawRecord> {
+        let Disk { records, journal, .. } = cx.disk_mut();
         let mut entries = Vec::new();
         while entries.len() < MAX_ENTRIES_PER_BATCH
             && let Some(id) = self.dirty.pop_front()
         {
             if let Some(branch) = records.branch_mut(id) {
                 branch.watermarks_dirty = false;
-                entries.push(entry::watermarks(id, branch.slot.0, branch.record.watermarks));
+                let slot = branch.slot;
+                entries.push(entry::watermarks(id, slot.0, branch.record.watermarks));
+                self.unflushed.push_back((journal.next_seq(), id, branch.record.watermarks.durable));
+                records.mark_dirty(slot);
             }
         }
+        self.dirty_since = (!self.dirty.is_empty()).then_some(cx.now);
         entries
-    }
-
-    /// Requeues entries for which no batch could be sealed.
-    pub fn put_back(&mut self, records: &mut Records, entries: &[RawRecord]) {
-        for id in entries.iter().rev().map(|raw| BranchId(raw.branch.get())) {
-            if let Some(branch) = records.branch_mut(id) {
-                branch.watermarks_dirty = true;
-                self.dirty.push_front(id);
-            }
-        }
-        if self.dirty.is_empty() {
-            // All dirty branches have been deleted.
-            self.dirty_since = None;
-        }
-    }
-
-    /// Records that the entries go into the next batch of the journal.
-    pub fn on_sealed(&mut self, disk: &mut Disk, now: Time, entries: &[RawRecord]) {
-        self.dirty_since = (!self.dirty.is_empty()).then_some(now);
-        let seq = disk.journal.next_seq();
-        for raw in entries {
-            disk.record_pages.mark_dirty(record_page_of(raw.physical_extent.get() - 1), seq);
-            self.unflushed.push_back((seq, BranchId(raw.branch.get()), entry::durable_of(raw)));
-        }
     }
 
     pub fn on_flushed(&mut self, disk: &mut Disk) {

@@ -35,6 +35,11 @@ impl Bench {
     pub fn open(medium: Medium, params: MountParams) -> Bench {
         let mut bench = Bench { medium, store: Store::new(params), now: Time(1), seen: Vec::new() };
         bench.settle();
+        while !bench.store.is_mounted() && !bench.store.has_failed() {
+            assert_ne!(bench.store.next_wake(), Time::NEVER, "the mount is stuck");
+            bench.now = bench.now.max(bench.store.next_wake());
+            bench.event(Event::Wake);
+        }
         bench
     }
 
@@ -102,7 +107,10 @@ impl Bench {
     /// Lets time pass, and wakes the store whenever it asks.
     pub fn pass(&mut self, span: Span) {
         let end = self.now + span;
+        let mut wakes = 0;
         while self.store.next_wake() <= end {
+            wakes += 1;
+            assert!(wakes < 1_000_000, "the store keeps asking to be woken");
             self.now = self.now.max(self.store.next_wake());
             self.event(Event::Wake);
         }

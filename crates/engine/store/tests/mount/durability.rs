@@ -7,6 +7,11 @@ use proto::{Payload, Span};
 use store::event::DeviceSettings;
 use store::{Effect, Event, IoOp, MountParams};
 
+/// The operations for a batch of small writes, whose data and header are written in parallel.
+const UNFLUSHED: [&str; 2] = ["write", "write"];
+const FLUSHED: [&str; 3] = ["write", "write", "flush"];
+const FUA: [&str; 2] = ["fua", "fua"];
+
 /// The operations that a bench has performed for some requests.
 #[derive(Default)]
 struct Outcome {
@@ -98,11 +103,11 @@ fn is_durable(replies: &[Reply]) -> bool {
 }
 
 #[test]
-fn a_write_with_a_flush_behind_it_takes_one_operation() {
+fn a_write_with_a_flush_behind_it_needs_no_flush() {
     let mut bench = with_fua();
     for seq in 1..=3 {
         let Outcome { ops, replies } = commit(&mut bench, seq, 2);
-        assert_eq!(ops, ["fua"]);
+        assert_eq!(ops, FUA);
         assert!(matches!(
             replies[..],
             [Reply::Acks(_), Reply::FlushBegun { .. }, Reply::FlushDone { .. }, Reply::Flushed]
@@ -114,10 +119,10 @@ fn a_write_with_a_flush_behind_it_takes_one_operation() {
 #[test]
 fn fua_does_not_replace_the_flush_of_an_earlier_batch() {
     let mut bench = with_fua();
-    assert_eq!(commit(&mut bench, 1, 1).ops, ["fua"]);
+    assert_eq!(commit(&mut bench, 1, 1).ops, FUA);
     assert!(!is_durable(&bench.write(2, 32, 2, 1)));
-    assert_eq!(commit(&mut bench, 3, 1).ops, ["write", "flush"]);
-    assert_eq!(commit(&mut bench, 4, 1).ops, ["fua"]);
+    assert_eq!(commit(&mut bench, 3, 1).ops, FLUSHED);
+    assert_eq!(commit(&mut bench, 4, 1).ops, FUA);
     assert_survive(bench, &[1, 2, 3, 4]);
 }
 
@@ -130,12 +135,12 @@ fn fua_does_not_replace_the_flush_of_a_large_write() {
 
 #[test]
 fn fua_is_used_only_while_it_is_supported_and_fast() {
-    assert_eq!(commit(&mut Bench::with_replica(), 1, 1).ops, ["write", "flush"]);
+    assert_eq!(commit(&mut Bench::with_replica(), 1, 1).ops, FLUSHED);
     let mut bench = with_fua();
-    assert_eq!(commit_slowly(&mut bench, 1, 1, Span::millis(5)).ops, ["fua"]);
-    assert_eq!(commit_slowly(&mut bench, 2, 1, Span::millis(5)).ops, ["write", "flush"]);
-    assert_eq!(commit(&mut bench, 3, 1).ops, ["write", "flush"]);
-    assert_eq!(commit(&mut bench, 4, 1).ops, ["fua"]);
+    assert_eq!(commit_slowly(&mut bench, 1, 1, Span::millis(5)).ops, FUA);
+    assert_eq!(commit_slowly(&mut bench, 2, 1, Span::millis(5)).ops, FLUSHED);
+    assert_eq!(commit(&mut bench, 3, 1).ops, FLUSHED);
+    assert_eq!(commit(&mut bench, 4, 1).ops, FUA);
 }
 
 #[test]
@@ -143,7 +148,7 @@ fn a_write_through_drive_is_never_flushed_for_a_session() {
     let mut bench = write_through();
     assert!(is_durable(&bench.write(1, 16, 1, 1)));
     assert!(is_durable(&bench.write(2, 32, 2, 16)));
-    assert_eq!(commit(&mut bench, 3, 1).ops, ["write"]);
+    assert_eq!(commit(&mut bench, 3, 1).ops, UNFLUSHED);
     assert_eq!(bench.store.usage().data_bytes, 18 * 4096);
     assert_survive(bench, &[1, 2, 3]);
 }
@@ -154,7 +159,7 @@ fn a_wrong_declaration_loses_only_the_writes_since_the_last_real_flush() {
     bench.event(Event::Device(DeviceSettings { power_loss_protected: true, ..DeviceSettings::default() }));
     assert!(is_durable(&bench.write(1, 16, 1, 1)));
     bench.pass(Span::millis(1100));
-    assert_eq!(commit(&mut bench, 2, 1).ops, ["write"]);
+    assert_eq!(commit(&mut bench, 2, 1).ops, UNFLUSHED);
     bench.medium.power_loss(&mut |_| 0);
     let bench = Bench::open(bench.medium, params(2, 12));
     assert_eq!(bench.opened().in_doubt, [BRANCH]);
@@ -169,7 +174,7 @@ fn a_cache_that_is_enabled_while_mounted_is_flushed_and_remembered() {
     bench.event(Event::CacheEnabled);
     assert_eq!(bench.medium.unflushed(), 0);
     assert!(!is_durable(&bench.write(2, 32, 2, 1)));
-    assert_eq!(commit(&mut bench, 3, 1).ops, ["write", "flush"]);
+    assert_eq!(commit(&mut bench, 3, 1).ops, FLUSHED);
     bench.medium.power_loss(&mut |_| 0);
     let bench = Bench::open(bench.medium, without_cache(2, 12));
     assert_eq!(bench.opened().in_doubt, [BRANCH], "although the power loss has disabled the cache again");

@@ -1,69 +1,65 @@
 //! Tests of large writes whose data was lost in a power failure.
 
-use super::bench::{BRANCH, Bench, params, scope};
-use proto::message::{BlockState, Request};
+use crate::bench::{BRANCH, Bench, params, scope};
+use crate::tools::Damage;
+use proto::message::{Reply, Request, Scope};
 use proto::*;
-use store::Event;
 
-const EXTENT: u32 = 16;
-
-/// Returns the byte offset of an extent, via its sixth block, which these tests never put in the journal.
-fn data_offset(bench: &Bench, extent: u32) -> u64 {
-    bench.store.data_offset(BRANCH, ChunkIndex(0), extent * EXTENT + 5).unwrap() - 5 * 4096
-}
-
-/// Fills extents 0 to 35, overwrites extent 0 with a large write into the second table page, and then writes
-/// one block of it. The large write's data is corrupted before a power loss, so the next mount drops it.
-/// Returns the offsets of the old and the new physical extent.
-fn small_write_after_lost_large_write() -> (Bench, u64, u64) {
+/// Overwrites extent 0 with a large write between two small ones, damages its data, and mounts after a power loss.
+/// If `is_recorded`, a later header says that these writes were flushed.
+fn after_lost_large_write(damage: Damage, is_recorded: bool) -> Bench {
     let mut bench = Bench::with_replica();
-    for extent in 0..36 {
-        bench.write(1 + u64::from(extent), extent * EXTENT, 1, EXTENT);
+    bench.fill(0, 1, 16);
+    bench.rest();
+    bench.fill(1, 2, 1);
+    bench.fill(0, 3, 16);
+    bench.fill(0, 4, 1);
+    bench.request(3, scope(), Request::Flush);
+    if is_recorded {
+        bench.fill(16, 5, 1);
+        bench.request(3, scope(), Request::Flush);
     }
-    bench.pass(Span::secs(60));
-    let before = data_offset(&bench, 0);
-    bench.write(40, EXTENT, 2, 1);
-    bench.write(41, 0, 3, EXTENT);
-    let after = data_offset(&bench, 0);
-    assert_ne!(before, after);
-    bench.write(42, 0, 4, 1);
-    bench.request(3, scope(), Request::Flush);
-    bench.medium.flip_bit(after + 5 * 4096, 77);
+    let offset = bench.offset(2);
+    damage.inflict(&mut bench.medium, offset);
     bench.medium.power_loss(&mut |_| 0);
-    (bench, before, after)
+    Bench::confirmed(bench.medium, params(2, 11))
 }
 
 #[test]
-fn the_extent_of_a_dropped_write_is_not_reused_while_an_entry_refers_to_it() {
-    let (bench, before, after) = small_write_after_lost_large_write();
-    let mut bench = Bench::confirmed(bench.medium, params(2, 11));
-    assert_eq!(data_offset(&bench, 0), before);
-    let free = bench.store.usage().free_extents;
-    bench.write(43, 0, 5, EXTENT);
-    assert_ne!(data_offset(&bench, 0), after);
-    bench.request(3, scope(), Request::Flush);
-    let mut remounted = Bench::open(bench.medium.clone(), params(2, 12));
-    assert_eq!(remounted.failure(), None);
-    remounted.event(Event::Confirmed);
-    assert_eq!(remounted.read(0, EXTENT).1.bytes(), [5; 65536]);
-    // Once the tail has passed the entry, the extent is free again.
-    bench.pass(Span::secs(60));
-    assert_eq!(bench.store.usage().free_extents, free + 1);
+fn the_journal_ends_before_a_lost_large_write() {
+    for damage in Damage::ALL {
+        let mut bench = after_lost_large_write(damage, false);
+        assert_eq!(bench.opened().in_doubt, [BRANCH]);
+        assert_eq!(bench.fills(0, 3), [1, 2, 1].map(Some));
+        assert_eq!(bench.store.usage().used_bytes, 65536, "its extent is free again");
+        bench.rest();
+    }
 }
 
 #[test]
-fn an_unreadable_unflushed_large_write_is_dropped_and_the_mount_succeeds() {
-    let (mut bench, before, after) = small_write_after_lost_large_write();
-    bench.medium.make_unreadable(after + 7 * 4096);
-    let mut bench = Bench::open(bench.medium, params(2, 11));
-    assert_eq!(bench.failure(), None);
-    bench.event(Event::Confirmed);
-    assert_eq!(data_offset(&bench, 0), before);
-    let (runs, payload) = bench.read(0, EXTENT);
-    assert_eq!(runs, [(EXTENT, BlockState::Data)]);
-    let (new, old) = payload.bytes().split_at(4096);
-    assert!(
-        new.iter().all(|x| *x == 4) && old.iter().all(|x| *x == 1),
-        "the small write is applied on top of the flushed data"
-    );
+fn a_large_write_that_is_recorded_as_flushed_loses_only_its_bad_block() {
+    for damage in Damage::ALL {
+        assert_eq!(after_lost_large_write(damage, true).fills(0, 4), [Some(4), Some(3), None, Some(3)]);
+    }
+}
+
+#[test]
+fn dropped_batches_do_not_return_when_the_lost_write_is_repeated() {
+    let mut bench = after_lost_large_write(Damage::Corrupt, false);
+    bench.fill(0, 3, 16);
+    assert_eq!(Bench::open(bench.medium, params(2, 12)).fills(0, 16), [Some(3); 16]);
+}
+
+/// Other replicas may know that the write was flushed, so this one must not claim it or any later one.
+#[test]
+fn a_fence_reports_doubt_and_no_version_from_the_lost_write_on() {
+    let mut bench = after_lost_large_write(Damage::Corrupt, false);
+    for epoch in 2..4 {
+        let fence = Request::Fence { number: 1, holder: NodeId(2), size: 64 << 20 };
+        let replies = bench.request(4, Scope { epoch: Epoch(epoch), ..scope() }, fence);
+        let [Reply::FenceReport(report)] = &replies[..] else { panic!("{replies:?}") };
+        assert!(report.in_doubt && report.uncompared);
+        assert_eq!(Vec::from_iter(report.runs.iter().map(|run| run.version.seq)), [2]);
+        bench = Bench::open(bench.close(), params(2, 10 + u64::from(epoch)));
+    }
 }

@@ -2,9 +2,13 @@
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
 mod bench;
+mod cleaning;
 mod durability;
+mod growth;
 mod journal;
 mod large;
+mod metadata;
+mod tools;
 
 use bench::common::{attempt, fetched};
 use bench::{BRANCH, Bench, SIZE, medium, params, refusal, scope, write_record};
@@ -13,7 +17,7 @@ use proto::control::StoredReplica;
 use proto::message::{BlockState, DriveOwner, Reply, Request, RequestFrame, Run, Scope, SpaceProbe};
 use proto::*;
 use store::event::{Failure, FetchedExtent};
-use store::format::page::{Zone, newest_slot};
+use store::format::log::LogRecord;
 use store::{Effect, Event, MountParams, Source, Store, inspect};
 
 #[test]
@@ -132,43 +136,6 @@ fn a_corrupt_block_does_not_affect_its_neighbors() {
     assert_eq!(bench.read(4, 4).0, [(1, BlockState::Data), (2, BlockState::Bad), (1, BlockState::Data)]);
 }
 
-/// No batch followed the flush, so the drive has no record that the write was flushed. Other replicas may
-/// know that it was.
-#[test]
-fn a_large_write_lost_in_a_power_failure_is_reported_until_the_doubt_ends() {
-    let mut bench = Bench::with_replica();
-    bench.write(1, 0, 0x11, 1);
-    bench.write(2, 0, 0x22, 16);
-    bench.request(3, scope(), Request::Flush);
-    let offset = bench.store.data_offset(BRANCH, ChunkIndex(0), 5).unwrap();
-    bench.medium.flip_bit(offset, 77);
-    let mut medium = bench.medium;
-    let lost = |medium: Medium, epoch: u32| {
-        let mut bench = Bench::confirmed(medium, params(epoch.to_le_bytes()[0], 10 + u64::from(epoch)));
-        let fence = Request::Fence { number: 1, holder: NodeId(2), size: 64 << 20 };
-        let replies = bench.request(4, Scope { epoch: Epoch(epoch), ..scope() }, fence);
-        let report = replies.iter().find_map(|r| if let Reply::FenceReport(r) = r { Some(r) } else { None });
-        let report = report.unwrap().clone();
-        (report.in_doubt, report.lost_writes.first().map(|l| l.1), bench)
-    };
-    for epoch in 2..4 {
-        medium.power_loss(&mut |_| 0);
-        let (in_doubt, version, mut bench) = lost(medium, epoch);
-        assert_eq!((in_doubt, version), (true, Some(Version::new(Epoch(1), 2))));
-        // Let a checkpoint move the tail past the entry.
-        bench.pass(Span::secs(60));
-        medium = bench.medium;
-    }
-    let (.., mut bench) = lost(medium, 4);
-    assert_eq!(bench.request(5, Scope { epoch: Epoch(4), ..scope() }, Request::ClearDoubt), [Reply::Done]);
-    let (in_doubt, version, _) = lost(bench.medium, 5);
-    assert_eq!(
-        (in_doubt, version),
-        (true, None),
-        "the reboot causes new doubt, but the lost write is forgotten"
-    );
-}
-
 #[test]
 fn a_repair_requires_the_version_that_was_reported() {
     let mut bench = Bench::with_replica();
@@ -194,102 +161,6 @@ fn a_repair_requires_the_version_that_was_reported() {
 }
 
 #[test]
-fn a_mount_fails_if_the_newest_copy_of_a_page_is_corrupt() {
-    let mut bench = Bench::with_replica();
-    for i in 0..3_u8 {
-        bench.write(1 + u64::from(i), u32::from(i), 0x11 + i, 1);
-        bench.pass(Span::secs(60));
-    }
-    bench.event(Event::Close);
-    let (_, superblock) = inspect::superblock(&mut |at, n| Ok::<_, ()>(bench.medium.get(at, n))).unwrap();
-    assert!(superblock.clean && superblock.page_writes > 3, "{superblock:?}");
-    let both = bench.medium.get(superblock.layout.table_page(0, 0), 2);
-    let zone = Zone::Table;
-    let newest = newest_slot(both.bytes(), zone, superblock.drive, 0).unwrap().0;
-    for (slot, lost) in [(1 - newest, None), (newest, Some(&Failure::PageLost))] {
-        let mut medium = bench.medium.clone();
-        medium.flip_bit(superblock.layout.table_page(0, slot), 99);
-        assert_eq!(Bench::open(medium, params(1, 11)).failure(), lost);
-    }
-}
-
-/// A mount would fail on this page, so the scrub must find it while the drive is still serving.
-#[test]
-fn the_scrub_finds_and_rewrites_a_corrupt_page() {
-    let mut bench = Bench::with_replica();
-    for i in 0..3_u8 {
-        bench.write(1 + u64::from(i), u32::from(i), 0x11 + i, 1);
-        bench.pass(Span::secs(60));
-    }
-    let (_, superblock) = inspect::superblock(&mut |at, n| Ok::<_, ()>(bench.medium.get(at, n))).unwrap();
-    let pages = [
-        (Zone::Table, superblock.layout.table_page(0, 0)),
-        (Zone::Records, superblock.layout.record_page(0, 0)),
-    ];
-    let newest = |medium: &Medium, (zone, at): (Zone, u64)| {
-        let both = medium.get(at, 2);
-        newest_slot(both.bytes(), zone, superblock.drive, 0)
-            .map(|(slot, head, _)| (slot, head.sequence))
-            .unwrap()
-    };
-    for page in pages {
-        let (slot, sequence) = newest(&bench.medium, page);
-        bench.medium.flip_bit(page.1 + u64::from(slot) * 4096, 99);
-        bench.seen.clear();
-        bench.event(Event::Scrub { period: Span::secs(10) });
-        bench.pass(Span::secs(60));
-        let is_bad_page = |e: &&Effect| matches!(e, Effect::Notice(store::event::Notice::BadPage { .. }));
-        assert_eq!(bench.seen.iter().filter(is_bad_page).count(), 1, "the page is reported once");
-        assert!(newest(&bench.medium, page).1 > sequence);
-    }
-    let mut remounted = Bench::open(bench.medium, params(2, 11));
-    assert_eq!(remounted.failure(), None);
-    remounted.event(Event::Confirmed);
-    assert_eq!(remounted.read(0, 3).0, [(3, BlockState::Data)]);
-}
-
-/// The superblock that counts the new pages was lost, so the mount must infer them from the journal.
-#[test]
-fn a_mount_finds_pages_written_after_the_superblock() {
-    let mut bench = Bench::with_replica();
-    let before = bench.medium.get(0, 32);
-    let mut seq = 0;
-    let mut write = |bench: &mut Bench, extents: std::ops::Range<u32>, fill| {
-        for extent in extents {
-            seq += 1;
-            bench.write(seq, extent * 16, fill, 1);
-        }
-    };
-    // The last of these extents are in the second table page, which is then rewritten repeatedly.
-    write(&mut bench, 0..40, 1);
-    for fill in 2..7 {
-        bench.pass(Span::secs(60));
-        write(&mut bench, 36..40, fill);
-    }
-    bench.pass(Span::secs(60));
-    let (_, superblock) = inspect::superblock(&mut |at, n| Ok::<_, ()>(bench.medium.get(at, n))).unwrap();
-    let written = |bench: &Bench| {
-        let both = bench.medium.get(superblock.layout.table_page(1, 0), 2);
-        let zone = Zone::Table;
-        newest_slot(both.bytes(), zone, superblock.drive, 1).unwrap().1.sequence
-    };
-    let sequence = written(&bench);
-    bench.medium.put(0, &before);
-    let mut bench = Bench::confirmed(bench.medium, params(1, 11));
-    write(&mut bench, 36..40, 7);
-    bench.pass(Span::secs(60));
-    assert!(
-        sequence > 3 && written(&bench) > sequence,
-        "the sequence must continue, or an older copy would look newer: {sequence}"
-    );
-    let mut bench = Bench::confirmed(bench.medium, params(1, 12));
-    for (extent, fill) in [(0, 1), (35, 1), (36, 7), (39, 7)] {
-        let (runs, payload) = bench.read(extent * 16, 1);
-        assert_eq!((runs, payload.bytes()), (vec![(1, BlockState::Data)], &[fill; 4096][..]), "{extent}");
-    }
-}
-
-#[test]
 fn a_journal_write_error_stops_the_drive() {
     let mut bench = Bench::with_replica();
     bench.medium.fail_all_io();
@@ -305,7 +176,7 @@ fn io_failures_report_their_offset_or_the_flush() {
     bench.write(1, 0, 1, 1);
     bench.medium.fail_all_io();
     bench.seen.clear();
-    bench.event(Event::Close);
+    bench.pass(Span::secs(1));
     assert!(matches!(bench.failure(), Some(Failure::Flush { errno: 5 })), "{:?}", bench.failure());
     let mut broken = medium();
     broken.fail_all_io();
@@ -510,7 +381,7 @@ fn digests_depend_on_content_and_version_but_not_on_layout() {
 }
 
 #[test]
-fn inspection_decodes_the_superblock_and_journal() {
+fn inspection_decodes_the_superblock_journal_and_log() {
     let mut bench = Bench::with_replica();
     bench.write(1, 3, 0xaa, 2);
     let medium = bench.medium;
@@ -519,9 +390,17 @@ fn inspection_decodes_the_superblock_and_journal() {
     assert_eq!((superblock.drive, superblock.node, superblock.mount_count), (DriveId(3), NodeId(2), 1));
     let j = inspect::journal(&superblock, &mut read).unwrap();
     let last = j.batches.last().unwrap().entries.last().unwrap();
-    assert!(matches!(last, store::format::entry::Entry::Write { first: 3, count: 2, .. }), "{last:?}");
+    assert_eq!(store::format::entry::range_of(&last.raw), BlockRange::new(3, 2));
     assert!(!j.lost && j.batches.len() >= 2);
-    assert!(inspect::records(&superblock, &mut read, |_, head| assert!(head.is_some())).unwrap().is_empty());
+    let medium = tools::remount(&medium).close();
+    let mut blocks = Vec::new();
+    let lost =
+        inspect::log(&tools::superblock(&medium), &mut |at, n| Ok::<_, ()>(medium.get(at, n)), |record| {
+            if let LogRecord::Layer(_, Some(layer)) = record {
+                blocks = layer.loose.iter().map(|loose| loose.block).collect();
+            }
+        });
+    assert_eq!((lost, blocks), (vec![], vec![3, 4]));
 }
 
 /// Starts a large write and blocks a small write behind it. Then sends `request` and completes all I/O.
@@ -600,7 +479,7 @@ fn a_repeated_fence_cancels_large_and_blocked_writes() {
 
 #[test]
 fn an_older_format_version_is_refused() {
-    for old in [1, 2, 3, 4, 5] {
+    for old in 1..=7 {
         let mut medium = medium();
         let mut page = medium.get(0, 1).bytes().to_vec();
         page[12] = old;

@@ -7,7 +7,7 @@ use store::{Effect, Event};
 
 const SCRUB_PERIOD: Span = Span::secs(60);
 
-/// Returns a store with the values 1 to 16 in its first extent, written back to the data zone.
+/// Returns a store with the values 1 to 16 in its first extent, settled in a home.
 fn written() -> Bench {
     let mut bench = Bench::new(false);
     let values: Vec<u64> = (1..=16).collect();
@@ -95,13 +95,16 @@ fn a_bad_block_is_repaired_once_with_its_original_data_and_version() {
     assert_eq!(repair(&mut bench, &bad, 6), [Reply::Done]);
     assert_eq!(repair(&mut bench, &bad, 6), refused(Refusal::BlockChanged), "the block is already repaired");
     assert_eq!(states(&mut bench, View::Head), GOOD);
-    let version = bench.store.block(BRANCH, CHUNK, 5, View::Head).unwrap().1;
+    let version = bench.store.block(BRANCH, CHUNK, 5, View::Head, &bench.medium).unwrap().1;
     assert_eq!(version, Version::new(Epoch(1), 2), "a repair keeps the version");
     bench.advance(Span::secs(60));
     scrub(&mut bench);
     let u = bench.store.usage();
     assert_eq!((u.bad_blocks, u.bad_blocks_found, u.blocks_repaired), (0, 1, 1));
-    assert_eq!(data_offset(&bench, 5), at, "a repair keeps the location");
+    assert_ne!(data_offset(&bench, 5), at, "the repaired block is loose");
+    bench.event(Event::MapLimit { bytes: 16 });
+    bench.advance(Span::secs(40));
+    assert_eq!((data_offset(&bench, 5), states(&mut bench, View::Head)), (at, GOOD.to_vec()));
 }
 
 #[test]
@@ -227,7 +230,7 @@ fn a_resync_continues_past_a_block_that_is_corrupt_on_the_source() {
         assert_eq!(bench.store.usage().bad_blocks, usize::from(!own));
         bench.make_durable(2);
         bench.advance(Span::secs(40));
-        assert_eq!(states(&mut bench, View::Head), want, "after writeback");
+        assert_eq!(states(&mut bench, View::Head), want, "after a checkpoint");
         for power in [false, true] {
             bench.restart(power);
             assert_eq!(states(&mut bench, View::Head), want);
@@ -257,4 +260,41 @@ fn an_unreferenced_bad_block_does_not_prevent_a_merge() {
     assert_eq!(bench.store.extents(BRANCH, CHUNK), [(0, g(3))]);
     let sums = [1, 31, 3, 4].map(|v| Some(proto::record::Checksum::of(crate::common::CLUSTER, &page(v))));
     assert_eq!(bench.head(false)[..4], sums);
+}
+
+#[test]
+fn the_scrub_finds_bad_loose_blocks_and_ignores_the_pages_that_they_shadow() {
+    let mut bench = written();
+    corrupt_block(&mut bench, 2);
+    bench.write(1, 3, 2, &[30, 40]);
+    bench.write(1, 4, 16, &[50, 60]);
+    bench.make_durable(4);
+    bench.advance(Span::secs(40));
+    corrupt_block(&mut bench, 3);
+    corrupt_block(&mut bench, 17);
+    scrub(&mut bench);
+    scrub(&mut bench);
+    let found = std::collections::BTreeSet::from_iter(reported(&mut bench).iter().map(|bad| bad.block));
+    assert_eq!(found, [3, 17].into());
+}
+
+#[test]
+fn a_bad_block_stays_known_and_repairable_when_its_layer_is_merged() {
+    for older in [4, 16] {
+        let mut bench = Bench::new(false);
+        bench.write(1, 1, 0, &vec![1; older]);
+        bench.write(2, 2, 4, &[2; 12]);
+        bench.advance(Span::secs(40));
+        corrupt_block(&mut bench, 1);
+        corrupt_block(&mut bench, 5);
+        states(&mut bench, View::Head);
+        bench.apply_list(list(1, 2, 2, &[]));
+        bench.effects();
+        bench.advance(Span::secs(11));
+        assert_eq!(bench.store.extents(BRANCH, CHUNK), [(0, g(2))]);
+        for (bad, value) in reported(&mut bench).iter().zip([1, 2]) {
+            assert_eq!(repair(&mut bench, bad, value), [Reply::Done]);
+        }
+        assert_eq!(states(&mut bench, View::Head), GOOD);
+    }
 }

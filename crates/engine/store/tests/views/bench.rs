@@ -56,8 +56,7 @@ impl Bench {
             seen: Vec::new(),
             token: 0,
         };
-        bench.settle();
-        bench.event(Event::Confirmed);
+        bench.finish_mount();
         bench.create(parent, INCARNATION);
         bench
     }
@@ -120,8 +119,36 @@ impl Bench {
             ..mount_params(self.medium.size(), self.boot, self.mounts)
         });
         self.seen.clear();
+        self.finish_mount();
+    }
+    fn finish_mount(&mut self) {
         self.settle();
+        while !self.store.is_mounted() {
+            assert_ne!(self.store.next_wake(), Time::NEVER, "{:?}", self.seen);
+            self.now = self.now.max(self.store.next_wake());
+            self.event(Event::Wake);
+        }
         self.event(Event::Confirmed);
+    }
+    /// Restarts an idle store cleanly, after which it has no checksums of homes in memory.
+    pub fn empty_cache(&mut self) {
+        self.advance(Span::secs(40));
+        self.event(Event::Close);
+        self.restart(false);
+        assert_eq!(self.store.usage().checksum_reads, 0);
+    }
+    /// Returns the byte offset of each data block of a view.
+    pub fn offsets(&self, view: View) -> Vec<Option<u64>> {
+        (0..BLOCKS).map(|block| self.store.bytes_at(BRANCH, CHUNK, block, view)).collect()
+    }
+    /// Asserts that the intact data blocks of the first extent have these values.
+    #[track_caller]
+    pub fn assert_reads(&mut self, view: View, values: &[u64]) {
+        let replies = self.request(read(view, 0, 16));
+        assert!(
+            matches!(&replies[..], [Reply::ReadDone { payload, .. }] if *payload == pages(values)),
+            "{replies:?}"
+        );
     }
     pub fn request(&mut self, request: Request) -> Vec<Reply> {
         self.request_with(scope(), request)
@@ -156,9 +183,9 @@ impl Bench {
         let (range, payload) = (BlockRange::new(first, count), Payload::empty());
         self.send_record(record(RecordKind::Zero, generation, seq, range, &payload), payload)
     }
-    /// Writes one block of an extent outside the range that [`Bench::content`] covers, to consume space.
+    /// Writes a whole extent, to consume space.
     pub fn write_filler(&mut self, generation: u32, seq: u64, extent: u32) -> Vec<Reply> {
-        self.write(generation, seq, extent * 16, &[seq])
+        self.write(generation, seq, extent * 16, &[seq; 16])
     }
     fn send_record(&mut self, record: Record, payload: Payload) -> Vec<Reply> {
         self.request(Request::Write { record, payload, has_credit: true })
@@ -174,7 +201,7 @@ impl Bench {
     /// Returns the checksums of all blocks in a view. Zero blocks are `None`, like absent ones, unless
     /// `parent` is set.
     pub fn content(&self, view: View, parent: bool) -> Vec<Option<Checksum>> {
-        let block = |b| match self.store.block(BRANCH, CHUNK, b, view).unwrap().0 {
+        let block = |b| match self.store.block(BRANCH, CHUNK, b, view, &self.medium).unwrap().0 {
             BlockView::Data(sum) => Some(sum),
             BlockView::Zero if parent => Some(Checksum(0)),
             BlockView::Zero | BlockView::Absent => None,
@@ -286,7 +313,7 @@ pub fn checksum(value: u64) -> Option<Checksum> {
     Some(Checksum::of(crate::common::CLUSTER, &page(value)))
 }
 
-/// Returns the logical extent and generation of each physical extent of the replica.
+/// Returns the logical extent and generation of each layer of the replica.
 pub fn extents(bench: &Bench) -> Vec<(u32, Generation)> {
     bench.store.extents(BRANCH, CHUNK)
 }

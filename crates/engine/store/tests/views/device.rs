@@ -3,7 +3,7 @@
 use crate::bench::*;
 use proto::{Span, Time};
 use store::event::{DeviceSettings, DiscardPolicy, Failure, Notice};
-use store::layout::Layout;
+use store::layout::{Layout, Page};
 use store::{Effect, Event, IoOp};
 
 const DELAY: Span = Span::secs(10);
@@ -35,7 +35,9 @@ fn free(bench: &mut Bench, extents: impl Iterator<Item = u32>) {
 /// Returns the physical extents whose first block is discarded.
 fn discarded(bench: &Bench) -> Vec<u32> {
     let layout = Layout::plan(bench.medium.size(), Some(1 << 20)).unwrap();
-    (0..layout.extents).filter(|extent| bench.medium.is_discarded(layout.data(*extent, 0))).collect()
+    (0..layout.extents)
+        .filter(|extent| bench.medium.is_discarded(layout.data(Page { physical: *extent, index: 0 })))
+        .collect()
 }
 
 /// Stalls the drive once it is idle, and waits for the first batch of discards.
@@ -62,7 +64,7 @@ fn freed_extents_are_discarded_after_the_delay_and_others_are_not() {
 }
 
 #[test]
-fn an_extent_is_not_discarded_before_its_release_is_flushed() {
+fn an_extent_is_not_discarded_before_its_release_is_committed() {
     let mut bench = written(1 << 30);
     bench.held_flushes = Some(Vec::new());
     // Overwriting a whole extent moves it, and frees its old location.

@@ -5,6 +5,7 @@
 
 mod bad_blocks;
 mod bench;
+mod checksums;
 #[path = "../common/mod.rs"]
 mod common;
 mod device;
@@ -13,10 +14,11 @@ mod merges;
 mod retention;
 mod rules;
 
-use bench::{BLOCKS, Bench, EXTENTS, g, list, resync_steps};
+use bench::{BLOCKS, BRANCH, Bench, CHUNK, EXTENTS, g, list, resync_steps};
 use proptest::prelude::*;
 use proto::message::{Reply, Request, Usage, View, ViewUsage};
 use proto::{Generations, RetentionList, Span};
+use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Clone, Debug)]
 enum Op {
@@ -141,30 +143,46 @@ fn all_views(bench: &Bench, history: &History, parent: bool) -> Vec<Vec<Option<p
 
 /// Computes the expected space usage by examining every block of every view.
 fn expected_usage(bench: &Bench, kept: &[u32]) -> Usage {
-    let all = bench.store.extents(bench::BRANCH, bench::CHUNK);
-    let views: Vec<View> = kept.iter().map(|n| View::At(g(*n))).chain([View::Head]).collect();
-    let seen: Vec<Vec<(u32, proto::Generation)>> = views
-        .iter()
-        .map(|v| {
-            let at =
-                |block| (block / 16, bench.store.generation(bench::BRANCH, bench::CHUNK, block, *v).unwrap());
-            let mut seen: Vec<_> = (0..BLOCKS).map(at).filter(|item| item.1.0 > 0).collect();
-            seen.dedup();
-            seen.sort_unstable();
-            seen.dedup();
-            seen
-        })
-        .collect();
-    let mut usage = Usage { total: all.len() as u64, ..Usage::default() };
-    let by = |x: &(u32, proto::Generation)| seen.iter().filter(|item| item.contains(x)).count();
-    usage.unreferenced = all.iter().filter(|x| by(x) == 0).count() as u64;
-    for (view, seen) in views.iter().zip(&seen) {
-        let generation = if let View::At(g) = view { *g } else { proto::Generation(0) };
-        let exclusive = seen.iter().filter(|x| by(x) == 1).count() as u64;
-        let of = ViewUsage { generation, referenced: seen.len() as u64, exclusive };
-        if *view == View::Head { usage.head = of } else { usage.views.push(of) }
+    let store = &bench.store;
+    // Space is allocated as a whole home, or as one data block of a sparse layer.
+    let allocation = |block: u32, view| {
+        let generation = store.generation(BRANCH, CHUNK, block, view).unwrap();
+        if store.has_home(BRANCH, CHUNK, block / 16, generation) {
+            return Some((generation, block / 16 * 16, 16));
+        }
+        store.bytes_at(BRANCH, CHUNK, block, view).map(|_| (generation, block, 1))
+    };
+    let mut readers: BTreeMap<_, BTreeSet<u32>> = BTreeMap::new();
+    for (extent, generation) in store.extents(BRANCH, CHUNK) {
+        let own = (extent * 16..extent * 16 + 16).filter_map(|block| allocation(block, View::At(generation)));
+        let home = store.has_home(BRANCH, CHUNK, extent, generation).then_some((generation, extent * 16, 16));
+        readers.extend(own.chain(home).map(|allocation| (allocation, BTreeSet::new())));
     }
-    usage
+    for (number, view) in kept.iter().map(|n| (*n, View::At(g(*n)))).chain([(0, View::Head)]) {
+        for allocation in (0..BLOCKS).filter_map(|block| allocation(block, view)) {
+            readers.get_mut(&allocation).unwrap().insert(number);
+        }
+    }
+    let extents = |counts: &dyn Fn(&BTreeSet<u32>) -> bool| {
+        readers
+            .iter()
+            .filter(|(_, views)| counts(views))
+            .map(|((.., pages), _)| *pages)
+            .sum::<u64>()
+            .div_ceil(16)
+    };
+    let of = |number: &u32| ViewUsage {
+        generation: g(*number),
+        referenced: extents(&|views| views.contains(number)),
+        exclusive: extents(&|views| views.len() == 1 && views.contains(number)),
+    };
+    Usage {
+        total: extents(&|_| true),
+        unreferenced: extents(&BTreeSet::is_empty),
+        head: of(&0),
+        views: kept.iter().map(of).collect(),
+        ..Usage::default()
+    }
 }
 
 /// Asks the store for the usage of these views, regardless of its own list, in steps of `slice` extents.
@@ -173,7 +191,7 @@ fn counted_usage(bench: &Bench, kept: &[u32], slice: usize) -> Usage {
     let mut tally = store::UsageCounter::new(&kept, true);
     let mut from = Some(0);
     while let Some(extent) = from {
-        let replica = (bench::BRANCH, bench::CHUNK, bench::INCARNATION);
+        let replica = (BRANCH, CHUNK, bench::INCARNATION);
         from = bench.store.count_usage(replica, extent, &mut slice.clone(), &mut tally).unwrap();
         assert!(from.is_none_or(|next| next > extent), "the count makes no progress");
     }
@@ -244,7 +262,7 @@ proptest! {
             prop_assert!(replica.store.is_idle());
             prop_assert_eq!(all_views(replica, &history, parent), before.clone());
             let Reply::Usage(usage) = replica.request(Request::Usage).remove(0) else { panic!() };
-            let sealed = replica.store.extents(bench::BRANCH, bench::CHUNK);
+            let sealed = replica.store.extents(BRANCH, CHUNK);
             prop_assert_eq!(usage.unreferenced, 0, "{:?} of {:?}", usage, sealed);
             prop_assert_eq!(&counted_usage(replica, &history.kept, 2), &Usage { index: proto::CommitIndex(0), ..usage.clone() });
             prop_assert_eq!(Usage { index: proto::CommitIndex(0), ..usage }, expected_usage(replica, &history.kept));

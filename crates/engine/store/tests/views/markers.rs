@@ -103,10 +103,10 @@ fn a_discard_in_a_clone_keeps_its_zeroes_and_frees_its_extents() {
     bench.write(1, 1, 0, &[1; 16]);
     bench.write(1, 2, 16, &[2, 2]);
     bench.zero(1, 3, 0, EXTENTS * 16);
-    assert_eq!(markers(&bench), [(2, g(1))], "the other two have physical extents");
+    assert_eq!(markers(&bench), [(2, g(1))], "the other two have layers");
     bench.make_durable(3);
     bench.advance(Span::secs(5));
-    assert_eq!((extents(&bench), markers(&bench).len()), (vec![], 3), "markers replace the physical extents");
+    assert_eq!((extents(&bench), markers(&bench).len()), (vec![], 3), "markers replace the layers");
     bench.write(1, 4, 5, &[7]);
     bench.request(Request::Flush);
     bench.restart(true);
@@ -115,7 +115,7 @@ fn a_discard_in_a_clone_keeps_its_zeroes_and_frees_its_extents() {
         (view[4], view[5], view[6], view[47]),
         (Some(Checksum(0)), checksum(7), Some(Checksum(0)), Some(Checksum(0)))
     );
-    // After this discard the physical extent adds nothing to the marker.
+    // After this discard the layer adds nothing to the marker.
     bench.zero(1, 5, 5, 1);
     bench.make_durable(5);
     bench.advance(Span::secs(5));
@@ -167,7 +167,7 @@ fn a_concurrent_discard_survives_a_fetch_that_clears_the_marker() {
     assert_eq!(target.head(true), source.head(true));
 }
 
-/// The table page already shows the new extent, but the superblock that would move the tail past the discard
+/// The table log already shows the new extent, but the superblock that would move the tail past the discard
 /// was lost.
 #[test]
 fn a_discard_is_not_replayed_over_an_extent_allocated_later() {
@@ -220,24 +220,24 @@ fn a_reserved_discard_succeeds_on_a_full_drive() {
 
 #[test]
 fn a_full_drive_accepts_overwrites_after_its_snapshot_is_deleted() {
-    let mut bench = Bench::new(false);
-    fill(&mut bench, 1);
-    let full = extents(&bench);
-    // This extent has more blocks than the overwrite covers, so a merge must move them before it is freed.
-    assert!(bench.write(1, 1999, full[0].0 * 16, &[9; 8]).is_empty());
-    bench.apply_list(list(1, 2, 2, &[1]));
-    assert_eq!(may_write(&mut bench, full[0].0), (false, false), "a snapshot retains the old extent");
-    bench.apply_list(list(2, 2, 2, &[]));
-    let mut waited = 0;
-    for (seq, (extent, _)) in (2000..).zip(&full) {
-        let (may, waits) = may_write(&mut bench, *extent);
-        assert!(may, "{extent}, {waited} have waited");
-        assert!(bench.write(2, seq, extent * 16, &[seq]).is_empty());
-        waited += u32::from(waits);
+    for blocks in [1, 15, 16] {
+        let mut bench = Bench::new(false);
+        fill(&mut bench, 1);
+        let full = extents(&bench);
+        bench.apply_list(list(1, 2, 2, &[1]));
+        assert_eq!(may_write(&mut bench, full[0].0), (false, false), "a snapshot retains the old extent");
+        bench.apply_list(list(2, 2, 2, &[]));
+        let mut waited = 0;
+        for (seq, (extent, _)) in (2000..).zip(&full) {
+            let (may, waits) = may_write(&mut bench, *extent);
+            assert!(may, "{blocks} blocks of {extent}, {waited} have waited");
+            assert!(bench.write(2, seq, extent * 16, &vec![seq; blocks]).is_empty());
+            waited += u32::from(waits);
+        }
+        assert!(waited > 0 && full.len() > 50, "{waited} of {}", full.len());
+        bench.advance(Span::secs(40));
+        assert_eq!(extents(&bench), full.iter().map(|(extent, _)| (*extent, g(2))).collect::<Vec<_>>());
     }
-    assert!(waited > 0 && full.len() > 50, "{waited} of {}", full.len());
-    bench.advance(Span::secs(40));
-    assert_eq!(extents(&bench), full.iter().map(|(extent, _)| (*extent, g(2))).collect::<Vec<_>>());
 }
 
 /// Returns a store that is full only because overwrites have borrowed from its headroom.
@@ -250,7 +250,7 @@ fn full_by_borrowing() -> Bench {
     let borrowed = bench.store.usage().free_extents as usize - 2;
     for (seq, (extent, _)) in (2000..).zip(&extents(&bench)[..borrowed]) {
         assert_eq!(may_write(&mut bench, *extent), (true, false));
-        assert!(bench.write(2, seq, extent * 16, &[seq]).is_empty());
+        assert!(bench.write_filler(2, seq, *extent).is_empty());
     }
     bench
 }
@@ -284,7 +284,7 @@ fn a_drive_that_is_still_freeing_extents_reports_space_pending() {
 }
 
 #[test]
-fn discards_use_extents_when_marker_slots_run_out() {
+fn discards_use_layers_when_marker_slots_run_out() {
     let mut bench = Bench::new(true);
     // Each generation needs a marker window of its own.
     for generation in 1..200 {
@@ -300,7 +300,7 @@ fn discards_use_extents_when_marker_slots_run_out() {
     let (markers, extents) = (markers(&bench).len(), extents(&bench).len());
     assert!(markers > 10 && extents > 100 && markers + extents == 199, "{markers} {extents}");
     bench.restart(true);
-    let first_block = |n| bench.store.block(BRANCH, CHUNK, n * 16, View::At(g(n))).unwrap().0;
+    let first_block = |n| bench.store.block(BRANCH, CHUNK, n * 16, View::At(g(n)), &bench.medium).unwrap().0;
     assert!((1..200).all(|generation| first_block(generation) == store::view::BlockView::Zero));
     // Retention windows still get a slot.
     bench.apply_list(list(200, 3100, 3100, &[1, 199, 3000]));

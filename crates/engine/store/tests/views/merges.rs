@@ -1,7 +1,7 @@
 //! Tests of extent merging: snapshots deleted in any order must release every extent that they alone needed.
 
 use crate::bench::{BLOCKS, BRANCH, Bench, CHUNK, EXTENTS, SESSION, extents, g, list, page, record, scope};
-use proto::message::{Reply, Request, RequestFrame};
+use proto::message::{Reply, Request, RequestFrame, View};
 use proto::record::Checksum;
 use proto::{BlockRange, Payload, RecordKind, Span};
 use rand::{Rng, SeedableRng};
@@ -38,7 +38,7 @@ impl Model {
         }
     }
     /// Discards an extent unless this generation has written to it. The model does not cover zeroes inside a
-    /// physical extent.
+    /// layer.
     fn zero(&mut self, bench: &mut Bench, extent: u32) {
         let at = self.written.entry(self.head).or_default();
         if at.0.iter().any(|block| block / 16 == extent) {
@@ -66,7 +66,7 @@ impl Model {
         self.contents.remove(&snapshot);
         self.issue_list(bench);
     }
-    /// Returns the expected number of physical extents: one for each logical extent and interval between
+    /// Returns the expected number of layers: one for each logical extent and interval between
     /// views in which visible data was written.
     fn extents(&self) -> usize {
         let mut ends: Vec<u32> = self.kept.iter().copied().collect();
@@ -114,7 +114,8 @@ impl Model {
             self.head
         );
         let [Reply::Usage(usage)] = &bench.request(Request::Usage)[..] else { panic!() };
-        assert_eq!((usage.total, usage.unreferenced), (self.extents() as u64, 0));
+        assert_eq!((usage.total, usage.unreferenced), (crate::expected_usage(bench, &[]).total, 0));
+        assert_eq!(bench.store.usage().used_bytes.div_ceil(65536), usage.total);
     }
 }
 
@@ -173,7 +174,7 @@ fn create_and_delete_snapshots(snapshots: u32, seed: u64) {
     model.check(&mut bench);
 }
 
-/// An admitted discard has no physical extent of its own. It will write to the existing ones, so they must
+/// An admitted discard has no layer of its own. It will write to the existing ones, so they must
 /// not be merged first.
 #[test]
 fn a_merge_waits_for_a_pending_discard() {
@@ -278,4 +279,98 @@ fn many_generations_of_one_extent_are_freed_together() {
     bench.advance(Span::millis(200));
     // Sequential drops with a delay between them would have taken more than a second.
     assert_eq!(extents(&bench), [(0, g(60))]);
+}
+
+/// Returns a store with blocks 0 to 11 in generation 1 and blocks 8 to 15 in generation 2. `homes` selects the
+/// layers that have a home.
+fn two_layers(homes: [bool; 2]) -> Bench {
+    let mut bench = Bench::new(false);
+    let write = |bench: &mut Bench, generation: u32| {
+        let (first, count) = if generation == 1 { (0, 12) } else { (8, 8) };
+        bench.write(generation, generation.into(), first, &vec![generation.into(); count]);
+    };
+    for has_home in [true, false] {
+        (1..)
+            .zip(homes)
+            .filter(|(_, home)| *home == has_home)
+            .for_each(|(generation, _)| write(&mut bench, generation));
+        // The cleaner gives a home to every layer that the map has no room for.
+        bench.event(Event::MapLimit { bytes: if has_home { 16 } else { 1 << 20 } });
+        bench.advance(Span::secs(40));
+        bench.event(Event::MapLimit { bytes: 1 << 20 });
+    }
+    assert_eq!([1, 2].map(|n| bench.store.has_home(BRANCH, CHUNK, 0, g(n))), homes);
+    bench
+}
+
+#[test]
+fn a_merge_copies_data_only_if_both_layers_have_a_home() {
+    for homes in [[false, false], [true, false], [false, true], [true, true]] {
+        let mut bench = two_layers(homes);
+        let before = bench.offsets(View::Head);
+        bench.apply_list(list(1, 2, 2, &[]));
+        bench.advance(Span::millis(100));
+        // The first restart replays the merge, and the second finds its result in the log.
+        for _ in 0..3 {
+            assert_eq!(
+                (extents(&bench), bench.store.usage().used_bytes),
+                (vec![(0, g(2))], 65536),
+                "{homes:?}"
+            );
+            let moved =
+                bench.offsets(View::Head).iter().zip(&before).filter(|(now, before)| now != before).count();
+            assert_eq!(moved, if homes == [true, true] { 8 } else { 0 }, "{homes:?}");
+            bench.assert_reads(View::Head, &[[1; 8], [2; 8]].concat());
+            // With the old clock, guests would count as idle, and the cleaner would settle the dense layer.
+            bench.now = proto::Time(1);
+            bench.restart(false);
+        }
+    }
+}
+
+#[test]
+fn a_copying_merge_waits_until_a_bad_block_is_no_longer_needed() {
+    let mut bench = two_layers([true, true]);
+    bench.medium.flip_bit(bench.offsets(View::Head)[0].unwrap(), 9);
+    bench.apply_list(list(1, 2, 2, &[]));
+    bench.advance(Span::secs(5));
+    assert_eq!((extents(&bench).len(), bench.store.usage().bad_blocks), (2, 1));
+    bench.write(2, 3, 0, &[1]);
+    bench.advance(Span::secs(5));
+    assert_eq!((extents(&bench).len(), bench.store.usage().bad_blocks), (1, 0));
+    bench.assert_reads(View::Head, &[[1; 8], [2; 8]].concat());
+}
+
+#[test]
+fn scattered_writes_after_a_snapshot_take_only_their_pages_until_it_is_deleted() {
+    let mut bench = Bench::new(false);
+    (0..32).for_each(|extent| assert_eq!(bench.write_filler(1, 1, extent), []));
+    bench.apply_list(list(1, 2, 2, &[1]));
+    (0..32).for_each(|extent| assert_eq!(bench.write(2, 2, extent * 16 + 3, &[2]), []));
+    bench.advance(Span::secs(40));
+    assert_eq!(bench.store.usage().used_bytes, 32 * 17 * 4096);
+    bench.apply_list(list(2, 2, 2, &[]));
+    bench.advance(Span::secs(40));
+    let usage = bench.store.usage();
+    assert_eq!(
+        (usage.used_bytes, usage.data_bytes, usage.cleaned_bytes),
+        (32 * 16 * 4096, 32 * 17 * 4096, 0)
+    );
+}
+
+#[test]
+fn a_resync_stores_only_the_blocks_that_each_view_has_changed() {
+    let mut source = Bench::new(false);
+    source.write(1, 1, 0, &[9; 16]);
+    for generation in 2..6 {
+        source.write(generation, generation.into(), generation, &[generation.into()]);
+    }
+    let views = crate::bench::set(&[1, 2, 3, 4]);
+    let mut target = Bench::new(false);
+    target.begin_attempt(1, 5, &views);
+    for step in crate::bench::resync_steps(&views, 5) {
+        assert!(target.fetch(&mut source, 1, step, 0));
+    }
+    assert_eq!(target.digest(&views), source.digest(&views));
+    assert_eq!(target.store.usage().used_bytes, (16 + 4) * 4096);
 }

@@ -311,7 +311,7 @@ fn a_list_interrupted_by_a_crash_is_applied_when_it_is_resent() {
     let many: Vec<u32> = (0..90).map(|window| window * 1536 + 1).collect();
     let some: Vec<u32> = many.iter().copied().filter(|n| n / 1536 % 3 == 1).collect();
     for cut in 0..3 {
-        let mut bench = Bench::new(false);
+        let mut bench = Bench::sized(64 << 20, false);
         bench.write(1, 1, 0, &[1]);
         bench.write(2, 2, 0, &[2]);
         let open = 90 * 1536;

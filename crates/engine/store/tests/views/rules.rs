@@ -97,20 +97,27 @@ fn an_unchanged_view_has_an_empty_manifest() {
     assert!(!equal(&mut first, &mut second, set(&[2])));
 }
 
-/// A large write's data bypasses the journal. A power loss may drop its entry, and the older data must then
-/// still exist.
+/// A power loss may drop a large write, and the older data must then still exist.
 #[test]
-fn a_large_write_frees_older_data_only_after_it_is_flushed() {
+fn the_data_that_a_large_write_hides_is_not_overwritten_before_a_checkpoint() {
     let mut bench = Bench::new(false);
     bench.write(1, 1, 0, &[1; 16]);
+    (1..bench.store.usage().extents - 4).for_each(|extent| assert_eq!(bench.write_filler(1, 1, extent), []));
     bench.apply_list(list(1, 2, 2, &[]));
     bench.advance(Span::secs(3));
+    bench.held_flushes = Some(Vec::new());
     bench.write(2, 2, 0, &[2; 16]);
+    let lost = bench.offsets(View::Head)[0].unwrap();
     bench.advance(Span::millis(600));
-    assert_eq!(bench.store.extents(BRANCH, CHUNK), [(0, g(1)), (0, g(2))], "not flushed yet");
-    bench.advance(Span::secs(3));
-    assert_eq!(bench.store.extents(BRANCH, CHUNK), [(0, g(2))]);
-    assert_eq!(bench.head(false)[0], checksum(2));
+    assert_eq!(bench.store.extents(BRANCH, CHUNK)[0], (0, g(2)), "the older layer is gone");
+    (3..20).for_each(|seq| assert_eq!(bench.write_filler(2, seq, 1), []));
+    assert!(bench.store.usage().waiting > 0, "all other pages are used");
+    // Everything reaches the drive except for one block of the first write.
+    bench.medium.power_loss(&mut |limit| limit - 1);
+    bench.medium.flip_bit(lost, 9);
+    bench.held_flushes = None;
+    bench.restart(true);
+    bench.assert_reads(View::Head, &[1; 16]);
 }
 
 #[test]

@@ -11,7 +11,9 @@ impl World {
         let mut out = Vec::new();
         for chunk in 0..CHUNKS {
             for block in 0..BLOCKS {
-                if let Some((state, _)) = self.store.block(BRANCH, ChunkIndex(chunk), block, view) {
+                if let Some((state, _)) =
+                    self.store.block(BRANCH, ChunkIndex(chunk), block, view, &self.medium)
+                {
                     let value = self.model.value_of(state).ok_or(format!(
                         "block {block} of chunk {chunk} has a checksum that was never written"
                     ))?;
@@ -103,8 +105,9 @@ impl World {
         for view in sealed.map(View::At).chain([View::Head]) {
             for (chunk, block) in (0..CHUNKS).flat_map(|c| (0..BLOCKS).map(move |block| (c, block))) {
                 let at = ChunkIndex(chunk);
-                let Some(offset) = self.store.data_offset_in(BRANCH, at, block, view) else { continue };
-                let Some((BlockView::Data(sum), _)) = self.store.block(BRANCH, at, block, view) else {
+                let Some(offset) = self.store.bytes_at(BRANCH, at, block, view) else { continue };
+                let Some((BlockView::Data(sum), _)) = self.store.block(BRANCH, at, block, view, &self.medium)
+                else {
                     continue;
                 };
                 let bytes = self.medium.get(offset, 1);
@@ -166,7 +169,7 @@ impl World {
             ));
         }
         for (at, history) in &self.model.blocks {
-            let state = self.store.block(BRANCH, ChunkIndex(at.0), at.1, View::Head);
+            let state = self.store.block(BRANCH, ChunkIndex(at.0), at.1, View::Head, &self.medium);
             let Some((state, _)) = state else { continue };
             let Some(value) = self.model.value_of(state) else { continue };
             let Some(last) = history.iter().rposition(|write| write.value == value) else { continue };

@@ -19,7 +19,7 @@ impl World {
         self.interrupt(power);
         // Sometimes crash again during the mount.
         while self.random(4) == 0 {
-            for _ in 0..self.random(14) {
+            for _ in 0..self.random(24) {
                 if !self.mounted && !self.queue.is_empty() {
                     self.complete_some()?;
                 }
@@ -147,7 +147,7 @@ impl World {
         Ok(())
     }
 
-    /// Stops injecting faults. Every write must be acknowledged and written back, and must survive one more
+    /// Stops injecting faults. Every write must be acknowledged and checkpointed, and must survive one more
     /// power loss.
     pub fn run_until_idle(&mut self) -> Result<(), String> {
         if self.generation > 1 {

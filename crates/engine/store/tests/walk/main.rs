@@ -2,7 +2,7 @@
 //!
 //! Each *walk* performs random writes, discards, snapshots, resyncs and crashes. After every step it compares
 //! the store with a model of what the session was promised. At the end the store must become idle and survive
-//! one more power loss.
+//! one more power loss. Every fourth walk also cuts the power on a copy of the drive at each write.
 //!
 //! `WALK_SEEDS=n` and `WALK_FROM=seed` select the seeds, and `WALK_TRACE=1` prints every event and effect. A
 //! failure names its seed.
@@ -14,6 +14,8 @@ mod checks;
 mod common;
 mod crash;
 mod model;
+mod pressure;
+mod probe;
 mod world;
 
 use proto::bugs::{Bug, Component, Switches};
@@ -44,11 +46,9 @@ fn random_walks_match_the_model() {
     }
 }
 
-/// Seeded bugs that a walk cannot find. A walk is too short to fill an index chunk, or to lose power between
-/// a writeback and the next flush (the `mount` tests cover that rule). It also never corrupts blocks or
-/// probes a full drive. The simulator finds these bugs.
-const NOT_FOUND_BY_WALKS: [Bug; 4] =
-    [Bug::IndexEarly, Bug::WritebackBeforeFlush, Bug::RepairOverNewer, Bug::RefuseFreed];
+/// Seeded bugs that a walk cannot find. It never corrupts blocks or probes a full drive. The simulator
+/// finds those bugs. Its table also fits into one page of the log, unlike that of [`pressure`].
+const NOT_FOUND_BY_WALKS: [Bug; 3] = [Bug::LogTailEarly, Bug::RepairOverNewer, Bug::RefuseFreed];
 
 /// Most bugs are found within the first thirty seeds.
 #[test]

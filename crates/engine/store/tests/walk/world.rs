@@ -64,6 +64,9 @@ pub struct World {
     /// True if the drive's cache survives a power loss, which only the operator's declaration tells the store.
     declared: bool,
     pub trace: bool,
+    map_bytes: u64,
+    /// Whether each write is followed by [`World::probe_crash`].
+    probes: bool,
     pub connection: Connection,
     pub session: SessionModel,
     pub snapshots: SnapshotModel,
@@ -129,9 +132,9 @@ impl World {
     pub fn new(seed: u64) -> World {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
         let volatile = rng.random_ratio(4, 5);
-        // Odd seeds use a ring that is long enough to fill index chunks.
-        let ring = 128 + 256 * (seed % 2);
-        let size = (32 + ring + 20 + 10 + 6 + 16 * rng.random_range(30..50u64)) * 4096;
+        let ring = 32 + 96 * (seed % 2);
+        let size = (32 + ring + 144 + 16 * rng.random_range(18..50u64)) * 4096;
+        let map_bytes = 256 << rng.random_range(0..7);
         let medium = formatted(size, Some(ring * 4096), volatile);
         let declared = !volatile && rng.random();
         let store =
@@ -156,6 +159,8 @@ impl World {
             settled: true,
             parent: seed % 3 == 2,
             declared,
+            map_bytes,
+            probes: seed.is_multiple_of(4),
             trace: std::env::var("WALK_TRACE").is_ok(),
             connection: Connection::default(),
             session: SessionModel { epoch: Epoch(1), fenced: true, ..SessionModel::default() },
@@ -219,12 +224,14 @@ impl World {
         self.event(Event::Request { source, frame: RequestFrame { token, scope, request } })
     }
     pub fn drain(&mut self) -> Result<(), String> {
+        let mut has_written = false;
         while let Some(e) = self.store.poll() {
             if self.trace {
                 println!("          -> {}", abbreviate(&e));
             }
             match e {
                 Effect::Io { io, op } => {
+                    has_written |= matches!(op, store::IoOp::Write { .. });
                     self.medium.submit(io, op);
                     self.queue.push_back(io);
                 }
@@ -261,8 +268,11 @@ impl World {
                 Effect::RetentionApplied { index, .. } => {
                     self.snapshots.confirmed = self.snapshots.confirmed.max(index.0)
                 }
-                Effect::Closed | Effect::Notice(_) => {}
+                Effect::Closed | Effect::Grown(_) | Effect::Notice(_) => {}
             }
+        }
+        if has_written && self.probes {
+            self.probe_crash().map_err(|error| format!("after a crash at this write: {error}"))?;
         }
         Ok(())
     }
@@ -385,7 +395,7 @@ impl World {
         } else if self.store.is_serving() && !self.replicas.created {
             self.create()?;
         } else {
-            match self.random(110) {
+            match self.random(124) {
                 0..=21 => self.write_small()?,
                 22..=29 => self.write_large()?,
                 30..=35 => self.zero()?,
@@ -407,6 +417,8 @@ impl World {
                 100..=101 => self.change_snapshots(),
                 102..=103 => self.deliver_list()?,
                 104..=107 => self.commit()?,
+                110 => self.grow()?,
+                111..=123 => self.complete_many()?,
                 108 => self.enable_cache()?,
                 _ => self.fetch_sealed_view()?,
             }
@@ -426,6 +438,24 @@ impl World {
         self.send(self.source, token, scope, request)?;
         self.event(Event::IterationEnd)
     }
+    /// Adds a region that is full of garbage.
+    fn grow(&mut self) -> Result<(), String> {
+        if self.random(4) > 0 {
+            return Ok(());
+        }
+        let offset = self.medium.size();
+        let length = 18 << 16;
+        self.medium.grow(offset + length);
+        self.medium.put(offset, &pages(&[7; 32]));
+        self.event(Event::Grow { offset, length })
+    }
+
+    /// Lets a checkpoint or the cleaner pass through several stages.
+    fn complete_many(&mut self) -> Result<(), String> {
+        self.now = self.now + Span::millis(3);
+        (0..4).try_for_each(|_| self.busy())
+    }
+
     fn busy(&mut self) -> Result<(), String> {
         self.event(Event::IterationEnd)?;
         self.complete_some()
@@ -498,6 +528,10 @@ impl World {
     /// Completes up to three I/Os, sometimes out of order.
     pub fn complete_some(&mut self) -> Result<(), String> {
         for _ in 0..1 + self.random(3) {
+            if self.queue.is_empty() && !self.mounted {
+                self.now = self.now + Span::millis(1);
+                self.wake()?;
+            }
             if self.queue.is_empty() {
                 return Ok(());
             }
@@ -636,6 +670,7 @@ impl World {
         self.configure()
     }
     pub fn configure(&mut self) -> Result<(), String> {
+        self.event(Event::MapLimit { bytes: self.map_bytes })?;
         let discard = DiscardPolicy { bytes_per_sec: std::num::NonZeroU64::MAX, delay: Span::micros(100) };
         let (discard, power_loss_protected) = (Some(discard), self.declared);
         self.event(Event::Device(DeviceSettings {
@@ -733,7 +768,9 @@ impl World {
         let (mut runs, mut values) = (Vec::new(), Vec::new());
         for b in extent * 16..extent * 16 + 16 {
             let at = (ChunkIndex(chunk), b, View::At(view));
-            let Some((state, version)) = self.store.block(BRANCH, at.0, at.1, at.2) else { return Ok(()) };
+            let Some((state, version)) = self.store.block(BRANCH, at.0, at.1, at.2, &self.medium) else {
+                return Ok(());
+            };
             let value =
                 self.model.value_of(state).ok_or("the block has a checksum that was never written")?;
             let state = match state {

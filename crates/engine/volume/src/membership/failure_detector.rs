@@ -4,7 +4,8 @@
 //! symptom: the drive is disconnected, overdue, slow or in doubt, or has reported a failure. The evidence
 //! shows that the fault is not the session's own: a majority of the copies still responds, or metad considers
 //! the drive down as well. Without this rule, a session that is cut off together with one replica would drop
-//! all others. Two copies have no majority, so a third node breaks the tie if metad does not.
+//! all others. Two copies have no majority, so a third node breaks the tie if metad does not. A node that is
+//! connected but does not serve the drive, as during a mount, is itself evidence.
 //!
 //! The detector owns the timeouts and latency statistics, and is the only part that marks a drive as overdue.
 //! Time during which the session's own process was suspended is never held against a drive. Neither is a
@@ -28,8 +29,13 @@ use std::collections::VecDeque;
 
 /// How long a node may be disconnected during recovery, when connections are still being established.
 const RECOVERY_GRACE: Span = Span::secs(1);
+/// How long the recovery of a guest's session waits for a drive to be mounted, if the other replicas suffice. A quick
+/// mount thus needs no resync. The restart of blockd, this wait and the drop together must fit in half a second.
+const MOUNT_GRACE: Span = Span::millis(150);
 /// The timeout for verifying a range and for beginning a resync.
 const LONG_TIMEOUT: Span = Span::secs(10);
+/// The timeout for a fingerprint, for which a drive may have to read many checksums while it serves other requests.
+const FINGERPRINT_TIMEOUT: Span = Span::secs(30);
 /// A drive is slow if its mean service time exceeds that of the fastest drive by this factor, and also
 /// exceeds `SLOW_LATENCY`.
 const SLOW_FACTOR: u64 = 20;
@@ -89,6 +95,8 @@ pub(crate) struct FailureDetector {
     sampled_at: Time,
     /// The last round of suspicion found a cause to drop a replica, but no evidence.
     lacks_evidence: bool,
+    /// Nothing was waiting for any drive in the last round of suspicion.
+    is_idle: bool,
     all_in_doubt_since: Option<Time>,
 }
 
@@ -144,9 +152,9 @@ impl FailureDetector {
                 write.unacknowledged_on(cx, drive).is_some_and(|slot| !write.refused.contains(slot))
             });
             let silent = cx.rpc.calls().any(|(_, call)| {
-                use Purpose::{Abandoned, BeginResync, Copy, CreateTarget, Ping, Verify};
+                use Purpose::{Abandoned, BeginResync, Compare, Copy, CreateTarget, Ping, Verify};
                 let may_take_long = matches!(call.purpose, Verify(..) | Copy(_) | Ping | Abandoned)
-                    || matches!(call.purpose, BeginResync(_) | CreateTarget(_));
+                    || matches!(call.purpose, BeginResync(_) | CreateTarget(_) | Compare(..));
                 call.drive == drive && !may_take_long && timed_out(call.since)
             });
             let health = &mut self.drives[drive];
@@ -175,6 +183,7 @@ impl FailureDetector {
                 // The replica first waits for the previous session's lease to expire.
                 Purpose::Fence => Span(LEASE_EXPIRY_WAIT.0 + RESPONSE_TIMEOUT.0),
                 Purpose::Verify(..) | Purpose::BeginResync(_) | Purpose::CreateTarget(_) => LONG_TIMEOUT,
+                Purpose::Compare(..) => FINGERPRINT_TIMEOUT,
                 Purpose::Copy(_) | Purpose::Ping => continue,
                 _ => RESPONSE_TIMEOUT,
             };
@@ -276,14 +285,27 @@ impl FailureDetector {
     /// The cause for dropping all replicas on the drive, if there is one.
     fn drive_cause(&self, cx: &Context, index: DriveIx) -> Option<ChangeCause> {
         let (drive, node) = (&cx.peers[index], cx.peers.node_of(index));
-        let grace = |during_recovery| if cx.is_recovering() { during_recovery } else { RECONNECT_GRACE };
+        let unavailable = unavailable_for(cx, index);
         if node.connection.is_none() {
-            (cx.now.since(node.since) >= grace(RECOVERY_GRACE)).then_some(ChangeCause::Disconnected)
+            let expired = if cx.is_recovering() {
+                cx.now.since(node.since) >= RECOVERY_GRACE
+            } else if self.is_idle {
+                // The end of a mount closes the connection, which must not cost the replica that was awaited.
+                cx.now.since(node.since) >= RECONNECT_GRACE
+            } else {
+                unavailable >= RECONNECT_GRACE
+            };
+            expired.then_some(ChangeCause::Disconnected)
         } else if drive.failed {
             Some(ChangeCause::Reported)
         } else if !drive.serving {
-            (cx.now.since(drive.since.max(node.since)) >= grace(RESPONSE_TIMEOUT))
-                .then_some(ChangeCause::Disconnected)
+            // The drive is probably being mounted. An idle session can afford to wait, which may save a resync.
+            let expired = if cx.is_recovering() || self.is_idle {
+                cx.now.since(drive.since.max(node.since)) >= RESPONSE_TIMEOUT
+            } else {
+                unavailable >= RECONNECT_GRACE
+            };
+            expired.then_some(ChangeCause::Disconnected)
         } else if drive.overdue {
             Some(ChangeCause::Timeout)
         } else {
@@ -302,13 +324,18 @@ impl FailureDetector {
             && (cx.is_serving() || recovery.is_outvoted(cx, chunk, replica))
         {
             Some(ChangeCause::InDoubt)
+        } else if mount_delays_guest(cx, replica.drive)
+            && others_suffice(cx, recovery, &cx.members[chunk], slot)
+        {
+            Some(ChangeCause::Disconnected)
         } else {
             self.drive_cause(cx, replica.drive)
         }
     }
 
     /// Begins a round of suspicion. Returns false if no replica may be dropped at present.
-    pub fn begin_round(&mut self, cx: &Context) -> bool {
+    pub fn begin_round(&mut self, cx: &Context, is_idle: bool) -> bool {
+        self.is_idle = is_idle;
         // Right after a suspension it is not yet known which connections have survived.
         let settled = cx.now.since(self.resumed_at) >= RECONNECT_GRACE;
         let may_drop = settled && (Phase::Fencing..Phase::Detaching).contains(&cx.phase);
@@ -322,7 +349,10 @@ impl FailureDetector {
 
     /// Whether the drive's replicas need to be examined with [`evaluate`](Self::evaluate).
     pub fn is_suspect(&self, cx: &Context, drive: DriveIx) -> bool {
-        cx.members.is_required(drive) && (self.drive_cause(cx, drive).is_some() || cx.peers[drive].in_doubt)
+        cx.members.is_required(drive)
+            && (self.drive_cause(cx, drive).is_some()
+                || cx.peers[drive].in_doubt
+                || mount_delays_guest(cx, drive))
     }
 
     /// Returns the change that drops the drive's replica of the chunk, if there is both cause and evidence.
@@ -432,6 +462,38 @@ pub(crate) fn chunks_in_doubt(cx: &Context) -> impl Iterator<Item = &Chunk> {
     chunks.filter(|chunk| chunk.replicas(chunk.in_sync).any(|replica| cx.peers.is_in_doubt(replica)))
 }
 
+fn unavailable_for(cx: &Context, drive: DriveIx) -> Span {
+    cx.peers[drive].unavailable_since.map_or(Span(0), |since| cx.now.since(since))
+}
+
+/// Whether a guest's recovery has waited `MOUNT_GRACE` for a drive that its connected node has not mounted.
+fn mount_delays_guest(cx: &Context, drive: DriveIx) -> bool {
+    cx.is_recovering()
+        && !cx.is_maintenance()
+        && cx.peers.node_of(drive).connection.is_some()
+        && !cx.peers[drive].open
+        && unavailable_for(cx, drive) >= MOUNT_GRACE
+}
+
+/// Whether the chunk has `min_in_sync` replicas besides `slot` that respond and are certain to be complete. After all
+/// nodes have crashed together it has none, and the drive that mounts last may hold the only good copy.
+fn others_suffice(cx: &Context, recovery: &Recovery, chunk: &Chunk, slot: Slot) -> bool {
+    let complete = chunk.select(chunk.intersection - SlotSet::of(slot), |replica| {
+        is_witness(cx, recovery, replica)
+            && !cx.peers.is_in_doubt(replica)
+            && !cx.peers.is_uncompared(replica)
+            && !cx.peers.is_down(replica.drive)
+    });
+    chunk.node_count(complete) >= u32::from(cx.attached.settings.min_in_sync)
+}
+
+/// An overdue replica is no witness, because the session itself may be the one that is cut off.
+fn is_witness(cx: &Context, recovery: &Recovery, replica: &Replica) -> bool {
+    cx.peers.is_responsive(replica.drive)
+        && !replica.deficient
+        && (cx.is_serving() || recovery.report(replica.drive).is_some())
+}
+
 /// `None` if there is no evidence. Otherwise the drives that metad must consider down for the drop to be
 /// valid.
 type Evidence = Option<Vec<DriveId>>;
@@ -450,13 +512,10 @@ fn evidence(
         return Some(Vec::new());
     }
     let accept_doubt = cx.is_recovering() && (cx.attached.loss_accepted || suspect.lost_durable);
-    // An overdue replica is no witness, because the session itself may be the one that is cut off.
     let witnesses = chunk.node_count(chunk.select(others, |replica| {
-        cx.peers.is_responsive(replica.drive)
-            && !replica.deficient
-            && (accept_doubt || !cx.peers.is_in_doubt(replica))
-            && (cx.is_serving() || recovery.report(replica.drive).is_some())
+        is_witness(cx, recovery, replica) && (accept_doubt || !cx.peers.is_in_doubt(replica))
     }));
+    let is_connected = cx.peers.node_of(suspect.drive).connection.is_some();
     let copies = u32::from(cx.attached.settings.copies);
     match cause {
         _ if witnesses > copies / 2 => Some(vec![]),
@@ -467,6 +526,10 @@ fn evidence(
             if witnesses >= 1 && cx.peers.is_down(suspect.drive) =>
         {
             Some(vec![suspect.location.drive])
+        }
+        // The node itself says that it does not serve the drive, so this is no partition.
+        ChangeCause::Disconnected if is_connected && others_suffice(cx, recovery, chunk, slot) => {
+            Some(vec![])
         }
         ChangeCause::Disconnected | ChangeCause::Timeout
             if witnesses * 2 == copies && long_silent && wins_tie(cx, chunk, others) =>

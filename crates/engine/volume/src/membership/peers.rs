@@ -37,6 +37,9 @@ pub(crate) struct Drive {
     pub serving: bool,
     /// When `serving` last changed.
     pub since: Time,
+    /// Since when the drive has been disconnected or not serving, without interruption. A restart of its node
+    /// passes through both states, and guests wait for their sum.
+    pub unavailable_since: Option<Time>,
     /// The drive reported a failure, or violated the protocol.
     pub failed: bool,
     /// The drive may have lost acknowledged writes (`docs/internals/consistency.md#replicas-in-doubt`).
@@ -97,7 +100,8 @@ impl Peers {
     pub fn add_drive(&mut self, now: Time, id: DriveId, node: NodeId) -> DriveIx {
         let (key, node) = ((node, id), self.add_node(now, node));
         *self.drive_by_id.entry(key).or_insert_with(|| {
-            let drive = self.drives.push(Drive { id, node, ..Drive::default() });
+            let drive =
+                self.drives.push(Drive { id, node, unavailable_since: Some(now), ..Drive::default() });
             self.nodes[node].drives.push(drive);
             drive
         })
@@ -169,6 +173,9 @@ impl Peers {
 
     pub fn disconnect(&mut self, now: Time, node: NodeIx) {
         (self.nodes[node].connection, self.nodes[node].since) = (None, now);
+        for &drive in &self.nodes[node].drives {
+            self.drives[drive].unavailable_since.get_or_insert(now);
+        }
     }
 
     /// Takes a drive's state from its node's handshake, which lists all drives that the node has open.
@@ -186,6 +193,7 @@ impl Peers {
 
     pub fn set_serving(&mut self, now: Time, drive: DriveIx, serving: bool) {
         let drive = &mut self.drives[drive];
+        drive.unavailable_since = (!serving).then(|| drive.unavailable_since.unwrap_or(now));
         if drive.serving != serving {
             (drive.serving, drive.since) = (serving, now);
         }

@@ -2,12 +2,14 @@
 //! writes that it had reported as flushed (`docs/internals/consistency.md#lost-flushed-writes`).
 //!
 //! The session serves meanwhile. It compares one chunk after another in the background, and a chunk that a
-//! request waits for at once. In a *round*, every sound replica of the chunk returns a [`Fingerprint`] from
-//! memory. Replicas that differ from the best one are dropped, and an ordinary resync repairs them.
+//! request waits for at once. In a *round*, every sound replica of the chunk returns a [`Fingerprint`].
+//! Replicas that differ from the best one are dropped, and an ordinary resync repairs them.
 //!
 //! Invariants:
 //!
 //! - A round begins only when its replicas have acknowledged the same writes.
+//! - A round counts only if no write was sent during it. A drive may compute its fingerprint long after the request
+//!   has arrived, so some replicas would include the write and others would not.
 //! - A write waits until its chunk has been compared and the outdated replicas have been dropped. Otherwise
 //!   it would give outdated blocks of its extent a new version.
 //! - A drive is sent no durable watermark until its in-sync replicas have been compared, so the stored one
@@ -36,6 +38,8 @@ struct Round {
     id: RoundId,
     queried: SlotSet,
     fingerprints: BTreeMap<Slot, Fingerprint>,
+    /// A write was sent after the requests. The responses are still awaited, so that requests do not pile up.
+    overtaken: bool,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -90,6 +94,13 @@ impl Comparer {
         cx.dirty = true;
     }
 
+    /// Discards the result of the chunk's current round, because a write that did not wait may overtake it.
+    pub fn write_sent(&mut self, chunk: ChunkIndex) {
+        if let Some(round) = self.rounds.get_mut(&chunk) {
+            round.overtaken = true;
+        }
+    }
+
     pub fn has_paused(&self) -> bool {
         !self.paused.is_empty()
     }
@@ -137,7 +148,9 @@ impl Comparer {
             }
             let extents = round.fingerprints.values().map(|fingerprint| fingerprint.extents).max();
             self.hashed = self.hashed.saturating_add(extents.unwrap_or(0).saturating_add(ROUND_COST));
-            outdated.extend(judge(cx, chunk, &round.fingerprints).then_some(chunk));
+            if !round.overtaken && judge(cx, chunk, &round.fingerprints) {
+                outdated.push(chunk);
+            }
         }
         outdated
     }
@@ -198,7 +211,7 @@ impl Comparer {
         }
         self.last_number += 1;
         let id = RoundId { chunk, number: self.last_number };
-        self.rounds.insert(chunk, Round { id, queried, fingerprints: BTreeMap::new() });
+        self.rounds.insert(chunk, Round { id, queried, fingerprints: BTreeMap::new(), overtaken: false });
         let views = &cx.attached.views;
         let request = Request::Fingerprint {
             views: views.retained.below(cx.generation),

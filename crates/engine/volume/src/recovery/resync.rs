@@ -45,8 +45,9 @@ const RETRY_FULL: Span = Span::secs(5);
 /// attempt copies the block as bad. Otherwise one lost block would keep the whole chunk from getting another
 /// copy.
 const MAX_BAD_BLOCK_FAILURES: u8 = 5;
-/// An attempt fails if its target sends nothing for this long.
-const TARGET_TIMEOUT: Span = Span::secs(30);
+/// An attempt fails if its target sends nothing for this long. Its first report follows the digests and a manifest,
+/// for each of which a drive may have to read many checksums.
+const TARGET_TIMEOUT: Span = Span::secs(60);
 
 /// The stages of an attempt, in order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -79,6 +80,8 @@ pub(crate) struct Attempt {
     pub source_process: ProcessNumber,
     configuration: ConfigNumber,
     doubt_episode: u64,
+    /// The target's episode of being uncompared, which the promotion ends. `None` if the source is uncompared too.
+    uncompared_episode: Option<u64>,
     /// The first write that is sent to the target directly.
     first_seq: u64,
     /// The writes up to this one must be flushed before the promotion.
@@ -331,6 +334,8 @@ impl Resync {
             source_process,
             configuration: cx.members[chunk].number,
             doubt_episode: cx.peers[target.drive].doubt_episode,
+            uncompared_episode: (!cx.peers.is_uncompared(&source))
+                .then_some(cx.peers[target.drive].uncompared_episode),
             first_seq: 0,
             flush_up_to: 0,
             flush: None,
@@ -519,6 +524,10 @@ impl Resync {
             && state != MemberState::Stale
         {
             cx.members.mark_resynced(chunk, attempt.target, attempt.doubt_episode);
+            // The resync has compared everything. Another comparison would only pause the chunk's writes.
+            if attempt.uncompared_episode == Some(cx.peers[drive].uncompared_episode) {
+                cx.members.mark_compared(&cx.peers, chunk, attempt.target);
+            }
             cx.notice(Notice::Promoted { chunk, target: location.drive, bytes_moved: attempt.bytes_moved });
             end_doubt_if_resynced(cx, drive);
         } else {

@@ -122,6 +122,7 @@ impl Session {
             parents.wrote(chunk, range);
         }
         let write = NewWrite { chunk, range, generation: self.cx.generation, payload };
+        self.comparer.write_sent(chunk);
         self.window.send(&mut self.cx, Some(id), write, credited);
         if let Some(chunks) = self.requests.write_sent(id) {
             self.flusher.request_early(&mut self.cx, &self.window, chunks);

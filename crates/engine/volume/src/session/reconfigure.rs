@@ -153,7 +153,8 @@ impl Session {
 
     /// Proposes to drop every replica against which there is cause and evidence.
     pub(super) fn drop_failed_replicas(&mut self) {
-        if !self.detector.begin_round(&self.cx) {
+        let is_idle = self.cx.phase == Phase::Serving && !self.has_work();
+        if !self.detector.begin_round(&self.cx, is_idle) {
             return;
         }
         let mut dropped = Dropped::new();

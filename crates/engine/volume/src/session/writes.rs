@@ -106,8 +106,11 @@ impl Session {
         let is_target =
             self.resync.attempt(chunk).is_some_and(|a| a.target == slot && a.step < Step::Proposed);
         match refusal {
-            Refusal::OldConnection | Refusal::ShuttingDown => {}
-            Refusal::DriveNotConfirmed => self.cx.peers.set_serving(self.cx.now, drive, false),
+            Refusal::OldConnection => {}
+            // A drive that is closing or closed has not failed. The write is sent again when the drive is back.
+            Refusal::DriveNotConfirmed | Refusal::ShuttingDown | Refusal::NoDrive => {
+                self.cx.peers.set_serving(self.cx.now, drive, false);
+            }
             Refusal::NoSpace if is_target => self.target_missed_write(chunk, Some(slot)),
             _ if !required => self.target_missed_write(chunk, Some(slot)),
             Refusal::NoSpace if Bug::FullReplicaStaysInSync.fires() => {
@@ -118,7 +121,7 @@ impl Session {
                 self.window.refuse(version.seq, slot);
                 self.resolve_refusals(version.seq);
             }
-            Refusal::NoDrive | Refusal::DriveFailed => self.cx.peers.set_failed(drive, true),
+            Refusal::DriveFailed => self.cx.peers.set_failed(drive, true),
             _ => self.cx.mark_deficient(chunk, slot),
         }
         self.cx.dirty = true;

@@ -6,6 +6,7 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 mod clones;
+mod comparison;
 mod copies;
 mod drives;
 mod exhaustive;

@@ -64,6 +64,21 @@ pub fn find(file: &File, size: u64) -> io::Result<Option<&'static str>> {
     Ok(in_tail(tail.bytes()))
 }
 
+/// Names the known format that begins at byte `offset`, if any. Unlike [`find`], it ignores unrecognized data.
+///
+/// # Errors
+/// Fails if the 256 KiB at `offset`, which must be a multiple of the block size, cannot be read.
+pub fn find_known_at(file: &File, offset: u64) -> io::Result<Option<&'static str>> {
+    let mut head = PageBuf::zeroed(HEAD_BYTES / BLOCK);
+    file.read_exact_at(head.bytes_mut(), offset)?;
+    Ok(known(head.bytes()))
+}
+
+fn known(head: &[u8]) -> Option<&'static str> {
+    let found = MAGICS.iter().find(|(_, at, bytes)| head.get(*at..at + bytes.len()) == Some(*bytes));
+    found.map(|(name, ..)| *name)
+}
+
 fn in_tail(tail: &[u8]) -> Option<&'static str> {
     let last = &tail[tail.len() - BLOCK..];
     if [BLOCK - 512, 0].iter().any(|at| last[*at..].starts_with(b"EFI PART")) {
@@ -75,10 +90,9 @@ fn in_tail(tail: &[u8]) -> Option<&'static str> {
 }
 
 fn in_head(head: &[u8]) -> Option<&'static str> {
-    let known = MAGICS.iter().find(|(_, at, bytes)| head.get(*at..at + bytes.len()) == Some(*bytes));
     let unknown =
         || head[..UNKNOWN_DATA_BYTES.min(head.len())].iter().any(|b| *b != 0).then_some("unrecognized data");
-    known.map(|(name, ..)| *name).or_else(unknown)
+    known(head).or_else(unknown)
 }
 
 #[cfg(test)]

@@ -52,6 +52,7 @@ const PLAIN_CALLS: &[(&str, &str)] = &[
         ADMINS,
         "AddMetad SetMetadAddresses RemoveMetad AddNode DrainNode RemoveNode ReadmitNode RevokeNode SetMaintenance",
     ),
+    (ADMINS, "GrowDrive"),
     (ADMINS, "RenameNode AddDrive DrainDrive RemoveDrive Balance AssignDrives DeletePool SetDriveMedia"),
     (
         ADMINS,
@@ -126,6 +127,8 @@ fn volume_calls(volume: &str) -> Vec<Case> {
         DeleteVolume OPERATORS DeleteVolumeRequest { name: volume }
         RestoreVolume OPERATORS RestoreVolumeRequest { name: volume }
         RestoreVolume OPERATORS RestoreVolumeRequest { name: "lab/w", to: volume }
+        RewindVolumes OPERATORS RewindVolumesRequest { names: ["lab/w", volume].map(String::from), request_id: id }
+        RewindVolumes OPERATORS RewindVolumesRequest { names: [volume.to_owned()], check_only: true }
         RollbackVolume OPERATORS RollbackVolumeRequest { name: of(volume), request_id: id }
         FlattenVolume OPERATORS FlattenVolumeRequest { name: volume }
         VerifyVolume OPERATORS VerifyVolumeRequest { name: volume, request_id: id }

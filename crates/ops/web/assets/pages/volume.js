@@ -38,6 +38,8 @@ const SETTINGS = {
   iops: 'IOPS limit',
   throughput: 'Throughput limit',
   grow_up_to: 'Grows up to',
+  rewind: 'Rewind history',
+  rewind_group: 'Rewind group',
   expires: 'Expires',
 };
 

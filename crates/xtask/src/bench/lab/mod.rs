@@ -7,6 +7,7 @@ mod guest;
 mod meter;
 mod probes;
 mod qemu_bench;
+mod store;
 mod subject;
 
 pub use ceph::Ceph;
@@ -38,7 +39,8 @@ pub struct Lab<'a> {
     /// `None` if the scenario has no clusters, so that the daemons need not be built.
     host: Option<Host>,
     previous: Option<PathBuf>,
-    quick: bool,
+    /// The factor by which drives and volumes are smaller than their layouts say.
+    divisor: u64,
     subjects: BTreeMap<Key, Subject>,
     ceph: Option<Ceph>,
     guest: Option<Guest<'a>>,
@@ -50,7 +52,7 @@ impl<'a> Lab<'a> {
         scenario: &'a Scenario,
         machine: &'a OnceCell<guests::Machine>,
         previous: Option<&Path>,
-        quick: bool,
+        divisor: u64,
     ) -> Result<Lab<'a>> {
         // Each attached volume needs a socket.
         let limit = getrlimit(Resource::Nofile);
@@ -66,7 +68,7 @@ impl<'a> Lab<'a> {
             scenario,
             host,
             previous,
-            quick,
+            divisor,
             subjects: BTreeMap::new(),
             ceph: None,
             guest: None,
@@ -81,25 +83,32 @@ impl<'a> Lab<'a> {
         let uses = |probe| systems.iter().any(|system| system.probe.unwrap_or(row.probe) == probe);
         self.ceph.take_if(|_| !uses(Probe::Ceph));
         for (key, subject) in std::mem::take(&mut self.subjects) {
-            if keys.contains(&key) {
+            if keys.contains(&key) && !row.fresh {
                 self.subjects.insert(key, subject);
             } else {
                 subject.cluster.destroy()?;
             }
         }
-        for key @ (name, is_previous) in &keys {
-            if !self.subjects.contains_key(key) {
-                let layout = self.scenario.clusters.get(name).zip(self.host.as_ref());
-                let (layout, host) = layout.with_context(|| format!("there is no cluster {name}"))?;
-                let previous = self.previous.as_deref().filter(|_| *is_previous);
-                self.subjects.insert(key.clone(), Subject::start(host, previous, layout, self.quick)?);
-            }
+        if !row.fresh {
+            keys.iter().try_for_each(|key| self.start(key))?;
         }
         if uses(Probe::Ceph) && self.ceph.is_none() {
             self.ceph.insert(Ceph::start(self.subjects[&keys[0]].volume_mib)?).fio(FILL)?;
         }
         if uses(Probe::Guest) && self.guest.is_none() {
             self.guest = Some(Guest::start(self.machine)?);
+        }
+        Ok(())
+    }
+
+    /// Starts a cluster unless it is running.
+    fn start(&mut self, key: &Key) -> Result<()> {
+        let (name, is_previous) = key;
+        if !self.subjects.contains_key(key) {
+            let layout = self.scenario.clusters.get(name).zip(self.host.as_ref());
+            let (layout, host) = layout.with_context(|| format!("there is no cluster {name}"))?;
+            let previous = self.previous.as_deref().filter(|_| *is_previous);
+            self.subjects.insert(key.clone(), Subject::start(host, previous, layout, self.divisor)?);
         }
         Ok(())
     }
@@ -111,9 +120,16 @@ impl<'a> Lab<'a> {
             let subject = key(row, system).and_then(|key| lab.subjects.get_mut(&key));
             subject.map_or(Ok(()), |subject| subject.apply(steps))
         };
+        let fresh = key(row, system).filter(|_| row.fresh);
+        if let Some(key) = &fresh {
+            self.start(key)?;
+        }
         apply(self, &system.before)?;
         let sample = self.probe(row, system, &job)?;
-        apply(self, &system.after)?;
+        match fresh.and_then(|key| self.subjects.remove(&key)) {
+            Some(subject) => subject.cluster.destroy()?,
+            None => apply(self, &system.after)?,
+        }
         Ok(sample)
     }
 
@@ -139,6 +155,10 @@ impl<'a> Lab<'a> {
             Probe::LimitChange => turn()?.limit_change(),
             Probe::Rebuild => turn()?.rebuild(),
             Probe::Idle => turn()?.idle(),
+            Probe::WriteCost => store::write_cost(turn()?.subject, job),
+            Probe::Footprint => store::footprint(turn()?.subject),
+            Probe::RestartPause => store::restart_pause(turn()?.subject, job),
+            Probe::Churn => store::churn(turn()?.subject, job),
             Probe::Ceph => {
                 let ceph = self.ceph.as_ref().expect("`prepare` has started Ceph");
                 Meter { daemons: ceph.osd_pids(), related }.run(|| ceph.fio(&job.fio_options()))

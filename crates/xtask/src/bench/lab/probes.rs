@@ -51,7 +51,7 @@ impl Turn<'_> {
     /// Waits until the nodes have stopped writing to their drives.
     fn settle(&self) -> Result<()> {
         wait_for_writeback(self.cluster)?;
-        // The last percent of a journal is as much as a job at depth 1 writes.
+        // The metrics can lag behind the last writes.
         let mut last = None;
         wait_until("the writeback to end", 600, || {
             let written = Some(self.meter.written_bytes()?);

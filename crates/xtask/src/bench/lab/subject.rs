@@ -1,6 +1,6 @@
 //! Starts the cluster of a [`Layout`], and carries out [`Step`]s on it.
 
-use crate::bench::scenario::{Layout, Step};
+use crate::bench::scenario::{Job, Layout, Step};
 use anyhow::{Result, ensure};
 use e2e::files::LoopDevice;
 use e2e::{Cluster, Host, Json, qemu, wait_until};
@@ -16,8 +16,8 @@ use std::time::Duration;
 /// The fio options that write a whole volume once.
 pub const FILL: &str = "--rw=write --bs=1m --iodepth=8";
 pub const RAW_FILE: &str = "baseline.raw";
-/// The factor by which `--quick` shrinks drives and volumes.
-const QUICK_DIVISOR: u64 = 8;
+/// The memory that the block map needs for the 256 blocks of one MiB.
+const MAP_BYTES_PER_MIB: u64 = 256 * 16;
 /// The number of threads that create and attach volumes.
 const CREATORS: usize = 8;
 
@@ -28,15 +28,16 @@ pub struct Subject {
     pub busy: Vec<String>,
     /// The device that has replaced the raw file.
     pub raw_device: Option<LoopDevice>,
-    is_previous: bool,
+    pub is_previous: bool,
+    sparse_zeroes: bool,
     /// One idle connection for each attached volume.
     guests: Vec<UnixStream>,
 }
 
 impl Subject {
     /// `previous` is the directory of an earlier build, which then runs instead of the host's.
-    pub fn start(host: &Host, previous: Option<&Path>, layout: &Layout, quick: bool) -> Result<Subject> {
-        let divisor = if quick && !layout.fixed_size { QUICK_DIVISOR } else { 1 };
+    pub fn start(host: &Host, previous: Option<&Path>, layout: &Layout, divisor: u64) -> Result<Subject> {
+        let divisor = if layout.fixed_size { 1 } else { divisor };
         let host = host.with_binaries(previous.unwrap_or(host.bin_dir()));
         let mut builder =
             host.cluster(layout.nodes).drive_size(&format!("{}MiB", layout.drive_mib / divisor));
@@ -52,6 +53,7 @@ impl Subject {
             busy: Vec::new(),
             raw_device: None,
             is_previous: previous.is_some(),
+            sparse_zeroes: layout.sparse_zeroes,
             guests: Vec::new(),
         };
         subject.apply(&layout.setup)?;
@@ -80,11 +82,7 @@ impl Subject {
                 self.busy = (1..=*count).map(|number| format!("v{number}")).collect();
                 cluster.fio_on_each("n1", &self.busy, FILL)?.finish()?;
             }
-            Step::Zero(volume) => {
-                let gibs = 0..cluster.show(volume)?.uint("size_bytes")? >> 30;
-                let writes = Vec::from_iter(gibs.map(|gib| format!("write -z {gib}G 1G")));
-                qemu::io(&cluster.uri("n1", volume), &writes)?;
-            }
+            Step::Zero(volume) => write_zeroes(cluster, volume)?,
             Step::Snapshots { volume, twin, count } => {
                 for number in 0..*count {
                     self.modify(volume, number)?;
@@ -100,6 +98,12 @@ impl Subject {
                     self.modify(&clone, level)?;
                 }
             }
+            Step::Data { percent } => self.volume_mib = self.create_data(*percent)?,
+            Step::Scatter(percent) => {
+                self.write(&Job { percent: *percent, ..Job::new("randwrite", "4k", 32, 0) })?
+            }
+            Step::ExceedMap(_) if self.is_previous => {}
+            Step::ExceedMap(factor) => limit_map(cluster, self.volume_mib * MAP_BYTES_PER_MIB / factor)?,
             Step::SecondDrives => add_second_drives(cluster)?,
             Step::FillDrives(percent) => fill_drives(cluster, *percent)?,
             Step::RawFile => {
@@ -121,6 +125,29 @@ impl Subject {
         Ok(())
     }
 
+    /// Carries out [`Step::Data`], and returns the volume's size in MiB.
+    fn create_data(&self, percent: Option<u64>) -> Result<u64> {
+        let cluster = &self.cluster;
+        let capacity = drive_capacity(cluster)?;
+        let mib = percent.map_or(self.volume_mib, |percent| (capacity * percent / 100) >> 20);
+        let copies = cluster.nodes().len() as u64;
+        cluster.create_volume("v", &format!("{mib}MiB --copies {copies}"))?;
+        if self.sparse_zeroes {
+            write_zeroes(cluster, "v")?;
+        } else {
+            cluster.fio("n1", "v", FILL)?.finish()?;
+        }
+        wait_until("the volume to take its full size on the drives", 60, || {
+            Ok(cluster.used_bytes()? >= copies * (mib << 20))
+        })?;
+        Ok(mib)
+    }
+
+    /// Writes the job's percentage of the volume `v`.
+    pub fn write(&self, job: &Job) -> Result<()> {
+        self.cluster.fio("n1", "v", &job.fio_options_by_size(self.volume_mib))?.finish().map(drop)
+    }
+
     /// Writes to 60 random extents, a third of them completely and the others in part.
     fn modify(&self, volume: &str, seed: u64) -> Result<()> {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
@@ -132,11 +159,26 @@ impl Subject {
     }
 }
 
-/// Waits until the journals are at most 1 % full, so that a job does not pay for the writes of the last one.
+/// Waits until checkpoints and cleaning have ended, so that a job does not pay for the writes of the last one.
 pub fn wait_for_writeback(cluster: &Cluster) -> Result<()> {
-    wait_until("the journals to drain", 120, || {
-        Ok(cluster.metric("blockd_drive_journal_used_bytes")? * 100
-            <= cluster.metric("blockd_drive_journal_bytes")?)
+    wait_until("the drives' background work to end", 600, || Ok(!cluster.has_busy_drive()?))
+}
+
+/// Returns the bytes of data that one drive can hold.
+pub fn drive_capacity(cluster: &Cluster) -> Result<u64> {
+    cluster.json("drive list")?.uint("drives/0/capacity_bytes")
+}
+
+fn write_zeroes(cluster: &Cluster, volume: &str) -> Result<()> {
+    let mib = cluster.show(volume)?.uint("size_bytes")? >> 20;
+    let writes = (0..mib).step_by(1024).map(|at| format!("write -z {at}M {}M", (mib - at).min(1024)));
+    qemu::io(&cluster.uri("n1", volume), &Vec::from_iter(writes))
+}
+
+fn limit_map(cluster: &Cluster, bytes: u64) -> Result<()> {
+    cluster.ctl(&format!("cluster config set block_map={}KiB", bytes >> 10))?;
+    wait_until("the drive to limit its block map", 60, || {
+        Ok(cluster.node_metric("n1", "blockd_drive_map_limit_bytes")? <= bytes)
     })
 }
 
@@ -195,7 +237,7 @@ fn fill_drives(cluster: &Cluster, percent: u64) -> Result<()> {
         wait_for_writeback(cluster)?;
         e2e::settled(|| cluster.json("drive list")?.uint("drives/0/used_bytes"))
     };
-    let wanted = cluster.json("drive list")?.uint("drives/0/capacity_bytes")? / 100 * percent;
+    let wanted = drive_capacity(cluster)? / 100 * percent;
     create_filled(cluster, "filler", (wanted - used()?).div_ceil(1 << 20), "")?;
     ensure!(used()? >= wanted, "the drives are less than {percent} % full");
     Ok(())

@@ -63,6 +63,13 @@
           changed_when: false
           when: blockd_package_host.has_node and not ansible_check_mode
 
+        # Converting a large drive may take longer than `down_out`, after which its replicas would be rebuilt elsewhere.
+        - name: Wait until the node's drives serve again
+          blockd.cluster.health:
+            accept: "{{ blockd_upgrade_accept + ['NODE_MAINTENANCE'] }}"
+            timeout: "{{ blockd_upgrade_timeout }}"
+          when: blockd_package_host.has_node
+
       # After a failure too, so that the cluster rebuilds the replicas of a node that stays down.
       always:
         - name: Turn maintenance off

@@ -2,16 +2,13 @@
 //!
 //! See `docs/internals/consistency.md#corruption-and-repair`.
 
-use super::drive_file::DriveFile;
+use super::drive_file::{DriveFile, sole_replica, wait_until_idle};
 use crate::{MIB, REPLICAS};
 use anyhow::{Result, bail, ensure};
-use e2e::{Cluster, Host, Json, eventually, load, wait_until};
-use std::collections::BTreeSet;
+use e2e::{Cluster, Host, Json, eventually, load, qemu, wait_until};
 
 /// The guest rewrites only this many bytes at the start of the volume `busy`.
 const GUEST_SPAN: u64 = 24 * MIB;
-/// The number of pages of the extent table that are corrupted too.
-const TABLE_PAGES: usize = 20;
 
 #[test]
 fn corrupted_blocks_are_never_returned_and_get_repaired() -> Result<()> {
@@ -24,6 +21,21 @@ fn a_thousand_corrupted_blocks_get_repaired() -> Result<()> {
     corrupt_and_repair(&Host::optimized()?, 1000)
 }
 
+/// The second round succeeds only if the store has restored the first copies.
+#[test]
+#[ignore = "restarts a cluster of its own"]
+fn a_sole_replica_survives_the_loss_of_either_copy_of_its_metadata() -> Result<()> {
+    let cluster = sole_replica()?;
+    for copy in [0, 1] {
+        wait_until_idle(&cluster, "n1")?;
+        cluster.kill("n1")?;
+        DriveFile::open(&cluster, "n1")?.erase_metadata_copy(copy)?;
+        cluster.start("n1")?;
+        eventually(30, || qemu::io(&cluster.uri("n1", "v"), &["read -P 1 0 1028k"]))?;
+    }
+    cluster.destroy()
+}
+
 /// On the drive of n2, corrupts `count` blocks of an idle volume and a quarter as many of one under load.
 fn corrupt_and_repair(host: &Host, count: usize) -> Result<()> {
     // The scrub starts disabled, or it would repair blocks before a read has hit them.
@@ -31,25 +43,25 @@ fn corrupt_and_repair(host: &Host, count: usize) -> Result<()> {
     let mut drive = DriveFile::open(&cluster, "n2")?;
 
     fill(&cluster, "idle", GUEST_SPAN)?;
-    let idle_blocks = BTreeSet::from_iter(drive.load_blocks(0)?);
+    let idle_blocks = drive.load_blocks()?;
     assert!(idle_blocks.len() >= count, "only {} blocks were written", idle_blocks.len());
+    let idle_run = idle_blocks[0].run;
     fill(&cluster, "busy", 2 * GUEST_SPAN)?;
     load::copy_log_from_offset(&cluster.path("busy.log"), &cluster.path("beyond-span.log"), GUEST_SPAN)?;
+    // The guest may overwrite a bad block in its span before anything has read it, so half of the bad blocks
+    // are certain to lie beyond the span. The blocks that must be found are corrupted while no free page is reused.
+    let beyond_span = count / 8;
+    let (idle_blocks, mut busy_blocks): (Vec<_>, Vec<_>) =
+        drive.load_blocks()?.into_iter().partition(|block| block.run == idle_run);
+    busy_blocks.retain(|block| block.offset >= GUEST_SPAN);
+    drive.corrupt(busy_blocks, beyond_span)?;
+    drive.corrupt(idle_blocks, count)?;
     let mut guest =
         cluster.start_load("n2", "busy", "busy.log", &format!("--depth 8 --span {GUEST_SPAN}"))?;
     guest.wait_for_writes(2000)?;
-
-    // The guest may overwrite a bad block in its span before anything has read it, so half of the bad blocks
-    // are certain to lie beyond the span.
-    let beyond_span = count / 8;
-    for min_offset in [0, GUEST_SPAN] {
-        let mut busy_blocks = drive.load_blocks(min_offset)?;
-        busy_blocks.retain(|position| !idle_blocks.contains(position));
-        drive.corrupt(busy_blocks, beyond_span)?;
-    }
-    drive.corrupt(Vec::from_iter(idle_blocks), count)?;
-    let bad_pages: Vec<_> = drive.table_pages()?.into_iter().take(TABLE_PAGES).collect();
-    drive.corrupt(bad_pages.iter().map(|(_, version)| version.position).collect(), TABLE_PAGES)?;
+    let mut busy_blocks = drive.load_blocks()?;
+    busy_blocks.retain(|block| block.run != idle_run && block.offset < GUEST_SPAN);
+    drive.corrupt(busy_blocks, beyond_span)?;
 
     let (count, beyond_span) = (count as u64, beyond_span as u64);
     read_until_detected(&cluster, "busy", "beyond-span.log", beyond_span)?;
@@ -71,14 +83,8 @@ fn corrupt_and_repair(host: &Host, count: usize) -> Result<()> {
         Ok(())
     })?;
 
-    // A table page that stayed corrupt would make the next mount fail.
-    wait_until("the corrupted table pages to be rewritten", 60, || {
-        let pages = drive.table_pages()?;
-        Ok(bad_pages
-            .iter()
-            .all(|(index, bad)| pages.get(index).is_some_and(|new| new.sequence > bad.sequence)))
-    })?;
     cluster.kill("n2")?;
+    drive.erase_metadata_copy(0)?;
     cluster.start("n2")?;
     for volume in ["idle", "busy"] {
         cluster.wait(volume, "healthy")?;
@@ -87,12 +93,12 @@ fn corrupt_and_repair(host: &Host, count: usize) -> Result<()> {
     cluster.destroy()
 }
 
-/// Creates a volume, writes to its first `span` bytes and waits until the data has left the journals.
+/// Creates a volume, writes to its first `span` bytes and waits until n2 no longer moves the data.
 fn fill(cluster: &Cluster, volume: &str, span: u64) -> Result<()> {
     cluster.create_volume(volume, "64MiB")?;
     cluster.write("n1", volume, &format!("{volume}.log"), 3, &format!("--span {span}"))?;
     cluster.wait(volume, "detached")?;
-    wait_until("writeback", 60, || Ok(cluster.metric("blockd_drive_journal_used_bytes")? == 0))
+    wait_until_idle(cluster, "n2")
 }
 
 /// Checks `volume` against `log` until the cluster has detected `total` bad blocks since its start.

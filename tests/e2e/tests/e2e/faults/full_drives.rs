@@ -5,21 +5,22 @@
 
 use crate::MIB;
 use anyhow::{Result, ensure};
-use e2e::{Cluster, Host, Json, eventually, prerequisites, wait_until};
+use e2e::{Cluster, Host, Json, eventually, prerequisites, qemu, wait_until};
 
 const ENOSPC: u64 = 28;
 
 /// Starts a cluster with a volume `large` that does not fit on the drives, and a volume `allocated` whose
 /// first 4 MiB are written.
 fn start_cluster(host: &Host) -> Result<Cluster> {
-    let cluster = host.cluster(3).start()?;
+    let cluster = host.cluster(3).drive_size("256MiB").start()?;
     cluster.create_volume("allocated", "16MiB")?;
     cluster.create_volume("large", "1GiB")?;
-    overwrite_allocated(&cluster)?;
+    // Random writes would miss some blocks, and a first write to a block needs space.
+    qemu::io(&cluster.uri("n2", "allocated"), &["write -P 0 0 4M"])?;
     Ok(cluster)
 }
 
-/// Writes at random to 4 MiB, often enough to reach all 64 extents, and checks the result.
+/// Writes at random to those 4 MiB, and checks the result.
 fn overwrite_allocated(cluster: &Cluster) -> Result<()> {
     let mut guest = cluster.start_load("n2", "allocated", "allocated.log", "--span 4MiB")?;
     guest.wait_for_writes(2000)?;

@@ -12,6 +12,8 @@ fn cluster_with_old_image() -> Result<Cluster> {
     cluster.create_volume("v", "16MiB")?;
     qemu::io(&cluster.uri("n2", "v"), &["write -P 1 0 4k", "flush"])?;
     cluster.wait("v", "detached")?;
+    // The journal of an image that is marked clean is not replayed.
+    super::drive_file::wait_until_idle(&cluster, "n1")?;
     cluster.signal("n1", "STOP")?;
     copy(&cluster, &cluster.drive_path("n1"), &cluster.path("image"))?;
     cluster.start("n1")?;

@@ -1,7 +1,7 @@
 //! `blockctl volume salvage` reads volumes from damaged drives while no daemon runs.
 
-use super::drive_file::{DriveFile, wait_for_writeback};
-use crate::{Blocks, MIB, nonzero_blocks, snapshot_content};
+use super::drive_file::{DriveFile, sole_replica, wait_until_idle};
+use crate::{Blocks, EXTENT_SIZE, MIB, nonzero_blocks, snapshot_content};
 use anyhow::{Context, Result, bail};
 use e2e::{Cluster, Host, Json, Run};
 use serde_json::Value;
@@ -76,7 +76,7 @@ fn volumes_are_salvaged_from_damaged_drives() -> Result<()> {
         .arg(drives_option(&cluster, &[intact]))
         .outcome()?
         .error_code("E1946")?;
-    [intact, corrupted].into_iter().try_for_each(|node| wait_for_writeback(&cluster, node))?;
+    [intact, corrupted].into_iter().try_for_each(|node| wait_until_idle(&cluster, node))?;
     cluster.kill("all")?;
 
     // A stale replica cannot know that it missed writes. That the other drives are absent is reason for
@@ -85,9 +85,10 @@ fn volumes_are_salvaged_from_damaged_drives() -> Result<()> {
     assert!(!result.complete && !result.ranges("stale")?.is_empty(), "{}", result.report);
     assert!(!result.report.list("missing_drives")?.is_empty(), "{}", result.report);
 
-    DriveFile::open(&cluster, stale)?.erase_table()?;
+    let drive = DriveFile::open(&cluster, stale)?;
+    drive.erase(&drive.log)?;
     let mut drive = DriveFile::open(&cluster, corrupted)?;
-    drive.corrupt(drive.load_blocks(0)?, 100)?;
+    drive.corrupt(drive.load_blocks()?, 100)?;
 
     // Together the drives still yield everything.
     let early_view = format!("v --generation {}", oldest_generation(&cluster, "v")?);
@@ -105,11 +106,50 @@ fn volumes_are_salvaged_from_damaged_drives() -> Result<()> {
         assert!(lost.iter().any(|range| range.contains(offset)), "{offset} is not listed: {}", result.report);
     }
 
-    // Without its extent table a drive cannot tell a lost block from one that was never written.
-    DriveFile::open(&cluster, intact)?.erase_table()?;
-    let result = salvage(&cluster, "v", &[intact])?;
+    // Without a page of its table log, a drive cannot tell a lost block from one that was never written.
+    let result = salvage_without_a_log_page(&cluster, intact)?;
     assert!(!result.complete && !result.ranges("stale")?.is_empty(), "{}", result.report);
-    assert!(result.blocks.len() < late.len());
+    assert_eq!(result.report.list("damaged")?.len(), 1, "{}", result.report);
+    assert!(
+        result.blocks.iter().any(|(offset, block)| late.get(offset) == Some(block)),
+        "nothing was rescued"
+    );
+    cluster.destroy()
+}
+
+/// Salvages `v` from a drive on which both copies of one page of the table log are corrupt. It skips a page that has the
+/// only record of the volume or of its replica.
+fn salvage_without_a_log_page(cluster: &Cluster, node: &str) -> Result<Salvaged> {
+    let drive = DriveFile::open(cluster, node)?;
+    for copies in drive.log_pages()? {
+        let toggle = || copies.into_iter().try_for_each(|position| drive.flip_bit(position));
+        toggle()?;
+        match salvage(cluster, "v", &[node]) {
+            Ok(result) if !result.blocks.is_empty() => return Ok(result),
+            _ => toggle()?,
+        }
+    }
+    bail!("the loss of any page of the table log costs the whole volume")
+}
+
+#[test]
+#[ignore = "starts a cluster of its own"]
+fn data_without_its_checksum_page_is_salvaged_where_the_digest_verifies_it() -> Result<()> {
+    let cluster = sole_replica()?;
+    cluster.kill("all")?;
+    let drive = DriveFile::open(&cluster, "n1")?;
+    drive.erase(&drive.checksums)?;
+    let mut expected = nonzero_blocks(0, &vec![1; 1028 << 10]);
+    let result = salvage(&cluster, "v", &["n1"])?;
+    assert!(result.complete && result.blocks == expected, "{}", result.report);
+
+    // The digest cannot tell which block of the extent is corrupt.
+    drive.flip_bit(drive.data_start)?;
+    let result = salvage(&cluster, "v", &["n1"])?;
+    let ranges = result.ranges("lost")?;
+    let [lost] = &ranges[..] else { bail!("expected one lost range: {}", result.report) };
+    expected.retain(|offset, _| !lost.contains(offset));
+    assert!(lost.end - lost.start == EXTENT_SIZE && result.blocks == expected, "{}", result.report);
     cluster.destroy()
 }
 

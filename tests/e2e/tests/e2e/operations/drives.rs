@@ -51,7 +51,7 @@ fn replace(cluster: &Cluster, node: &str, old: &str, new: &Path, options: &str) 
     cluster.ctl(&format!("drive remove {old} --yes")).map(drop)
 }
 
-/// Writes 8 MiB, which bypass the journal, deletes the volume, and waits until the file has shrunk accordingly.
+/// Writes 8 MiB, deletes the volume, and waits until the file has shrunk accordingly.
 fn delete_volume_and_wait_for_discards(cluster: &Cluster, file: &Path) -> Result<()> {
     let allocated = || Ok::<_, anyhow::Error>(std::fs::metadata(file)?.blocks() * 512);
     cluster.wait("v", "detached")?;

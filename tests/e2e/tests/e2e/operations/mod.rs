@@ -9,6 +9,7 @@ mod dev_cluster;
 mod diagnostics;
 mod drain;
 mod drives;
+pub mod growth;
 mod health;
 mod installation;
 mod just_stopped;

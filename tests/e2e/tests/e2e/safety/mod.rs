@@ -8,6 +8,7 @@ mod inputs;
 mod jobs;
 mod model;
 mod repositories;
+mod rewind;
 mod roles;
 mod site;
 mod space;

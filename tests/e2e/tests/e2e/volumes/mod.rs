@@ -12,6 +12,7 @@ mod policies;
 mod projects;
 mod qos;
 mod resize;
+mod small_writes;
 mod snapshots;
 mod space;
 mod streams;

@@ -7,14 +7,14 @@ use anyhow::{Result, ensure};
 use e2e::fio::Fio;
 use e2e::{Cluster, Host, Run, eventually, prerequisites, qemu, wait_until};
 use rand::{Rng, SeedableRng};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 const VOLUME_SIZE: u64 = 256 * MIB;
 const BLOCK: u64 = BLOCK_SIZE as u64;
 const BLOCKS_PER_EXTENT: u64 = EXTENT_SIZE / BLOCK;
 
-/// Predicts how many physical extents one replica holds once garbage collection and merging are done.
+/// Predicts how many blocks one replica holds once garbage collection and merging are done.
 ///
 /// Snapshots are identified by the generation that they seal, which counts from 0.
 #[derive(Default)]
@@ -47,54 +47,47 @@ impl SpaceModel {
         self.snapshots.remove(&generation);
     }
 
-    fn physical_extents(&self) -> u64 {
-        self.writes.iter().map(|writes| self.physical_extents_of(writes)).sum()
+    fn stored_blocks(&self) -> u64 {
+        self.writes.iter().map(|writes| self.stored_blocks_of(writes)).sum()
     }
 
-    fn physical_extents_of(&self, writes: &[(u64, u16)]) -> u64 {
-        // All writes between two neighbouring snapshots are merged into one physical extent.
-        let mut owning_snapshots = BTreeSet::new();
-        // Writes after the newest snapshot: those of sealed generations, and those of the head.
-        let (mut sealed, mut head) = (0, 0);
+    fn stored_blocks_of(&self, writes: &[(u64, u16)]) -> u64 {
+        // All writes between two neighbouring snapshots are merged into one layer, and so are those after the newest.
+        let mut layers = BTreeMap::<Option<&u64>, u16>::new();
         for &(generation, mask) in writes {
-            match self.snapshots.range(generation..).next() {
-                Some(snapshot) => _ = owning_snapshots.insert(snapshot),
-                None if generation == self.head_generation => head = mask,
-                None => sealed |= mask,
-            }
+            *layers.entry(self.snapshots.range(generation..).next()).or_default() |= mask;
         }
-        // The sealed writes are needed only if the head has not overwritten all of them.
-        owning_snapshots.len() as u64 + u64::from(sealed & !head != 0) + u64::from(head != 0)
+        layers.values().map(|mask| u64::from(mask.count_ones())).sum()
     }
 }
 
 #[test]
-fn space_model_counts_only_visible_extents() {
+fn space_model_counts_only_visible_blocks() {
     let mut model = SpaceModel::default();
     model.write(0..32);
-    assert_eq!(model.physical_extents(), 2);
+    assert_eq!(model.stored_blocks(), 32);
     model.create_snapshot();
     model.write(3..4);
-    assert_eq!(model.physical_extents(), 3, "one block on top of a full extent");
+    assert_eq!(model.stored_blocks(), 33, "one block on top of a full extent");
     model.create_snapshot();
     model.write(3..4);
-    assert_eq!(model.physical_extents(), 4);
+    assert_eq!(model.stored_blocks(), 34);
     model.delete_snapshot(1);
-    assert_eq!(model.physical_extents(), 3, "the head hides the middle version");
+    assert_eq!(model.stored_blocks(), 33, "the head hides the middle version");
     model.write(0..16);
-    assert_eq!(model.physical_extents(), 3);
+    assert_eq!(model.stored_blocks(), 48);
     model.delete_snapshot(0);
-    assert_eq!(model.physical_extents(), 2, "only the head's data is left");
+    assert_eq!(model.stored_blocks(), 32, "only the head's data is left");
     for block in 19..22 {
         model.create_snapshot();
         model.write(block..block + 1);
     }
-    assert_eq!(model.physical_extents(), 5);
+    assert_eq!(model.stored_blocks(), 35);
     model.delete_snapshot(3);
-    assert_eq!(model.physical_extents(), 4, "the writes around the deleted snapshot are merged");
+    assert_eq!(model.stored_blocks(), 35, "merging different blocks frees nothing");
     model.delete_snapshot(2);
     model.delete_snapshot(4);
-    assert_eq!(model.physical_extents(), 3, "a sealed extent remains below the head's");
+    assert_eq!(model.stored_blocks(), 32, "the head has absorbed the sealed layers");
 }
 
 fn start_cluster(settings: &[&str]) -> Result<Cluster> {
@@ -133,10 +126,10 @@ fn deleting_a_thousand_snapshots_under_load_frees_the_predicted_space() -> Resul
     let (mut model, mut rng) = (SpaceModel::default(), TestRng::seed_from_u64(7));
     let used_before = cluster.used_bytes()?;
     let wait_for_predicted_space = |model: &SpaceModel| {
-        let expected = model.physical_extents() * REPLICAS;
+        let expected = model.stored_blocks() * REPLICAS;
         eventually(60, || {
-            let used = cluster.used_bytes()?.saturating_sub(used_before) / EXTENT_SIZE;
-            ensure!(used == expected, "{used} extents are in use, expected {expected}");
+            let used = cluster.used_bytes()?.saturating_sub(used_before) / BLOCK;
+            ensure!(used == expected, "{used} blocks are in use, expected {expected}");
             Ok(())
         })
     };

@@ -1,7 +1,7 @@
 //! Delivers requests to the simulated metad, and carries out its effects.
 
 use crate::cluster::host::Input;
-use crate::cluster::metad::{MetadEvent, Requester, Stream, wall_ms};
+use crate::cluster::metad::{MetadEvent, Requester, Stream};
 use crate::cluster::net::{HostIndex, index_of, node_of};
 use crate::counts::{Fault, Operator};
 use crate::faults::FaultStep;
@@ -81,7 +81,7 @@ impl World {
         self.metad.tokens.insert(t, Requester { host, run_id, token });
         let from = self.hosts[host].id;
         if matches!(request, MetaRequest::Heartbeat { .. }) {
-            self.serve(ServiceEvent::Clock { node: from, wall_ms: wall_ms(self.now) });
+            self.serve(ServiceEvent::Clock { node: from, wall_ms: self.wall_clock_ms() });
         }
         if let MetaRequest::Unlock { keys } = &request {
             let response = self.unlock(keys);
@@ -105,8 +105,9 @@ impl World {
         if !quiet {
             self.trace.step(now, 7, self.metad.index.0, || format!("metad <- {event:?}"));
         }
+        let wall_ms = self.wall_clock_ms();
         let metad = &mut self.metad;
-        metad.service.handle(now, wall_ms(now), &metad.state, event);
+        metad.service.handle(now, wall_ms, &metad.state, event);
         while let Some(effect) = self.metad.service.poll() {
             self.metad_effect(effect);
         }
@@ -254,6 +255,9 @@ impl World {
             _ if outcome.changes.is_empty() => {}
             Op::TrashEvict { .. } if outcome.response == Response::Internal(true) => {
                 self.counts.operator(Operator::Evicted)
+            }
+            Op::HistoryRecord { heads, .. } if outcome.response == Response::Internal(true) => {
+                self.points_begun(heads.len())
             }
             Op::VolumeResize { .. } => self.counts.operator(Operator::Grown),
             Op::MoveFinished { job } if outcome.response == Response::Internal(true) => {

@@ -69,6 +69,8 @@ pub enum Step {
     FailDrive(Who),
     /// Flips bits in some blocks of a replica.
     Corrupt(Who),
+    /// Destroys one copy of the superblock.
+    DamageSuperblock(Who),
     /// Makes the drive of `Guest` confirm flushes without performing them.
     IgnoreFlushes,
     /// Cuts the power of the drive that ignores flushes, and with `everywhere` that of all hosts.
@@ -85,6 +87,8 @@ pub enum Step {
     MoveToStandby,
     /// Takes a snapshot of all volumes.
     Snapshot,
+    /// Deletes all snapshots.
+    DeleteSnapshots,
     /// Reads the newest snapshot on these hosts.
     ReadSnapshot(Who),
     /// Clones a volume, and starts a guest on the clone.

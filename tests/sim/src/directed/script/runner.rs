@@ -1,5 +1,6 @@
 //! Executes the steps of a script.
 
+use crate::cluster::bad_sectors::Mirrored;
 use crate::cluster::net::HostIndex;
 use crate::counts::Fault;
 use crate::directed::script::{Step, Trigger, Who};
@@ -110,6 +111,7 @@ impl World {
             | Step::StallLargeWrites(who, _)
             | Step::FailDrive(who)
             | Step::Corrupt(who)
+            | Step::DamageSuperblock(who)
             | Step::ReadSnapshot(who) => {
                 self.hosts_in(who).into_iter().for_each(|host| self.perform_on_host(step, host));
             }
@@ -132,6 +134,7 @@ impl World {
             Step::LoseLeader(_) => {}
             Step::BreakLinksUnnoticed => self.break_links_unnoticed(guest),
             Step::Snapshot => self.request_snapshot(&self.live_volumes()),
+            Step::DeleteSnapshots => self.visible_rows().iter().for_each(|row| self.delete_snapshot(row)),
             Step::CloneVolume => self.request_clone(None),
             Step::Flatten => self.flatten(),
             Step::Grow => self.run_fault_step(FaultStep::Grow { volume: 0 }),
@@ -158,6 +161,7 @@ impl World {
             }
             Step::FailDrive(_) => _ = self.fail_drive(host),
             Step::Corrupt(_) => _ = self.inject_corruption(Fault::BitFlip, host),
+            Step::DamageSuperblock(_) => _ = self.damage_metadata(host, Mirrored::Superblock),
             Step::ReadSnapshot(_) => {
                 if let Some(row) = self.visible_rows().iter().rfind(|row| row.sealed) {
                     self.open_reader(row, host);

@@ -50,6 +50,10 @@ impl World {
                 (false, true) => copies.div_ceil(2),
                 (false, false) => copies / 2 + 1,
             };
+            let is_unserved = change.cause == ChangeCause::Disconnected
+                && old.member(dropped).is_some_and(|m| session.is_connected(m.location.node));
+            let minimum = usize::from(session.settings().min_in_sync);
+            let required = if is_unserved { required.min(minimum) } else { required };
             let stay = change.members.iter().filter(|m| m.in_sync());
             let witnesses = stay.filter(|m| session.is_witness(change.chunk.0, m.location.drive)).count();
             if !self.properties.evidence.checked.insert((branch, epoch, change.chunk, change.from, dropped)) {

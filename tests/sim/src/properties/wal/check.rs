@@ -17,7 +17,7 @@ impl World {
             self.remember_drive(host, *d);
         }
         if power {
-            self.cache_lost(host, &drives);
+            self.cache_lost(&drives);
         }
     }
 
@@ -28,24 +28,10 @@ impl World {
 
     /// Limits the expectations for `drives` to flushed blocks. This includes expectations from an earlier
     /// process, if the drive has not been mounted since.
-    pub fn cache_lost(&mut self, host: HostIndex, drives: &[DriveId]) {
-        self.exempt_corrupt_chunks(host, drives);
+    pub fn cache_lost(&mut self, drives: &[DriveId]) {
         for d in drives {
             for held in self.properties.wal.ended.get_mut(d).into_iter().flat_map(BTreeMap::values_mut) {
                 held.must_survive = held.flushed;
-            }
-        }
-    }
-
-    /// Drops the expectations for chunks with injected corruption. Mounting verifies large writes that are
-    /// not known to be flushed, and discards a corrupt one as incomplete. The replica is then in doubt, and
-    /// its peers have the data.
-    fn exempt_corrupt_chunks(&mut self, host: HostIndex, drives: &[DriveId]) {
-        for d in drives {
-            let corrupt_blocks: Vec<_> =
-                self.hosts[host].disks[self.disk_of(*d)].corrupt_blocks.iter().map(|r| r.chunk_key).collect();
-            if let Some(ended) = self.properties.wal.ended.get_mut(d) {
-                ended.retain(|(branch, chunk, _), _| !corrupt_blocks.contains(&(*branch, *chunk)));
             }
         }
     }
@@ -67,6 +53,8 @@ impl World {
     /// Records the contents of a mounted drive, except for blocks whose journal write is in flight.
     fn remember_drive(&mut self, host: HostIndex, drive: DriveId) {
         let Some(entering) = self.journal_in_flight(host, drive) else { return };
+        let has_cleaned = self.store(host, drive).is_some_and(|store| store.usage().cleaned_bytes > 0);
+        self.counts.checked(Property::Cleaned, has_cleaned.into());
         let mut ended = BTreeMap::new();
         for (branch, chunk, block) in self.guests_blocks() {
             let enters = |e: &(BranchId, ChunkIndex, BlockRange)| {

@@ -26,7 +26,8 @@ impl World {
         let row = |((branch, generation), s): (&(BranchId, Generation), &meta::Snapshot)| {
             Some(SnapshotRow {
                 volume: self.volume_of_branch(*branch)?,
-                name: s.name.clone(),
+                // Points of one minute have the same name even if they are from different instants.
+                name: if s.rewind.is_some() { format!("~{}", s.id) } else { s.name.clone() },
                 branch: *branch,
                 generation: *generation,
                 sealed: s.state == meta::SnapshotState::Sealed,
@@ -46,6 +47,7 @@ impl World {
 
     pub fn operator_step(&mut self) {
         if matches!(self.phase, Phase::Recovery { .. }) {
+            self.switch_history(false);
             return self.free_space();
         }
         if self.phase != Phase::Faults {
@@ -54,6 +56,7 @@ impl World {
         let mean = self.scenario.duration.0 / self.scenario.operator.snapshots.max(1);
         let after = Span(self.rng.around(mean) + 1);
         self.schedule(after, Scheduled::Operator);
+        self.rewind_step(self.live_volumes().len() < VOLUMES_MAX);
         let rows = self.visible_rows();
         if self.scenario.operator.clones > 0 && self.rng.permille(self.scenario.operator.clones) {
             self.lineage_step(&rows);
@@ -158,7 +161,7 @@ impl World {
         self.submit_admin(AdminRequest::SnapshotCreate { items, labels, protect_until_ms: 0 });
     }
 
-    fn delete_snapshot(&mut self, row: &SnapshotRow) {
+    pub fn delete_snapshot(&mut self, row: &SnapshotRow) {
         self.counts.operator(Operator::Delete);
         let name = self.name_of(row);
         self.submit_admin(AdminRequest::SnapshotDelete { name });

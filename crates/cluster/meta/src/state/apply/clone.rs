@@ -83,7 +83,7 @@ impl MetaState {
         }
         let source = self.sealed_point(point)?;
         let level = Level { branch: point.0, generation: point.1, size: source.size };
-        let (hidden, volume) = (source.hidden, source.volume);
+        let (hidden, volume) = (source.is_fork_point(), source.volume);
         let from =
             if hidden { self.volumes[&volume].name.clone() } else { self.snapshot_name(point.0, point.1) };
         if size < level.size {
@@ -106,7 +106,7 @@ impl MetaState {
     /// Removes a hidden snapshot that no clone was created from.
     pub(crate) fn apply_fork_point_drop(&mut self, branch: BranchId, generation: Generation) -> bool {
         let row = self.snapshots.get(&(branch, generation));
-        if !row.is_some_and(|s| s.hidden && s.state == SnapshotState::Sealed) {
+        if !row.is_some_and(|s| s.is_fork_point() && s.state == SnapshotState::Sealed) {
             return false;
         }
         self.remove_snapshot(branch, generation);
@@ -129,7 +129,7 @@ impl MetaState {
             return Err(AdminRefusal::Changed { name: name() });
         }
         let source = self.sealed_point(point)?;
-        if source.volume != volume || source.hidden {
+        if source.volume != volume || source.is_fork_point() {
             let name = self.snapshot_name(point.0, point.1);
             return Err(AdminRefusal::NotFound { noun: ObjectKind::Snapshot, name });
         }

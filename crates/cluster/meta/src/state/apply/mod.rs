@@ -20,6 +20,7 @@ pub(super) mod nodes;
 mod planned;
 pub mod policy;
 mod retention;
+pub mod rewind;
 mod seal;
 mod session;
 mod snapshot;
@@ -93,6 +94,7 @@ impl MetaState {
             }
             Op::DriveRetire { drive, retire } => Admin(self.apply_drive_retire(at, *drive, *retire)),
             Op::DriveMove { drive, to, mounts } => Admin(self.apply_drive_move(at, *drive, *to, mounts)),
+            Op::DriveGrown { drive, capacity } => Internal(self.apply_drive_grown(at, *drive, *capacity)),
             Op::DriveRemove { drive } => Admin(self.apply_drive_remove(at, *drive)),
             Op::DriveFill { drive, expected_changes, fill, percent } => {
                 Internal(self.apply_drive_fill(at, *drive, *expected_changes, *fill, *percent))
@@ -192,6 +194,13 @@ impl MetaState {
                 }))
             }
 
+            Op::HistoryRecord { heads, minute_ms } => {
+                Internal(self.apply_history_record(at, heads, *minute_ms))
+            }
+            Op::HistoryDrop { volumes, before_uptime_ms, for_drive } => {
+                Internal(self.apply_history_drop(at, volumes, *before_uptime_ms, *for_drive))
+            }
+            Op::Rewind { items } => Admin(self.apply_rewind(at, items)),
             Op::RetentionListAcked { drive, branch, index } => {
                 Internal(self.apply_list_acked(*drive, *branch, *index))
             }

@@ -13,6 +13,7 @@ use crate::state::changelog::Change;
 use crate::state::model::{Cluster, Drive, JobKind, JobState, Node};
 use crate::state::rows::Key;
 use crate::state::settings::Setting;
+use proto::compat::FeatureLevel;
 use proto::control::{ChangeCause, MetaRefusal, MetaResponse, StoredReplica};
 use proto::{ChunkIndex, ClusterId, Configuration, DriveId, MemberState, MountId, NodeId, ProcessNumber};
 use schema::event::{DownCause, EventKind, Fill};
@@ -363,7 +364,7 @@ impl MetaState {
         let Op::DriveMounted { node, drive: id, mounts, capacity, path, orphans, unknown } = op else {
             unreachable!("the caller matched the variant")
         };
-        let Some(drive) = self.drives.get_mut(id) else {
+        let Some(drive) = self.drives.get(id) else {
             return MetaResponse::Refused(match self.removed.contains_key(id) {
                 true => MetaRefusal::Removed { drive: *id },
                 false => MetaRefusal::UnknownDrive,
@@ -382,6 +383,11 @@ impl MetaState {
             self.mark_rolled_back(at, *id);
             return MetaResponse::Refused(MetaRefusal::RolledBack);
         }
+        // blockd may have been killed after the drive had grown, and before a heartbeat reported that.
+        if self.level() >= FeatureLevel::PROPERTIES {
+            self.apply_drive_grown(at, *id, *capacity);
+        }
+        let drive = self.drives.get_mut(id).expect("just seen");
         confirm_mounts(drive, mounts);
         drive.capacity = *capacity;
         drive.unknown = *unknown;
@@ -401,6 +407,21 @@ impl MetaState {
         }
         self.collect_orphans(*id, orphans);
         MetaResponse::DriveConfirmed { drive: *id }
+    }
+
+    /// Records a higher capacity. A drive never shrinks, so a lower one comes from a delayed command.
+    pub(crate) fn apply_drive_grown(&mut self, at: u64, id: DriveId, capacity: u64) -> bool {
+        let Some(row) = self.drives.get_mut(&id).filter(|row| row.has_grown_to(capacity)) else {
+            return false;
+        };
+        row.capacity = capacity;
+        self.mark_dirty(Key::Drive(id));
+        self.record_change(Change::Nodes);
+        let node = self.node_name(self.drives[&id].node);
+        let capacity = crate::total(self.slices_of(id).map(|slice| self.drives[&slice].capacity));
+        self.log_event(at, EventKind::DriveGrown { drive: self.whole_drive(id), node, capacity });
+        self.start_balance(at);
+        true
     }
 
     /// Queues for deletion those of the reported replicas that are still orphans.

@@ -14,7 +14,7 @@ use crate::api::validate::{check_labels, check_name};
 use crate::state::MetaState;
 use crate::state::apply::snapshot::check_protection;
 use crate::state::changelog::Change;
-use crate::state::model::{Phase, PolicyOrigin, Seal, Snapshot, SnapshotState};
+use crate::state::model::{Phase, PolicyOrigin, RewindPoint, Seal, Snapshot, SnapshotState};
 use crate::state::rows::Key;
 use proto::control::{MetaRefusal, MetaResponse};
 use proto::{BranchId, Epoch, Generation};
@@ -31,6 +31,8 @@ pub(crate) enum SnapshotOwner {
     /// A hidden snapshot for a clone. Its name is one that administrators cannot use.
     ForkPoint,
     Policy(PolicyOrigin),
+    /// The rewind point of the minute that starts at this time.
+    History(u64),
 }
 
 /// The maximum number of volumes in a snapshot group.
@@ -63,7 +65,8 @@ impl MetaState {
         owner: SnapshotOwner,
     ) -> Result<AdminResponse, AdminRefusal> {
         let branches: BTreeSet<BranchId> = items.iter().map(|i| i.branch).collect();
-        let hidden = owner == SnapshotOwner::ForkPoint;
+        let minute_ms = if let SnapshotOwner::History(minute_ms) = owner { Some(minute_ms) } else { None };
+        let hidden = owner == SnapshotOwner::ForkPoint || minute_ms.is_some();
         if items.is_empty() || items.len() > GROUP_MAX || branches.len() != items.len() {
             return Err(AdminRefusal::BadGroup { max: GROUP_MAX as u64 });
         }
@@ -96,12 +99,15 @@ impl MetaState {
                 hidden,
                 policy: if let SnapshotOwner::Policy(origin) = owner { Some(origin) } else { None },
                 sealed_in: Epoch::default(),
+                rewind: minute_ms.map(|first_ms| RewindPoint {
+                    first_ms,
+                    last_ms: first_ms,
+                    uptime_ms: 0,
+                    detached_in: drained.then_some(row.epoch),
+                }),
             };
+            self.index.add_snapshot((item.branch, generation), &snapshot);
             self.snapshots.insert((item.branch, generation), snapshot);
-            if hidden {
-                self.index.hidden.insert((item.branch, generation));
-            }
-            self.index.snapshots.insert((item.volume, item.name.clone()), (item.branch, generation));
             self.index.sealing.insert(item.branch);
             self.mark_dirty(Key::Snapshot(item.branch, generation));
             self.views_changed(item.branch);
@@ -240,6 +246,7 @@ impl MetaState {
             if !s.hidden {
                 names.push(self.snapshot_name(key.0, key.1));
             }
+            self.on_point_sealed(key);
         }
         if !names.is_empty() {
             self.log_event(at, EventKind::SnapshotSealed { names });

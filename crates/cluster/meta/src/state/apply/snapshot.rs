@@ -242,7 +242,7 @@ impl MetaState {
     /// Returns `volume@snapshot`, or only the volume's name if the generation has no visible snapshot.
     pub fn point_name(&self, branch: BranchId, generation: Generation) -> String {
         match self.snapshots.get(&(branch, generation)) {
-            Some(s) if !s.hidden => self.snapshot_name(branch, generation),
+            Some(s) if !s.is_fork_point() => self.snapshot_name(branch, generation),
             _ => self.branch_name(branch),
         }
     }

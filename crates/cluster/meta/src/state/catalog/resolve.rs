@@ -48,7 +48,7 @@ impl MetaState {
         self.catalog.definitions.layers(name, local)
     }
 
-    pub(super) fn layers_of(&self, volume: VolumeId) -> Layers<'_> {
+    pub(crate) fn layers_of(&self, volume: VolumeId) -> Layers<'_> {
         let name = self.any_volume(volume).map_or("", |row| &row.name);
         self.layers(name, self.catalog_entry(volume).map(|entry| &entry.local))
     }
@@ -116,7 +116,10 @@ impl MetaState {
         let is_sibling = |source: &VolumeId| project_of(&self.volumes[source].name) == project_of(name);
         let model = source.filter(|source| !local.contains_key(&Property::Class) && is_sibling(source));
         if let Some(entry) = model.and_then(|model| self.catalog_entry(model)) {
-            let others = entry.local.iter().filter(|(property, _)| !config.properties.contains_key(property));
+            // A clone does not belong to the guest of its source, so it does not join that guest's rewind group.
+            let others = entry.local.iter().filter(|(property, _)| {
+                **property != Property::RewindGroup && !config.properties.contains_key(property)
+            });
             local.extend(others.map(|(property, value)| (*property, value.clone())));
         } else if let Some((class, source @ Source::Project(_))) =
             self.layers(name, Some(&local)).get(Property::Class)
@@ -273,7 +276,8 @@ impl MetaState {
         let source =
             entry.initial.get(&Property::ExpiresAfter).map_or(Source::Local, |(_, source)| source.clone());
         let (value, source) = expiry.map_or(("none".into(), Source::Default), |date| (date, source));
-        let current = Property::of(Owner::Class).filter(|property| !property.is_initial()).map(|property| {
+        let shown = Property::of(Owner::Class).chain([Property::RewindGroup]);
+        let current = shown.filter(|property| !property.is_initial()).map(|property| {
             let (value, source) = layers.get(property).unwrap_or((&Value::None, Source::Default));
             v1::PropertyValue {
                 key: property.key().into(),

@@ -75,6 +75,8 @@ impl MetaState {
             Op::SnapshotProtect { branch, .. } | Op::SnapshotLabel { branch, .. } => {
                 Some((owner(branch)?, BetweenJobs))
             }
+            // These concern several volumes, so their handlers check the holds. History expires in any case.
+            Op::HistoryRecord { .. } | Op::Rewind { .. } | Op::HistoryDrop { .. } => None,
             Op::Audited { op, .. } => self.restriction(op),
             // `Attach` and `SnapshotCreate` recognize the holder by themselves. The others leave the volume's contents
             // and snapshots alone, concern the trash, or keep the volume available.
@@ -126,6 +128,7 @@ impl MetaState {
             | Op::Shrunk { .. }
             | Op::UnflushedLost { .. }
             | Op::DriveFill { .. }
+            | Op::DriveGrown { .. }
             | Op::Balance
             | Op::MoveFinished { .. }
             | Op::CorruptionReported { .. }

@@ -333,6 +333,7 @@ impl MetaState {
                 hidden: false,
                 policy: None,
                 sealed_in: Epoch::default(),
+                rewind: None,
             };
             self.snapshots.insert(key, snapshot);
             self.index.snapshots.insert((volume, name), key);

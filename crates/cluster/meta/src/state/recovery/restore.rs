@@ -167,7 +167,7 @@ impl MetaState {
     /// Makes hidden snapshots visible. A clone may have been created from one after the backup, so it must
     /// not expire automatically.
     fn name_hidden(&mut self) {
-        let hidden = self.snapshots.iter().filter(|(_, s)| s.hidden).map(|(key, _)| *key);
+        let hidden = self.snapshots.iter().filter(|(_, s)| s.is_fork_point()).map(|(key, _)| *key);
         let hidden: BTreeSet<(BranchId, Generation)> = hidden.collect();
         for key in hidden {
             let volume = self.snapshots[&key].volume;
@@ -180,7 +180,7 @@ impl MetaState {
     /// Returns a generated snapshot name that the volume does not use yet.
     pub(super) fn free_snapshot_name(&self, volume: proto::VolumeId, key: (BranchId, Generation)) -> String {
         let mut name = found_name(key.0, key.1);
-        let taken = |name: &str| self.snapshots.values().any(|s| s.volume == volume && s.name == name);
+        let taken = |name: &str| self.index.snapshots.contains_key(&(volume, name.to_owned()));
         while taken(&name) {
             name.push('x');
         }

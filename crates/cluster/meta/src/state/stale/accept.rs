@@ -217,8 +217,10 @@ impl MetaState {
             return Err(AdminRefusal::Changed { name });
         }
         let mut snapshots = 0;
+        let mut incomplete_points = Vec::new();
         for (branch, from) in self.affected_branches(&choices) {
             self.fence_guests(at, branch);
+            incomplete_points.extend(self.points_of(branch).map(|(key, _)| key).filter(|key| key.1 >= from));
             for key in self.snapshots_from(branch, from).collect::<Vec<_>>() {
                 self.mark_incomplete(at, key);
                 snapshots += 1;
@@ -228,6 +230,7 @@ impl MetaState {
             let changes = of_branch.iter().map(|choice| (choice.chunk, choice.configuration())).collect();
             self.set_chunks(at, of_branch[0].branch, &changes);
         }
+        self.drop_points(&incomplete_points);
         // `None` sorts first, so one unknown time makes the result unknown.
         let since_ms = choices.iter().map(|choice| choice.staleness.since_ms).min().flatten();
         let (chunks, reason) = (choices.len() as u64, reason.to_owned());

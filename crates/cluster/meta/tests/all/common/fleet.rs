@@ -44,6 +44,8 @@ pub struct FakeNode {
     pub process: u64,
     /// The id of the drive's latest mount.
     pub last_mount: u64,
+    /// The bytes by which the node's drives have grown.
+    pub added_capacity: u64,
     pub mounts: Vec<MountId>,
     /// Peers that this node cannot reach on the data network.
     pub cut: BTreeSet<NodeId>,
@@ -243,7 +245,7 @@ impl Fleet {
         node.last_mount += 1;
         node.mounts.push(MountId(node.last_mount));
         let (mounts, process) = (node.mounts.clone(), ProcessNumber(node.process));
-        let (drive, capacity, path) = (drive(n), 1 << 40, "p".into());
+        let (drive, capacity, path) = (drive(n), (1 << 40) + self.nodes[&id].added_capacity, "p".into());
         let mounted = MetaRequest::DriveMounted { node: id, drive, mounts, capacity, replicas: vec![], path };
         self.send(id, Purpose::Other, mounted);
         self.event(ServiceEvent::WatchOpened { node: id, process });
@@ -722,7 +724,7 @@ impl Fleet {
             drive: drive(id.0),
             failed: node.failed,
             serving: !node.failed,
-            capacity: 1 << 40,
+            capacity: (1 << 40) + node.added_capacity,
             used: self.used.get(&id).copied().unwrap_or(1 << 30),
             grown_by: 0,
             free_replica_slots: self.replicas_left,

@@ -113,3 +113,17 @@ fn a_full_drive_blocks_policy_snapshots_and_the_reason_is_shown() {
     assert_eq!(fleet.state.snapshots().len(), 1);
     assert!(checks(&mut fleet).is_empty());
 }
+
+#[test]
+fn growth_is_recorded_once_from_a_heartbeat_or_from_the_mount_after_a_crash() {
+    let mut fleet = super::guests_first::fleet();
+    fleet.ready("v", 20);
+    fleet.node_mut(1).added_capacity = 1 << 40;
+    fleet.kill(2);
+    fleet.node_mut(2).added_capacity = 2 << 40;
+    fleet.start(2);
+    fleet.run(Span::secs(3));
+    assert_eq!([1, 2, 3].map(|n| fleet.state.drives()[&drive(n)].capacity >> 40), [2, 3, 1]);
+    assert_eq!(fleet.event_messages("DriveGrown").len(), 2);
+    assert!(fleet.state.jobs().values().any(|job| job.kind == meta::JobKind::Balance));
+}

@@ -21,6 +21,7 @@ mod ok_to_stop;
 mod pools;
 mod rebuild;
 mod records;
+mod rewind;
 mod service;
 mod slices;
 mod snapshots;

@@ -11,6 +11,7 @@ mod nodes;
 mod policies;
 mod provisioning;
 mod recovery;
+mod rewind;
 mod sessions;
 mod shrink;
 mod snapshots;

@@ -125,6 +125,21 @@ fn idle_link_is_pinged_and_times_out_without_a_response() {
 }
 
 #[test]
+fn unanswered_requests_do_not_postpone_the_ping() {
+    let (mut links, mut out) = new_links();
+    links.maintain(T0, &mut out);
+    let link = dialled(&mut out).unwrap();
+    links.on_hello_response(T0, link, 0, agreed(3, 1)).unwrap();
+    for ms in [0, 900] {
+        let frame = RequestFrame { token: ms, scope: Scope::default(), request: Request::Flush };
+        assert!(links.request(T0 + Span::millis(ms), NodeId(2), frame));
+    }
+    links.send_all(&mut out);
+    links.maintain(T0 + PING_INTERVAL, &mut out);
+    assert!(links.has_output(), "a ping is queued");
+}
+
+#[test]
 fn pings_that_are_due_soon_are_coalesced() {
     let (mut links, mut out) = new_links();
 

@@ -162,7 +162,12 @@ impl Metad {
 
     /// Starts creating a volume of `size` bytes with replicas on `nodes`.
     pub fn create(&mut self, name: &str, size: u64, nodes: &[u32]) -> BranchId {
-        let (geometry, class) = (Geometry { size, chunk_shift: CHUNK_SHIFT }, Class::default());
+        self.create_with(name, size, nodes, Class::default())
+    }
+
+    /// Like [`create`](Self::create), with other replication settings.
+    pub fn create_with(&mut self, name: &str, size: u64, nodes: &[u32], class: Class) -> BranchId {
+        let geometry = Geometry { size, chunk_shift: CHUNK_SHIFT };
         self.apply(Op::VolumeCreate { name: name.into(), geometry, class, plan: plan(size, nodes) });
         self.state.volume_named(name).unwrap().1.branch
     }

@@ -14,11 +14,16 @@ use metad::Metad;
 use node::event::{DriveParams, Notice};
 use node::{Effect, Event, ExportError, ExportInfo, LinkId, Node, NodeParams};
 use proto::control::WatchUpdate;
-use proto::{ClusterId, DriveId, ExportId, MountId, NodeId, Payload, ProcessNumber, Span, Ticket, Time};
+use proto::message::View;
+use proto::{
+    BranchId, ChunkIndex, ClusterId, DriveId, ExportId, MountId, NodeId, Payload, ProcessNumber, Span,
+    Ticket, Time,
+};
 use rand::{Rng, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 use std::collections::{BTreeMap, BTreeSet};
 use store::event::Failure;
+use store::view::BlockView;
 use store::{FormatParams, IoId, IoOp, Store};
 use volume::{GuestData, GuestError, GuestOp, GuestReply, GuestRequest, ReadPiece};
 
@@ -183,6 +188,12 @@ impl Cluster {
         self.node(node).stores().next().unwrap().1
     }
 
+    /// Returns the state of a block in the head of the node's replica.
+    pub fn block(&self, node: u32, branch: BranchId, chunk: ChunkIndex, block: u32) -> BlockView {
+        let medium = &self.hosts[&NodeId(node)].media[0];
+        self.store(node).block(branch, chunk, block, View::Head, medium).unwrap().0
+    }
+
     fn next_id(&mut self) -> u64 {
         self.counter += 1;
         self.counter
@@ -244,6 +255,7 @@ impl Cluster {
             mount_id,
             previously_failed: host.failed_drives.contains(&handle),
             disk_sequence: host.disk_sequence,
+            slices: 1,
             settings: store::event::DeviceSettings {
                 io_timeout: IO_TIMEOUT,
                 fua: true,
@@ -435,7 +447,7 @@ impl Cluster {
                 self.host(id.0).failed_drives.insert(handle);
                 self.seen.drive_failures.push((id, failure));
             }
-            Effect::DriveMounted { .. } | Effect::ExportReconnect { .. } => {}
+            Effect::DriveMounted { .. } | Effect::DriveGrown { .. } | Effect::ExportReconnect { .. } => {}
             Effect::SharedCacheGet { .. } | Effect::SharedCachePut { .. } => {}
         }
     }

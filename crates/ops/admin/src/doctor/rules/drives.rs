@@ -39,6 +39,10 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
             _ => finding,
         }
     });
+    report.refine(&[health_codes::DRIVE_GROWN], |finding| match finding.scope {
+        Scope::Drive(id) => finding.next(format!("blockctl drive grow {}", drive_id(id))),
+        _ => finding,
+    });
     let is_up = |drive: &Drive| matches!(drive.state(), v1::DriveState::Up | v1::DriveState::Draining);
     let (up, all) = (evidence.drives().filter(|(drive, _)| is_up(drive)).count(), evidence.drives().count());
     let smart = evidence.drives().filter(|(_, sample)| sample.health.is_some()).count();
@@ -199,6 +203,12 @@ fn explain_usage(evidence: &Evidence, finding: Finding, drive: &Drive) -> Findin
             && percent(other) + MUCH_EMPTIER_PERCENT <= percent(drive)
     };
     let consequence = finding.remedy.split(':').next().unwrap_or_default().to_owned();
+    if drive.grown_by > 0 {
+        return finding
+            .cause(format!("{usage}, and does not use {} of its device", format_size(drive.grown_by)))
+            .remedy(format!("grow the drive; {consequence}"))
+            .next(format!("blockctl drive grow {}", drive_id(drive.id)));
+    }
     match evidence.drives().map(|(other, _)| other).filter(is_target).min_by_key(|other| percent(other)) {
         Some(other) => finding
             .cause(format!(

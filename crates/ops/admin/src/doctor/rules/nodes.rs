@@ -4,13 +4,15 @@ use crate::doctor::evidence::{Evidence, host_of, is_refused};
 use crate::doctor::report::{Area, Finding, Rank, Report, Scope};
 use api::v1::Node;
 use proto::health_codes;
+use proto::text::format_size;
 
 pub fn check(evidence: &Evidence, report: &mut Report) {
     if !evidence.has_leader() {
         return;
     }
     let up = evidence.nodes().filter(|node| node.up).count();
-    let summary = format!("{up} of {} up{}", evidence.nodes().count(), pending_shards(evidence));
+    let mut summary = format!("{up} of {} up{}", evidence.nodes().count(), pending_shards(evidence));
+    summary.extend(check_memory(evidence, report));
     report.areas.insert(Area::Nodes, summary);
     report.refine(
         &[health_codes::NODE_DOWN, health_codes::NODE_FLAPPING, health_codes::NODE_MAINTENANCE],
@@ -41,6 +43,25 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
             report.findings.push(show_log(evidence, finding, name));
         }
     }
+}
+
+/// Warns of the nodes whose drives will outgrow their memory. Returns a clause with the highest estimate, if there is one.
+fn check_memory(evidence: &Evidence, report: &mut Report) -> Option<String> {
+    let nodes = evidence.examinations.as_ref()?;
+    for node in nodes.iter().filter(|node| node.host_memory_bytes > 0) {
+        if node.memory_needed_bytes > node.host_memory_bytes / 4 * 3 {
+            let [needed, total] = [node.memory_needed_bytes, node.host_memory_bytes].map(format_size);
+            let summary =
+                format!("Node {} has too little memory for its drives", evidence.node_name(node.node));
+            let finding = Finding::new(Area::Nodes, health_codes::NODE_MEMORY_LOW, summary)
+                .about(Rank::Independent, Scope::Node(node.node))
+                .cause(format!("full drives need about {needed}, and the host has {total}"))
+                .remedy("add memory, lower the setting block_map, or move a drive to another host");
+            report.findings.push(finding);
+        }
+    }
+    let most = nodes.iter().map(|node| node.memory_needed_bytes).max().filter(|bytes| *bytes > 0)?;
+    Some(format!("; full drives need up to {} of memory on a node", format_size(most)))
 }
 
 /// Returns a clause that names the nodes that would run more shards after a restart, or an empty string.

@@ -385,3 +385,24 @@ fn the_largest_stage_of_a_slow_volume_is_named() {
     assert!(dominant(outlier).starts_with("drive"));
     assert!(dominant(|e| e.set_writes(4, 100.0, 0.03)).starts_with("queueing"));
 }
+
+#[test]
+fn drives_that_will_outgrow_the_memory_of_their_host_are_reported() {
+    let mut evidence = healthy();
+    evidence.result_of(2).memory_needed_bytes = 7 << 30;
+    assert!(evidence.codes().is_empty(), "the host's memory is unknown");
+    evidence.result_of(2).host_memory_bytes = 16 << 30;
+    assert!(evidence.codes().is_empty());
+    evidence.result_of(2).host_memory_bytes = 8 << 30;
+    assert_eq!(evidence.codes(), ["NODE_MEMORY_LOW"]);
+}
+
+#[test]
+fn a_drive_on_an_enlarged_device_is_to_be_grown() {
+    for code in ["DRIVE_GROWN", "DRIVE_FULL"] {
+        let mut evidence = healthy();
+        evidence.sample.drives[1].drive.as_mut().unwrap().grown_by = 100;
+        evidence.add_check(Health::Warn, code, "Drive 0000000000000002 on node h2");
+        assert_eq!(diagnose(&evidence).findings[0].next_command, "blockctl drive grow 0000000000000002");
+    }
+}

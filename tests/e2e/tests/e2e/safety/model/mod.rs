@@ -6,6 +6,7 @@
 //! `BLOCKD_MODEL_SEEDS=1..51` chooses the seeds. A seed fixes the operations, but not the timing of the faults.
 
 mod faults;
+mod history;
 mod operations;
 mod world;
 
@@ -42,14 +43,17 @@ fn run(seed: u64, steps: usize, is_long: bool) -> Result<()> {
     world.snapshot()?;
     world.run_policy()?;
     for step in 0..steps {
-        choices[world.below(choices.len())](&mut world)?;
+        let operation = choices[world.below(choices.len())];
+        world.observing(operation)?;
         match world.below(2 * steps) {
             0 if is_long => world.fill_the_drives()?,
             // Nothing expires for an hour after a jump, so the first half has none.
             1..=3 if is_long && step >= steps / 2 => world.jump()?,
+            4..=12 => world.rewind()?,
             _ => {}
         }
     }
+    world.rewind()?;
     world.finish()
 }
 

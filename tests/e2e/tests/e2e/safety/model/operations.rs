@@ -14,7 +14,7 @@ const SIZE: usize = 1536 << 10;
 
 impl World {
     pub fn create(&mut self, name: &str) -> Result<()> {
-        self.order(&format!("volume create {name} --size {SIZE}"))?;
+        self.order(&format!("volume create {name} --size {SIZE} --set rewind=1h"))?;
         self.add(name, vec![0; SIZE]);
         self.change(name)
     }

@@ -19,6 +19,8 @@ pub struct Volume {
     pub snapshots: BTreeMap<String, Vec<u8>>,
     /// Whether it has had a clone, which keeps it from being deleted or archived.
     pub is_parent: bool,
+    /// The start of a minute of its rewind history in Unix milliseconds, and its contents at that time.
+    pub minute: Option<(u64, Vec<u8>)>,
 }
 
 #[derive(Clone)]

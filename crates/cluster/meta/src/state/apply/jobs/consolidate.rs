@@ -79,12 +79,12 @@ impl MetaState {
         })
     }
 
-    /// Returns whether a policy will delete all views of the branch. They keep reading the hidden layer, so
+    /// Returns whether all views of the branch expire by themselves. They keep reading the hidden layer, so
     /// the copied data takes space twice for as long as they exist.
     fn views_expire(&self, branch: BranchId) -> bool {
         self.retained(branch).iter().all(|generation| {
             let snapshot = self.snapshots.get(&(branch, generation));
-            snapshot.is_some_and(|s| s.policy.is_some() && s.protect_until_ms == 0)
+            snapshot.is_some_and(|s| s.rewind.is_some() || (s.policy.is_some() && s.protect_until_ms == 0))
                 && !self.index.forks.contains_key(&(branch, generation))
         })
     }

@@ -1,246 +1,16 @@
-//! The pages of the extent table and of the record zone.
-//!
-//! A page is a checkpoint: it includes the effect of all journal batches up to the one named in its header.
-//! Each page has two copies that are written alternately, so a torn write leaves the previous copy intact.
-//!
-//! Table pages hold one [`RawExtent`] per physical extent. Record pages hold fixed-size [`Slot`]s that
-//! describe branches, replicas, retained generations and zero markers.
+//! Record slots, which describe branches, replicas, retained generations and zero markers.
 
-use super::crc_without;
 use proto::limits::NAME_MAX;
-use proto::limits::{BLOCK, BLOCKS_PER_EXTENT};
 use proto::{
     BranchId, ChunkIndex, CommitIndex, ConfigNumber, Configuration, DriveId, Epoch, Generation, Generations,
-    Geometry, Incarnation, Level, Member, MemberState, NodeId, PageBuf, Relink, ReplicaLocation, Version,
-    VolumeLabel, Watermarks,
+    Geometry, Incarnation, Level, Member, MemberState, NodeId, Relink, ReplicaLocation, Version, VolumeLabel,
+    Watermarks,
 };
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-const HEADER: usize = 128;
-/// Size of a table entry in bytes.
-pub const TABLE_ENTRY: usize = 128;
-/// Table entries per page.
-pub const TABLE_PER_PAGE: usize = (BLOCK - HEADER) / TABLE_ENTRY;
 /// Size of a record slot in bytes.
 pub const RECORD_SLOT: usize = 384;
-/// Record slots per page.
-pub const RECORDS_PER_PAGE: usize = (BLOCK - HEADER) / RECORD_SLOT;
-const CRC_AT: usize = 8;
-
-/// Returns the table page that holds the entry of the physical extent with this index.
-pub const fn table_page_of(extent: u32) -> u32 {
-    extent / TABLE_PER_PAGE_U32
-}
-/// Returns the record page that holds a slot.
-pub const fn record_page_of(slot: u32) -> u32 {
-    slot / RECORDS_PER_PAGE_U32
-}
-pub(crate) const TABLE_PER_PAGE_U32: u32 = 31;
-pub(crate) const RECORDS_PER_PAGE_U32: u32 = 10;
-const _: () = assert!(TABLE_PER_PAGE_U32 as usize == TABLE_PER_PAGE);
-const _: () = assert!(RECORDS_PER_PAGE_U32 as usize == RECORDS_PER_PAGE);
-
-/// The zone that a metadata page belongs to.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Zone {
-    /// The extent table.
-    Table,
-    /// The record zone.
-    Records,
-}
-impl Zone {
-    const fn magic(self) -> [u8; 8] {
-        match self {
-            Zone::Table => *b"BLOCKDTB",
-            Zone::Records => *b"BLOCKDRC",
-        }
-    }
-}
-
-#[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
-#[repr(C)]
-struct RawHeader {
-    magic: [u8; 8],
-    crc: U32,
-    reserved: U32,
-    index: U64,
-    sequence: U64,
-    last_batch: U64,
-    drive: U64,
-    rest: [u8; HEADER - 48],
-}
-const _: () = assert!(size_of::<RawHeader>() == HEADER);
-
-/// The verified header of one copy of a page.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct PageHeader {
-    /// Counts the writes of this page. It is 0 if the page was never written.
-    pub sequence: u64,
-    /// The page includes the effect of all batches up to this sequence number.
-    pub last_batch: u64,
-}
-
-/// Writes the header and checksum of page number `index`, whose body is already filled in.
-pub fn seal_page(page: &mut PageBuf, zone: Zone, drive: DriveId, index: u64, head: PageHeader) {
-    let raw = RawHeader {
-        magic: zone.magic(),
-        crc: U32::ZERO,
-        reserved: U32::ZERO,
-        index: index.into(),
-        sequence: head.sequence.into(),
-        last_batch: head.last_batch.into(),
-        drive: drive.0.into(),
-        rest: [0; HEADER - 48],
-    };
-    let bytes = page.bytes_mut();
-    bytes[..HEADER].copy_from_slice(raw.as_bytes());
-    let crc = crc_without(bytes, CRC_AT);
-    bytes[CRC_AT..CRC_AT + 4].copy_from_slice(&crc.to_le_bytes());
-}
-
-/// Verifies one copy of a page and returns its header, or `None` if it is damaged. A copy that contains only
-/// zeroes is a valid empty page that was never written.
-///
-/// # Panics
-///
-/// Panics if `bytes` is not exactly one page long.
-pub fn open_page(bytes: &[u8], zone: Zone, drive: DriveId, index: u64) -> Option<PageHeader> {
-    assert_eq!(bytes.len(), BLOCK, "one page");
-    let (raw, _) = RawHeader::read_from_prefix(bytes).ok()?;
-    if raw.magic == [0; 8] {
-        return bytes.iter().all(|byte| *byte == 0).then_some(PageHeader::default());
-    }
-    let ours = raw.magic == zone.magic() && raw.index.get() == index && raw.drive.get() == drive.0;
-    let intact = ours && crc_without(bytes, CRC_AT) == raw.crc.get();
-    intact.then(|| PageHeader { sequence: raw.sequence.get(), last_batch: raw.last_batch.get() })
-}
-
-/// Selects the newer valid copy of a page, and returns its number (0 or 1), header and body. Returns `None`
-/// if both copies are damaged.
-///
-/// # Panics
-///
-/// Panics if `bytes` is not exactly two pages long.
-pub fn newest_slot(bytes: &[u8], zone: Zone, drive: DriveId, index: u64) -> Option<(u8, PageHeader, &[u8])> {
-    let (a, b) = bytes.split_at(BLOCK);
-    let heads = [open_page(a, zone, drive, index), open_page(b, zone, drive, index)];
-    let slot = match heads {
-        [None, None] => return None,
-        [Some(a), Some(b)] => u8::from(b.sequence > a.sequence),
-        [a, _] => u8::from(a.is_none()),
-    };
-    let page = if slot == 0 { a } else { b };
-    Some((slot, heads[usize::from(slot)]?, &page[HEADER..]))
-}
-
-/// The state of one block within one generation.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum Presence {
-    /// Not written in this generation. Reads fall through to older generations.
-    #[default]
-    Absent,
-    /// Holds data.
-    Data,
-    /// Reads as zeroes and hides older generations.
-    Zero,
-}
-
-/// The [`Presence`] of an extent's 16 blocks, in two bits each.
-#[derive(Clone, Copy, PartialEq, Eq, Default)]
-pub struct States(pub u32);
-impl States {
-    /// Every block holds data.
-    pub const ALL_DATA: States = States(0x5555_5555);
-    /// Every block is zero.
-    pub const ALL_ZERO: States = States(0xaaaa_aaaa);
-    /// Returns the state of a block (0 to 15).
-    pub fn get(self, block: u32) -> Presence {
-        match self.0 >> (2 * block) & 3 {
-            0 => Presence::Absent,
-            1 => Presence::Data,
-            _ => Presence::Zero,
-        }
-    }
-    /// Sets the state of a block (0 to 15).
-    pub fn set(&mut self, block: u32, presence: Presence) {
-        let bits = match presence {
-            Presence::Absent => 0,
-            Presence::Data => 1,
-            Presence::Zero => 2,
-        };
-        self.0 = self.0 & !(3 << (2 * block)) | bits << (2 * block);
-    }
-    /// Returns true if any block holds data.
-    pub fn any_data(self) -> bool {
-        self.0 & 0x5555_5555 != 0
-    }
-    /// Returns true if any block is zero.
-    pub fn any_zero(self) -> bool {
-        self.0 & 0xaaaa_aaaa != 0
-    }
-    /// Returns true if no block has the unused bit pattern `11`.
-    pub fn is_valid(self) -> bool {
-        self.0 & (self.0 >> 1) & 0x5555_5555 == 0
-    }
-}
-impl std::fmt::Debug for States {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        (0..16).try_for_each(|block| f.write_str(["-", "D", "0"][self.get(block) as usize]))
-    }
-}
-
-/// The on-disk table entry of a physical extent.
-#[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned, Debug)]
-#[repr(C)]
-pub struct RawExtent {
-    /// The branch of the owning replica.
-    pub branch: U64,
-    /// The incarnation of the owning replica.
-    pub incarnation: U64,
-    /// The chunk of the owning replica.
-    pub chunk: U32,
-    /// Index of the logical extent within the chunk.
-    pub extent: U32,
-    /// The generation whose blocks the extent holds, or 0 if the extent is free.
-    pub generation: U32,
-    /// The epoch of the extent's version.
-    pub epoch: U32,
-    /// The sequence number of the extent's version.
-    pub seq: U64,
-    /// The blocks' [`States`].
-    pub states: U32,
-    /// The encryption key id. Always 0, which means unencrypted.
-    pub key: U32,
-    /// Always zero.
-    pub reserved: [u8; 16],
-    /// The checksum of each block that holds data.
-    pub checksums: [U32; BLOCKS_PER_EXTENT as usize],
-}
-const _: () = assert!(size_of::<RawExtent>() == TABLE_ENTRY);
-
-impl RawExtent {
-    /// Returns true if the entry describes an unallocated extent.
-    pub fn is_free(&self) -> bool {
-        self.generation.get() == 0
-    }
-}
-
-/// Stores entry number `at` in the buffer of a table page.
-pub fn put_extent(page: &mut PageBuf, at: usize, entry: &RawExtent) {
-    let from = HEADER + at * TABLE_ENTRY;
-    page.bytes_mut()[from..from + TABLE_ENTRY].copy_from_slice(entry.as_bytes());
-}
-/// Reads entry number `at` from the body of a table page.
-pub fn extent_at(body: &[u8], at: usize) -> RawExtent {
-    RawExtent::read_from_bytes(&body[at * TABLE_ENTRY..(at + 1) * TABLE_ENTRY])
-        .expect("the slice has the size of an entry")
-}
-
-/// Returns the allocated entries in the body of a table page, each with its index.
-pub(crate) fn table_entries(body: &[u8]) -> impl Iterator<Item = (usize, RawExtent)> + '_ {
-    (0..TABLE_PER_PAGE).map(|at| (at, extent_at(body, at))).filter(|(_, entry)| !entry.is_free())
-}
 
 /// The persistent state of a branch that has replicas on this drive.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -307,13 +77,14 @@ pub struct ReplicaRecord {
     pub incarnation: Incarnation,
     /// The newest chunk configuration that a session has sent.
     pub configuration: Configuration,
-    /// The replica holds every retained generation up to this one (0 for none). Ignored while `whole` is set.
+    /// The replica holds every retained generation up to this one (0 for none). Ignored while `is_complete` is set.
     pub complete_through: Generation,
     /// True if the newest retention list counts the replica as in-sync. It then holds every retained
     /// generation that is sealed.
     pub is_complete: bool,
     /// The version of the oldest large write that a mount dropped because its data was missing, or zero.
-    /// Reset when the branch's doubt ends or a resync of the replica begins.
+    /// Only drives that were converted from format 7 have one. It is reset when the branch's doubt ends or a resync of the
+    /// replica begins.
     pub lost: Version,
     /// The journal sequence number at which `lost` was last reset.
     pub clear_seq: u64,
@@ -327,7 +98,7 @@ pub const GENERATIONS_PER_WINDOW: u32 = 1536;
 pub struct RetentionWindow {
     /// The branch.
     pub branch: BranchId,
-    /// The window starts at generation `window * WINDOW`.
+    /// The window starts at generation `window * GENERATIONS_PER_WINDOW`.
     pub window: u32,
     /// The retention list that last changed the window. Informational only.
     pub index: CommitIndex,
@@ -352,7 +123,7 @@ pub struct ZeroWindow {
     pub incarnation: Incarnation,
     /// The generation that the markers belong to.
     pub generation: Generation,
-    /// The window starts at extent `window * ZEROES`.
+    /// The window starts at extent `window * EXTENTS_PER_WINDOW`.
     pub window: u32,
     /// An upper bound for the versions of all markers in the window.
     pub version: Version,
@@ -499,15 +270,6 @@ impl Slot {
             _ => None,
         }
     }
-}
-/// Stores slot number `at` in the buffer of a record page.
-pub fn put_slot(page: &mut PageBuf, at: usize, slot: &Slot) {
-    let from = HEADER + at * RECORD_SLOT;
-    page.bytes_mut()[from..from + RECORD_SLOT].copy_from_slice(&slot.encode());
-}
-/// Decodes slot number `at` from the body of a record page.
-pub fn slot_at(body: &[u8], at: usize) -> Option<Slot> {
-    Slot::decode(&body[at * RECORD_SLOT..(at + 1) * RECORD_SLOT])
 }
 
 impl RawBranch {

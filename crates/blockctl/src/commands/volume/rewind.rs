@@ -1,0 +1,216 @@
+//! `blockctl volume rewind`, and the lines about the history in `volume show`.
+
+use super::select::{Selection, describe};
+use super::space::measure;
+use super::wait::wait_until_ready;
+use crate::commands::key::export_reminder;
+use crate::commands::snapshot::SEAL_TIMEOUT;
+use crate::prelude::*;
+use chrono::{DateTime, Local, NaiveDateTime, NaiveTime, TimeZone, Utc};
+use proto::text::{format_minute, format_ms, parse_duration};
+
+const MINUTE_MS: u64 = 60_000;
+/// How long `volume show` waits for the measurement of the history.
+const MEASURE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The number of ranges of minutes in the text output.
+const RANGES_SHOWN: usize = 8;
+const EXPECTED: &str = "expected a minute such as 14:32, 14:32Z, 2026-11-22T14:32 or \"20 minutes ago\"";
+
+/// Return volumes to their state of a past minute, or clone that state.
+///
+/// The volumes need the property `rewind`, as in `volume set db rewind=24h`. `volume show` lists the minutes that
+/// exist, and any other minute is refused. Several volumes must share a `rewind_group`.
+///
+/// Without `--as`, the volumes must not be in use. Their current contents are first saved in snapshots whose names start
+/// with `before-rollback-`, and the later minutes of their history remain.
+#[derive(clap::Args, Debug)]
+#[command(after_help = examples!(
+    "volume rewind db --to 14:32",
+    "volume rewind db --to '20 minutes ago' --as db-before",
+    "volume rewind vm-100-disk-0 --group --to 2026-11-22T13:32Z",
+    "volume rewind data wal --to 14:32 --as '{}-before'",
+))]
+pub struct Rewind {
+    /// Names of the volumes, unless options select them.
+    #[arg(value_name = "VOLUME", required_unless_present = "selection", conflicts_with = "selection")]
+    volumes: Vec<String>,
+    /// The minute: 14:32 (the last time that it was), 2026-11-22T14:32, or "20 minutes ago". Times are in this machine's
+    /// time zone, unless they end in Z or UTC.
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    to: u64,
+    /// Create a clone with this name, and leave the volume as it is. `{}` stands for the name of each volume.
+    #[arg(long = "as", value_name = "NAME")]
+    new_name: Option<String>,
+    /// Include the other volumes of the rewind group, such as all disks of the same VM.
+    #[arg(long)]
+    group: bool,
+    #[command(flatten)]
+    selection: Selection,
+}
+
+fn parse_time(text: &str) -> Result<u64, &'static str> {
+    match text.strip_suffix('Z').or_else(|| text.strip_suffix("UTC")) {
+        Some(text) => parse_minute(text.trim(), &Utc::now()),
+        None => parse_minute(text.trim(), &Local::now()),
+    }
+}
+
+/// Returns the start of a minute in Unix milliseconds. `now` also gives the time zone.
+fn parse_minute<Zone: TimeZone>(text: &str, now: &DateTime<Zone>) -> Result<u64, &'static str> {
+    let unix_ms = |time: &DateTime<Zone>| u64::try_from(time.timestamp_millis()).map_err(|_| EXPECTED);
+    if let Some(age) = text.strip_suffix("ago") {
+        let age = parse_duration(age).ok().filter(|age| *age <= values::DURATION_MAX).ok_or(EXPECTED)?;
+        return Ok(unix_ms(now)?.saturating_sub(values::millis(age)) / MINUTE_MS * MINUTE_MS);
+    }
+    let local = match NaiveTime::parse_from_str(text, "%H:%M") {
+        Ok(time) if time <= now.time() => now.date_naive().and_time(time),
+        Ok(time) => now.date_naive().pred_opt().ok_or(EXPECTED)?.and_time(time),
+        Err(_) => {
+            NaiveDateTime::parse_from_str(&text.replace(' ', "T"), "%Y-%m-%dT%H:%M").map_err(|_| EXPECTED)?
+        }
+    };
+    let time = now.timezone().from_local_datetime(&local).single();
+    unix_ms(&time.ok_or("daylight saving time skips or repeats this minute; give it in UTC, as in 01:30Z")?)
+}
+
+impl Rewind {
+    async fn names(&self, context: &Context) -> Result<Vec<String>> {
+        let mut names = if self.selection.is_given() {
+            self.selection.names(context).await?
+        } else {
+            self.volumes.clone()
+        };
+        if self.group {
+            for name in names.clone() {
+                names.extend(context.control()?.volume(&name).await?.rewind.unwrap_or_default().members);
+            }
+        }
+        names.sort();
+        names.dedup();
+        Ok(names)
+    }
+
+    pub async fn run(self, context: &Context) -> Result<Output> {
+        let names = self.names(context).await?;
+        let minute_ms = self.to;
+        let object = describe(&names).0;
+        let minute = format!("{} ({})", format_minute(minute_ms), ago(minute_ms));
+        let check_only = self.new_name.is_some();
+        let request = v1::RewindVolumesRequest {
+            names: names.clone(),
+            minute_ms,
+            check_only,
+            request_id: request_id(),
+        };
+        if let Some(pattern) = &self.new_name {
+            if names.len() > 1 && !pattern.contains("{}") {
+                return Err(Failure::usage(
+                    "each clone needs a name of its own",
+                    "use {} in the name, as in --as '{}-before'",
+                ));
+            }
+            let change = context.change(&format!("clone {object} as of {minute}"))?;
+            if names.len() > 1 {
+                change.control().call(request, Rpc::rewind_volumes).await?;
+            }
+            return clone_all(&change, &names, pattern, minute_ms).await;
+        }
+        let change = context.change(&format!("rewind {object} to {minute}"))?.with_timeout(SEAL_TIMEOUT);
+        if change.send(request, Rpc::rewind_volumes).await?.is_none() {
+            return Ok(change.preview());
+        }
+        let mut previous = Vec::new();
+        for name in &names {
+            wait_until_ready(change.control(), name).await?;
+            let snapshots = change.control().volume(name).await?.snapshots;
+            let safety =
+                snapshots.iter().rfind(|snapshot| snapshot.starts_with(schema::marks::BEFORE_ROLLBACK));
+            previous.extend(safety.map(|snapshot| format!("{name}@{snapshot}")));
+        }
+        let text = format!("Rewound {object} to {minute}\nThe previous contents are in {}", list(&previous));
+        Ok(Output::new(
+            "volume.rewind/1",
+            json!({"names": names, "minute_ms": minute_ms, "previous": previous}),
+            text,
+        ))
+    }
+}
+
+async fn clone_all(change: &Change, sources: &[String], pattern: &str, minute_ms: u64) -> Result<Output> {
+    let minute = format_minute(minute_ms);
+    let mut names: Vec<String> = Vec::new();
+    let mut lines = Vec::new();
+    for source in sources {
+        let name = pattern.replace("{}", source);
+        let request = v1::CloneVolumeRequest {
+            source: source.clone(),
+            snapshot: minute.clone(),
+            name: name.clone(),
+            request_id: request_id(),
+            ..Default::default()
+        };
+        let created = change.send(request, Rpc::clone_volume).await;
+        if created.map_err(|error| change.failed_after(&names, error))?.is_some() {
+            wait_until_ready(change.control(), &name).await?;
+            let reminder = export_reminder(&change.control().volume(&name).await?);
+            lines.push(format!(
+                "Created volume {name} from {source} as of {minute} ({}){reminder}",
+                ago(minute_ms)
+            ));
+        }
+        names.push(name);
+    }
+    let json = json!({"names": names, "minute_ms": minute_ms, "previous": []});
+    Ok(change.report(Output::new("volume.rewind/1", json, lines.join("\n"))))
+}
+
+/// Measures the space of the volume's history. It stays unknown if that takes long, is denied or is incomplete.
+pub async fn add_cost(control: &Control, volume: &mut v1::Volume) {
+    if let Some(history) = volume.rewind.as_mut().filter(|history| !history.ranges.is_empty()) {
+        let space = measure(control, &volume.name, MEASURE_TIMEOUT).await.ok();
+        history.used = space.filter(|space| space.chunks_missing == 0).map(|space| space.history);
+    }
+}
+
+/// Describes the length, the cost and the minutes of a history.
+pub fn history_text(history: &v1::RewindHistory) -> String {
+    let window = if history.window_ms == 0 { "off".into() } else { format_ms(history.window_ms) };
+    let mut lines = vec![match history.used {
+        _ if history.ranges.is_empty() => format!("{window}, no minute recorded yet"),
+        Some(bytes) => format!("{window}, takes {} per replica", format_size(bytes)),
+        None => format!("{window}, for its cost see blockctl volume space"),
+    }];
+    let older = history.ranges.len().saturating_sub(RANGES_SHOWN);
+    lines.push(text_if(older > 0, format!("{} (see --format json)", count(older, "older range"))));
+    for range in &history.ranges[older..] {
+        lines.push(format!("{} to {}", format_minute(range.first_ms), format_minute(range.last_ms)));
+    }
+    lines.push(text_if(history.members.len() > 1, format!("group: {}", list(&history.members))));
+    lines.push(text_if(!history.problem.is_empty(), format!("not recording: {}", history.problem)));
+    lines.retain(|line| !line.is_empty());
+    lines.join("\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_time_denotes_exactly_one_past_minute() {
+        let now = DateTime::parse_from_rfc3339("2026-11-22T14:40:30+01:00").unwrap();
+        for (text, minute) in [
+            ("14:32", "2026-11-22T13:32Z"),
+            ("14:40", "2026-11-22T13:40Z"),
+            ("14:41", "2026-11-21T13:41Z"),
+            ("2026-11-21 01:00", "2026-11-21T00:00Z"),
+            ("20 minutes ago", "2026-11-22T13:20Z"),
+            ("1h 5m ago", "2026-11-22T12:35Z"),
+        ] {
+            assert_eq!(parse_minute(text, &now), Ok(proto::text::parse_date(minute).unwrap()), "{text}");
+            assert_eq!(parse_time(minute).map(format_minute).unwrap(), minute);
+        }
+        for text in ["14:32:10", "2026-11-21", "20 ago", "20m", "25:00", ""] {
+            assert!(parse_minute(text, &now).is_err(), "{text}");
+        }
+    }
+}

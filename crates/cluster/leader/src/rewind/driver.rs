@@ -1,0 +1,198 @@
+//! Records the points of each minute, and drops those that have expired or must give way.
+
+use crate::ids::ProposalKey;
+use crate::rewind::histories_on;
+use crate::service::Service;
+use meta::model::Fill;
+use meta::rewind::{GROUP_MAX, SEALED_WITHIN_MS};
+use meta::{MetaState, Op};
+use proto::compat::FeatureLevel;
+use proto::{BranchId, DriveId, Incarnation, Span, VolumeId};
+use schedule::calendar::{HOUR, MINUTE};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// No seal begins later in its minute than this, so that it can end in time.
+const BEGIN_WITHIN_MS: u64 = SEALED_WITHIN_MS / 2;
+/// How long a group waits for all its members. The others are then recorded without those that are not ready.
+const GROUP_WAIT_MS: u64 = BEGIN_WITHIN_MS / 2;
+const RETRY_INTERVAL: Span = Span::millis(100);
+/// No point is proposed while this many commands of the leader are in flight, so that others do not queue behind them.
+const IN_FLIGHT_MAX: usize = 128;
+/// The longest time by which expiry is delayed. Each expiry makes the drives scan the volume, so points go in batches.
+const EXPIRY_DELAY_MAX_MS: u64 = 10 * MINUTE;
+/// The first cut for lack of space takes this fraction of the history's duration.
+const FIRST_CUT_DIVISOR: u64 = 32;
+/// Younger points give way only to a write that would otherwise fail.
+const SPARED_MS: u64 = HOUR;
+
+/// Returns the replicas of the branch that a resync can work on.
+fn resync_targets(state: &MetaState, branch: BranchId) -> BTreeSet<Incarnation> {
+    let chunks = state.chunks(branch).into_iter().flat_map(|chunks| chunks.iter_unhealthy());
+    chunks
+        .flat_map(|(_, configuration)| configuration.members)
+        .filter(|member| !member.in_sync() && !state.drive_down(member.location.drive))
+        .map(|member| member.location.incarnation)
+        .collect()
+}
+
+/// Returns the age in milliseconds at which the volume's points expire.
+fn lifetime_ms(state: &MetaState, volume: VolumeId) -> u64 {
+    // A recall or the update of a standby may have to flatten the volume, and cannot wait for hours.
+    let has_job = |branch| state.running_job(branch).is_some() && !state.is_consolidating(branch);
+    let is_in_the_way = state.hold(volume).is_some() && state.branches_of(volume).any(has_job);
+    if is_in_the_way { 0 } else { state.rewind_window_ms(volume) }
+}
+
+impl Service {
+    pub(crate) fn maintain_history(&mut self, state: &MetaState) {
+        let elapsed_ms = self.wall_ms % MINUTE;
+        let minute_ms = self.wall_ms - elapsed_ms;
+        if state.level() < FeatureLevel::PROPERTIES {
+            return;
+        }
+        if self.recorder.minute_ms.replace(minute_ms) != Some(minute_ms) {
+            self.plan_minute(state, minute_ms);
+            self.expire_history(state);
+            for (drive, row) in state.drives() {
+                if row.fill.is_some_and(|(fill, _)| fill >= Fill::Critical) && !state.drive_down(*drive) {
+                    self.shorten_history(state, *drive, 0, SPARED_MS);
+                }
+            }
+        } else if self.now < self.recorder.next_wake() {
+            return;
+        }
+        let mut due = std::mem::take(&mut self.recorder.due);
+        due.retain(|_, members| {
+            members
+                .retain(|id| state.volumes().contains_key(id) && state.last_minute(*id) != Some(minute_ms));
+            elapsed_ms < BEGIN_WITHIN_MS && !members.is_empty()
+        });
+        for (first, members) in &due {
+            if self.internal.len() < IN_FLIGHT_MAX && !self.is_in_flight(ProposalKey::HistoryRecord(*first)) {
+                self.record_group(state, *first, members, minute_ms);
+            }
+        }
+        let wait = if due.is_empty() { Span::millis(MINUTE - elapsed_ms) } else { RETRY_INTERVAL };
+        self.recorder.next = (!self.recorder.volumes.is_empty()).then_some(self.now + wait);
+        self.recorder.due = due;
+    }
+
+    /// Finds the volumes that need a point, and forms their groups.
+    fn plan_minute(&mut self, state: &MetaState, minute_ms: u64) {
+        let mut known = std::mem::take(&mut self.recorder.volumes);
+        let mut groups = BTreeMap::<_, Vec<VolumeId>>::new();
+        for (&volume, row) in state.volumes() {
+            if state.rewind_window_ms(volume) == 0 || state.hold(volume).is_some() {
+                continue;
+            }
+            let mut recording = known.remove(&volume).unwrap_or_default();
+            let is_current = state.last_minute(volume).is_some_and(|last| last.abs_diff(minute_ms) <= MINUTE);
+            recording.missed = if is_current { 0 } else { recording.missed + 1 };
+            let session = self.session_status(row.branch, &state.branches()[&row.branch]);
+            recording
+                .resync
+                .observe(resync_targets(state, row.branch), session.map_or(0, |status| status.resync_moved));
+            self.recorder.volumes.insert(volume, recording);
+            groups.entry(state.rewind_group(volume).ok_or(volume)).or_default().push(volume);
+        }
+        let groups = groups.values().flat_map(|members| members.chunks(GROUP_MAX));
+        self.recorder.due = groups.map(|members| (members[0], members.to_vec())).collect();
+    }
+
+    fn record_group(&mut self, state: &MetaState, first: VolumeId, members: &[VolumeId], minute_ms: u64) {
+        let mut heads = Vec::new();
+        for &volume in members {
+            let branch = state.volumes()[&volume].branch;
+            let row = &state.branches()[&branch];
+            if self.history_obstacle(state, volume).is_some() {
+                continue;
+            }
+            if self.can_seal_now(state, branch) {
+                heads.push((branch, row.generation));
+            } else if row.session.is_none() && state.is_healthy(branch) {
+                // After a crash, the replicas may differ until a session has reconciled them.
+                self.planner.want_session(branch, self.now);
+            }
+        }
+        if heads.is_empty() || (heads.len() < members.len() && self.wall_ms < minute_ms + GROUP_WAIT_MS) {
+            return;
+        }
+        for volume in members {
+            self.recorder.volumes.entry(*volume).or_default().proposed_with = Some(first);
+        }
+        self.propose_internal(ProposalKey::HistoryRecord(first), Op::HistoryRecord { heads, minute_ms });
+    }
+
+    /// Returns the reason why a volume outside the trash must not get a point now.
+    pub(super) fn history_obstacle(&self, state: &MetaState, volume: VolumeId) -> Option<String> {
+        let branch = state.volumes()[&volume].branch;
+        let row = &state.branches()[&branch];
+        let reason = if let Some(hold) = state.hold(volume) {
+            return Some(format!("the volume is {}", hold.reason));
+        } else if !self.clock_is_trusted(state) {
+            "the metad leader's clock differs from the nodes' clocks"
+        } else if state.is_paused() || state.has_frozen(volume) {
+            // New points could neither expire nor give way.
+            "the metadata was restored; see blockctl cluster review"
+        } else if self.spares_resync(volume) {
+            "a resync needs longer than a minute without interruption"
+        } else if self.session_status(branch, row).is_some_and(|status| status.waiting.is_some()) {
+            "the volume's I/O is blocked"
+        } else {
+            return crate::policy::driver::obstacle(state, branch);
+        };
+        Some(reason.into())
+    }
+
+    fn spares_resync(&self, volume: VolumeId) -> bool {
+        self.recorder.volumes.get(&volume).is_some_and(|recording| !recording.resync.allows_restart())
+    }
+
+    /// Returns whether a point of the branch is proposed or being sealed. Any other seal would be refused meanwhile.
+    pub(crate) fn is_recording(&self, state: &MetaState, branch: BranchId) -> bool {
+        let row = &state.branches()[&branch];
+        let first = self.recorder.volumes.get(&row.volume).and_then(|recording| recording.proposed_with);
+        first.is_some_and(|first| self.is_in_flight(ProposalKey::HistoryRecord(first)))
+            || row.sealing.is_some_and(|seal| state.is_rewind_point((branch, seal.generation)))
+    }
+
+    fn expire_history(&mut self, state: &MetaState) {
+        let uptime_ms = self.uptime_ms();
+        let mut by_age = BTreeMap::<u64, Vec<VolumeId>>::new();
+        for &volume in state.volumes().keys().chain(state.trash().keys()) {
+            let Some((_, oldest)) = state.droppable_history(volume).next() else { continue };
+            let lifetime = lifetime_ms(state, volume);
+            // With the margin, "24 hours ago" exists throughout the current minute.
+            let age = lifetime + (lifetime / 2).min(MINUTE / 2);
+            let is_due = oldest.uptime_ms + age + (lifetime / 10).min(EXPIRY_DELAY_MAX_MS) < uptime_ms;
+            // A resync also restarts when it finds a view withdrawn.
+            if is_due && !self.spares_resync(volume) {
+                by_age.entry(age).or_default().push(volume);
+            }
+        }
+        for (age, volumes) in by_age {
+            let op = Op::HistoryDrop { volumes, before_uptime_ms: uptime_ms - age, for_drive: None };
+            self.propose_internal(ProposalKey::HistoryExpiry(age), op);
+        }
+    }
+
+    /// Drops the oldest points on a drive, except for those of the last `spared_ms`. The part that goes doubles with each
+    /// of the earlier `cuts`, because a write may be waiting, and the space of a point is not known.
+    pub(crate) fn shorten_history(&mut self, state: &MetaState, drive: DriveId, cuts: u32, spared_ms: u64) {
+        let mut histories = histories_on(state, drive);
+        let Some(oldest) = histories.values().copied().min() else { return };
+        let uptime_ms = self.uptime_ms();
+        let divisor = FIRST_CUT_DIVISOR >> cuts.min(FIRST_CUT_DIVISOR.ilog2());
+        let end = oldest + 1 + uptime_ms.saturating_sub(oldest) / divisor;
+        let before_uptime_ms = end.min(uptime_ms.saturating_sub(spared_ms));
+        histories.retain(|_, oldest| *oldest < before_uptime_ms);
+        if !histories.is_empty() {
+            let op = Op::HistoryDrop {
+                volumes: histories.into_keys().collect(),
+                before_uptime_ms,
+                for_drive: Some(drive),
+            };
+            self.propose_internal(ProposalKey::HistoryEviction(drive), op);
+        }
+    }
+}

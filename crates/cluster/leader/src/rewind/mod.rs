@@ -1,0 +1,188 @@
+//! Decides when rewind points are recorded and dropped, and finds the points of a minute. The replicated side is
+//! `state/apply/rewind.rs`, and `clone/` carries out a rewind.
+//!
+//! Nothing here needs to survive a leader change. A minute that was missed is never made up for.
+//!
+//! # Invariants
+//!
+//! - Points are named by the wall clock, but expire by the uptime, so a wrong clock drops none.
+//! - A group begins at most one seal per minute, because a seal that fails pauses its guests.
+//! - Recording never takes a volume from a guest, and never keeps a resync from finishing.
+
+mod driver;
+mod status;
+
+use crate::admin::SnapshotName;
+use crate::lookup::{find_snapshot, find_volume};
+use meta::rewind::GROUP_MAX;
+use meta::{AdminRefusal, MetaState};
+use proto::error::{ErrorCode, Failure};
+use proto::text::{abbreviate, format_date, format_minute, parse_date};
+use proto::{BranchId, DriveId, Generation, Incarnation, Time, VolumeId};
+use schedule::calendar::MINUTE;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// For how many minutes a resync that copies data may finish no chunk, before the history pauses for it.
+const COPYING_MINUTES_MAX: u32 = 32;
+
+type View = (BranchId, Generation);
+
+#[derive(Debug, Default)]
+pub(crate) struct Recorder {
+    /// The start of the minute for which `due` was planned.
+    minute_ms: Option<u64>,
+    /// `None` while no volume keeps a history.
+    next: Option<Time>,
+    /// The groups that have yet to begin their seal, by their first member. A lone volume is a group of one.
+    due: BTreeMap<VolumeId, Vec<VolumeId>>,
+    /// The volumes that are meant to get points.
+    volumes: BTreeMap<VolumeId, Recording>,
+}
+
+impl Recorder {
+    pub(crate) fn next_wake(&self) -> Time {
+        self.next.unwrap_or(Time::NEVER)
+    }
+
+    /// Notes that the group with this first member has begun its seal.
+    pub(crate) fn begun(&mut self, first: VolumeId) {
+        self.due.remove(&first);
+    }
+}
+
+#[derive(Debug, Default)]
+struct Recording {
+    /// The first member of the group with which the volume was last proposed.
+    proposed_with: Option<VolumeId>,
+    /// The number of consecutive minutes that have begun without a point of the minute before.
+    missed: u32,
+    resync: ResyncWatch,
+}
+
+/// Keeps the history from starving a resync.
+///
+/// Each seal restarts the resync attempts of its branch. They keep what they have copied, but compare all views again,
+/// which can take more than a minute. While no replica is finished, the interval between seals therefore doubles. A
+/// resync of any length then finishes, and one that is stuck for another reason does not end the history altogether.
+#[derive(Debug, Default)]
+struct ResyncWatch {
+    /// The stale replicas on drives that are up.
+    targets: BTreeSet<Incarnation>,
+    /// The number of minutes in which none of them was finished.
+    minutes: u32,
+    bytes_moved: u64,
+    is_copying: bool,
+}
+
+impl ResyncWatch {
+    /// Takes the sample of a new minute.
+    fn observe(&mut self, targets: BTreeSet<Incarnation>, bytes_moved: u64) {
+        let is_unfinished = !self.targets.is_empty() && self.targets.is_subset(&targets);
+        let minutes = if is_unfinished { self.minutes + 1 } else { 0 };
+        *self = ResyncWatch { targets, minutes, bytes_moved, is_copying: bytes_moved > self.bytes_moved };
+    }
+
+    fn allows_restart(&self) -> bool {
+        self.minutes == 0
+            || self.minutes.is_power_of_two()
+            || (self.is_copying && self.minutes < COPYING_MINUTES_MAX)
+    }
+}
+
+/// Returns the volumes whose history uses the drive and may be dropped, each with the uptime of its oldest point.
+pub(crate) fn histories_on(state: &MetaState, drive: DriveId) -> BTreeMap<VolumeId, u64> {
+    let branches = state.branches_on(drive).into_iter().flat_map(|branches| branches.keys());
+    branches
+        .filter(|branch| state.points_of(**branch).next().is_some())
+        .map(|branch| state.branches()[branch].volume)
+        .filter_map(|volume| Some((volume, state.droppable_history(volume).next()?.1.uptime_ms)))
+        .collect()
+}
+
+/// Looks up the source of a clone, which is a snapshot or a minute. The name of a snapshot has no colon.
+pub(crate) fn find_source(state: &MetaState, volume: &str, word: &str) -> Result<View, AdminRefusal> {
+    match parse_date(word).ok().filter(|_| word.contains(':')) {
+        Some(minute_ms) => Ok(find_point(state, volume, minute_ms)?.1),
+        None => Ok(find_snapshot(state, &SnapshotName { volume: volume.into(), snapshot: word.into() })?.0),
+    }
+}
+
+/// Looks up the point of each volume for a minute, and checks that all are from one instant.
+pub(crate) fn find_points(
+    state: &MetaState,
+    names: &[String],
+    minute_ms: u64,
+) -> Result<Vec<(VolumeId, View)>, AdminRefusal> {
+    if !(1..=GROUP_MAX).contains(&names.len()) || BTreeSet::from_iter(names).len() != names.len() {
+        return Err(AdminRefusal::BadGroup { max: GROUP_MAX as u64 });
+    }
+    let points =
+        names.iter().map(|name| find_point(state, name, minute_ms)).collect::<Result<Vec<_>, _>>()?;
+    if state.are_one_instant(&Vec::from_iter(points.iter().map(|(_, view)| *view))) {
+        return Ok(points);
+    }
+    let message =
+        format!("Volumes {} were not captured together at {}", abbreviate(names), format_minute(minute_ms));
+    Err(Failure::new(ErrorCode::NOT_CAPTURED_TOGETHER, message)
+        .cause("they were not in one rewind group at that time")
+        .fix("rewind each volume by itself; for the future, set the same rewind_group on all of them")
+        .into())
+}
+
+/// If the clock has shown the minute more than once, the latest occasion counts.
+fn find_point(state: &MetaState, name: &str, minute_ms: u64) -> Result<(VolumeId, View), AdminRefusal> {
+    let volume = find_volume(state, name)?;
+    if !minute_ms.is_multiple_of(MINUTE) {
+        let message = format!("Volume {name} has no state of {}", format_date(minute_ms));
+        return Err(Failure::new(ErrorCode::NO_REWIND_POINT, message).fix("give a whole minute").into());
+    }
+    if let Some((view, _)) =
+        state.history(volume).rfind(|(_, point)| (point.first_ms..=point.last_ms).contains(&minute_ms))
+    {
+        return Ok((volume, view));
+    }
+    let before = state.history(volume).map(|(_, point)| point.last_ms).filter(|ms| *ms < minute_ms).max();
+    let after = state.history(volume).map(|(_, point)| point.first_ms).filter(|ms| *ms > minute_ms).min();
+    let cause = match (before.map(format_minute), after.map(format_minute)) {
+        (Some(before), Some(after)) => format!("its history has a gap between {before} and {after}"),
+        (Some(before), None) => format!("its history ends at {before}"),
+        (None, Some(after)) => format!("its history begins at {after}"),
+        (None, None) if state.rewind_window_ms(volume) == 0 => "its property rewind is not set".into(),
+        (None, None) => "its history is empty".into(),
+    };
+    let message = format!("Volume {name} has no state of {}", format_minute(minute_ms));
+    Err(Failure::new(ErrorCode::NO_REWIND_POINT, message)
+        .cause(cause)
+        .fix(format!("choose a minute or a snapshot from: blockctl volume show {name}"))
+        .into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the minutes with a seal during a resync that finishes no replica.
+    fn sealed_minutes(bytes_per_minute: u64) -> Vec<u64> {
+        let mut watch = ResyncWatch::default();
+        let is_sealed = |minute: &u64| {
+            watch.observe([Incarnation(1)].into(), minute * bytes_per_minute);
+            watch.allows_restart()
+        };
+        (0..100).filter(is_sealed).collect()
+    }
+
+    #[test]
+    fn an_unfinished_resync_gets_ever_longer_intervals() {
+        assert_eq!(sealed_minutes(0), [0, 1, 2, 4, 8, 16, 32, 64]);
+        assert_eq!(sealed_minutes(1), Vec::from_iter((0..=32_u64).chain([64])));
+    }
+
+    #[test]
+    fn a_resync_that_finishes_replicas_costs_no_minute() {
+        let mut watch = ResyncWatch::default();
+        for minute in 0..10 {
+            watch.observe((minute..20).map(Incarnation).collect(), 0);
+            assert!(watch.allows_restart());
+        }
+    }
+}

@@ -1,0 +1,205 @@
+//! The rewind history: a hidden snapshot, called a *point*, for every minute. The leader decides when points are
+//! recorded and dropped (`leader/rewind/`). See `docs/decisions/0071-rewind.md`.
+//!
+//! # Invariants
+//!
+//! - A sealed point holds the volume's state of an instant in the first [`SEALED_WITHIN_MS`] of each of its minutes.
+//! - Points with the same `group` are from one instant, in each minute that they share.
+//! - Recording and expiry log no events, and no quota counts points.
+
+pub use super::seal::GROUP_MAX;
+
+use crate::api::answer::{AdminResponse, Response};
+use crate::api::command::{Op, RewindItem, SnapshotItem};
+use crate::state::MetaState;
+use crate::state::apply::Decision;
+use crate::state::apply::seal::SnapshotOwner;
+use crate::state::model::{RewindPoint, SnapshotState};
+use crate::state::rows::Key;
+use proto::names::project_of;
+use proto::text::format_minute;
+use proto::{BranchId, DriveId, Generation, VolumeId};
+use schedule::calendar::MINUTE;
+use schema::event::EventKind;
+use std::collections::{BTreeMap, BTreeSet};
+use tenancy::properties::Property;
+
+/// A point is discarded unless it is sealed this soon after the start of its minute. After an outage of metad, a seal
+/// could otherwise capture a much later state.
+pub const SEALED_WITHIN_MS: u64 = 20_000;
+
+type View = (BranchId, Generation);
+
+impl MetaState {
+    /// Returns for how many milliseconds the volume keeps its history, or 0 if it keeps none.
+    pub fn rewind_window_ms(&self, volume: VolumeId) -> u64 {
+        self.layers_of(volume).number(Property::Rewind).map_or(0, |(window, _)| window)
+    }
+
+    /// Returns the project and the name of the volume's rewind group. A group never spans projects, because its members
+    /// wait for each other.
+    pub fn rewind_group(&self, volume: VolumeId) -> Option<(Option<&str>, &str)> {
+        let name = &self.volumes.get(&volume)?.name;
+        let group = match self.catalog_entry(volume).and_then(|entry| entry.local.get(&Property::RewindGroup))
+        {
+            Some(value) => value.name()?,
+            None => {
+                let (guest, number) = name.rsplit('/').next()?.rsplit_once("-disk-")?;
+                number.parse::<u32>().is_ok().then_some(guest)?
+            }
+        };
+        Some((project_of(name), group))
+    }
+
+    /// Returns the sealed points of a branch, oldest first.
+    pub fn points_of(&self, branch: BranchId) -> impl DoubleEndedIterator<Item = (View, RewindPoint)> + '_ {
+        let rows = self.snapshots.range((branch, Generation(0))..=(branch, Generation(u32::MAX)));
+        rows.filter(|(_, row)| row.state == SnapshotState::Sealed)
+            .filter_map(|(key, row)| Some((*key, row.rewind?)))
+    }
+
+    /// Returns the sealed points of a volume, including those from before a rollback, oldest first.
+    pub fn history(&self, volume: VolumeId) -> impl DoubleEndedIterator<Item = (View, RewindPoint)> + '_ {
+        self.branches_of(volume).flat_map(move |branch| self.points_of(branch))
+    }
+
+    /// Returns the start of the minute that was recorded last.
+    pub fn last_minute(&self, volume: VolumeId) -> Option<u64> {
+        self.history(volume).next_back().map(|(_, point)| point.last_ms)
+    }
+
+    /// Returns whether the view is a point, which may not be sealed yet.
+    pub fn is_rewind_point(&self, view: View) -> bool {
+        self.snapshots.get(&view).is_some_and(|row| row.rewind.is_some())
+    }
+
+    /// Returns the points that may be dropped, oldest first. After a restore of the metadata, a point may be all that
+    /// retains the parent of a clone which has not been adopted yet.
+    pub fn droppable_history(&self, volume: VolumeId) -> impl Iterator<Item = (View, RewindPoint)> + '_ {
+        self.history(volume)
+            .take_while(move |_| !self.is_paused() && !self.has_frozen(volume))
+            .filter(move |(view, _)| self.found_forks(view.0, Some(view.1)).is_empty())
+    }
+
+    /// The newest command's clock decides, because the command that is being applied may have been delayed.
+    fn is_start_of(&self, minute_ms: u64) -> bool {
+        self.header.clock.wall_ms().checked_sub(minute_ms).is_some_and(|late| late < SEALED_WITHIN_MS)
+    }
+
+    pub(crate) fn apply_history_record(&mut self, at: u64, heads: &[View], minute_ms: u64) -> bool {
+        let item = |&(branch, head): &View| {
+            let volume = self.branches.get(&branch).filter(|row| row.generation == head)?.volume;
+            let is_due = self.is_start_of(minute_ms) && self.last_minute(volume) != Some(minute_ms);
+            is_due.then(|| SnapshotItem {
+                volume,
+                branch,
+                name: format_minute(minute_ms),
+                id: self.applied().0.into(),
+            })
+        };
+        let Some(items) = heads.iter().map(item).collect::<Option<Vec<_>>>() else { return false };
+        let Some(unchanged) = self.unchanged_points(heads, minute_ms) else {
+            return self
+                .begin_seal(at, &items, &BTreeMap::new(), 0, SnapshotOwner::History(minute_ms))
+                .is_ok();
+        };
+        let uptime_ms = self.uptime_ms();
+        for view in unchanged {
+            let row = self.snapshots.get_mut(&view).expect("listed above");
+            row.rewind = row.rewind.map(|point| RewindPoint { last_ms: minute_ms, uptime_ms, ..point });
+            self.mark_dirty(Key::Snapshot(view.0, view.1));
+        }
+        true
+    }
+
+    /// Returns the points of the previous minute if they can stand for this one too. The drives of a detached volume
+    /// then have no work.
+    fn unchanged_points(&self, heads: &[View], minute_ms: u64) -> Option<Vec<View>> {
+        let unchanged = |&(branch, _): &View| {
+            let row = &self.branches[&branch];
+            let (view, point) = self.points_of(branch).next_back()?;
+            let is_same =
+                point.detached_in == Some(row.epoch) && self.snapshots[&view].size == row.geometry.size;
+            (is_same && self.is_live(branch) && point.last_ms + MINUTE == minute_ms).then_some(view)
+        };
+        heads.iter().map(unchanged).collect::<Option<Vec<_>>>().filter(|views| self.are_one_instant(views))
+    }
+
+    /// Returns whether these snapshots were sealed together. A single one always was.
+    pub fn are_one_instant(&self, views: &[View]) -> bool {
+        let group = |view: &View| self.snapshots.get(view)?.group;
+        views.windows(2).all(|pair| group(&pair[0]).is_some() && group(&pair[0]) == group(&pair[1]))
+    }
+
+    /// Starts the age of a point that has just been sealed, or discards it if it is late. Ignores other snapshots.
+    pub(super) fn on_point_sealed(&mut self, view: View) {
+        let Some(point) = self.snapshots[&view].rewind else { return };
+        if self.is_start_of(point.first_ms) {
+            let point = RewindPoint { uptime_ms: self.uptime_ms(), ..point };
+            self.snapshots.get_mut(&view).expect("looked up above").rewind = Some(point);
+        } else {
+            self.drop_points(&[view]);
+        }
+    }
+
+    pub(crate) fn apply_history_drop(
+        &mut self,
+        at: u64,
+        volumes: &[VolumeId],
+        before_uptime_ms: u64,
+        for_drive: Option<DriveId>,
+    ) -> bool {
+        let mut names = Vec::new();
+        for &volume in volumes {
+            let old =
+                self.droppable_history(volume).take_while(|(_, point)| point.uptime_ms < before_uptime_ms);
+            let views: Vec<View> = old.map(|(view, _)| view).collect();
+            names.extend(self.any_volume(volume).filter(|_| !views.is_empty()).map(|row| row.name.clone()));
+            self.drop_points(&views);
+        }
+        let has_dropped = !names.is_empty();
+        if let Some(drive) = for_drive.filter(|_| has_dropped).map(|drive| self.whole_drive(drive)) {
+            self.log_event(at, EventKind::HistoryShortened { names, drive });
+        }
+        has_dropped
+    }
+
+    /// Removes sealed points. A clone of a point keeps its data through the parent link.
+    pub(crate) fn drop_points(&mut self, views: &[View]) {
+        for &(branch, generation) in views {
+            self.remove_snapshot(branch, generation);
+        }
+        // Erasing a branch can also erase its ancestors. Those have lower IDs, and so have had their turn.
+        for branch in BTreeSet::from_iter(views.iter().map(|view| view.0)) {
+            self.queue_retention_lists(branch);
+            self.views_changed(branch);
+            self.erase_if_unreferenced(branch);
+        }
+    }
+
+    pub(crate) fn apply_rewind(&mut self, at: u64, items: &[RewindItem]) -> Decision {
+        // Checking each volume first would not suffice: one rollback can use up the quota that the next one needs.
+        if items.len() > 1 {
+            self.clone().roll_back_each(at, items)?;
+        }
+        self.roll_back_each(at, items)
+    }
+
+    fn roll_back_each(&mut self, at: u64, items: &[RewindItem]) -> Decision {
+        for RewindItem { volume, safety, point: (branch, generation), plan } in items.iter().cloned() {
+            self.check_not_held(volume)?;
+            let op = Op::Rollback {
+                volume,
+                current_branch: safety.0,
+                branch,
+                generation,
+                plan,
+                safety: Some(safety.1),
+            };
+            if let Response::Admin(Err(refusal)) = self.dispatch_op(at, &op) {
+                return Err(refusal);
+            }
+        }
+        Ok(AdminResponse::Done)
+    }
+}

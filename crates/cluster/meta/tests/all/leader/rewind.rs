@@ -1,0 +1,183 @@
+//! The recording and the expiry of the rewind history, and the requests that use it.
+
+use super::guests_first::fleet;
+use crate::common::fleet::{Fleet, Purpose, clone_request, delete_request, snapshot_request};
+use leader::AdminRequest;
+use meta::model::Quota;
+use meta::{AdminResponse, MetaState};
+use proto::control::MetaRequest;
+use proto::text::format_minute;
+use proto::{BranchId, ErrorCode, NodeId, RequestId, Span};
+use schedule::calendar::{DAY, MINUTE};
+
+/// Creates volumes with these properties and with guests on node 1, before the start of minute 1.
+fn with_guests<const N: usize>(names: [&str; N], properties: &str) -> (Fleet, [BranchId; N]) {
+    let mut fleet = fleet();
+    let branches = names.map(|name| {
+        let branch = fleet.ready(name, 16);
+        fleet.configure(name, properties).expect("the properties are valid");
+        fleet.guest(1, branch);
+        branch
+    });
+    assert!(fleet.wall_ms() < MINUTE);
+    (fleet, branches)
+}
+
+/// Runs until the middle of a minute.
+fn run_to(fleet: &mut Fleet, minute: u64) {
+    fleet.run(Span::millis(minute * MINUTE + MINUTE / 2 - fleet.wall_ms()));
+    fleet.state.check();
+}
+
+fn minutes(fleet: &mut Fleet, name: &str) -> Vec<u64> {
+    let ranges = fleet.show(name).rewind.unwrap_or_default().ranges;
+    ranges.iter().flat_map(|range| range.first_ms / MINUTE..=range.last_ms / MINUTE).collect()
+}
+
+fn detach(fleet: &mut Fleet, branch: BranchId, clean: bool) {
+    let epoch = fleet.node_mut(1).sessions.remove(&branch).expect("a guest is attached").epoch;
+    fleet.send(NodeId(1), Purpose::Other, MetaRequest::Detach { branch, epoch, clean });
+}
+
+fn rewind(names: &[&str], minute: u64) -> AdminRequest {
+    let names = names.iter().map(|name| name.to_string()).collect();
+    AdminRequest::VolumeRewind { names, minute_ms: minute * MINUTE, id: u128::from(minute) << 96 }
+}
+
+#[test]
+fn points_appear_in_no_list_quota_or_event_and_expire() {
+    let (mut fleet, [branch]) = with_guests(["v"], "rewind=2m");
+    let quota = Some(Quota { max: 1, manual_only: false });
+    fleet.code(AdminRequest::VolumeQuota { name: "v".into(), quota }).unwrap();
+    let last_event = fleet.state.header().last_event;
+    run_to(&mut fleet, 5);
+    assert_eq!(minutes(&mut fleet, "v"), [3, 4, 5]);
+    assert_eq!(fleet.state.header().last_event, last_event);
+    assert!(MetaState::load(fleet.state.rows()).unwrap() == fleet.state);
+    fleet.code(snapshot_request("v", "s", 1)).unwrap();
+    assert_eq!(fleet.show("v").snapshots, ["s"]);
+
+    fleet.code(AdminRequest::VolumeSpace { name: "v".into(), request: RequestId(1) }).unwrap();
+    assert_eq!(fleet.measures[0].1.retained.count(), 1, "the cost is what the other views do not reference");
+    fleet.configure("v", "rewind=none").unwrap();
+    run_to(&mut fleet, 6);
+    assert_eq!(fleet.state.retained(branch).count(), 1);
+}
+
+#[test]
+fn a_detached_volume_needs_one_point_until_it_is_opened() {
+    let (mut fleet, [branch]) = with_guests(["v"], "rewind=1h");
+    detach(&mut fleet, branch, true);
+    run_to(&mut fleet, 3);
+    assert_eq!(fleet.state.retained(branch).count(), 1);
+    fleet.guest(1, branch);
+    detach(&mut fleet, branch, false);
+    run_to(&mut fleet, 4);
+    assert_eq!(fleet.state.retained(branch).count(), 2);
+    assert_eq!(minutes(&mut fleet, "v"), [1, 2, 3, 4]);
+}
+
+#[test]
+fn a_missing_minute_is_refused_and_a_long_gap_is_reported() {
+    let (mut fleet, _) = with_guests(["v"], "rewind=1h");
+    run_to(&mut fleet, 1);
+    fleet.seals_stalled = true;
+    run_to(&mut fleet, 13);
+    assert!(fleet.health_codes().contains(&"REWIND_INTERRUPTED".to_owned()));
+    fleet.seals_stalled = false;
+    run_to(&mut fleet, 14);
+    assert!(!fleet.health_codes().contains(&"REWIND_INTERRUPTED".to_owned()));
+    for minute in [0, 2, 13, 15] {
+        let request = clone_request(Some(&format_minute(minute * MINUTE)), "c", 1);
+        assert_eq!(fleet.code(request), Err(ErrorCode::NO_REWIND_POINT), "minute {minute}");
+    }
+    fleet.code(clone_request(Some(&format_minute(MINUTE)), "c", 1)).unwrap();
+    assert_eq!(fleet.show("c").parent, "v@1970-01-01T00:01Z");
+    assert_eq!(minutes(&mut fleet, "v"), [1, 14]);
+}
+
+#[test]
+fn a_group_is_rewound_as_a_whole_and_keeps_what_it_replaces() {
+    let disks = ["vm-1-disk-0", "vm-1-disk-1"];
+    let (mut fleet, [first, second, other]) = with_guests([disks[0], disks[1], "vm-2-disk-0"], "rewind=1h");
+    run_to(&mut fleet, 2);
+    assert_eq!(fleet.show(disks[0]).rewind.unwrap().members, disks);
+    detach(&mut fleet, first, true);
+    detach(&mut fleet, other, true);
+    assert_eq!(fleet.code(rewind(&[disks[0], "vm-2-disk-0"], 1)), Err(ErrorCode::NOT_CAPTURED_TOGETHER));
+    assert!(matches!(fleet.admin_delayed(rewind(&disks, 1)), Err(meta::AdminRefusal::InUse { .. })));
+    assert!(fleet.state.is_live(first) && fleet.show(disks[0]).snapshots.is_empty());
+
+    detach(&mut fleet, second, true);
+    assert_eq!(fleet.dry_run(1, rewind(&disks, 1)), Ok(AdminResponse::DryRunPassed));
+    // The second rewind goes forward again.
+    for minute in [1, 2] {
+        fleet.code(rewind(&disks, minute)).unwrap();
+        fleet.settle(20);
+        for disk in disks {
+            let shown = fleet.show(disk);
+            assert_eq!(shown.parent, format!("{disk}@{}", format_minute(minute * MINUTE)));
+            assert_eq!(shown.snapshots.len() as u64, minute);
+        }
+    }
+    fleet.state.check();
+}
+
+#[test]
+fn a_wrong_clock_drops_no_point_and_invents_no_minute() {
+    let (mut fleet, [branch]) = with_guests(["v"], "rewind=1h");
+    detach(&mut fleet, branch, true);
+    run_to(&mut fleet, 1);
+    fleet.clock_ahead_ms = DAY;
+    run_to(&mut fleet, 1442);
+    fleet.clock_ahead_ms = 0;
+    run_to(&mut fleet, 3);
+    assert_eq!(minutes(&mut fleet, "v"), [1, 1442, 3]);
+}
+
+#[test]
+fn a_policy_and_the_history_both_get_every_minute() {
+    let (mut fleet, _) = with_guests(["v"], "rewind=1h");
+    let retention = schedule::Retention { last: 9, ..Default::default() };
+    let schedules = vec!["* * * * *".into()];
+    fleet.code(AdminRequest::PolicyCreate { name: "p".into(), schedules, jitter_ms: 0, retention }).unwrap();
+    fleet.code(AdminRequest::PolicyAttach { name: "p".into(), volume: "v".into() }).unwrap();
+    run_to(&mut fleet, 3);
+    assert_eq!(minutes(&mut fleet, "v"), [1, 2, 3]);
+    assert_eq!(fleet.show("v").snapshots.len(), 3);
+}
+
+#[test]
+fn the_history_continues_while_a_node_is_down_and_yields_to_a_slow_resync() {
+    let (mut fleet, _) = with_guests(["v"], "rewind=1h");
+    fleet.kill(3);
+    run_to(&mut fleet, 4);
+    fleet.resync_stalled = true;
+    fleet.start(3);
+    run_to(&mut fleet, 11);
+    fleet.resync_stalled = false;
+    run_to(&mut fleet, 12);
+    assert_eq!(minutes(&mut fleet, "v"), [1, 2, 3, 4, 5, 6, 7, 9, 12]);
+}
+
+#[test]
+fn the_history_follows_its_volume_through_the_trash() {
+    let (mut fleet, [branch]) = with_guests(["v"], "rewind=1h");
+    run_to(&mut fleet, 1);
+    detach(&mut fleet, branch, true);
+    let name = "v".to_owned();
+    fleet
+        .code(AdminRequest::VolumeDelete {
+            name,
+            force: None,
+            with_snapshots: false,
+            skip_trash: false,
+            allow_clones: false,
+        })
+        .unwrap();
+    run_to(&mut fleet, 2);
+    fleet.code(AdminRequest::VolumeRestore { name: "v".into(), to: None }).unwrap();
+    assert_eq!(minutes(&mut fleet, "v"), [1]);
+    fleet.code(delete_request("v", true, false)).unwrap();
+    assert!(fleet.state.snapshots().is_empty() && fleet.state.branches().is_empty());
+}

@@ -1,0 +1,135 @@
+//! Divides the space that was added to a device among the slices of its drive. An ordinary drive is its own only slice.
+//!
+//! No byte may belong to two slices, so new ranges begin beyond the last byte that any slice uses. A plan depends only on
+//! the slices' present layouts, and the smallest slices get the most. A new plan therefore completes an interrupted one.
+//! See `docs/decisions/0073-growing-drives.md`.
+
+use proto::DriveId;
+use proto::limits::BLOCK;
+use store::layout::Layout;
+
+/// Added ranges begin and end at multiples of this many bytes, as partitions do.
+pub const ALIGNMENT: u64 = 1 << 20;
+/// The fewest bytes that a slice is given, because it can grow only a limited number of times.
+pub const SHARE_MIN: u64 = 16 << 20;
+
+/// A mounted slice and its place on the device.
+#[derive(Clone, Debug)]
+pub struct Slice {
+    /// The slice's id.
+    pub id: DriveId,
+    /// Identifies this mount of the slice within its shard.
+    pub handle: u32,
+    /// The number of slices on the device.
+    pub count: u8,
+    /// The byte offset on the device from which `layout` counts.
+    pub offset: u64,
+    /// The parts of the device that the slice uses.
+    pub layout: Layout,
+}
+
+/// A range of the device that one slice is to get.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Share {
+    /// The index of the slice in the list from which the plan was made.
+    pub slice: usize,
+    /// The start of the range, in bytes from the start of that slice.
+    pub offset: u64,
+    /// The length in bytes.
+    pub length: u64,
+}
+
+/// Returns the bytes of its device that a store occupies, including its journal and metadata.
+#[must_use]
+pub fn occupied(layout: &Layout) -> u64 {
+    let added = layout.regions.iter().filter(|region| region.start >= layout.pages);
+    (layout.pages + added.map(|region| region.end - region.start).sum::<u64>()) * BLOCK as u64
+}
+
+/// Returns the byte offset on the device from which on no slice uses anything.
+#[must_use]
+pub fn end(slices: &[Slice]) -> u64 {
+    let end = |slice: &Slice| slice.offset + slice.layout.end().max(slice.layout.pages * BLOCK as u64);
+    slices.iter().map(end).max().unwrap_or(0)
+}
+
+/// Divides the rest of a device of `size` bytes among `slices`, which must be all of its slices.
+///
+/// The caller must add the shares in order and stop at the first failure. A skipped share would stay unused for good.
+#[must_use]
+pub fn plan(slices: &[Slice], size: u64) -> Vec<Share> {
+    let mut start = end(slices).next_multiple_of(ALIGNMENT);
+    let free = size.saturating_sub(start);
+    let mut takers = Vec::from_iter(slices.iter().map(|slice| occupied(&slice.layout)).enumerate());
+    takers.sort_by_key(|(_, bytes)| *bytes);
+    // The size that all takers will have. The largest drops out if it would gain too little.
+    let target = loop {
+        let Some(&(_, largest)) = takers.last() else { return Vec::new() };
+        let target = (free + takers.iter().map(|(_, bytes)| bytes).sum::<u64>()) / takers.len() as u64;
+        if target >= largest + SHARE_MIN {
+            break target;
+        }
+        takers.pop();
+    };
+    let mut shares = Vec::new();
+    for (slice, bytes) in takers {
+        let length = (target - bytes) / ALIGNMENT * ALIGNMENT;
+        shares.push(Share { slice, offset: start - slices[slice].offset, length });
+        start += length;
+    }
+    shares
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const GIB: u64 = 1 << 30;
+
+    fn formatted(count: u8) -> Vec<Slice> {
+        let slice = |index: u8| Slice {
+            id: DriveId(index.into()),
+            handle: 0,
+            count,
+            offset: u64::from(index) * GIB,
+            layout: Layout::plan(GIB, None).unwrap(),
+        };
+        (0..count).map(slice).collect()
+    }
+
+    /// Adds the first `steps` shares of a plan, and checks that each lies in the unused part of the device.
+    fn grow(slices: &mut [Slice], size: u64, steps: u8) {
+        for Share { slice, offset, length } in plan(slices, size).into_iter().take(steps.into()) {
+            let start = slices[slice].offset + offset;
+            assert!(start >= end(slices) && start + length <= size);
+            slices[slice].layout = slices[slice].layout.grown(offset, length).unwrap();
+        }
+    }
+
+    #[test]
+    fn an_interrupted_growth_ends_with_equal_slices_even_if_the_device_has_grown_again() {
+        for (count, factor) in [(1, 2), (2, 2), (3, 5), (8, 2), (8, 3)] {
+            for steps in 0..=count {
+                let mut slices = formatted(count);
+                grow(&mut slices, u64::from(count) * 2 * GIB, steps);
+                let size = u64::from(count) * factor * GIB + BLOCK as u64;
+                grow(&mut slices, size, count);
+                for slice in &slices {
+                    assert!(occupied(&slice.layout).abs_diff(factor * GIB) < SHARE_MIN, "{slices:?}");
+                }
+                assert!(plan(&slices, size).is_empty());
+            }
+        }
+    }
+
+    #[test]
+    fn a_small_addition_goes_to_one_slice_or_to_none() {
+        let slices = formatted(4);
+        assert_eq!(
+            plan(&slices, 4 * GIB + SHARE_MIN),
+            [Share { slice: 0, offset: 4 * GIB, length: SHARE_MIN }]
+        );
+        assert!(plan(&slices, 4 * GIB + SHARE_MIN - 1).is_empty());
+        assert!(plan(&slices, GIB).is_empty());
+    }
+}

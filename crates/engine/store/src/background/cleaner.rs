@@ -1,0 +1,399 @@
+//! The cleaner, which keeps the block map within its limit and the free space usable.
+//!
+//! It visits the layers in their physical order, so that many of its changes share a checksum page. It *settles* the
+//! shadows of a layer by copying them into its home, gives a sparse layer a new home, or moves loose blocks out of a
+//! nearly empty extent. None of this changes a view, so none of it is journaled: until the next checkpoint, a mount
+//! finds the blocks in their old pages.
+//!
+//! A job takes no lock. When its copies are written, it keeps those whose originals are still current.
+//!
+//! # Invariants
+//!
+//! - A page of a home is overwritten only if the last checkpoint has a shadow for it, and no read uses it.
+//! - A job pins its originals, so an unchanged page means an unchanged block.
+//! - Settling needs no free space, so a full drive can always free the pages of its shadows.
+
+use crate::background::gc::Deps;
+use crate::context::{Context, Job, Phase};
+
+use crate::format::checksums::Row;
+use crate::format::layout::Page;
+use crate::format::log::LooseBlock;
+use crate::ids::LayerId;
+use crate::read::{Purpose, ReadJob, ResolvedBlock};
+use crate::space::allocator::Allocator;
+use crate::state::Disk;
+use crate::table::rows::page_of;
+use crate::table::{Allocation, Filter, TableEntry};
+use crate::write::intake::ExtentRange;
+use arrayvec::ArrayVec;
+use proto::bugs::Bug;
+use proto::limits::BLOCK;
+use proto::{Span, Time};
+use slab::Slab;
+
+/// The layers examined per step, and the delay between steps that start no job.
+const LAYERS_PER_STEP: usize = 1024;
+const STEP_INTERVAL: Span = Span::micros(200);
+/// The jobs in flight when cleaning begins, and when writes are about to wait for it.
+const JOBS_MIN: u64 = 2;
+const JOBS_MAX: u64 = 64;
+/// The delay after a lap that achieved nothing. It doubles with each further one, up to about a minute.
+const RETRY_INTERVAL: Span = Span::millis(1);
+const DOUBLINGS_MAX: u32 = 16;
+/// After this many such laps, the cleaner counts as stuck.
+const STUCK_LAPS: u32 = 6;
+/// If writes wait and nothing could be cleaned for this long, unreadable shadows are settled without their data. They stay
+/// bad until another replica repairs them, which needs the pages that they occupy.
+const GIVE_UP_AFTER: Span = Span::secs(5);
+
+/// The work that the state of the drive calls for.
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+struct Needs {
+    shadows: bool,
+    homes: bool,
+    dense: bool,
+    vacating: bool,
+}
+
+#[derive(Clone, Copy)]
+enum Target {
+    /// The layer's own home, which has this row.
+    Home(Row),
+    /// This reserved home.
+    NewHome(LayerId),
+    Holes,
+}
+
+/// The copying of some loose blocks of one layer.
+struct Copying {
+    layer: LayerId,
+    target: Target,
+    /// Each original with the page of its copy.
+    blocks: ArrayVec<(LooseBlock, Page), 16>,
+    /// The blocks that could not be read.
+    failed: u16,
+    writes_in_flight: usize,
+}
+
+/// The cleaner's position and jobs.
+#[derive(Default)]
+pub(crate) struct Cleaner {
+    jobs: Slab<Copying>,
+    /// The next layer with a home and the next sparse layer to examine. A cursor is [`LayerId::NONE`] at the end of its
+    /// lap, and `None` before the next.
+    cursors: [Option<LayerId>; 2],
+    prefers_sparse: bool,
+    /// When a read first failed since the last progress.
+    failing_since: Option<Time>,
+    /// New homes without data, for the reclaimer.
+    pub empty_homes: Vec<LayerId>,
+    needs: Needs,
+    next_step: Option<Time>,
+    /// Whether this lap has changed anything, and whether it has skipped blocks that await a checkpoint.
+    progressed: bool,
+    met_uncommitted: bool,
+    fruitless_laps: u32,
+    /// The bytes copied since the mount.
+    pub cleaned_bytes: u64,
+}
+
+/// Returns how far `value` has come from `low` towards `high`, as a number of jobs.
+fn jobs_between(value: u64, low: u64, high: u64) -> u64 {
+    if value <= low { 0 } else { (JOBS_MIN + (value - low) * JOBS_MAX / (high - low).max(1)).min(JOBS_MAX) }
+}
+
+/// Returns true if a sparse layer may get a home. Only a nearly full table log may take the space that guests cannot have.
+fn may_add_home(cx: &Context, allocator: &Allocator) -> bool {
+    let disk = cx.disk();
+    allocator.available_to_guests(cx) > 0
+        || (disk.table.sparse_bytes() > disk.layout.map_bytes_max() / 8 * 7 && allocator.has_spare(cx))
+}
+
+/// Returns the work that is needed, and the number of jobs that it justifies.
+fn assess(cx: &Context, allocator: &Allocator) -> (Needs, u64) {
+    let Disk { table, space, map_limit: limit, .. } = cx.disk();
+    let map_bytes = table.sparse_bytes() + table.shadow_bytes();
+    let shadows = table.census().shadows;
+    let unused = shadows + space.free_pages() + space.returning_pages();
+    let for_map = jobs_between(map_bytes, limit / 8 * 7, *limit);
+    let for_space = if cx.intake.lacks_pages() {
+        JOBS_MAX
+    } else {
+        jobs_between(shadows, unused * 3 / 4, unused * 7 / 8)
+    };
+    let needs = Needs {
+        shadows: shadows > 0 && for_map + for_space > 0,
+        homes: table.sparse_bytes() > limit / 4 * 3 && may_add_home(cx, allocator),
+        dense: table.has_dense() && (cx.intake.idle_at() <= cx.now || map_bytes > limit / 2),
+        vacating: space.is_fragmented(),
+    };
+    (needs, for_map.max(for_space).max(if cx.intake.guests_paused(cx.now) { 4 * JOBS_MIN } else { JOBS_MIN }))
+}
+
+impl Cleaner {
+    /// Returns true if the cleaner has nothing to do that it can do.
+    pub fn is_idle(&self) -> bool {
+        self.jobs.is_empty() && (self.needs == Needs::default() || self.is_stuck())
+    }
+
+    fn is_stuck(&self) -> bool {
+        self.fruitless_laps >= STUCK_LAPS
+    }
+
+    /// Returns true if writes must wait because the map is full. They do not wait for homes that cannot be had. The
+    /// drive is then full, and grants no more credits.
+    pub fn holds_back_writes(&self, cx: &Context, allocator: &Allocator) -> bool {
+        let Disk { table, map_limit: limit, .. } = cx.disk();
+        table.sparse_bytes() + table.shadow_bytes() > *limit
+            && (table.shadow_bytes() > limit / 8 || (may_add_home(cx, allocator) && !self.is_stuck()))
+    }
+
+    pub fn deadline(&self, cx: &Context) -> Time {
+        let awaits_idleness = cx.disk().table.has_dense() && cx.now < cx.intake.idle_at();
+        self.next_step.unwrap_or(Time::NEVER).min(if awaits_idleness {
+            cx.intake.idle_at()
+        } else {
+            Time::NEVER
+        })
+    }
+
+    /// Starts the jobs that are needed. Returns true if the cleaner can continue only after a checkpoint.
+    pub fn advance(&mut self, cx: &mut Context, deps: &mut Deps<'_>) -> bool {
+        let is_active = cx.phase == Phase::Running || cx.intake.is_stalled();
+        let (needs, jobs) = if is_active { assess(cx, deps.allocator) } else { Default::default() };
+        if std::mem::replace(&mut self.needs, needs) != needs
+            || (cx.intake.is_stalled() && self.fruitless_laps > STUCK_LAPS)
+        {
+            self.fruitless_laps = 0;
+            self.next_step = None;
+        }
+        self.next_step = self.next_step.filter(|time| *time > cx.now);
+        if needs == Needs::default() || self.next_step.is_some() || cx.disk().round_percent() >= 200 {
+            return false;
+        }
+
+        let filter =
+            if needs.shadows || needs.homes || needs.vacating { Filter::Mapped } else { Filter::Dense };
+        for _ in 0..LAYERS_PER_STEP {
+            if self.jobs.len() as u64 >= jobs {
+                return false;
+            }
+            let Some(layer) = self.next_layer(cx, filter) else {
+                return self.jobs.is_empty() && self.end_lap(cx);
+            };
+            if !self.examine(cx, deps, layer) {
+                return false;
+            }
+            self.cursors[usize::from(!layer.has_home())] = Some(layer.successor());
+            self.prefers_sparse = layer.has_home();
+        }
+        self.next_step = Some(cx.now + STEP_INTERVAL);
+        false
+    }
+
+    fn next_layer(&mut self, cx: &mut Context, filter: Filter) -> Option<LayerId> {
+        let Disk { table, space, .. } = cx.disk_mut();
+        let Needs { shadows, homes, dense, vacating } = self.needs;
+        if vacating && !space.is_vacating() {
+            space.choose_vacated();
+        }
+        let is_wanted =
+            |sparse: &bool| if *sparse { homes || !shadows } else { shadows || dense || vacating };
+        [self.prefers_sparse, !self.prefers_sparse].into_iter().filter(is_wanted).find_map(|sparse| {
+            let cursor = self.cursors[usize::from(sparse)].get_or_insert(if sparse {
+                LayerId::FIRST_SPARSE
+            } else {
+                LayerId(0)
+            });
+            let next = table.next(*cursor, filter).filter(|layer| layer.has_home() != sparse);
+            *cursor = next.unwrap_or(LayerId::NONE);
+            next
+        })
+    }
+
+    fn end_lap(&mut self, cx: &mut Context) -> bool {
+        let awaits_checkpoint = std::mem::take(&mut self.met_uncommitted) && !self.progressed;
+        self.fruitless_laps = match std::mem::take(&mut self.progressed) {
+            true => 0,
+            false if awaits_checkpoint => 1,
+            false => (self.fruitless_laps + 1).min(DOUBLINGS_MAX),
+        };
+        self.cursors = self.cursors.map(|cursor| cursor.filter(|cursor| cursor.is_some()));
+        cx.disk_mut().space.choose_vacated();
+        self.next_step = Some(cx.now + Span(RETRY_INTERVAL.0 << self.fruitless_laps));
+        awaits_checkpoint && (self.needs.shadows || self.needs.homes || cx.intake.idle_at() <= cx.now)
+    }
+
+    /// Returns the least number of blocks with which a sparse layer gets a home. The densest ones waste the least space.
+    fn density_for_homes(&self, disk: &Disk) -> usize {
+        let census = disk.table.census();
+        let mut denser = 0;
+        let enough = (0..=16).rfind(|density| {
+            denser += census.by_density[*density];
+            denser * 16 >= census.sparse_layers
+        });
+        enough.filter(|_| self.fruitless_laps == 0).unwrap_or(0)
+    }
+
+    /// Starts a job for a layer if it needs one. Returns false if its row must be loaded first.
+    fn examine(&mut self, cx: &mut Context, deps: &mut Deps<'_>, layer: LayerId) -> bool {
+        let disk = cx.disk();
+        let entry = disk.table.get(layer);
+        if entry.allocation != Allocation::Owned {
+            return true;
+        }
+        let is_dense = self.needs.dense && entry.loose == 16;
+        let loose = || disk.table.loose(&entry);
+        let is_vacated = |loose: &LooseBlock| loose.page.is_some_and(|page| disk.space.is_vacated(page));
+        let vacates = self.needs.vacating && loose().any(|(loose, _)| is_vacated(&loose));
+        let wants_home =
+            is_dense || (self.needs.homes && usize::from(entry.loose) >= self.density_for_homes(disk));
+
+        let (target, originals): (_, ArrayVec<LooseBlock, 16>) = if layer.has_home() {
+            if !(self.needs.shadows || is_dense || vacates) {
+                return true;
+            }
+            let is_ready = |round| disk.is_committed(round) || Bug::SettleBeforeCheckpoint.fires();
+            let pinned = disk.space.pinned_mask(layer.0);
+            let ready = ArrayVec::from_iter(
+                loose()
+                    .filter(|(loose, round)| is_ready(*round) && pinned >> loose.block & 1 == 0)
+                    .map(|(loose, _)| loose),
+            );
+            // Settling a part of a dense layer would leave the rest loose for good.
+            if ready.len() < if self.needs.shadows || vacates { 1 } else { 16 }
+                || disk.rows.new_row(layer).is_some()
+            {
+                self.met_uncommitted = true;
+                return true;
+            }
+            let Some(row) = disk.rows.get(&disk.table, layer) else {
+                cx.load_checksums(page_of(layer), true);
+                return false;
+            };
+            (Target::Home(row), ready)
+        } else if wants_home
+            && disk.space.has_whole()
+            && is_replaceable(cx, layer)
+            && may_add_home(cx, deps.allocator)
+        {
+            let originals = loose().map(|(loose, _)| loose).collect();
+            (
+                Target::NewHome(cx.disk_mut().reserve_home(
+                    entry.replica,
+                    entry.extent.into(),
+                    entry.generation,
+                )),
+                originals,
+            )
+        } else if vacates {
+            (Target::Holes, loose().map(|(loose, _)| loose).filter(is_vacated).collect())
+        } else {
+            self.met_uncommitted |= wants_home && !disk.space.has_whole() && disk.space.returning_pages() > 0;
+            return true;
+        };
+        self.start(cx, deps, layer, target, &originals);
+        true
+    }
+
+    fn start(
+        &mut self,
+        cx: &mut Context,
+        deps: &mut Deps<'_>,
+        layer: LayerId,
+        target: Target,
+        originals: &[LooseBlock],
+    ) {
+        let disk = cx.disk_mut();
+        let mut job = Copying { layer, target, blocks: ArrayVec::new(), failed: 0, writes_in_flight: 0 };
+        let mut resolved = vec![ResolvedBlock::ABSENT; 16];
+        for &original in originals {
+            let copy = match target {
+                Target::Home(_) => Some(layer.page(original.block)),
+                Target::NewHome(home) => Some(home.page(original.block)),
+                Target::Holes => disk.space.take_hole(),
+            };
+            let Some(copy) = copy else { break };
+            original.page.into_iter().chain([copy]).for_each(|page| disk.space.pin(page));
+            resolved[original.block as usize] =
+                disk.lookup_in(layer, original.block).expect("a loose block holds data");
+            job.blocks.push((original, copy));
+        }
+        let key = self.jobs.insert(job);
+        if let Some(read) =
+            deps.reader.start(cx, deps.reporter, ReadJob::new(Purpose::Clean(key), 0, resolved))
+        {
+            self.on_read(cx, key, &read);
+        }
+    }
+
+    /// Writes the copies of the blocks that were read and verified.
+    pub fn on_read(&mut self, cx: &mut Context, key: usize, read: &ReadJob) {
+        let gives_up =
+            self.failing_since.is_some_and(|since| since + GIVE_UP_AFTER <= cx.now) && cx.intake.is_stalled();
+        let job = &mut self.jobs[key];
+        let mut copies = ArrayVec::<_, 16>::new();
+        for (original, copy) in &job.blocks {
+            match &read.blocks()[original.block as usize].bytes {
+                Some(bytes) => copies.push((*copy, bytes.clone())),
+                None => job.failed |= u16::from(original.page.is_some() && !gives_up) << original.block,
+            }
+        }
+        if job.failed != 0 {
+            self.failing_since.get_or_insert(cx.now);
+        }
+        self.cleaned_bytes += (copies.len() * BLOCK) as u64;
+        cx.flusher.add_dirty_bytes((copies.len() * BLOCK) as u64);
+        job.writes_in_flight = 1 + cx.write_pages(copies, || Job::Clean(key), false);
+        self.on_written(cx, key);
+    }
+
+    /// Finishes a job after its last write.
+    pub fn on_written(&mut self, cx: &mut Context, key: usize) {
+        self.jobs[key].writes_in_flight -= 1;
+        if self.jobs[key].writes_in_flight > 0 {
+            return;
+        }
+        let Copying { layer, target, mut blocks, failed, .. } = self.jobs.remove(key);
+        let is_replaceable = is_replaceable(cx, layer);
+        let disk = cx.disk_mut();
+        let entry = disk.table.get(layer);
+        blocks.retain(|(original, copy)| {
+            original.page.into_iter().chain([*copy]).for_each(|page| disk.space.unpin(page));
+            let current = disk.table.loose_block(&entry, original.block);
+            let is_valid = failed >> original.block & 1 == 0
+                && current.is_some_and(|current| current == *original || Bug::SettleOverNewer.fires());
+            if !is_valid && matches!(target, Target::Holes) {
+                disk.space.release((*copy).into());
+            }
+            is_valid
+        });
+        let originals = blocks.iter().map(|(original, _)| *original);
+        match target {
+            Target::NewHome(home) if !is_replaceable => return disk.unreserve(home),
+            Target::NewHome(home) => {
+                disk.absorb(home, layer);
+                disk.settle(home, [0; 16], None, originals);
+                self.empty_homes.extend((!disk.has_data(home)).then_some(home));
+            }
+            _ if blocks.is_empty() => return,
+            Target::Home(row) => disk.settle(layer, row, Some(entry.digest), originals),
+            Target::Holes => {
+                for (original, copy) in blocks {
+                    disk.set_loose(layer, original.block, Some(LooseBlock { page: Some(copy), ..original }));
+                }
+            }
+        }
+        self.progressed = true;
+        self.failing_since = None;
+    }
+}
+
+/// Returns true if no operation refers to the layer, so that it can continue under another number.
+fn is_replaceable(cx: &Context, layer: LayerId) -> bool {
+    let TableEntry { allocation, replica, extent, .. } = cx.disk().table.get(layer);
+    allocation == Allocation::Owned
+        && !cx.intake.has_pending_write(layer)
+        && !cx.intake.conflicts(&ExtentRange::single(replica, extent.into()))
+}

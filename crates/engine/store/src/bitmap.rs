@@ -1,0 +1,112 @@
+//! A set of small integers, with one bit each.
+
+/// A set of `u32` values. Its memory grows with the largest member.
+#[derive(Default, Clone)]
+pub(crate) struct Bitmap {
+    words: Vec<u64>,
+    /// One bit for each word that is not zero, so that a search of a 1 TiB drive reads at most 32 KiB.
+    summary: Vec<u64>,
+    len: u32,
+}
+
+fn first_bit(words: &[u64], from: usize) -> Option<usize> {
+    let first = words.get(from / 64)? & u64::MAX << (from % 64);
+    let rest = std::iter::once(first).chain(words[from / 64 + 1..].iter().copied());
+    (from / 64..)
+        .zip(rest)
+        .find(|(_, word)| *word != 0)
+        .map(|(index, word)| index * 64 + word.trailing_zeros() as usize)
+}
+
+impl Bitmap {
+    pub fn len(&self) -> u32 {
+        self.len
+    }
+
+    pub fn contains(&self, value: u32) -> bool {
+        self.words.get(value as usize / 64).is_some_and(|word| word >> (value % 64) & 1 == 1)
+    }
+
+    /// Returns whether the value is new.
+    pub fn insert(&mut self, value: u32) -> bool {
+        let before = self.len;
+        self.insert_word(value as usize / 64, 1 << (value % 64));
+        self.len > before
+    }
+
+    pub fn insert_range(&mut self, range: std::ops::Range<u32>) {
+        for index in (range.start / 64..range.end.div_ceil(64)).rev() {
+            let from = |value: u32| u64::MAX.checked_shl(value.saturating_sub(index * 64)).unwrap_or(0);
+            self.insert_word(index as usize, from(range.start) & !from(range.end));
+        }
+    }
+
+    /// Returns the members below `end`, which is rounded up to a multiple of 64.
+    pub fn prefix(&self, end: u32) -> Bitmap {
+        let mut prefix = Bitmap::default();
+        for (index, word) in self.words.iter().enumerate().take(end.div_ceil(64) as usize).rev() {
+            prefix.insert_word(index, *word);
+        }
+        prefix
+    }
+
+    fn insert_word(&mut self, index: usize, bits: u64) {
+        if index >= self.words.len() {
+            self.words.resize(index + 1, 0);
+            self.summary.resize(index / 64 + 1, 0);
+        }
+        self.len += (bits & !self.words[index]).count_ones();
+        self.words[index] |= bits;
+        self.summary[index / 64] |= u64::from(bits != 0) << (index % 64);
+    }
+
+    /// Returns whether the value was a member.
+    pub fn remove(&mut self, value: u32) -> bool {
+        let is_member = self.contains(value);
+        if is_member {
+            let index = value as usize / 64;
+            self.len -= 1;
+            self.words[index] &= !(1 << (value % 64));
+            self.summary[index / 64] &= !(u64::from(self.words[index] == 0) << (index % 64));
+        }
+        is_member
+    }
+
+    /// Returns the least member that is at least `from`.
+    pub fn next(&self, from: u32) -> Option<u32> {
+        let index = from as usize / 64;
+        let later = || first_bit(&self.words, first_bit(&self.summary, index + 1)? * 64);
+        u32::try_from(first_bit(self.words.get(..=index)?, from as usize).or_else(later)?).ok()
+    }
+
+    /// Removes and returns the least member that is at least `from`, or else the least of all.
+    pub fn take_next(&mut self, from: u32) -> Option<u32> {
+        let value = self.next(from).or_else(|| self.next(0))?;
+        self.remove(value);
+        Some(value)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+    use std::collections::BTreeSet;
+
+    proptest! {
+        #[test]
+        fn a_bitmap_behaves_like_a_set(steps in prop::collection::vec((0..20_000u32, 0..70u32, 0..20_000u32), 0..30)) {
+            let mut bitmap = Bitmap::default();
+            let mut set = BTreeSet::new();
+            for (first, count, from) in steps {
+                bitmap.insert_range(first..first + count);
+                set.extend(first..first + count);
+                for _ in 0..20 {
+                    let expected = set.range(from..).next().or(set.first()).copied();
+                    prop_assert_eq!(bitmap.take_next(from), expected.and_then(|value| set.take(&value)));
+                }
+                prop_assert_eq!(bitmap.len() as usize, set.len());
+            }
+        }
+    }
+}

@@ -1,0 +1,243 @@
+//! Appends to the table log, and moves its tail.
+//!
+//! Changed layers and slots are appended in small steps. For each byte of them, a *sweep* appends two bytes of the
+//! unchanged ones, in a fixed cyclic order. The last lap of the sweep has a record of everything, so the tail follows
+//! one lap behind, and the log stays within one and a half times the size of the state. A short log saves writes by
+//! sweeping half as fast, and so may be twice that size.
+
+use crate::bitmap::Bitmap;
+use crate::format::log::{BODY_BYTES, LayerRecord, LogPoint, LogRecord, SWEEP_LAP, SWEEP_LAYERS};
+use crate::format::superblock::Superblock;
+use crate::ids::{LayerId, SlotIndex};
+use crate::state::Disk;
+use crate::table::{Allocation, Filter, TableEntry};
+use proto::bugs::Bug;
+use proto::limits::BLOCK;
+use proto::{DriveId, Payload};
+use std::collections::VecDeque;
+
+/// A log below this many pages (128 MiB) and a quarter of its capacity is short.
+const SHORT_PAGES: usize = 32_768;
+/// The changes that one step appends, and the most records that it sweeps. A step takes a few hundred microseconds.
+pub const CHANGES_PER_STEP: usize = 256;
+const SWEPT_PER_STEP: usize = 4096;
+/// The most bytes that a round should append.
+const ROUND_BYTES_MAX: usize = 4 << 20;
+/// The estimated bytes that a change will append, with its share of the sweep.
+const BYTES_PER_CHANGE: usize = 128;
+
+/// The pages of the table log.
+pub(crate) struct LogWriter {
+    drive: DriveId,
+    /// The number of locations, and those that are free.
+    capacity: u32,
+    free: Bitmap,
+    /// The sealed pages, from the tail in the flushed superblock on.
+    pages: VecDeque<LogPoint>,
+    /// The page that is being filled, and its records.
+    open: LogPoint,
+    body: Vec<u8>,
+    /// The pages of the open round, each with its location.
+    unwritten: VecDeque<(u32, Payload)>,
+    sweep: u64,
+    /// The bytes that the sweep has yet to append.
+    debt: usize,
+    /// The position of the newest page with a damaged copy. The sweep hurries until the tail has passed it.
+    damaged: Option<u64>,
+    /// True if a page found no location. The limits on the map and on a round rule that out.
+    pub has_overflowed: bool,
+}
+
+impl LogWriter {
+    /// Continues a log of which a mount has read `pages`.
+    pub fn new(superblock: &Superblock, pages: Vec<LogPoint>, damaged: Option<u64>) -> LogWriter {
+        let open = superblock.log_end;
+        let mut log = LogWriter {
+            drive: superblock.drive,
+            capacity: 0,
+            free: Bitmap::default(),
+            pages: pages.into(),
+            open,
+            body: Vec::new(),
+            unwritten: VecDeque::new(),
+            sweep: open.sweep,
+            debt: 0,
+            damaged,
+            has_overflowed: false,
+        };
+        log.grow(superblock.layout.log_pages());
+        for page in log.pages.iter().chain([&open]) {
+            log.free.remove(page.index);
+        }
+        log
+    }
+
+    pub fn grow(&mut self, capacity: u32) {
+        self.free.insert_range(self.capacity..capacity);
+        self.capacity = capacity;
+    }
+
+    /// Returns the bytes that the sweep appends for each byte of changes.
+    fn sweep_ratio(&self) -> usize {
+        if self.pages.len() < SHORT_PAGES.min(self.capacity as usize / 4) { 1 } else { 2 }
+    }
+
+    fn round_limit(&self) -> usize {
+        (self.capacity as usize * BLOCK / 16).min(ROUND_BYTES_MAX)
+    }
+
+    /// Returns the first sealed page from `position` on.
+    pub fn page_from(&self, position: u64) -> Option<LogPoint> {
+        self.pages.get(usize::try_from(position.saturating_sub(self.pages.front()?.position)).ok()?).copied()
+    }
+
+    /// Notes a page with a damaged copy, and returns false if the log no longer needs that page.
+    pub fn mark_damaged(&mut self, page: LogPoint) -> bool {
+        let is_needed = self.page_from(page.position) == Some(page);
+        self.damaged = self.damaged.max(is_needed.then_some(page.position));
+        is_needed
+    }
+
+    pub fn has_damage(&self) -> bool {
+        self.damaged.is_some()
+    }
+
+    /// Lets the sweep advance without changes, if the tail has to pass a damaged page.
+    pub fn hurry_past_damage(&mut self) {
+        if self.has_damage() {
+            self.debt += self.round_limit() / 2;
+        }
+    }
+
+    /// Appends a record and returns its length. A record that does not fit starts a new page only if `may_seal` is set.
+    fn append(&mut self, record: &LogRecord, may_seal: bool) -> Option<usize> {
+        let before = self.body.len();
+        record.encode(&mut self.body);
+        let length = self.body.len() - before;
+        if self.body.len() > BODY_BYTES {
+            if !may_seal {
+                self.body.truncate(before);
+                return None;
+            }
+            self.seal(before);
+        }
+        Some(length)
+    }
+
+    /// Makes a page of the first `length` bytes of the body.
+    fn seal(&mut self, length: usize) {
+        let next_index = self.free.take_next(self.open.index);
+        self.has_overflowed |= next_index.is_none();
+        let (bytes, next) =
+            self.open.seal(self.drive, &self.body[..length], next_index.unwrap_or(0), self.sweep);
+        self.body.drain(..length);
+        self.unwritten.push_back((self.open.index, bytes));
+        self.pages.push_back(std::mem::replace(&mut self.open, next));
+    }
+
+    /// Frees the pages before the tail of a superblock whose copies are both flushed.
+    pub fn advance_tail(&mut self, tail: LogPoint) {
+        while let Some(page) = self.pages.pop_front_if(|page| page.position < tail.position) {
+            self.free.insert(page.index);
+        }
+        self.damaged = self.damaged.filter(|position| *position >= tail.position);
+    }
+}
+
+impl Disk {
+    /// Returns the number of layers and slots that have changed since they were last logged.
+    pub(crate) fn unlogged_changes(&self) -> usize {
+        self.table.dirty_count() + self.records.dirty_count()
+    }
+
+    /// Returns the size of the open round as a percentage of its limit. It is 0 only if the round is empty.
+    pub(crate) fn round_percent(&self) -> usize {
+        let log = &self.log;
+        let bytes = log.unwritten.len() * BLOCK
+            + log.body.len()
+            + log.debt
+            + self.unlogged_changes() * BYTES_PER_CHANGE;
+        (bytes * 100).div_ceil(log.round_limit())
+    }
+
+    /// Returns true if changes must wait for a checkpoint, so that the ring and the log do not overflow.
+    pub(crate) fn awaits_checkpoint(&self) -> bool {
+        !self.journal.has_room() || self.round_percent() >= 200
+    }
+
+    fn layer_record(&self, layer: LayerId) -> LogRecord {
+        let entry @ TableEntry { extent, generation, version, states, digest, .. } = self.table.get(layer);
+        LogRecord::Layer(
+            layer.0,
+            (entry.allocation == Allocation::Owned).then(|| LayerRecord {
+                slot: self.records.replica(entry.replica).slot.0,
+                extent,
+                generation,
+                version,
+                states,
+                digest,
+                row: self.rows.new_row(layer),
+                loose: self.table.loose(&entry).map(|(loose, _)| loose).collect(),
+            }),
+        )
+    }
+
+    /// Appends a bounded number of changes, and their share of the sweep. Returns true if nothing is left.
+    pub(crate) fn log_step(&mut self) -> bool {
+        for _ in 0..CHANGES_PER_STEP {
+            let slot =
+                self.records.take_dirty().map(|slot| LogRecord::Slot(slot.0, self.records.stored(slot)));
+            let Some(record) = slot.or_else(|| self.table.take_dirty().map(|layer| self.layer_record(layer)))
+            else {
+                break;
+            };
+            self.log.debt += self.log.sweep_ratio() * self.log.append(&record, true).unwrap_or(0);
+        }
+        self.sweep(true);
+        self.log.debt == 0 && self.unlogged_changes() == 0
+    }
+
+    /// Sweeps until the debt is paid, or without `for_debt` until the page is full, but for at most one lap.
+    fn sweep(&mut self, for_debt: bool) {
+        let start = self.log.sweep;
+        for _ in 0..SWEPT_PER_STEP {
+            if self.log.sweep.wrapping_sub(start) >= SWEEP_LAP || (for_debt && self.log.debt == 0) {
+                self.log.debt = 0;
+                return;
+            }
+            let at = self.log.sweep % SWEEP_LAP;
+            let number = (at & 0xffff_ffff) as u32;
+            let (next, record) = if at < SWEEP_LAYERS {
+                let slot = self.records.next_stored(SlotIndex(number));
+                slot.map_or((SWEEP_LAYERS, None), |slot| {
+                    (u64::from(slot.0) + 1, Some(LogRecord::Slot(slot.0, self.records.stored(slot))))
+                })
+            } else {
+                let layer = self.table.next(LayerId(number), Filter::Any);
+                layer.map_or((SWEEP_LAP, None), |layer| {
+                    (SWEEP_LAYERS + u64::from(layer.0) + 1, Some(self.layer_record(layer)))
+                })
+            };
+            let Some(length) = record.map_or(Some(0), |record| self.log.append(&record, for_debt)) else {
+                return;
+            };
+            self.log.debt = self.log.debt.saturating_sub(length);
+            self.log.sweep = self.log.sweep.wrapping_add(next - at);
+        }
+    }
+
+    /// Ends the round after [`Disk::log_step`] has returned true. Enters the log's bounds into the next superblock,
+    /// and returns the pages to write before it.
+    pub(crate) fn cut_log(&mut self, next: &mut Superblock) -> VecDeque<(u32, Payload)> {
+        if !self.log.body.is_empty() || self.log.has_damage() {
+            self.sweep(false);
+            self.log.seal(self.log.body.len());
+        }
+        let log = &mut self.log;
+        let lap = if Bug::LogTailEarly.fires() { 0 } else { SWEEP_LAP };
+        let covering = log.pages.partition_point(|page| log.open.sweep.wrapping_sub(page.sweep) >= lap);
+        next.log_tail = covering.checked_sub(1).map_or(next.log_tail, |last| log.pages[last]);
+        next.rows_from = std::mem::replace(&mut next.log_end, log.open).position;
+        std::mem::take(&mut log.unwritten)
+    }
+}

@@ -1,0 +1,100 @@
+//! Requests that need rows of checksums which are not in memory.
+//!
+//! Such a request is evaluated once to learn which rows it lacks, and again when it has collected them. It keeps its own
+//! copies, so it does not depend on the size of the cache. Its result describes the moment of the last evaluation.
+
+use crate::context::Context;
+use crate::event::{FetchedExtent, Source};
+use crate::format::checksums::Row;
+use crate::ids::LayerId;
+use crate::state::Disk;
+use crate::table::Allocation;
+use crate::table::rows::{extents_of, page_of};
+use crate::write::op::ReplyTo;
+use proto::Map;
+use proto::message::{Request, Scope};
+use std::collections::BTreeSet;
+
+/// The pages that one request loads at a time.
+const LOADS_IN_FLIGHT: usize = 16;
+
+/// The rows that one request has collected, and those that it lacks.
+#[derive(Default)]
+pub(crate) struct Collected {
+    by_digest: Map<u64, Row>,
+    missing: BTreeSet<u32>,
+}
+
+impl Collected {
+    /// Returns the checksums of a layer's data blocks. They are meaningless if the row is then missing.
+    pub fn checksums(&mut self, disk: &Disk, layer: LayerId) -> Row {
+        let entry = disk.table.get(layer);
+        let uses_home = entry.states.data_mask().count_ones() > entry.loose.into();
+        let mut row = uses_home.then(|| self.row(disk, layer)).flatten().unwrap_or_default();
+        disk.table.loose(&entry).for_each(|(loose, _)| row[loose.block as usize] = loose.checksum);
+        row
+    }
+
+    fn row(&mut self, disk: &Disk, layer: LayerId) -> Option<Row> {
+        let digest = disk.table.get(layer).digest;
+        let row = self.by_digest.get(&digest).copied().or_else(|| disk.rows.get(&disk.table, layer));
+        match row {
+            Some(row) => _ = self.by_digest.insert(digest, row),
+            None => _ = self.missing.insert(layer.0),
+        }
+        row
+    }
+
+    pub fn is_complete(&self) -> bool {
+        self.missing.is_empty()
+    }
+
+    /// Takes the missing rows that are in memory now, and loads the next pages.
+    fn advance(&mut self, cx: &mut Context) {
+        let mut from = 0;
+        let mut loads = 0;
+        while loads < LOADS_IN_FLIGHT
+            && let Some(layer) = self.missing.range(from..).next().copied().map(LayerId)
+        {
+            self.missing.remove(&layer.0);
+            if cx.disk().table.get(layer).allocation == Allocation::Owned
+                && self.row(cx.disk(), layer).is_none()
+            {
+                cx.load_checksums(page_of(layer), false);
+                loads += 1;
+                from = extents_of(page_of(layer)).end;
+            }
+        }
+    }
+}
+
+/// A request to evaluate again.
+pub(crate) enum Postponed {
+    Describe(ReplyTo, Box<(Scope, Request)>),
+    Fetch(FetchedExtent),
+}
+
+/// The requests that wait for rows.
+#[derive(Default)]
+pub(crate) struct WaitingRoom {
+    requests: Vec<(Postponed, Collected)>,
+}
+
+impl WaitingRoom {
+    pub fn add(&mut self, cx: &mut Context, request: Postponed, mut rows: Collected) {
+        rows.advance(cx);
+        self.requests.push((request, rows));
+    }
+
+    /// Returns the requests that are complete now that a page has been loaded.
+    pub fn take_ready(&mut self, cx: &mut Context) -> Vec<(Postponed, Collected)> {
+        self.requests.iter_mut().for_each(|(_, rows)| rows.advance(cx));
+        self.requests.extract_if(.., |(_, rows)| rows.is_complete()).collect()
+    }
+
+    /// Forgets the requests whose response cannot be sent. Fetches stay, because the node counts them.
+    pub fn on_source_closed(&mut self, source: Source) {
+        self.requests
+            .retain(|(request, _)| !matches!(request, Postponed::Describe(to, _) if to.source == source));
+    }
+}

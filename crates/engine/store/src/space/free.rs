@@ -1,0 +1,352 @@
+//! The pages of the data zone that can be written now.
+//!
+//! A home takes a whole physical extent. Loose blocks share extents, and leave *holes* when they are freed. New loose
+//! blocks prefer whole extents, where a batch needs only one write, and fill the holes once there are many.
+//!
+//! # Invariants
+//!
+//! - A freed page is reused or discarded only after a checkpoint that no longer refers to it. A mount therefore finds
+//!   every page intact that the checkpoint or the journal names.
+//! - A pinned page is not reused.
+
+use crate::bitmap::Bitmap;
+use crate::format::layout::{Layout, Page, Pages};
+use proto::Map;
+use proto::bugs::Bug;
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
+
+/// Holes are left unused while they are fewer than the loose blocks plus this number of pages (64 MiB).
+const TOLERATED_HOLES: u64 = 16_384;
+/// The most extents that one lap of the cleaner vacates (256 MiB).
+const VACATED_MAX: usize = 4096;
+
+/// The free, freed and pinned pages of one drive.
+#[derive(Default)]
+pub(crate) struct FreeSpace {
+    extents: u32,
+    /// The extents that are entirely free.
+    whole: Bitmap,
+    whole_cursor: u32,
+    /// As far as is known, the extents from this one on were never used.
+    high_water: u32,
+    /// The free pages of each partly used extent.
+    holes: BTreeMap<u32, u16>,
+    /// The same for the extents that the cleaner is emptying. Their holes are used last.
+    vacated: BTreeMap<u32, u16>,
+    hole_pages: u64,
+    /// The extent that received the latest loose block.
+    open: u32,
+    hole_cursor: u32,
+    /// Pages that await their release, in the order in which they were freed.
+    freed: VecDeque<Pages>,
+    freed_pages: u64,
+    /// The number of leading entries of `freed` that the last checkpoint has covered, and that the running one covers.
+    committed: usize,
+    cut: usize,
+    /// Pages that await only the end of their pins.
+    draining: Vec<Pages>,
+    /// The number of I/Os and jobs that use each page.
+    pins: Map<u32, [u32; 16]>,
+    /// The whole extents that the device still stores: those freed since [`FreeSpace::age_undiscarded`], and older ones.
+    undiscarded: [Bitmap; 2],
+    discarding: u32,
+}
+
+impl FreeSpace {
+    /// Adds free extents up to this total.
+    pub fn grow(&mut self, extents: u32) {
+        self.whole.insert_range(self.extents..extents);
+        self.extents = extents;
+    }
+
+    pub fn high_water(&self) -> u32 {
+        self.high_water
+    }
+
+    /// Returns the number of pages that can be allocated now.
+    pub fn free_pages(&self) -> u64 {
+        u64::from(self.whole.len()) * 16 + self.hole_pages
+    }
+
+    /// Returns the number of pages that wait for a checkpoint, for their pins or for a discard.
+    pub fn returning_pages(&self) -> u64 {
+        self.freed_pages + u64::from(self.discarding) * 16
+    }
+
+    pub fn has_whole(&self) -> bool {
+        self.whole.len() > 0
+    }
+
+    /// Returns the pages of an extent that can be allocated now.
+    pub fn free_mask(&self, physical: u32) -> u16 {
+        if self.whole.contains(physical) {
+            return u16::MAX;
+        }
+        self.holes.get(&physical).or_else(|| self.vacated.get(&physical)).copied().unwrap_or(0)
+    }
+
+    fn set_free_mask(&mut self, physical: u32, old: u16, new: u16) {
+        let holes = |mask: u16| u64::from(mask.count_ones() % 16);
+        self.hole_pages = self.hole_pages + holes(new) - holes(old);
+        let list = if self.vacated.contains_key(&physical) { &mut self.vacated } else { &mut self.holes };
+        if holes(new) > 0 {
+            list.insert(physical, new);
+        } else if holes(old) > 0 {
+            list.remove(&physical);
+        }
+        if new == u16::MAX {
+            self.whole.insert(physical);
+            self.undiscarded[0].insert(physical);
+        } else if self.whole.remove(physical) {
+            self.undiscarded.iter_mut().for_each(|extents| _ = extents.remove(physical));
+            self.high_water = self.high_water.max(physical + 1);
+        }
+    }
+
+    /// Allocates exactly these pages. Returns false and does nothing if one of them is not free.
+    #[must_use]
+    pub fn claim(&mut self, Pages { physical, mask }: Pages) -> bool {
+        let free = self.free_mask(physical);
+        if mask & !free == 0 {
+            self.set_free_mask(physical, free, free & !mask);
+        }
+        mask & !free == 0
+    }
+
+    /// Makes pages allocatable at once. Nothing on the drive may refer to them.
+    pub fn release(&mut self, Pages { physical, mask }: Pages) {
+        let free = self.free_mask(physical);
+        assert_eq!(free & mask, 0, "pages of extent {physical} are released twice");
+        self.set_free_mask(physical, free, free | mask);
+    }
+
+    /// Chooses a whole extent.
+    ///
+    /// The search continues from the last choice, so that data written together is stored together. Extents above the
+    /// high-water mark stay untouched while a quarter of those below it are free. This leaves an SSD more spare area
+    /// and keeps a sparse file small.
+    fn next_whole(&mut self) -> Option<u32> {
+        let free_below = self.whole.len().saturating_sub(self.extents - self.high_water);
+        let next = self
+            .whole
+            .next(self.whole_cursor)
+            .filter(|next| *next < self.high_water || free_below <= self.high_water / 4);
+        self.whole_cursor = next.or_else(|| self.whole.next(0))?;
+        Some(self.whole_cursor)
+    }
+
+    /// Allocates a whole extent.
+    pub fn take_whole(&mut self) -> Option<u32> {
+        self.next_whole().filter(|physical| self.claim(Pages::whole(*physical)))
+    }
+
+    fn next_with_holes(&mut self) -> Option<u32> {
+        self.hole_cursor = *self.holes.range(self.hole_cursor..).next().or(self.holes.first_key_value())?.0;
+        Some(self.hole_cursor)
+    }
+
+    fn take_from(&mut self, physical: u32, count: usize) -> Pages {
+        let free = self.free_mask(physical);
+        let rest = (0..count.min(16)).fold(free, |rest, _| rest & rest.wrapping_sub(1));
+        self.set_free_mask(physical, free, rest);
+        Pages { physical, mask: free & !rest }
+    }
+
+    /// Allocates `count` pages, which must be available, on a drive that has `loose` loose blocks.
+    pub fn take_pages(&mut self, mut count: usize, loose: u64) -> Vec<Pages> {
+        let mut taken = Vec::new();
+        while count > 0 {
+            if !self.holes.contains_key(&self.open) {
+                // Half of the free space stays whole, for large writes.
+                let fills_holes = self.hole_pages > (loose + TOLERATED_HOLES).min(self.free_pages() / 2);
+                let next =
+                    fills_holes.then(|| self.next_with_holes()).flatten().or_else(|| self.next_whole());
+                self.open = next
+                    .or(self.vacated.keys().next().copied())
+                    .expect("the caller has counted the free pages");
+            }
+            let pages = self.take_from(self.open, count);
+            count -= pages.mask.count_ones() as usize;
+            taken.push(pages);
+        }
+        taken
+    }
+
+    /// Allocates a hole outside the vacated extents.
+    pub fn take_hole(&mut self) -> Option<Page> {
+        let physical = self.next_with_holes()?;
+        self.take_from(physical, 1).iter().next()
+    }
+
+    /// Returns true if whole extents are scarce, and most of the free space is in holes.
+    pub fn is_fragmented(&self) -> bool {
+        let elsewhere = u64::from(self.whole.len()) * 16 + self.returning_pages();
+        self.whole.len() <= self.extents / 32 && self.hole_pages >= 2 * elsewhere + 16
+    }
+
+    /// Replaces the vacated extents. If the space is fragmented, it chooses some of the emptier ones, but only as many
+    /// as the other holes can take the blocks of.
+    pub fn choose_vacated(&mut self) {
+        self.holes.extend(std::mem::take(&mut self.vacated));
+        if !self.is_fragmented() {
+            return;
+        }
+        let wanted = usize::try_from(self.hole_pages.div_ceil(32)).unwrap_or(usize::MAX).min(VACATED_MAX);
+        let mut sample = Vec::from_iter(
+            self.holes.iter().rev().take(4 * VACATED_MAX).map(|(physical, mask)| (*physical, *mask)),
+        );
+        sample.sort_by_key(|(_, mask)| mask.count_zeros());
+        self.vacated
+            .extend(sample.iter().take(wanted).filter_map(|(physical, _)| self.holes.remove_entry(physical)));
+    }
+
+    pub fn is_vacating(&self) -> bool {
+        !self.vacated.is_empty()
+    }
+
+    pub fn is_vacated(&self, page: Page) -> bool {
+        self.vacated.contains_key(&page.physical)
+    }
+
+    /// Schedules pages to be released after the next checkpoint.
+    pub fn free(&mut self, pages: Pages) {
+        self.freed_pages += pages.count();
+        if Bug::ReuseBeforeCheckpoint.fires() {
+            self.draining.push(pages)
+        } else {
+            self.freed.push_back(pages)
+        }
+    }
+
+    /// Records that a checkpoint includes all changes so far.
+    pub fn on_cut(&mut self) {
+        self.cut = self.freed.len();
+    }
+
+    /// Records that this checkpoint is durable.
+    pub fn on_committed(&mut self) {
+        self.committed = self.cut;
+    }
+
+    pub fn has_releasable(&self) -> bool {
+        self.committed > 0
+    }
+
+    /// Releases up to `limit` further entries that a checkpoint has covered, and calls `each` for them.
+    pub fn release_committed(&mut self, limit: usize, mut each: impl FnMut(Pages)) {
+        let count = self.committed.min(limit);
+        self.committed -= count;
+        self.cut -= count;
+        let mut draining = std::mem::take(&mut self.draining);
+        draining.extend(self.freed.drain(..count));
+        draining.retain(|pages| {
+            let is_pinned = self.pinned_mask(pages.physical) & pages.mask != 0;
+            if !is_pinned {
+                self.freed_pages -= pages.count();
+                self.release(*pages);
+                each(*pages);
+            }
+            is_pinned
+        });
+        self.draining = draining;
+    }
+
+    pub fn pin(&mut self, page: Page) {
+        self.pins.entry(page.physical).or_default()[usize::from(page.index)] += 1;
+    }
+
+    pub fn unpin(&mut self, page: Page) {
+        let pins = self.pins.get_mut(&page.physical).expect("the page is pinned");
+        pins[usize::from(page.index)] -= 1;
+        if *pins == [0; 16] {
+            self.pins.remove(&page.physical);
+        }
+    }
+
+    pub fn pinned_mask(&self, physical: u32) -> u16 {
+        self.pins
+            .get(&physical)
+            .map_or(0, |pins| pins.iter().rev().fold(0, |mask, count| mask << 1 | u16::from(*count > 0)))
+    }
+
+    /// Treats all free extents that were ever used as undiscarded. A mount calls it, because the drive does not
+    /// record which discards earlier mounts have completed.
+    pub fn assume_undiscarded(&mut self, high_water: u32) {
+        self.high_water = self.high_water.max(high_water.min(self.extents));
+        self.undiscarded = [self.whole.prefix(self.high_water), Bitmap::default()];
+    }
+
+    pub fn has_undiscarded(&self) -> bool {
+        self.undiscarded.iter().any(|extents| extents.len() > 0)
+    }
+
+    /// Makes the recently freed extents due for a discard. Does nothing and returns false while older ones remain.
+    pub fn age_undiscarded(&mut self) -> bool {
+        let is_exhausted = self.undiscarded[1].len() == 0;
+        if is_exhausted {
+            self.undiscarded.swap(0, 1);
+        }
+        is_exhausted
+    }
+
+    /// Withholds up to `limit` adjacent extents that are due for a discard from allocation, and returns them.
+    pub fn begin_discard(&mut self, layout: &Layout, limit: u32) -> Option<Range<u32>> {
+        let first = self.undiscarded[1].next(0).filter(|_| limit > 0)?;
+        let limit = first + limit.min(layout.adjacent_extents(first));
+        let end = (first..limit).find(|physical| !self.undiscarded[1].remove(*physical)).unwrap_or(limit);
+        for physical in first..end {
+            assert!(self.whole.remove(physical), "extent {physical} is discarded but not free");
+        }
+        self.discarding += end - first;
+        Some(first..end)
+    }
+
+    /// Makes the extents of a completed discard allocatable again.
+    pub fn end_discard(&mut self, extents: Range<u32>) {
+        self.discarding -= extents.end - extents.start;
+        self.whole.insert_range(extents);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn space(extents: u32) -> FreeSpace {
+        let mut space = FreeSpace::default();
+        space.grow(extents);
+        space
+    }
+
+    #[test]
+    fn a_freed_page_returns_only_when_it_is_committed_and_unpinned() {
+        let mut space = space(1);
+        let pages = Vec::from_iter(space.take_pages(16, 0)[0].iter());
+        space.free(pages[0].into());
+        space.free(pages[1].into());
+        space.pin(pages[1]);
+        space.on_cut();
+        space.free(pages[2].into());
+        space.release_committed(9, drop);
+        assert_eq!(space.free_mask(0), 0);
+        space.on_committed();
+        space.release_committed(9, drop);
+        assert_eq!(space.free_mask(0), 0b01);
+        space.unpin(pages[1]);
+        space.release_committed(9, drop);
+        assert_eq!(space.free_mask(0), 0b11);
+    }
+
+    #[test]
+    fn allocation_prefers_extents_below_the_high_water_mark() {
+        let mut space = space(6400);
+        let mut used = VecDeque::from_iter((0..640).map(|_| space.take_whole().unwrap()));
+        for _ in 0..50_000 {
+            used.push_back(space.take_whole().unwrap());
+            space.release(Pages::whole(used.pop_front().unwrap()));
+        }
+        assert!(space.high_water() < 640 * 4 / 3 + 8, "{}", space.high_water());
+        assert_eq!(std::iter::from_fn(|| space.take_whole()).count(), 6400 - 640);
+    }
+}

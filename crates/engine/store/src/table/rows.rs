@@ -1,0 +1,212 @@
+//! The rows of checksums that are in memory: new ones that the checksum pages lack, and a cache of those pages.
+//!
+//! A row from a page is used only if it matches its layer's digest. A lookup that fails starts a read of the page's
+//! first copy. If the row is wrong there, both copies are read and combined, and the page is rewritten.
+//!
+//! # Invariants
+//!
+//! - A new row stays in memory until both copies of its page are flushed.
+//! - A page is never read while it is being written.
+
+use super::{Allocation, Table};
+use crate::format::checksums::{ROWS_PER_PAGE, Row, digest, put_row, row_at};
+use crate::ids::{LayerId, Round};
+use proto::bugs::Bug;
+use proto::{Map, PageBuf, Payload};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Range;
+
+/// A row that its page may lack.
+struct NewRow {
+    row: Row,
+    round: Round,
+    /// The digest of the previous row, which the page must keep until `round` is committed.
+    replaces: Option<u64>,
+}
+
+#[derive(Clone)]
+struct CachedPage {
+    bytes: Payload,
+    /// Set once both copies have been verified. It names the copy to write first: the damaged one, if there is one.
+    first_copy: Option<u8>,
+}
+
+/// The reads of one page.
+struct Load {
+    /// An unreadable copy is empty.
+    copies: [Option<Payload>; 2],
+    wanted: usize,
+}
+
+/// The result of reading a copy of a page.
+pub enum Loaded {
+    /// The other copy is still being read.
+    Pending,
+    Intact,
+    /// One copy was wrong, and the page will be rewritten.
+    Repairable,
+    /// A row is wrong in both copies.
+    Lost,
+}
+
+/// The rows in memory, and the I/O on their pages.
+#[derive(Default)]
+pub struct Rows {
+    new: BTreeMap<u32, NewRow>,
+    cache: Map<u32, CachedPage>,
+    /// The cached pages, oldest first.
+    order: VecDeque<u32>,
+    capacity: usize,
+    loads: Map<u32, Load>,
+    writing: BTreeMap<u32, CachedPage>,
+    damaged: BTreeSet<u32>,
+    /// The number of copies read since the mount.
+    pub reads: u64,
+}
+
+/// Returns the checksum page of a layer with a home.
+pub fn page_of(layer: LayerId) -> u32 {
+    layer.0 / ROWS_PER_PAGE
+}
+
+/// Returns the physical extents that a page covers.
+pub fn extents_of(page: u32) -> Range<u32> {
+    page * ROWS_PER_PAGE..(page + 1) * ROWS_PER_PAGE
+}
+
+impl Rows {
+    /// Sets the size of the cache in pages. The newest page always stays, so that its readers can take their rows.
+    pub fn set_capacity(&mut self, pages: usize) {
+        self.capacity = pages;
+    }
+
+    /// Returns the row of a home, if it is in memory.
+    pub fn get(&self, table: &Table, layer: LayerId) -> Option<Row> {
+        self.new_row(layer).or_else(|| {
+            let page = self.writing.get(&page_of(layer)).or_else(|| self.cache.get(&page_of(layer)))?;
+            Some(row_at(page.bytes.bytes(), layer.0)).filter(|row| digest(row) == table.get(layer).digest)
+        })
+    }
+
+    pub fn new_row(&self, layer: LayerId) -> Option<Row> {
+        self.new.get(&layer.0).map(|new| new.row)
+    }
+
+    /// Adds the row of a new home, or one that `replaces` the row with that digest in its page.
+    pub fn insert(&mut self, layer: LayerId, row: Row, round: Round, replaces: Option<u64>) {
+        self.new.insert(layer.0, NewRow { row, round, replaces });
+    }
+
+    pub fn remove(&mut self, layer: LayerId) {
+        self.new.remove(&layer.0);
+    }
+
+    pub fn is_loading(&self, page: u32) -> bool {
+        self.loads.contains_key(&page)
+    }
+
+    pub fn has_damage(&self) -> bool {
+        !self.damaged.is_empty()
+    }
+
+    /// Registers a load of a page, and returns the copies to read.
+    pub fn start_load(&mut self, page: u32, both: bool) -> Range<u8> {
+        if self.is_loading(page) || self.writing.contains_key(&page) {
+            return 0..0;
+        }
+        // The caller has not found its row in the cached copy.
+        let copies = if both || self.cache.contains_key(&page) { 0..2 } else { 0..1 };
+        self.loads.insert(page, Load { copies: [None, None], wanted: copies.len() });
+        copies
+    }
+
+    /// Returns the extents whose rows a page must have, with their digests.
+    fn expected(&self, table: &Table, page: u32) -> impl Iterator<Item = (u32, u64)> {
+        extents_of(page).filter_map(|physical| {
+            let entry = table.get(LayerId(physical));
+            let stored =
+                matches!(entry.allocation, Allocation::Owned | Allocation::Freed).then_some(entry.digest);
+            Some((physical, self.new.get(&physical).map_or(stored, |new| new.replaces)?))
+        })
+    }
+
+    /// Takes a copy of a page, which is empty if it is unreadable.
+    pub fn on_read(&mut self, table: &Table, page: u32, copy: u8, bytes: Payload) -> Loaded {
+        self.reads += 1;
+        let load = self.loads.get_mut(&page).expect("the page is being loaded");
+        load.copies[usize::from(copy)] =
+            Some(if bytes.is_empty() { PageBuf::zeroed(1).freeze() } else { bytes });
+        if load.copies.iter().flatten().count() < load.wanted {
+            return Loaded::Pending;
+        }
+        let [first, second] = self.loads.remove(&page).expect("the page is being loaded").copies;
+        let first = first.expect("every load reads the first copy");
+        let Some(second) = second else {
+            self.cache_page(page, CachedPage { bytes: first, first_copy: None });
+            return Loaded::Intact;
+        };
+
+        let mut combined = PageBuf::zeroed(1);
+        let mut damaged = None;
+        for (physical, expected) in self.expected(table, page) {
+            let rows = [&first, &second].map(|copy| row_at(copy.bytes(), physical));
+            let Some(row) = rows.iter().find(|row| digest(row) == expected) else { return Loaded::Lost };
+            put_row(combined.bytes_mut(), physical, row);
+            damaged = (0..2u8).find(|copy| rows[usize::from(*copy)] != *row).or(damaged);
+        }
+        self.cache_page(page, CachedPage { bytes: combined.freeze(), first_copy: damaged.or(Some(0)) });
+        if damaged.is_some() && self.damaged.insert(page) { Loaded::Repairable } else { Loaded::Intact }
+    }
+
+    fn cache_page(&mut self, page: u32, cached: CachedPage) {
+        if self.cache.insert(page, cached).is_none() {
+            for oldest in self.order.drain(..self.order.len().saturating_sub(self.capacity)) {
+                self.cache.remove(&oldest);
+            }
+            self.order.push_back(page);
+        }
+    }
+
+    /// Returns the pages to write now that all rounds before `open` are committed.
+    pub fn take_outdated_pages(&mut self, open: Round) -> BTreeSet<u32> {
+        let mut pages = std::mem::take(&mut self.damaged);
+        pages.extend(
+            self.new
+                .iter()
+                .filter(|(_, new)| new.round != open)
+                .map(|(physical, _)| physical / ROWS_PER_PAGE),
+        );
+        pages
+    }
+
+    /// Builds a page with the rows of all rounds before `open`, and returns the copy to write first with it. Returns
+    /// `None` if both copies must be loaded before.
+    pub fn start_write(&mut self, table: &Table, page: u32, open: Round) -> Option<(u8, Payload)> {
+        let (first, mut bytes) = match self.cache.get(&page) {
+            _ if self.is_loading(page) => return None,
+            Some(CachedPage { bytes, first_copy: Some(first) }) => (*first, PageBuf::copy_of(bytes.bytes())),
+            _ if self.expected(table, page).next().is_none() => (0, PageBuf::zeroed(1)),
+            _ => return None,
+        };
+        for (physical, new) in self.new.range(extents_of(page)) {
+            if new.round != open || Bug::ChecksumsAhead.fires() {
+                put_row(bytes.bytes_mut(), *physical, &new.row);
+            }
+        }
+        let bytes = bytes.freeze();
+        self.damaged.remove(&page);
+        self.writing.insert(page, CachedPage { bytes: bytes.clone(), first_copy: Some(first) });
+        Some((first, bytes))
+    }
+
+    /// Records that both copies of all started pages are flushed.
+    pub fn finish_writes(&mut self, open: Round) {
+        for (page, written) in std::mem::take(&mut self.writing) {
+            let stored = self.new.range(extents_of(page)).filter(|(_, new)| new.round != open);
+            for physical in arrayvec::ArrayVec::<u32, 64>::from_iter(stored.map(|(physical, _)| *physical)) {
+                self.new.remove(&physical);
+            }
+            self.cache_page(page, written);
+        }
+    }
+}

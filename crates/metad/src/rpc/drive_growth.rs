@@ -1,0 +1,80 @@
+//! Passes `GrowDrive` on to the drive's node, because only the node knows the device and the layout on it.
+//!
+//! The call changes no metadata. The leader records the new capacity when the node reports it.
+
+use super::convert::refused;
+use super::execute::ClusterRpc;
+use super::{dry_run, internal};
+use crate::access::gate;
+use api::error::refusal;
+use api::v1;
+use leader::AdminRequest;
+use meta::AdminRefusal;
+use proto::compat::FeatureLevel;
+use proto::error::{ErrorCode, Failure};
+use proto::text::{drive_id, text_if};
+use proto::{DriveId, NodeId};
+use tenancy::audit;
+use tonic::Status;
+
+impl ClusterRpc {
+    pub(super) async fn order_growth(
+        &self,
+        request: v1::GrowDriveRequest,
+    ) -> Result<v1::DriveGrowth, Status> {
+        let show = AdminRequest::DriveShow { drive: DriveId(request.drive) };
+        let drive = self.ask_one::<v1::Drive>(show).await?.into_inner();
+        let level = self.driver.read(|state| state.level()).await?;
+        if level < FeatureLevel::PROPERTIES {
+            return Err(refused(&AdminRefusal::LevelTooLow { needed: FeatureLevel::PROPERTIES, level }));
+        }
+        let id = drive_id(drive.id);
+        if !matches!(drive.state(), v1::DriveState::Up | v1::DriveState::Draining) {
+            let failure = Failure::new(ErrorCode::DRIVE_CANNOT_GROW, format!("cannot grow drive {id}"))
+                .cause(format!("it is {}", drive.state()))
+                .fix("run the command again when blockctl drive list shows the drive as up");
+            return Err(refusal(failure));
+        }
+
+        let growth =
+            |check_only| v1::GrowthOrder { drive: drive.id, force: request.force.clone(), check_only };
+        self.send_growth(&drive, growth(true)).await?;
+        dry_run::stop()?;
+        // The record precedes the order, because the drive grows even if the caller disconnects or the result is lost.
+        if let Some(caller) = gate::caller() {
+            let detail = text_if(!request.force.is_empty(), format!("force={}", request.force));
+            self.driver.recorder.record(audit::Entry {
+                object: id,
+                detail,
+                result: audit::OK.into(),
+                ..caller.entry
+            });
+        }
+        self.send_growth(&drive, growth(false)).await
+    }
+
+    async fn send_growth(
+        &self,
+        drive: &v1::Drive,
+        growth: v1::GrowthOrder,
+    ) -> Result<v1::DriveGrowth, Status> {
+        let id = platform::random_u64().map_err(internal)?;
+        let order = v1::ExaminationOrder { id, request: None, growth: Some(growth) };
+        let mut results = self.members.observer.examinations.examine(&[NodeId(drive.node)], order).await;
+        let result = results.nodes.pop().unwrap_or_default();
+        if let Some(failure) = result.growth_failure {
+            return Err(refusal(failure.into()));
+        }
+        result.growth.ok_or_else(|| {
+            let message = format!(
+                "node {} has not reported whether drive {} has grown",
+                drive.node_name,
+                drive_id(drive.id)
+            );
+            refusal(
+                Failure::new(ErrorCode::TIMEOUT, message)
+                    .fix("check that its blockd runs, and run the command again"),
+            )
+        })
+    }
+}

@@ -1,0 +1,73 @@
+//! The rewind history returns exactly the past contents, and gives way to guests.
+
+use crate::safety::site;
+use crate::{MIB, random_bytes};
+use anyhow::{Result, ensure};
+use e2e::{Cluster, Host, Json, eventually, qemu};
+use proto::text::format_minute;
+use std::time::UNIX_EPOCH;
+
+/// Waits until the volume has the state of a minute that begins after this call, and returns that minute.
+fn next_minute(cluster: &Cluster, volume: &str) -> Result<String> {
+    let called_ms = UNIX_EPOCH.elapsed()?.as_millis();
+    eventually(200, || {
+        let last_ms = cluster
+            .show(volume)?
+            .list("rewind/ranges")?
+            .last()
+            .map_or(Ok(0), |range| range.uint("last_ms"))?;
+        ensure!(u128::from(last_ms) > called_ms, "{volume} has no new minute");
+        Ok(format_minute(last_ms))
+    })
+}
+
+#[test]
+#[ignore = "waits for the start of a minute"]
+fn the_disks_of_a_vm_are_cloned_and_rewound_together() -> Result<()> {
+    let cluster = Host::shared()?.cluster(1).drive_size("256MiB").start()?;
+    let disks = ["vm-1-disk-0", "vm-1-disk-1"];
+    let old = random_bytes(1 << 20);
+    let new = vec![7; 1 << 20];
+    for disk in disks {
+        cluster.ctl(&format!("volume create {disk} --size 1MiB --set rewind=1h"))?;
+        site::fill(&cluster, disk, &old)?;
+    }
+    let mut guest = site::open(&cluster, disks[0])?;
+    let minute = next_minute(&cluster, disks[0])?;
+    guest.write(0, &new)?;
+    guest.flush()?;
+    site::fill(&cluster, disks[1], &new)?;
+    assert_eq!(cluster.show(disks[0])?.uint("rewind/used_bytes")?, MIB);
+    ensure!(cluster.snapshots(disks[0])?.is_empty());
+
+    let rewind = format!("volume rewind vm-1-disk-1 --group --to {minute}");
+    ensure!(cluster.ctl(&rewind).is_err(), "a volume was rewound under its guest");
+    cluster.refused("volume rewind vm-1-disk-1 --to 2020-01-01T00:00Z", "E1421")?;
+    cluster.ctl(&format!("{rewind} --as {{}}-old"))?;
+    guest.disconnect();
+    let rewound = cluster.json(&rewind)?;
+    for (index, disk) in disks.into_iter().enumerate() {
+        site::check(&cluster, disk, &old)?;
+        site::check(&cluster, &format!("{disk}-old"), &old)?;
+        site::check(&cluster, rewound.string(&format!("previous/{index}"))?, &new)?;
+    }
+    cluster.destroy()
+}
+
+#[test]
+#[ignore = "waits for the start of a minute"]
+fn history_gives_way_to_a_write_and_the_trash_stays() -> Result<()> {
+    let cluster = Host::shared()?.cluster(1).shards(1).drive_size("512MiB").set("trash=1d").start()?;
+    cluster.create_volume("deleted", "1MiB")?;
+    site::fill(&cluster, "deleted", &random_bytes(1 << 20))?;
+    cluster.ctl("volume delete deleted --yes")?;
+    cluster.ctl("volume create v --size 270MiB --set rewind=1h")?;
+    let run = |command: &str| qemu::io(&cluster.uri("n1", "v"), &[format!("{command} 0 270M")]);
+    run("write -P 1")?;
+    let minute = next_minute(&cluster, "v")?;
+    run("write -P 2")?;
+    run("read -P 2")?;
+    cluster.refused(&format!("volume rewind v --to {minute} --as old"), "E1421")?;
+    assert_eq!(cluster.json("volume list --trash")?.strings("volumes", "name")?, ["deleted"]);
+    cluster.destroy()
+}

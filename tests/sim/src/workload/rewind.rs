@@ -1,0 +1,99 @@
+//! Gives the volumes a rewind history during the faults, and clones and rewinds its minutes.
+//!
+//! A point is checked like any snapshot. After the faults, the history is switched off, so RETENTION also checks that
+//! all points and their data disappear.
+
+use crate::cluster::metad::wall_ms;
+use crate::counts::{Fault, Operator};
+use crate::workload::operator::SnapshotRow;
+use crate::world::World;
+use leader::AdminRequest;
+use meta::catalog::{CatalogRequest, Config, Property, Value};
+use proto::compat::FeatureLevel;
+use proto::text::format_minute;
+
+/// How long a minute lasts. A run is shorter than a real one.
+const SHORT_MINUTE_MS: u64 = 4000;
+/// The value of `rewind`. It counts uptime, so it covers a few short minutes.
+const WINDOW_MS: u64 = 8000;
+
+impl World {
+    /// Returns whether this run has histories. After a metadata restore, they would wait for a review.
+    fn has_rewind(&self) -> bool {
+        self.scenario.seed % 7 == 3
+            && self.scenario.operator.snapshots > 0
+            && !self.script.is_directed()
+            && !self.scenario.faults.iter().any(|(fault, _)| matches!(fault, Fault::MetadRestored))
+    }
+
+    /// Returns the wall clock of all hosts. In a run with histories, it skips most of each minute.
+    pub fn wall_clock_ms(&self) -> u64 {
+        let minutes = if self.has_rewind() { self.now.0 / 1_000_000 / SHORT_MINUTE_MS } else { 0 };
+        wall_ms(self.now) + minutes * (60_000 - SHORT_MINUTE_MS)
+    }
+
+    /// Returns the names of the volumes whose history is on, or else of those whose history is off.
+    pub fn volumes_with_history(&self, is_on: bool) -> Vec<String> {
+        let state = &self.metad.state;
+        let volumes = state.volumes().iter().filter(|(id, _)| (state.rewind_window_ms(**id) > 0) == is_on);
+        volumes.map(|(_, row)| row.name.clone()).collect()
+    }
+
+    /// Switches the history of all volumes on or off. They form one group if the scenario has group snapshots.
+    pub fn switch_history(&mut self, is_on: bool) {
+        let group = (self.scenario.operator.groups > 0).then(|| Value::Name("all".into()));
+        let window = is_on.then_some(Value::Number(WINDOW_MS));
+        let config = Config {
+            properties: [(Property::Rewind, window), (Property::RewindGroup, group)].into(),
+            ..Config::default()
+        };
+        for name in self.volumes_with_history(!is_on) {
+            let request =
+                CatalogRequest::Configure { name, change: Default::default(), config: config.clone() };
+            self.submit_admin(AdminRequest::Catalog(request));
+        }
+    }
+
+    /// Tells the checker of the points that the newest command has begun. Their ID is its log index.
+    pub fn points_begun(&mut self, volumes: usize) {
+        self.counts.operator(Operator::Minute);
+        self.record_snapshot_request(format!("~{}", self.metad.state.applied().0), volumes);
+    }
+
+    /// Keeps the histories on, and sometimes clones or rewinds a minute of a random volume.
+    pub fn rewind_step(&mut self, may_clone: bool) {
+        if !self.has_rewind() || self.metad.state.level() < FeatureLevel::PROPERTIES {
+            return;
+        }
+        self.switch_history(true);
+        if self.scenario.operator.clones == 0 || !self.rng.permille(150) {
+            return;
+        }
+        let volume = self.random_volume();
+        let name = self.volumes[volume].name.clone();
+        let Some((id, _)) = self.metad.state.volume_named(&name) else { return };
+        let points = Vec::from_iter(self.metad.state.history(id));
+        if points.is_empty() {
+            return;
+        }
+        let ((branch, generation), point) = points[self.rng.index(points.len())];
+        if may_clone && self.rng.permille(500) {
+            let name = format_minute(point.last_ms);
+            self.request_clone(Some(&SnapshotRow {
+                volume,
+                name,
+                branch,
+                generation,
+                sealed: true,
+                hidden: true,
+            }));
+        } else {
+            let id = u128::from(self.rng.next()) << 64;
+            self.record_snapshot_request(format!("before-rollback-{:08x}", id >> 96), 1);
+            self.begin_offline_op(
+                volume,
+                AdminRequest::VolumeRewind { names: vec![name], minute_ms: point.last_ms, id },
+            );
+        }
+    }
+}
