@@ -136,12 +136,21 @@ impl Rewind {
     }
 }
 
+/// Replaces `{}` with the name of `source`. Such a clone stays in its source's project, unless the pattern names one.
+fn clone_name(pattern: &str, source: &str) -> String {
+    match source.split_once('/').filter(|_| pattern.contains("{}")) {
+        Some((_, name)) if pattern.contains('/') => pattern.replace("{}", name),
+        Some((project, name)) => format!("{project}/{}", pattern.replace("{}", name)),
+        None => pattern.replace("{}", source),
+    }
+}
+
 async fn clone_all(change: &Change, sources: &[String], pattern: &str, minute_ms: u64) -> Result<Output> {
     let minute = format_minute(minute_ms);
     let mut names: Vec<String> = Vec::new();
     let mut lines = Vec::new();
     for source in sources {
-        let name = pattern.replace("{}", source);
+        let name = clone_name(pattern, source);
         let request = v1::CloneVolumeRequest {
             source: source.clone(),
             snapshot: minute.clone(),
@@ -194,6 +203,14 @@ pub fn history_text(history: &v1::RewindHistory) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_pattern_does_not_alter_the_name_of_the_project() {
+        assert_eq!(clone_name("old-{}", "db"), "old-db");
+        assert_eq!(clone_name("old-{}", "lab/db"), "lab/old-db");
+        assert_eq!(clone_name("test/{}", "lab/db"), "test/db");
+        assert_eq!(clone_name("old", "lab/db"), "old");
+    }
 
     #[test]
     fn a_time_denotes_exactly_one_past_minute() {
