@@ -8,6 +8,7 @@ use crate::commands::snapshot::SEAL_TIMEOUT;
 use crate::prelude::*;
 use chrono::{DateTime, Local, NaiveDateTime, NaiveTime, TimeZone, Utc};
 use proto::text::{format_minute, format_ms, parse_duration};
+use std::collections::BTreeSet;
 
 const MINUTE_MS: u64 = 60_000;
 /// How long `volume show` waits for the measurement of the history.
@@ -120,14 +121,26 @@ impl Rewind {
             return Ok(change.preview());
         }
         let mut previous = Vec::new();
+        let mut left_out = BTreeSet::new();
         for name in &names {
             wait_until_ready(change.control(), name).await?;
-            let snapshots = change.control().volume(name).await?.snapshots;
+            let v1::Volume { snapshots, rewind, .. } = change.control().volume(name).await?;
+            left_out.extend(
+                rewind.unwrap_or_default().members.into_iter().filter(|member| !names.contains(member)),
+            );
             let safety =
                 snapshots.iter().rfind(|snapshot| snapshot.starts_with(schema::marks::BEFORE_ROLLBACK));
             previous.extend(safety.map(|snapshot| format!("{name}@{snapshot}")));
         }
-        let text = format!("Rewound {object} to {minute}\nThe previous contents are in {}", list(&previous));
+        let mut text =
+            format!("Rewound {object} to {minute}\nThe previous contents are in {}", list(&previous));
+        if !left_out.is_empty() {
+            text += &format!(
+                "\nNot rewound, although in the same group: {}. To include them, repeat with --group --to {}",
+                list(&Vec::from_iter(left_out)),
+                format_minute(minute_ms)
+            );
+        }
         Ok(Output::new(
             "volume.rewind/1",
             json!({"names": names, "minute_ms": minute_ms, "previous": previous}),

@@ -51,6 +51,8 @@ fn the_disks_of_a_vm_are_cloned_and_rewound_together() -> Result<()> {
         site::check(&cluster, &format!("{disk}-old"), &old)?;
         site::check(&cluster, rewound.string(&format!("previous/{index}"))?, &new)?;
     }
+    let output = cluster.ctl(&format!("volume rewind vm-1-disk-1 --to {minute}"))?;
+    ensure!(output.contains("in the same group: vm-1-disk-0."), "{output}");
     cluster.destroy()
 }
 
