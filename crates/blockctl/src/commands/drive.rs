@@ -197,7 +197,9 @@ async fn grow(context: &Context, query: &str, force: Option<String>) -> Result<O
     let Some(grown) = change.send(request, Rpc::grow_drive).await? else { return Ok(change.preview()) };
     let [added, capacity] = [grown.added, grown.capacity].map(format_size);
     let text = match grown.added {
-        0 => format!("Drive {id} ({capacity}) already uses all of its device. Check the size with lsblk"),
+        0 => format!(
+            "Drive {id} ({capacity}) already uses its device to within 16 MiB. Check the size with lsblk"
+        ),
         _ => format!("Grew drive {id} by {added} to {capacity}"),
     };
     Ok(Output::new("drive.grow/1", json::of(&grown), text))

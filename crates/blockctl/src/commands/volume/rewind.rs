@@ -196,7 +196,7 @@ pub async fn add_cost(control: &Control, volume: &mut v1::Volume) {
 
 /// Describes the length, the cost and the minutes of a history.
 pub fn history_text(history: &v1::RewindHistory) -> String {
-    let window = if history.window_ms == 0 { "off".into() } else { format_ms(history.window_ms) };
+    let window = if history.window_ms == 0 { "none".into() } else { format_ms(history.window_ms) };
     let mut lines = vec![match history.used {
         _ if history.ranges.is_empty() => format!("{window}, no minute recorded yet"),
         Some(bytes) => format!("{window}, takes {} per replica", format_size(bytes)),
