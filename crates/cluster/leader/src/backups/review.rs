@@ -61,6 +61,14 @@ pub fn show_review(cx: &Context, _: v1::ListRequest) -> Result<v1::Review> {
             format!("cluster resume --release {name}"),
         );
     }
+    for (name, &id) in &cx.state.index().volume_names {
+        let effect = match cx.state.rewind_window_ms(id) {
+            0 if cx.state.last_minute(id).is_none() => continue,
+            0 => "is dropped".to_owned(),
+            window_ms => format!("expires after {}", format_ms(window_ms)),
+        };
+        add(format!("rewind history of {name}"), &effect, format!("volume set {name} rewind=DURATION"));
+    }
     for name in cx.state.policies().values().map(|policy| &policy.name) {
         add(format!("snapshot policy {name}"), "deletes old snapshots", format!("policy show {name}"));
     }
