@@ -51,6 +51,7 @@ impl World {
                 (false, false) => copies / 2 + 1,
             };
             let is_unserved = change.cause == ChangeCause::Disconnected
+                && !session.is_witness(change.chunk.0, dropped)
                 && old.member(dropped).is_some_and(|m| session.is_connected(m.location.node));
             let minimum = usize::from(session.settings().min_in_sync);
             let required = if is_unserved { required.min(minimum) } else { required };
