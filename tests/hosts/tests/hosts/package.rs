@@ -2,7 +2,7 @@
 
 use crate::{boot, read, uri, wait_for_cluster, with_logs, write};
 use anyhow::{Context, Result, ensure};
-use e2e::{Run, eventually, prerequisites};
+use e2e::{Run, eventually, prerequisites, wait_until};
 use hosts::{Host, Lab};
 use std::process::Command;
 
@@ -64,6 +64,7 @@ fn the_package_keeps_its_promises_on_debian_12_and_13() -> Result<()> {
             host.sh("blockctl volume create data --size 64MiB")?;
             write(host, "data", 1)?;
             check_confinement(host)?;
+            check_fuse_keeper(host)?;
             check_restarts(host)?;
             check_shutdown_order(host)?;
             check_purge(host)?;
@@ -96,6 +97,32 @@ fn check_confinement(host: &Host) -> Result<()> {
     };
     query("--clear-groups").outcome()?.exit_code(1)?.mentions(&["Permission denied"])?;
     query("--groups $(getent group blockd | cut -d: -f3)").run().map(drop)
+}
+
+/// A FUSE device survives a kill of all processes of its mapper's unit, because the keeper runs outside that unit.
+fn check_fuse_keeper(host: &Host) -> Result<()> {
+    // A container gets no device nodes from the kernel. The spare ones are for loop devices that do not exist yet.
+    host.sh("[ -e /dev/fuse ] || mknod /dev/fuse c 10 229
+        mknod /dev/loop-control c 10 237
+        last=$(ls /sys/block | sed -n 's/^loop//p' | sort -n | tail -n 1)
+        minors=$(($(cat /sys/module/loop/parameters/max_part) + 1))
+        for n in $(seq 0 $((last + 16))); do [ -e /dev/loop$n ] || mknod /dev/loop$n b 7 $((n * minors)); done
+        blockctl volume map data --method fuse --no-scan")?;
+    eventually(30, || host.sh("grep 'scope$' /proc/$(cat /run/blockd/map/data/keeper.pid)/cgroup"))?;
+    let checksum = || {
+        host.sh(
+            "timeout 60 dd if=/dev/blockd/data of=/tmp/block bs=4k count=1 iflag=direct; cksum /tmp/block",
+        )
+    };
+    let before = checksum()?;
+    let old = main_pid(host, "blockd-map@data")?;
+    host.sh("systemctl kill --signal KILL blockd-map@data")?;
+    wait_until("the next mapper", 60, || {
+        let new = main_pid(host, "blockd-map@data")?;
+        Ok(new != "0" && new != old)
+    })?;
+    ensure!(checksum()? == before, "the device returns other data after the kill");
+    host.sh("blockctl volume unmap data; blockctl volume wait data --state detached").map(drop)
 }
 
 /// systemd replaces a daemon that hangs, and an upgrade replaces both. The NBD socket stays the same throughout.
