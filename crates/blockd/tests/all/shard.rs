@@ -10,6 +10,7 @@ use nbd::client::{Command, Event as ClientEvent, Goal, Outcome};
 use proto::control::{MetaResponse, SnapshotInfo, VolumeSummary, WatchUpdate};
 use proto::limits::EXPORT_CREDIT_REQUESTS;
 use proto::{BranchId, Epoch, Geometry, Span, VolumeId};
+use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use shard::counters::Kind;
 use shard::export::nbd::Limits;
 use shard::mailbox::{Mailbox, Sender};
@@ -210,6 +211,53 @@ fn disconnect_is_detected_while_input_is_paused() {
     drop(guest);
     assert_eq!(shard.next_event(), "close");
     shard.wait_until(|status| status.clients == 0);
+    shard.stop();
+}
+
+#[test]
+fn unread_write_of_a_dead_client_does_not_undo_its_successors() {
+    let shard = start();
+    let mut old = Guest::open(&shard.socket);
+    old.write(0, &[9; 512]);
+    let mut new = Guest::open(&shard.socket);
+    let barrier = Arc::new(std::sync::Barrier::new(2));
+    let pause = barrier.clone();
+    shard.mail.send(ToShard::Status(Box::new(move |_| {
+        pause.wait();
+        pause.wait();
+    })));
+    barrier.wait();
+    // The shard is paused. It will need two receives for the old write, but only one for the new write.
+    old.client.submit(Command::Write { offset: 0, data: &[1; 8192], fua: false });
+    old.flush();
+    old.socket.shutdown(std::net::Shutdown::Both).unwrap();
+    new.client.submit(Command::Write { offset: 0, data: &[2; 512], fua: false });
+    new.flush();
+    barrier.wait();
+    assert!(matches!(new.next(), ClientEvent::Completed { result: Ok(_), .. }));
+    shard.wait_until(|status| status.clients == 1);
+    assert_eq!(new.read(0, 512), [2; 512]);
+    shard.stop();
+}
+
+#[test]
+fn kernel_device_supersedes_its_old_connection_by_using_the_next() {
+    let shard = start();
+    let [mut old, mut new] = ["old", "new"].map(|suffix| {
+        let name = format!("blockd-mapping-{:016x}-{suffix}", std::process::id());
+        let socket =
+            rustix::net::socket_with(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC, None)
+                .unwrap();
+        rustix::net::bind(&socket, &SocketAddrUnix::new_abstract_name(name.as_bytes()).unwrap()).unwrap();
+        rustix::net::connect(&socket, &SocketAddrUnix::new(&shard.socket).unwrap()).unwrap();
+        Guest::over(socket.into(), "mem", Goal::Go).0
+    });
+    // A standby connection has no effect until it is used.
+    old.write(0, &[1; 512]);
+    new.write(0, &[2; 512]);
+    old.client.submit(Command::Write { offset: 0, data: &[3; 512], fua: false });
+    assert!(matches!(old.next(), ClientEvent::Completed { result: Err(nbd::Errno::Shutdown), .. }));
+    assert_eq!(new.read(0, 512), [2; 512]);
     shard.stop();
 }
 

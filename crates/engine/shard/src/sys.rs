@@ -32,6 +32,15 @@ fn clock_nanos(clock: libc::clockid_t) -> u64 {
     t.tv_sec.cast_unsigned() * 1_000_000_000 + t.tv_nsec.cast_unsigned()
 }
 
+/// Returns whether the peer has closed a socket, which may still hold unread data.
+#[must_use]
+pub fn has_hung_up(socket: &impl AsFd) -> bool {
+    let mut entry = libc::pollfd { fd: socket.as_fd().as_raw_fd(), events: libc::POLLRDHUP, revents: 0 };
+    // SAFETY: the pointer refers to one local `pollfd` that is valid for writes.
+    let ready = unsafe { libc::poll(&raw mut entry, 1, 0) };
+    ready == 1 && entry.revents & libc::POLLRDHUP != 0
+}
+
 /// Creates an eventfd. It is blocking so that io_uring waits on it instead of returning EAGAIN.
 pub fn eventfd() -> io::Result<OwnedFd> {
     // SAFETY: the call takes no pointers, and its result is checked before use.

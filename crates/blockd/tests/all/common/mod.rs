@@ -239,13 +239,16 @@ pub struct Guest {
 
 impl Guest {
     pub fn connect(path: &Path, export: &str, goal: Goal) -> (Guest, ClientEvent) {
+        Guest::over(UnixStream::connect(path).unwrap(), export, goal)
+    }
+    pub fn over(socket: UnixStream, export: &str, goal: Goal) -> (Guest, ClientEvent) {
         let wish = Options {
             export: export.into(),
             goal,
             mode: Mode::Extended,
             context: Some("base:allocation".into()),
         };
-        let mut guest = Guest { client: Client::new(wish), socket: UnixStream::connect(path).unwrap() };
+        let mut guest = Guest { client: Client::new(wish), socket };
         guest.socket.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
         let event = guest.next();
         (guest, event)

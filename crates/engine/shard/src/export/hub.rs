@@ -19,7 +19,7 @@ use crate::to_control::ToControl;
 use node::{Event, ExportError, ExportInfo, ResumePoint};
 use proto::limits::{EXPORT_CREDIT_BYTES, EXPORT_CREDIT_REQUESTS};
 use proto::qos::LimitsUpdate;
-use proto::{ExportId, Geometry, Map, Ticket, Time};
+use proto::{ExportId, Geometry, Map, Ticket, Time, VolumeId};
 use slab::Slab;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -254,6 +254,11 @@ impl Hub {
     /// Returns the volume behind an export, if that is open and has not failed.
     pub(super) fn info(&self, export: ExportId) -> Option<&ExportInfo> {
         if let Phase::Open(info) = &self.exports.get(&export)?.phase { Some(info) } else { None }
+    }
+
+    /// Returns whether an export has `volume` itself open, and not one of its snapshots.
+    pub(super) fn can_write(&self, export: ExportId, volume: VolumeId) -> bool {
+        self.info(export).is_some_and(|info| info.volume == volume && !info.read_only)
     }
 
     /// Returns the volumes behind the open exports that were opened as `name`.

@@ -174,6 +174,10 @@ impl Exports {
                 cx.hub.release(export, false);
             }
         }
+        // The new client may succeed one whose death is not known yet, and whose unread writes would undo newer ones.
+        let cx = &Context { hub: &mut self.hub, ring };
+        self.nbd.supersede_dead(cx, info.volume);
+        self.vhost_user.supersede_dead(cx, info.volume);
         let outcome = self.hub.opened(export, info);
         self.notify(ring, outcome);
     }

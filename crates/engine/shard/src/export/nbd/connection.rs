@@ -50,6 +50,10 @@ pub(super) struct Connection {
     pub reading: usize,
     /// When the latest send was started.
     send_started: Time,
+    /// Whether the client has sent an I/O request.
+    pub has_sent_request: bool,
+    /// Whether further requests must fail, because they could undo the writes of the client's successor.
+    pub is_superseded: bool,
 }
 
 impl Connection {
@@ -70,6 +74,8 @@ impl Connection {
             last_received: Time::ZERO,
             reading: 0,
             send_started: Time::ZERO,
+            has_sent_request: false,
+            is_superseded: false,
         }
     }
 
@@ -129,6 +135,11 @@ impl Connection {
             self.hang_up_polled = true;
             ring.hang_up(self.stream.fd(), tag);
         }
+    }
+
+    /// Returns whether the client has closed its socket, even if the ring has not reported that yet.
+    pub fn has_hung_up(&self, ring: &Ring<Tag>) -> bool {
+        crate::sys::has_hung_up(&ring.descriptor(self.stream.fd()))
     }
 
     /// Returns true if a hang-up must wait for the receive in flight, which may deliver the client's disconnect

@@ -14,6 +14,7 @@ pub(crate) mod budget;
 mod connection;
 mod convert;
 mod replies;
+mod succession;
 mod transfer;
 
 use super::hub::Refusal;
@@ -390,6 +391,7 @@ impl Nbd {
             Query::Export { name, open } => self.select_export(cx, id, name, open),
             Query::Contexts { name, since } => self.negotiate_contexts(cx, id, name, since),
             Query::Request { id: request, op } => {
+                self.begin_requests(cx, id);
                 let op = self.admit(cx, id, request, op).and_then(|op| self.admit_read(id, request, op));
                 if let Some(op) = op {
                     self.submit_request(cx, id, request, op);
@@ -400,10 +402,17 @@ impl Nbd {
 
     /// Passes an I/O request to the hub.
     fn submit_request(&mut self, cx: &mut Context, id: ConnId, request: RequestId, op: nbd::Op) {
-        let conn = self.connections.get(&id).expect("the requesting connection exists");
+        let conn = self.connections.get_mut(&id).expect("the requesting connection exists");
+        if conn.is_superseded {
+            conn.server.fail(
+                request,
+                nbd::Errno::Shutdown,
+                "the client has closed or replaced this connection",
+            );
+            return self.mark_dirty(id);
+        }
         let export = conn.export.expect("requests come after the export was opened");
         if matches!(op, nbd::Op::Changes { .. }) && !contexts_match_branch(cx, conn) {
-            let conn = self.connections.get_mut(&id).expect("the requesting connection exists");
             let reason = "the volume is no longer on the same branch as the snapshot";
             conn.server.fail(request, nbd::Errno::Invalid, reason);
             return self.mark_dirty(id);

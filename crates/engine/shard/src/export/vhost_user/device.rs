@@ -66,6 +66,8 @@ struct Slot {
     /// The eventfd that interrupts the guest.
     call: Option<File>,
     enabled: bool,
+    /// Whether the hypervisor has hung up, and another client has opened the volume since.
+    is_superseded: bool,
     fault: Option<Fault>,
     /// Whether the queue may hold requests that have not been taken.
     has_requests: bool,
@@ -78,7 +80,7 @@ struct Slot {
 impl Slot {
     /// Returns the queue if a request should be taken from it.
     fn source(&mut self) -> Option<&mut Queue> {
-        let (queue, _) = self.running.as_mut().filter(|_| self.fault.is_none())?;
+        let (queue, _) = self.running.as_mut().filter(|_| self.fault.is_none() && !self.is_superseded)?;
         // The requests of an earlier process count as taken already, so they must complete before the queue stops.
         let wanted =
             if self.stopped.is_some() { queue.is_recovering() } else { self.enabled && self.has_requests };
@@ -249,6 +251,15 @@ impl Device {
 
     pub fn fence(&mut self) {
         self.is_fenced = true;
+    }
+
+    /// The queues outlive the hypervisor until the connection's thread notices its death and closes the device.
+    pub fn supersede_if_dead(&mut self, cx: &Context, volume: VolumeId) {
+        if matches!(self.volume, Volume::Open(export) if cx.hub.can_write(export, volume))
+            && crate::sys::has_hung_up(&self.socket)
+        {
+            self.slots.iter_mut().for_each(|slot| slot.is_superseded = true);
+        }
     }
 
     pub fn close(self, cx: &mut Context, deliberate: bool) {

@@ -22,7 +22,7 @@ use crate::export::front_end::{Context, FrontEnd};
 use crate::ring::Fd;
 use device::Device;
 use node::ExportInfo;
-use proto::{Map, Time};
+use proto::{Map, Time, VolumeId};
 use serde::{Deserialize, Serialize};
 use std::os::unix::net::UnixStream;
 use tokio::sync::oneshot;
@@ -87,6 +87,11 @@ impl VhostUser {
         if let Some((&id, _)) = self.devices.iter().find(|(_, device)| device.volume() == volume) {
             self.disconnect(cx, id, false);
         }
+    }
+
+    /// Stops taking requests from the devices of `volume` whose hypervisors have hung up.
+    pub(super) fn supersede_dead(&mut self, cx: &Context, volume: VolumeId) {
+        self.devices.values_mut().for_each(|device| device.supersede_if_dead(cx, volume));
     }
 
     /// Returns the volume and the state of each device.

@@ -1,0 +1,44 @@
+//! Keeps the unread requests of a dead connection from following those of its successor.
+//!
+//! A client can die with a write in its socket's buffer. Its successor repeats that write on another connection, and then
+//! overwrites the blocks. Sockets are read in no particular order, so the original could arrive last and undo the newer
+//! write. The dead connection is therefore *superseded* first: its further requests fail. The requests that it has
+//! already submitted stay ahead of the successor's, both in the throttle and in the volume's range lock.
+//!
+//! A superseded connection is still read to its end, because it may hold an `NBD_CMD_DISC`.
+
+use super::Nbd;
+use crate::clients::ClientId;
+use crate::export::front_end::Context;
+use crate::ring::tag::ConnId;
+use proto::VolumeId;
+
+impl Nbd {
+    /// Supersedes the connections to `volume` whose clients have hung up.
+    pub(in crate::export) fn supersede_dead(&mut self, cx: &Context, volume: VolumeId) {
+        for conn in self.connections.values_mut() {
+            if conn.export.is_some_and(|export| cx.hub.can_write(export, volume)) && conn.has_hung_up(cx.ring)
+            {
+                conn.is_superseded = true;
+            }
+        }
+    }
+
+    /// Supersedes the predecessors of a connection that has sent its first request. They may have been alive when it was
+    /// opened, because a kernel NBD device can have a standby connection.
+    pub(super) fn begin_requests(&mut self, cx: &Context, id: ConnId) {
+        let Some(conn) = self.connections.get_mut(&id) else { return };
+        if std::mem::replace(&mut conn.has_sent_request, true) {
+            return;
+        }
+        let Some(info) = conn.export.and_then(|export| cx.hub.info(export)) else { return };
+        // A kernel device uses one connection at a time. The socket of a killed mapper may close later than its lock.
+        if matches!(conn.client, ClientId::Mapping { .. }) {
+            let device = conn.client.clone();
+            for (other_id, other) in &mut self.connections {
+                other.is_superseded |= *other_id < id && other.client == device;
+            }
+        }
+        self.supersede_dead(cx, info.volume);
+    }
+}
