@@ -15,7 +15,7 @@ use std::ops::Range;
 use store::view::BlockView;
 use store::{Store, UsageCounter};
 
-/// Blocks of one generation that are freed only together: those of a home, or one block of a layer without a home.
+/// A page of a layer, as the blocks whose readers need it. For an unused page of a home, those are all 16.
 type Allocation = (Range<u32>, Generation);
 
 impl World {
@@ -84,7 +84,10 @@ fn allocations(store: &Store, medium: &Medium, (branch, chunk): (BranchId, Chunk
                 && matches!(store.block(branch, chunk, *block, own, medium), Some((BlockView::Data(_), _)))
         };
         if store.has_home(branch, chunk, extent, generation) {
-            all.push((blocks, generation));
+            let is_present = |block| store.generation(branch, chunk, block, own) == Some(generation);
+            all.extend(blocks.clone().map(|block| {
+                (if is_present(block) { block..block + 1 } else { blocks.clone() }, generation)
+            }));
         } else {
             all.extend(blocks.filter(has_data).map(|block| (block..block + 1, generation)));
         }
@@ -100,16 +103,16 @@ fn recomputed_usage(
 ) -> Usage {
     let views =
         Vec::from_iter(views.retained.iter().map(View::At).chain(views.has_volume.then_some(View::Head)));
-    // The size of each allocation in blocks, and the views that read from it.
-    let mut sizes: Vec<(u64, Vec<View>)> = Vec::new();
+    // For each page, the views that need it.
+    let mut pages: Vec<Vec<View>> = Vec::new();
     for (blocks, generation) in allocations(store, medium, (branch, chunk)) {
         let reads = |view: &View| {
             blocks.clone().any(|block| store.generation(branch, chunk, block, *view) == Some(generation))
         };
-        sizes.push((blocks.len() as u64, views.iter().copied().filter(reads).collect()));
+        pages.push(views.iter().copied().filter(reads).collect());
     }
     let extents = |counts: &dyn Fn(&[View]) -> bool| {
-        let blocks: u64 = sizes.iter().filter(|(_, readers)| counts(readers)).map(|(size, _)| size).sum();
+        let blocks = pages.iter().filter(|readers| counts(readers)).count() as u64;
         blocks.div_ceil(BLOCKS_PER_EXTENT.into())
     };
     let mut usage = Usage {

@@ -44,7 +44,7 @@ fn scan_request(
     }
 }
 
-/// The blocks of a home, or one block of a layer without a home.
+/// A page of a layer, as the blocks whose readers need it. For an unused page of a home, those are all 16.
 type Allocation = (Range<u32>, Generation);
 
 /// Computes the expected result of a scan by looking at every block.
@@ -61,7 +61,12 @@ fn count_by_block(cluster: &Cluster, node: u32, request: &MeasureRequest) -> Usa
         for (extent, generation) in store.extents(branch, chunk) {
             let blocks = extent * 16..(extent + 1) * 16;
             if store.has_home(branch, chunk, extent, generation) {
-                allocations.push((blocks, generation));
+                let pages = blocks.clone().map(|block| (block..block + 1, generation));
+                allocations.extend(
+                    pages.map(
+                        |x| if sees(View::At(generation), &x) { x } else { (blocks.clone(), generation) },
+                    ),
+                );
             } else {
                 let own = View::At(generation);
                 let data = blocks.filter(|block| store.bytes_at(branch, chunk, *block, own).is_some());
@@ -69,7 +74,7 @@ fn count_by_block(cluster: &Cluster, node: u32, request: &MeasureRequest) -> Usa
             }
         }
         let extents = |counts: &dyn Fn(&Allocation) -> bool| {
-            allocations.iter().filter(|x| counts(x)).map(|x| x.0.len() as u64).sum::<u64>().div_ceil(16)
+            allocations.iter().filter(|x| counts(x)).count().div_ceil(16) as u64
         };
         let references = |x: &Allocation| views.iter().filter(|view| sees(**view, x)).count();
         let mut usage = Usage {

@@ -248,10 +248,15 @@ impl Allocator {
         let branch = cx.disk_mut().records.branch_mut(scope.branch).ok_or(Refusal::UnknownReplica)?;
         branch.credits += u64::from(granted);
         (branch.credit_holder, branch.last_credit_request) = (holder, now);
-        if granted < wanted && !allocated && !std::mem::replace(&mut self.space_low, true) {
-            cx.notice(Notice::SpaceLow { free_extents: free });
-        } else if available > 2 * self.headroom(cx.disk()) {
+        let headroom = self.headroom(cx.disk());
+        if free > 3 * headroom {
             self.space_low = false;
+        } else if free < 2 * headroom
+            && granted < wanted
+            && !allocated
+            && !std::mem::replace(&mut self.space_low, true)
+        {
+            cx.notice(Notice::SpaceLow { free_extents: free });
         }
         cx.reply(to, Reply::Credit { granted, allocated });
         Ok(())

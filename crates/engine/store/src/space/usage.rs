@@ -41,7 +41,7 @@ impl UsageCounter {
     }
     /// Counts pages of `generation` that are entirely hidden from generation `hidden` on. `None`
     /// means that the head still references them.
-    fn add_pages(&mut self, pages: u8, generation: Generation, hidden: Option<Generation>) {
+    fn add_pages(&mut self, pages: u32, generation: Generation, hidden: Option<Generation>) {
         let first = self.retained.partition_point(|v| *v < generation);
         let end =
             hidden.map_or(self.retained.len(), |h| self.retained.partition_point(|v| *v < h)).max(first);
@@ -184,18 +184,19 @@ impl Disk {
             let (present, generation) = (self.present_mask(*layer), self.table.get(*layer).generation);
             // A layer without any block is hidden from its own generation on.
             let mut hidden = Some(generation);
-            let loose = if layer.has_home() { 0 } else { self.table.get(*layer).states.data_mask() };
+            // A hidden block of a home counts by itself, because a merge lets its successor take the place.
+            let stored = if layer.has_home() { present } else { self.table.get(*layer).states.data_mask() };
             for (block, by) in hidden_by.iter_mut().enumerate().filter(|(block, _)| present >> block & 1 == 1)
             {
-                if loose >> block & 1 == 1 {
+                if stored >> block & 1 == 1 {
                     counter.add_pages(1, generation, *by);
                 }
                 hidden = hidden.zip(*by).map(|(a, b): (Generation, Generation)| a.max(b));
                 *by = Some(generation);
             }
-            // A home is freed only as a whole.
+            // The unused pages of a home stay as long as any of its blocks.
             if layer.has_home() {
-                counter.add_pages(16, generation, hidden);
+                counter.add_pages(present.count_zeros(), generation, hidden);
             }
         }
     }

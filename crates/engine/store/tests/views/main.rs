@@ -144,32 +144,25 @@ fn all_views(bench: &Bench, history: &History, parent: bool) -> Vec<Vec<Option<p
 /// Computes the expected space usage by examining every block of every view.
 fn expected_usage(bench: &Bench, kept: &[u32]) -> Usage {
     let store = &bench.store;
-    // Space is allocated as a whole home, or as one data block of a sparse layer.
-    let allocation = |block: u32, view| {
-        let generation = store.generation(BRANCH, CHUNK, block, view).unwrap();
-        if store.has_home(BRANCH, CHUNK, block / 16, generation) {
-            return Some((generation, block / 16 * 16, 16));
-        }
-        store.bytes_at(BRANCH, CHUNK, block, view).map(|_| (generation, block, 1))
-    };
-    let mut readers: BTreeMap<_, BTreeSet<u32>> = BTreeMap::new();
+    let views = Vec::from_iter(kept.iter().map(|n| (*n, View::At(g(*n)))).chain([(0, View::Head)]));
+    // For each page, the views that need it. An unused page of a home is needed while any of its blocks is.
+    let mut pages: Vec<BTreeSet<u32>> = Vec::new();
     for (extent, generation) in store.extents(BRANCH, CHUNK) {
-        let own = (extent * 16..extent * 16 + 16).filter_map(|block| allocation(block, View::At(generation)));
-        let home = store.has_home(BRANCH, CHUNK, extent, generation).then_some((generation, extent * 16, 16));
-        readers.extend(own.chain(home).map(|allocation| (allocation, BTreeSet::new())));
-    }
-    for (number, view) in kept.iter().map(|n| (*n, View::At(g(*n)))).chain([(0, View::Head)]) {
-        for allocation in (0..BLOCKS).filter_map(|block| allocation(block, view)) {
-            readers.get_mut(&allocation).unwrap().insert(number);
+        let sees = |block, view| store.generation(BRANCH, CHUNK, block, view) == Some(generation);
+        let has_home = store.has_home(BRANCH, CHUNK, extent, generation);
+        let whole = extent * 16..extent * 16 + 16;
+        for block in whole.clone() {
+            let is_present = sees(block, View::At(generation));
+            if has_home || is_present && store.bytes_at(BRANCH, CHUNK, block, View::At(generation)).is_some()
+            {
+                let blocks = if is_present { block..block + 1 } else { whole.clone() };
+                let readers = views.iter().filter(|(_, view)| blocks.clone().any(|block| sees(block, *view)));
+                pages.push(readers.map(|(number, _)| *number).collect());
+            }
         }
     }
     let extents = |counts: &dyn Fn(&BTreeSet<u32>) -> bool| {
-        readers
-            .iter()
-            .filter(|(_, views)| counts(views))
-            .map(|((.., pages), _)| *pages)
-            .sum::<u64>()
-            .div_ceil(16)
+        pages.iter().filter(|views| counts(views)).count().div_ceil(16) as u64
     };
     let of = |number: &u32| ViewUsage {
         generation: g(*number),
