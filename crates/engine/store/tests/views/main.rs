@@ -18,7 +18,7 @@ use bench::{BLOCKS, BRANCH, Bench, CHUNK, EXTENTS, g, list, resync_steps};
 use proptest::prelude::*;
 use proto::message::{Reply, Request, Usage, View, ViewUsage};
 use proto::{Generations, RetentionList, Span};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 #[derive(Clone, Debug)]
 enum Op {

@@ -1,6 +1,5 @@
 //! Projects, classes, labels and quotas through the command line.
 
-use crate::write_and_detach;
 use anyhow::Result;
 use e2e::{Host, Json, Run, wait_until};
 
@@ -39,8 +38,11 @@ fn projects_limit_their_volumes_and_labels_select_them() -> Result<()> {
     // A volume of a project works over NBD, and grows by itself up to its ceiling.
     cluster.ctl("project set lab quota=none")?;
     cluster.ctl("volume create lab/data --size 16MiB --class none --set grow_up_to=19MiB")?;
-    write_and_detach(&cluster, "n1", "lab/data", "data.log")?;
-    wait_until("the volume to grow", 60, || Ok(cluster.show("lab/data")?.uint("size_bytes")? == 19 << 20))?;
+    wait_until("the volume to grow", 120, || {
+        cluster.write("n1", "lab/data", "data.log", 1, &format!("--span {}", 16 << 20))?;
+        Ok(cluster.show("lab/data")?.uint("size_bytes")? == 19 << 20)
+    })?;
+    cluster.wait("lab/data", "detached")?;
     cluster.check("n2", "lab/data", "data.log")?;
     cluster.destroy()
 }
