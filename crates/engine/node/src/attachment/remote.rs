@@ -136,14 +136,14 @@ impl Remote {
     /// Returns the next deadline. `maintain` must move each deadline that has passed, or the node would spin.
     pub fn next_wake(&self) -> Time {
         let after = |time: Option<Time>, delay: Span| time.map_or(Time::NEVER, |time| time + delay);
-        let renew =
-            after(self.standby_sent_at, STANDBY_RENEW_INTERVAL).max(self.paused_until.unwrap_or(Time::ZERO));
+        let resend = after(self.standby_sent_at, STANDBY_RENEW_INTERVAL)
+            .min(after(self.handover_sent_at, HANDOVER_RESEND_INTERVAL));
         let recovered = after(self.unavailable_since.and(self.standby_sent_at), RETRY_INTERVAL);
-        renew
+        // Nothing is sent during a pause.
+        self.paused_until
+            .unwrap_or(resend)
             .min(recovered)
-            .min(self.paused_until.unwrap_or(Time::NEVER))
             .min(after(self.unavailable_since, self.holder_timeout()))
-            .min(after(self.handover_sent_at, HANDOVER_RESEND_INTERVAL))
             .min(after(self.handover_due_since, HANDOVER_TIMEOUT))
     }
 
