@@ -49,8 +49,8 @@ struct BatchSize {
 
 impl BatchSize {
     /// Returns the size of the longest prefix of the queue that fits in a batch, behind `units` watermark
-    /// entries.
-    fn fit(cx: &Context, units: usize) -> BatchSize {
+    /// entries. If the map is full, it ends before the first write.
+    fn fit(cx: &Context, units: usize, is_map_full: bool) -> BatchSize {
         let disk = cx.disk();
         let mut size = BatchSize { ops: 0, units, blocks: 0 };
         let mut affected = 0;
@@ -64,6 +64,7 @@ impl BatchSize {
                 || next.blocks > PAYLOAD_BLOCKS_MAX
                 || next.blocks as u64 > disk.space.free_pages()
                 || affected >= AFFECTED_LAYERS_MAX
+                || (is_map_full && op.raw.flags == entry::FLAG_LAYER)
             {
                 break;
             }
@@ -100,7 +101,8 @@ impl Store {
                 break;
             }
             let watermarks = self.watermarks.take_entries(&mut self.cx);
-            let size = BatchSize::fit(&self.cx, watermarks.len());
+            let is_map_full = self.cleaner.holds_back_writes(&self.cx, &self.allocator);
+            let size = BatchSize::fit(&self.cx, watermarks.len(), is_map_full);
             if size.units > 0 {
                 self.write_batch(&watermarks, size);
             }
