@@ -298,14 +298,15 @@ impl Allocator {
         let disk = cx.disk();
         let full_at = self.reserved_extents(cx.now) + if frees_older { 0 } else { self.headroom(disk) };
         let promised = self.committed(cx.now) + emergency_reserve(disk);
-        let suffices = |free: u64| request.wanted > 0 && free > full_at && free > promised;
-        let granted = suffices(disk.free_extents());
+        let granted = request.wanted > 0 && disk.free_extents() > full_at.max(promised);
         if request.wanted > 0 && !granted {
+            // Overwrites in flight return their space, and so do the session's credits that they turn out not to need.
+            let returning =
+                disk.free_extents() + disk.promised_pages.div_ceil(16) + cx.intake.large_count() as u64;
+            let own_credits = disk.records.branch(request.scope.branch).map_or(0, |branch| branch.credits);
             let space_pending = cx.now < self.borrowed_until
                 || gc_freeing
-                || suffices(
-                    disk.free_extents() + disk.promised_pages.div_ceil(16) + cx.intake.large_count() as u64,
-                );
+                || (returning > full_at && returning + own_credits > promised);
             let expects_space = (frees_older || space_pending) && !Bug::RefuseFreed.fires();
             if expects_space && cx.now < request.deadline {
                 self.waiting.push(request);
