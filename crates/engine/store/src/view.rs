@@ -221,8 +221,9 @@ impl Store {
         let Some((disk, replica)) = self.locate(branch, chunk) else { return false };
         let durable = self.cx.durability.durable(&disk.journal);
         let ResolvedBlock { layer, generation, .. } = disk.lookup(replica, block, view);
-        if layer.is_marker() {
-            return disk.table.marker_state(layer).seq <= durable;
+        // A marker can also stand for a layer whose discard is not flushed yet, which the changes show.
+        if layer.is_marker() && disk.table.marker_state(layer).seq > durable {
+            return false;
         }
         let mut changes =
             disk.journal.unflushed.iter().filter(|change| change.seq > durable && change.replica == replica);
