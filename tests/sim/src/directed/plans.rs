@@ -63,7 +63,7 @@ impl Plan {
             }
 
             // Full drives. Large overwrites in flight hold the free extents while others are still unwritten.
-            Bug::RefuseFreed => warm(&[Extents(24), TightDrives, LargeRequests, NoFlushes, Busy])
+            Bug::RefuseFreed => cold(&[Extents(24), TightDrives, DeepQueue, LargeRequests, NoFlushes, Busy])
                 .then(&[SlowDrive(All, 2000), Wait(2000, 2000)]),
             Bug::FullReplicaStaysInSync => {
                 cold(&[SmallDrives, LargeRequests, Busy]).then(&[Wait(150, 300), Snapshot]).rounds(8)
@@ -163,10 +163,11 @@ impl Plan {
             Bug::ReportUndrained => {
                 warm(&[LargeRequests]).then(&[StallLargeWrites(All, 300)]).fence_with_writes_in_flight()
             }
-            // The fence must overtake more writes than fit into its own batch.
-            Bug::CheckBeforeQueue => warm(&[DeepQueue, Busy, Extents(32), SmallJournals])
-                .then(&[SlowDrive(All, 1500)])
-                .fence_with_writes_in_flight(),
+            // The fence must overtake writes that wait longer than its flush, as they do for a full map.
+            // Only one replica receives them, or another one would report their extents.
+            Bug::CheckBeforeQueue => warm(&[RemoteGuest, DeepQueue, Busy, Extents(200), BlockMap(256)])
+                .then(&[Mute(Guest, Peer, 3800), Mute(Guest, OtherPeer, 3800), Wait(30, 250)])
+                .then(&[Takeover(Peer, 4000), Wait(4000, 4000)]),
             // The partition keeps the session from fencing the drive again before the check sees its epoch.
             Bug::EpochUnflushed => warm(&[Calm, NoFlushes])
                 .then(&[StallFlushes(OtherPeer, 400), Takeover(Peer, 1), Wait(200, 300)])
