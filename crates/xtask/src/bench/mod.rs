@@ -80,7 +80,7 @@ pub enum Benchmark {
         #[command(flatten)]
         options: Options,
     },
-    /// Scattered overwrites on drives that are 85 % full, while snapshots come and go (30 minutes, 20 GB of disk)
+    /// Scattered overwrites on drives that are 85 % full, while snapshots come and go (30 minutes, 13 GB of disk)
     Churn(Options),
 }
 
