@@ -75,7 +75,7 @@ impl Mounted {
         cluster.wait("v", "detached")?;
         cluster.wait_for_idle_drives()?;
         cluster.signal("n1", "TERM")?;
-        cluster.start("n1")?;
+        without_huge_pages(|| cluster.start("n1"))?;
         cluster.wait_for_idle_drives()?;
         Ok(Mounted {
             stored: cluster.metric("blockd_drive_used_bytes")? as f64,
@@ -83,6 +83,19 @@ impl Mounted {
             read: cluster.metric("blockd_drive_read_bytes_total")? as f64,
         })
     }
+}
+
+/// Disables transparent huge pages for the processes that `start` starts. They would round the heap up by as much as
+/// 2 MiB, which is an eighth of the difference that [`footprint`] measures.
+fn without_huge_pages(start: impl FnOnce() -> Result<()>) -> Result<()> {
+    let set_disabled = |disabled: libc::c_ulong| {
+        // SAFETY: the call takes only integers.
+        let status = unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, disabled, 0_usize, 0_usize, 0_usize) };
+        ensure!(status == 0, "cannot configure huge pages: {}", std::io::Error::last_os_error());
+        Ok(())
+    };
+    set_disabled(1)?;
+    start().and(set_disabled(0))
 }
 
 /// Returns the resident memory of processes without their code, of which a varying part is resident.
