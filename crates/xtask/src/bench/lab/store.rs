@@ -30,7 +30,7 @@ pub fn write_cost(subject: &Subject, job: &Job) -> Result<Sample> {
     Ok(figures)
 }
 
-/// Measures the memory and the reads of a mount per TiB, as the difference to an equally full drive of half the size.
+/// Measures the reads of a mount per TiB, and the memory as the difference to an equally full drive of half the size.
 ///
 /// The difference removes the fixed costs, which extrapolation would multiply. Two fill levels of one drive would
 /// also remove the costs that grow with the capacity.
@@ -49,13 +49,14 @@ pub fn footprint(subject: &Subject) -> Result<Sample> {
     let small = Mounted::after_restart(&half.cluster)?;
     half.cluster.destroy()?;
     ensure!(
-        large.memory > small.memory && large.read > small.read,
+        large.memory > small.memory,
         "the larger drive does not cost more, so the measurement was disturbed: {large:?}, {small:?}"
     );
-    let per_tib = |bytes: f64| bytes / (large.stored - small.stored) * GIB_PER_TIB;
+
     Ok(sample([
-        ("memory_per_tib", per_tib(large.memory - small.memory)),
-        ("mount_per_tib", per_tib(large.read - small.read)),
+        ("memory_per_tib", (large.memory - small.memory) / (large.stored - small.stored) * GIB_PER_TIB),
+        // The length of the table log varies by a factor of two, so a difference would be arbitrary.
+        ("mount_per_tib", large.read / large.stored * GIB_PER_TIB),
         ("mount_mib", large.read / MIB),
     ]))
 }
