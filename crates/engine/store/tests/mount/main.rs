@@ -305,13 +305,13 @@ fn credits_are_limited_by_space_and_revoked_when_the_connection_closes() {
     assert_eq!(ask(&mut bench, u32::MAX, false), ((free - headroom).div_ceil(4), false));
     while ask(&mut bench, u32::MAX, false).0 > 0 {}
     // Credits granted in advance do not block a waiting write until only the emergency reserve remains.
-    let mut singles = 0;
-    while let (one @ 1.., _) = ask(&mut bench, 1, true) {
-        assert_eq!(one, 1);
-        singles += 1;
+    for _ in 0..free - free / 4 - 2 {
+        assert_eq!(ask(&mut bench, 1, true), (1, false));
     }
-    assert_eq!(singles, free - free / 4 - 2);
-    assert_eq!(ask(&mut bench, 1, true), (0, false));
+    // The drive is not full, because the session may not need the credits that it holds. The request therefore waits.
+    let probe =
+        SpaceProbe { generation: Generation(1), range: BlockRange::new(0, 1), zero: false, optional: false };
+    assert!(bench.request(9, scope(), Request::Credit { wanted: 1, probe: Some(probe) }).is_empty());
     bench.write(1, 0, 1, 1);
     assert_eq!(ask(&mut bench, 1, true), (0, true));
     bench.event(Event::SourceClosed { source: Source(1) });
