@@ -105,7 +105,7 @@ fn check_fuse_keeper(host: &Host) -> Result<()> {
     host.sh("[ -e /dev/fuse ] || mknod /dev/fuse c 10 229
         mknod /dev/loop-control c 10 237
         last=$(ls /sys/block | sed -n 's/^loop//p' | sort -n | tail -n 1)
-        minors=$(($(cat /sys/module/loop/parameters/max_part) + 1))
+        minors=$(cat /sys/block/loop$last/range)
         for n in $(seq 0 $((last + 16))); do [ -e /dev/loop$n ] || mknod /dev/loop$n b 7 $((n * minors)); done
         blockctl volume map data --method fuse --no-scan")?;
     eventually(30, || host.sh("grep 'scope$' /proc/$(cat /run/blockd/map/data/keeper.pid)/cgroup"))?;
