@@ -427,10 +427,14 @@ impl Requests {
     /// # Errors
     ///
     /// Fails if the operation writes, too few replicas are in sync, and the volume is configured not to wait.
-    /// The caller must then end the operation.
+    /// A write also fails once the session is detaching. The caller must then end the operation.
     pub fn submit(&mut self, cx: &mut Context, id: OpId) -> Result<(), GuestError> {
         let op = &self.ops[id];
         if op.writes() {
+            // A close does not wait for a parked fill, whose write would then follow the final flush.
+            if cx.phase >= Phase::Detaching {
+                return Err(GuestError::Cancelled);
+            }
             // All operations of a short request wait together, so that the request locks all its blocks or
             // none.
             let short = op.request().map(|id| &self.requests[id]).filter(|request| request.is_short());
