@@ -7,7 +7,7 @@ use super::superblock::{EXTENTS_PER_PAGE, OldSuperblock, SLOTS_PER_PAGE, Stage};
 use proto::record::Checksum;
 use store::event::Failure;
 
-/// What the host knows about a drive.
+/// The host's view of a drive.
 #[derive(Clone, Copy)]
 pub struct Host {
     /// The bytes from the start of the store to the end of its device.

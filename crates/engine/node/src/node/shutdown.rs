@@ -23,7 +23,7 @@ pub(super) enum Shutdown {
 }
 
 impl Shutdown {
-    /// Returns whether the mounted drives have been told to close.
+    /// Returns whether the mounted drives have begun to close.
     pub fn has_reached_drives(self) -> bool {
         matches!(self, Shutdown::ClosingDrives | Shutdown::Stopped)
     }
