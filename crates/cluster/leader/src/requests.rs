@@ -260,13 +260,26 @@ impl Service {
     /// Returns the drives in service that have space for `replicas` new replicas, among those that are `down`
     /// or else among those that are up.
     pub(crate) fn drives_with_space(&self, state: &MetaState, replicas: u32, down: bool) -> Vec<Candidate> {
+        self.drives_with_space_or(state, replicas, down, |_| false)
+    }
+
+    /// Like [`Service::drives_with_space`], but includes the drives above `full_percent` that `can_free` space.
+    pub(crate) fn drives_with_space_or(
+        &self,
+        state: &MetaState,
+        replicas: u32,
+        down: bool,
+        can_free: impl Fn(DriveId) -> bool,
+    ) -> Vec<Candidate> {
         let usable =
             state.drives().iter().filter(|(id, d)| state.drive_down(**id) == down && state.is_in_service(d));
         usable
             .filter(|(id, _)| !state.has_faulty_sibling(**id))
             .filter_map(|(id, d)| {
                 let (capacity, used) = self.liveness.space(d.node, *id).unwrap_or((d.capacity, 0));
-                let full = used.saturating_mul(100) >= capacity.saturating_mul(state.settings().full_percent)
+                let is_filled =
+                    used.saturating_mul(100) >= capacity.saturating_mul(state.settings().full_percent);
+                let full = (is_filled && !can_free(*id))
                     || self.liveness.drive(d.node, *id).is_some_and(|d| d.free_replica_slots <= replicas);
                 (!full).then(|| Candidate {
                     drive: *id,

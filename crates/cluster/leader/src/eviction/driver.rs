@@ -18,7 +18,8 @@ const SHORTAGE_GAP: Span = Span::secs(3);
 const SETTLE_TIME: Span = Span::secs(1);
 /// The same after rewind points were dropped. No drive reports when it has freed their space.
 const HISTORY_SETTLE_TIME: Span = Span::secs(3);
-/// How long a write waits for a job to stop and erase its volume, or for the drive to report that it is filling up.
+/// How long a write waits for a job to stop and erase its volume, for the drive to report that it is filling up, or for
+/// balancing to move the next replica away.
 const WAIT_MAX: Span = Span::secs(15);
 
 /// The way in which a full drive can get space.
@@ -84,16 +85,29 @@ impl Service {
         let has_history = !histories_on(state, drive).is_empty();
         let has_job = !self.volumes_being_filled(state, drive).is_empty();
         let candidates = state.evictable_trash(self.stamp_ms(), drive);
+        let may_balance = self.balancing_may_relieve(state, drive);
+        let replicas = state.replicas_on(drive);
         let all = &mut self.shortages.drives;
         all.retain(|_, shortage| now.since(shortage.last_request) < SHORTAGE_GAP);
-        if !is_freeing && !has_job && !has_history && candidates.is_empty() && !all.contains_key(&drive) {
+        let may_get_space = is_freeing || may_balance || has_job || has_history || !candidates.is_empty();
+        if !may_get_space && !all.contains_key(&drive) {
             return Relief::Impossible;
         }
-        let shortage =
-            all.entry(drive).or_insert(Shortage { began: now, last_request: now, unsettled: now, cuts: 0 });
+        let shortage = all.entry(drive).or_insert(Shortage {
+            began: now,
+            last_request: now,
+            unsettled: now,
+            cuts: 0,
+            replicas,
+            relieved: now,
+        });
         shortage.last_request = now;
+        if replicas < std::mem::replace(&mut shortage.replicas, replicas) {
+            shortage.relieved = now;
+        }
+        let is_balancing = may_balance && now.since(shortage.relieved) < WAIT_MAX;
         let is_warned = row.fill.is_some();
-        if is_freeing || ((has_job || !is_warned) && now.since(shortage.began) < WAIT_MAX) {
+        if is_freeing || is_balancing || ((has_job || !is_warned) && now.since(shortage.began) < WAIT_MAX) {
             shortage.unsettled = now;
         }
         let settle_time = if shortage.cuts > 0 { HISTORY_SETTLE_TIME } else { SETTLE_TIME };

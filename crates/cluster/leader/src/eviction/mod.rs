@@ -7,6 +7,7 @@
 //!
 //! - Only a guest's write erases anything, never that of a restore, a drill or an import.
 //! - The health warning `TRASH_AT_RISK` has named a volume before it is erased.
+//! - Nothing is erased while balancing keeps moving replicas off the drive.
 //! - No volume goes while the drive has rewind history that can be dropped instead.
 //! - One volume goes at a time: the oldest that has data on a full drive. The next goes only if the write still waits
 //!   after the drive has freed the previous one.
@@ -26,6 +27,10 @@ struct Shortage {
     unsettled: Time,
     /// How often the rewind history has been shortened.
     cuts: u32,
+    /// The number of replicas on the drive at the last request.
+    replicas: u64,
+    /// When that number last fell, or else `began`.
+    relieved: Time,
 }
 
 #[derive(Debug, Default)]

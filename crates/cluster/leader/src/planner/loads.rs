@@ -1,7 +1,8 @@
 //! Chooses the moves of a balance job, from the usage and the number of replicas of each drive.
 //!
 //! There are two kinds of move. Both stay within a pool, and either keep a chunk on a copyset or stay within
-//! one node.
+//! one node. Only a move for space off a drive that is nearly full may leave the copysets
+//! (`docs/decisions/0075-usable-capacity.md`).
 //!
 //! - A *move for space* takes a large replica to a drive that is clearly emptier afterwards than the source
 //!   was before. Each one lowers the higher of two fill levels, so these moves come to an end, and the
@@ -14,6 +15,7 @@
 use crate::planner::balance::ReplicaMove;
 use crate::planner::placement::Candidate;
 use crate::planner::relocate::placer_in;
+use crate::pools::share;
 use crate::service::Service;
 use meta::MetaState;
 use meta::chunks::is_healthy;
@@ -32,6 +34,15 @@ const START_FILL: u64 = 40 * PERCENT;
 /// The margin of the move that justifies an automatic job. It exceeds `MARGIN`, so that the next job does not
 /// start as soon as one has ended.
 const START_MARGIN: u64 = 10 * PERCENT;
+/// Replicas may leave their copysets from a drive that is this close to `full_percent`. With the default thresholds,
+/// that is before the drive raises a warning.
+const NEARLY_FULL: u64 = 20 * PERCENT;
+
+/// Returns the margin for a drive at the level `fill`. It shrinks to a tenth as the drive approaches the level `full`,
+/// because the margin is space on other drives that guests could otherwise never use.
+fn narrowed(margin: u64, fill: u64, full: u64) -> u64 {
+    margin * full.saturating_sub(fill).clamp(PERCENT, START_MARGIN) / START_MARGIN
+}
 
 /// A drive in service, including the effect of the moves chosen so far.
 #[derive(Clone, Copy)]
@@ -78,6 +89,8 @@ pub(super) struct Loads<'a> {
     /// The copysets for each placement and number of copies, computed on demand.
     sets: BTreeMap<(Placement, u8), BTreeSet<Vec<NodeId>>>,
     chosen: Vec<ReplicaMove>,
+    /// The fill level at which guests get no more space.
+    full: u64,
 }
 
 impl<'a> Loads<'a> {
@@ -101,7 +114,8 @@ impl<'a> Loads<'a> {
             Some((*id, load))
         };
         let drives = state.drives().keys().filter_map(load).collect();
-        Loads { service, state, drives, sets: BTreeMap::new(), chosen: Vec::new() }
+        let full = state.settings().full_percent * PERCENT;
+        Loads { service, state, drives, sets: BTreeMap::new(), chosen: Vec::new(), full }
     }
 
     pub fn chosen(&self) -> &[ReplicaMove] {
@@ -114,6 +128,18 @@ impl<'a> Loads<'a> {
         !self.chosen.is_empty()
     }
 
+    /// Returns whether a job would start for a drive that a write has found full. Its last report may not show that yet.
+    pub fn can_relieve(mut self, drive: DriveId) -> bool {
+        for load in self.drives.values_mut() {
+            if load.drive == drive {
+                load.used = load.used.max(share(load.capacity, self.full, 100 * PERCENT));
+            } else {
+                load.largest = &[];
+            }
+        }
+        self.needs_balancing()
+    }
+
     /// Chooses moves for space, until there are `max` moves in all.
     pub fn choose_for_space(&mut self, max: usize) {
         self.choose_large(0, MARGIN, max);
@@ -122,8 +148,11 @@ impl<'a> Loads<'a> {
     /// Chooses moves of large replicas from the drives that are at least `min_fill` full.
     fn choose_large(&mut self, min_fill: u64, margin: u64, max: usize) {
         let emptiest = self.drives.values().map(|load| load.fill_with(0)).min().unwrap_or(0);
-        let min_fill = min_fill.max(emptiest + margin);
-        let sources = self.drives.values().filter(|load| load.fill_with(0) >= min_fill);
+        let full = self.full;
+        let sources = self.drives.values().filter(|load| {
+            let fill = load.fill_with(0);
+            fill >= min_fill.max(emptiest + narrowed(margin, fill, full))
+        });
         let mut untried: BTreeMap<DriveId, &[ReplicaSize]> =
             sources.map(|load| (load.drive, load.largest)).collect();
         // Each move starts from the drive that is the fullest by then. Otherwise one drive could give away so much
@@ -140,9 +169,11 @@ impl<'a> Loads<'a> {
                 let whole = self.drives[&drive].whole;
                 let rank = |target: &Load| {
                     let is_useful = target.whole != whole || fill >= START_FILL;
-                    fill.checked_sub(target.fill_with(bytes) + margin).filter(|_| is_useful)
+                    fill.checked_sub(target.fill_with(bytes) + narrowed(margin, fill, full))
+                        .filter(|_| is_useful)
                 };
-                self.try_move((branch, chunk), &config, drive, bytes, rank);
+                let may_leave_copysets = fill + NEARLY_FULL >= full;
+                self.try_move((branch, chunk), &config, drive, bytes, may_leave_copysets, rank);
             }
         }
     }
@@ -159,7 +190,8 @@ impl<'a> Loads<'a> {
             sources.sort_by_key(|load| (load.share_with(0), load.drive));
             for source in sources {
                 let bytes = source.size_of(branch, chunk);
-                let fill_max = source.fill_at(source.used.saturating_sub(bytes)) + MARGIN;
+                let fill = source.fill_at(source.used.saturating_sub(bytes));
+                let fill_max = fill + narrowed(MARGIN, fill + MARGIN, self.full);
                 let rank = |target: &Load| {
                     // The target must still be 25% better off afterwards, or the opposite move would qualify.
                     let share = target.share_with(1);
@@ -167,19 +199,20 @@ impl<'a> Loads<'a> {
                         .then_some(share)
                         .filter(|_| target.whole != source.whole)
                 };
-                self.try_move((branch, chunk), &config, source.drive, bytes, rank);
+                self.try_move((branch, chunk), &config, source.drive, bytes, false, rank);
             }
         }
     }
 
     /// Moves the chunk's replica on `from` to the drive with the highest `rank`, if there is one. A drive
-    /// without a rank is not a worthwhile target.
+    /// without a rank is not a worthwhile target. A target on a copyset comes before all others.
     fn try_move(
         &mut self,
         (branch, chunk): (BranchId, ChunkIndex),
         config: &Configuration,
         from: DriveId,
         bytes: u64,
+        may_leave_copysets: bool,
         rank: impl Fn(&Load) -> Option<u64>,
     ) {
         let balance = &self.service.planner.balance;
@@ -194,21 +227,31 @@ impl<'a> Loads<'a> {
         let placement = state.branch_placement(branch);
         let entry = self.sets.entry((placement.clone(), copies));
         let sets = &*entry.or_insert_with(|| copysets(state, drives, &placement, copies));
-        let fits = |target: &Load| {
-            let others = config.members.iter().filter(|member| member.location.drive != from);
-            let mut set: Vec<NodeId> =
-                others.map(|member| member.location.node).chain([target.node]).collect();
+        let others =
+            || config.members.iter().map(|member| member.location).filter(|other| other.drive != from);
+        let keeps_copyset = |target: &Load| {
+            let mut set: Vec<NodeId> = others().map(|other| other.node).chain([target.node]).collect();
             set.sort_unstable();
+            target.node == drives[&from].node || sets.contains(&set)
+        };
+        // The chunk must stay on as many nodes and in as many zones as before.
+        let stays_apart = |target: &Load| {
+            let zone = state.zone_of(target.drive);
+            others().all(|other| other.node != target.node)
+                && (zone == state.zone_of(from) || others().all(|other| state.zone_of(other.drive) != zone))
+        };
+        let fits = |target: &Load| {
             config.member(target.drive).is_none()
                 && state.pool_of(target.drive) == state.pool_of(from)
                 && state.allows(&placement, target.drive)
                 && !balance.has_left(branch, chunk, target.drive)
-                && (target.node == drives[&from].node || sets.contains(&set))
+                && (keeps_copyset(target) || (may_leave_copysets && stays_apart(target)))
         };
         let ranked =
             drives.values().filter(|load| load.accepts_replicas).filter_map(|load| Some((rank(load)?, load)));
-        let best =
-            ranked.filter(|(_, load)| fits(load)).max_by_key(|(rank, load)| (*rank, Reverse(load.drive)));
+        let best = ranked
+            .filter(|(_, load)| fits(load))
+            .max_by_key(|(rank, load)| (keeps_copyset(load), *rank, Reverse(load.drive)));
         // Waiting for the best target is cheaper than moving the replica twice.
         let Some(to) = best.map(|(_, load)| load.drive).filter(|to| !balance.may_understate(*to)) else {
             return;

@@ -34,9 +34,15 @@ impl Service {
         let replicas = replicas_per_drive(allowed().count(), chunks, class.copies);
         let mut candidates = self.candidates(state, replicas);
         candidates.retain(|c| state.allows(placement, c.drive));
+        let domain = |c: &Candidate| state.domain_of(placement, c.drive);
+        if BTreeSet::from_iter(candidates.iter().map(domain)).len() < usize::from(class.copies) {
+            // The trash gives way only to a write, and there can be no write until the volume exists.
+            let has_trash = |drive| !state.evictable_trash(self.stamp_ms(), drive).is_empty();
+            candidates = self.drives_with_space_or(state, replicas, false, has_trash);
+            candidates.retain(|c| state.allows(placement, c.drive));
+        }
         let drives_up = allowed().filter(|d| !state.drive_down(**d)).count();
         let full = count(drives_up.saturating_sub(candidates.len()));
-        let domain = |c: &Candidate| state.domain_of(placement, c.drive);
         let up: BTreeSet<_> = candidates.iter().map(domain).collect();
         let mut absent = self.drives_with_space(state, replicas, true);
         absent.retain(|c| state.allows(placement, c.drive) && !up.contains(&domain(c)));

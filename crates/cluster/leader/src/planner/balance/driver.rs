@@ -31,6 +31,12 @@ const SESSION_WAIT: Span = Span::secs(30);
 /// No job starts automatically for this long after an administrator has cancelled one.
 const PAUSE_AFTER_CANCEL: Span = Span::secs(3600);
 
+fn is_balancing_paused(state: &MetaState, conditions: &DriveConditions) -> bool {
+    // Drains take priority, because they change where replicas belong.
+    let drains = state.index().moves.iter().any(|job| state.jobs()[job].kind != JobKind::Balance);
+    drains || !conditions.down.is_subset(&conditions.out)
+}
+
 impl Service {
     /// Starts a balance job if a drive is filling up while another one has space. Usage changes only with
     /// heartbeats, so this needs no timer of its own.
@@ -40,11 +46,14 @@ impl Service {
         if balance.run.job != running {
             let ended = balance.run.job.and_then(|job| state.jobs().get(&job));
             if ended.is_some_and(|job| job.state == JobState::Cancelled) {
-                balance.next_check = self.now + PAUSE_AFTER_CANCEL;
+                balance.paused_until = self.now + PAUSE_AFTER_CANCEL;
             }
             balance.run = Run { job: running, ..Run::default() };
         }
-        if running.is_some() || !state.settings().auto_balance || self.now < balance.next_check {
+        if running.is_some()
+            || !state.settings().auto_balance
+            || self.now < balance.next_check.max(balance.paused_until)
+        {
             return;
         }
         let by_size = Span(CHECK_INTERVAL_PER_DRIVE.0 * state.drives().len() as u64);
@@ -52,6 +61,24 @@ impl Service {
         if self.move_budget(state, &self.conditions(state)) > 0 && Loads::of(self, state).needs_balancing() {
             self.propose_internal(ProposalKey::Balance, Op::Balance);
         }
+    }
+
+    /// Returns whether balancing may soon free space on a drive that a write has found full.
+    pub(crate) fn balancing_may_relieve(&mut self, state: &MetaState, drive: DriveId) -> bool {
+        let now = self.now;
+        self.planner.balance.reliefs.retain(|_, (at, _)| now.since(*at) < CHECK_INTERVAL);
+        let balance = &self.planner.balance;
+        if let Some((_, known)) = balance.reliefs.get(&drive) {
+            return *known;
+        }
+        let is_running = state.running_move(JobKind::Balance).is_some();
+        let may_start = state.settings().auto_balance && now >= balance.paused_until;
+        // While replicas are moving, the reports do not show which further moves are possible.
+        let may_relieve = (is_running || may_start)
+            && !is_balancing_paused(state, &self.conditions(state))
+            && ((is_running && !balance.is_settled()) || Loads::of(self, state).can_relieve(drive));
+        self.planner.balance.reliefs.insert(drive, (now, may_relieve));
+        may_relieve
     }
 
     /// Advances the drain and balance jobs, and proposes the completion of finished ones. Called once per
@@ -73,9 +100,7 @@ impl Service {
         let unhealthy = || state.index().unhealthy.iter().filter_map(|branch| state.chunks(*branch));
         let count: usize = unhealthy().map(|chunks| chunks.unhealthy() as usize).sum();
         let up = state.nodes().values().filter(|node| node.down.is_none()).count();
-        // Drains take priority, because they change where replicas belong.
-        let drains = state.index().moves.iter().any(|job| state.jobs()[job].kind != JobKind::Balance);
-        let paused = drains || !conditions.down.is_subset(&conditions.out);
+        let paused = is_balancing_paused(state, conditions);
         let budget = if paused { 0 } else { (PER_NODE * up).saturating_sub(count) };
         let (mut shrinking, mut growing) = (state.garbage_drives(), BTreeSet::new());
         if budget == 0 {

@@ -60,6 +60,10 @@ pub(crate) struct Balance {
     growing: Unsettled,
     /// When to check next whether a job is needed.
     next_check: Time,
+    /// No job starts automatically before this time, because an administrator has cancelled one.
+    paused_until: Time,
+    /// Whether a job can relieve each full drive, and when that was computed. Every waiting session asks repeatedly.
+    reliefs: BTreeMap<DriveId, (Time, bool)>,
 }
 
 impl Balance {

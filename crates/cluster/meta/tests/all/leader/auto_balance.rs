@@ -114,6 +114,17 @@ fn full_drives_are_relieved_by_the_only_one_with_space() {
     assert_eq!((fullest(&fleet), fleet.state.replicas_on(drive(4))), (72, 6));
 }
 
+#[test]
+fn a_full_drive_is_relieved_by_one_that_is_only_a_little_emptier() {
+    let (mut fleet, together) = two_drives_per_node();
+    let all = Vec::from_iter(fleet.state.branches().keys().copied());
+    fill(&mut fleet, &all, 29);
+    fill(&mut fleet, &together, 46);
+    fill(&mut fleet, &together[..1], 3);
+    assert_eq!(fullest(&fleet), 95);
+    assert_eq!((converge(&mut fleet), fullest(&fleet)), (3, 92));
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 12, ..ProptestConfig::default() })]
 

@@ -143,6 +143,34 @@ fn rewind_history_gives_way_before_the_trash_and_oldest_first() {
 }
 
 #[test]
+fn a_write_waits_for_balancing_unless_it_is_stuck() {
+    for is_stuck in [false, true] {
+        let mut fleet = fleet();
+        fleet.set("auto_balance", "off");
+        let guest = fleet.ready("guest", 64);
+        fleet.guest(1, guest);
+        fleet.add_second_drive(1);
+        fleet.replica_bytes.insert(guest, 245 << 30);
+        fleet.run(Span::secs(5));
+        assert!(!write(&mut fleet, guest), "no job will start");
+        fleet.resync_stalled = is_stuck;
+        fleet.run(Span::secs(1));
+        fleet.set("auto_balance", "on");
+        assert_eq!(write(&mut fleet, guest), !is_stuck);
+    }
+}
+
+#[test]
+fn a_volume_can_be_created_on_full_drives_if_their_trash_gives_way() {
+    let (mut fleet, _) = full_of_trash();
+    fleet.ready("first", 16);
+    assert_eq!(trash(&fleet).len(), 3, "only a write erases anything");
+    fleet.set("trash_gives_way", "off");
+    let refusal = fleet.admin(create_request("second", 16 * MIB, None, 3)).unwrap_err();
+    assert_eq!(refusal.code(), ErrorCode::TOO_FEW_NODES);
+}
+
+#[test]
 fn the_trash_stays_if_the_setting_is_off() {
     let (mut fleet, guest) = full_of_trash();
     fleet.set("trash_gives_way", "off");
