@@ -12,6 +12,7 @@
 //! - [`wire`] is the data plane between nodes. Read [`message`] first.
 //! - [`control`] is the control plane between a node and metad.
 //! - [`shard`] assigns branches to the threads of a node.
+//! - [`capacity`] computes how much data fits on hosts of unequal sizes.
 //! - [`keys`] defines the keys of encrypted volumes.
 //! - [`compat`] lets the formats of both planes grow from release to release.
 //! - [`error`] and [`health_codes`] list the problems that are reported to users.
@@ -23,6 +24,7 @@
 #![warn(missing_docs)]
 
 pub mod bugs;
+pub mod capacity;
 pub mod collections;
 pub mod compat;
 pub mod control;

@@ -75,6 +75,11 @@ impl Cluster {
         Ok(self.0.call(meta::DescribeStorageRequest {}, Rpc::describe_storage).await.map_err(status)?.nodes)
     }
 
+    /// Returns the bytes that can be written to new volumes of one kind.
+    pub async fn available(&self, request: meta::ShowCapacityRequest) -> Result<u64> {
+        Ok(self.0.call(request, Rpc::show_capacity).await.map_err(status)?.available)
+    }
+
     /// Lists the volumes, including retired ones.
     pub async fn volumes(&self) -> Result<Vec<meta::VolumeSummary>> {
         Ok(self.0.call(meta::ListVolumesRequest {}, Rpc::list_volumes).await.map_err(status)?.volumes)

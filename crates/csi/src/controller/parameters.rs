@@ -126,6 +126,14 @@ impl Parameters {
         }
     }
 
+    /// Returns the request for the space of volumes with these parameters.
+    pub fn capacity_request(&self) -> meta::ShowCapacityRequest {
+        let mut properties = self.config(&Properties::new()).properties;
+        properties.extend(self.copies.map(|copies| ("copies".to_owned(), copies.to_string())));
+        properties.extend(self.min_in_sync.map(|minimum| ("min_in_sync".to_owned(), minimum.to_string())));
+        meta::ShowCapacityRequest { project: self.project.clone().unwrap_or_default(), properties }
+    }
+
     /// Returns the `copies` for the request that clones `source`. With 0, the clone takes the copies of its class or
     /// project if they have any, and all other replication settings from its source.
     pub fn copies_of_clone(&self, source: &meta::Volume, nodes: &[meta::StorageNode]) -> Result<u32> {

@@ -300,15 +300,10 @@ pub async fn list(cluster: Cluster, request: v1::ListVolumesRequest) -> Result<v
 
 pub async fn capacity(cluster: Cluster, request: v1::GetCapacityRequest) -> Result<v1::GetCapacityResponse> {
     let parameters = Parameters::parse(&request.parameters)?;
-    let nodes = cluster.nodes().await?;
-    let free = nodes.iter().map(|node| node.available).collect();
-    // A volume can be created while one of its nodes is down, so a reboot must not hold back new pods.
-    let copies = parameters.effective_copies(&nodes);
-    let with_drives = |up| nodes.iter().filter(|node| node.capacity > 0 && node.up == up).count();
-    let lacks_one = with_drives(false) > 0 && with_drives(true) + 1 == copies as usize;
-    let is_enough = copies > parameters.min_in_sync.unwrap_or(2);
-    let mut available = usable_bytes(free, copies - u32::from(lacks_one && is_enough));
+    // No volume can be created until the class and the project exist.
+    let mut available = found(cluster.available(parameters.capacity_request()).await)?.unwrap_or(0);
     if let Some(topology) = request.accessible_topology.filter(|_| parameters.locality_required) {
+        let nodes = cluster.nodes().await?;
         let home = nodes.iter().find(|node| Some(node.name.as_str()) == names::storage_node(&topology));
         available = available.min(home.map_or(0, |node| node.available));
     }
@@ -321,28 +316,4 @@ pub async fn capacity(cluster: Cluster, request: v1::GetCapacityRequest) -> Resu
         available = 0;
     }
     Ok(v1::GetCapacityResponse { available_capacity: signed(available) })
-}
-
-/// Returns how much data fits on nodes with `free` bytes each, if every byte needs `copies` different nodes.
-fn usable_bytes(mut free: Vec<u64>, copies: u32) -> u64 {
-    // The largest k nodes can hold at most k copies, so the other nodes must hold the other copies.
-    free.sort_unstable_by(|a, b| b.cmp(a));
-    let limits = (1..=u64::from(copies))
-        .rev()
-        .enumerate()
-        .map(|(k, others)| free.iter().skip(k).sum::<u64>() / others);
-    limits.min().unwrap_or(0)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_large_node_counts_for_only_one_copy() {
-        assert_eq!(usable_bytes(vec![90, 90, 90, 90], 3), 120);
-        assert_eq!(usable_bytes(vec![10, 1000, 30], 3), 10);
-        assert_eq!(usable_bytes(vec![10, 1000, 30], 2), 40);
-        assert_eq!(usable_bytes(vec![100, 100], 3), 0);
-    }
 }

@@ -145,6 +145,10 @@ fn parameters_and_topology(cluster: &Cluster, controller: &Plugin, worker: &Work
     controller.refuses(claim.create(17), Code::AlreadyExists, "size")?;
     let available = controller.call(v1::GetCapacityRequest::default())?.available_capacity;
     assert!((MIB..512 * MIB).contains(&available), "{available}");
+    let parameters = [("copies".into(), "1".into())].into();
+    let single =
+        controller.call(v1::GetCapacityRequest { parameters, ..Default::default() })?.available_capacity;
+    assert!(single > 2 * available, "{single} with one copy, {available} with three");
 
     assert!(volume.volume_context.contains_key("createdEmpty"));
     let pod = claim.on(worker)?;

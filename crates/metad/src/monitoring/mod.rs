@@ -20,7 +20,7 @@ use api::v1::{ClusterSample, NodeReport, ReportResponse};
 use examinations::Examinations;
 use platform::locked;
 use proto::NodeId;
-pub use space::Space;
+pub use space::{Space, Usage};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use web::monitor::Telemetry;

@@ -98,26 +98,21 @@ impl Observer {
         let nodes: Vec<v1::Node> = ask(members, AdminRequest::NodeList).await?;
         let drives: Vec<v1::Drive> = ask(members, AdminRequest::DriveList).await?;
         let jobs = ask(members, AdminRequest::JobList).await?;
-        let stored = self.space().by_pool(&members.driver).await?;
+        let usage = self.space().usage(&members.driver).await?;
         let growth_per_day = *locked(&self.growth_per_day);
         let read = members.driver.read(move |state| {
             let sizes = state.volumes().values().map(|volume| state.branches()[&volume.branch].geometry.size);
-            let totals = Totals {
-                stored: stored.map(|pools| pools.into_values().fold(0, u64::saturating_add)),
-                provisioned: sizes.fold(0, u64::saturating_add),
-                full_percent: state.settings().full_percent,
-                growth_per_day,
-            };
+            let provisioned = sizes.fold(0, u64::saturating_add);
             let failed =
                 state.events().values().rfind(|event| matches!(event.kind, EventKind::SealAborted { .. }));
-            (totals, state.header().last_event, failed.map(|event| event.at_ms))
+            (provisioned, state.header().last_event, failed.map(|event| event.at_ms))
         });
-        let (totals, last_event, snapshot_failed_ms) = read.await?;
+        let (provisioned, last_event, snapshot_failed_ms) = read.await?;
+        let totals = Totals { provisioned, growth_per_day, ..usage.totals(None) };
         let views: Vec<v1::Pool> = ask(members, AdminRequest::Pools(PoolRequest::List)).await?;
         let mut pools = Vec::new();
         if views.len() > 1 {
-            pools =
-                crate::rpc::pools::describe(&members.driver, self.space(), views, &nodes, &drives).await?;
+            pools = crate::rpc::pools::describe(&usage, views, &nodes, &drives);
         }
         let status = self.status(members, status).await?;
         let records = self.backup_records(members).await?;

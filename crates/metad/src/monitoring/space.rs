@@ -6,8 +6,28 @@ use meta::MetaState;
 use proto::{BranchId, DriveId, Map, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use web::monitor::capacity::Totals;
+
+/// The data in each pool, and the trash on each drive.
+pub struct Usage {
+    stored: Option<BTreeMap<String, u64>>,
+    trash: BTreeMap<u64, u64>,
+    full_percent: u64,
+}
+
+impl Usage {
+    /// Returns the amounts for one pool, or else for the cluster.
+    pub fn totals(&self, pool: Option<&str>) -> Totals<'_> {
+        let stored = self.stored.as_ref().map(|pools| match pool {
+            Some(pool) => pools.get(pool).copied().unwrap_or(0),
+            None => pools.values().copied().fold(0, u64::saturating_add),
+        });
+        Totals { stored, trash: Some(&self.trash), full_percent: self.full_percent, ..Totals::default() }
+    }
+}
 
 /// The space that each branch occupies on each node that is reporting.
+#[derive(Clone)]
 pub struct Space {
     reports: Vec<Arc<SpaceReport>>,
     /// For each drive, the position of the report that covers it.
@@ -66,11 +86,44 @@ impl Space {
         branches.reduce(u64::saturating_add)
     }
 
+    /// Estimates the bytes of the trash that gives way to guests at the date `now_ms`, by the id of the whole drive.
+    fn of_trash(&self, state: &MetaState, now_ms: u64) -> BTreeMap<u64, u64> {
+        let mut all: BTreeMap<u64, u64> = BTreeMap::new();
+        let volumes = state.trash().keys().filter(|volume| state.gives_way(now_ms, **volume));
+        for branch in volumes.flat_map(|volume| state.branches_of(*volume)) {
+            let mut by_report: BTreeMap<usize, Vec<(DriveId, u64)>> = BTreeMap::new();
+            for (drive, replicas) in state.drives_of(branch) {
+                let Some(position) = self.positions.get(&drive) else { continue };
+                by_report.entry(*position).or_default().push((drive, replicas.into()));
+            }
+            for (position, drives) in by_report {
+                let bytes = self.reports[position].branches.get(&branch.0).copied().unwrap_or(0);
+                let per_replica = bytes / drives.iter().map(|(_, replicas)| replicas).sum::<u64>().max(1);
+                for (drive, replicas) in drives {
+                    let sum = all.entry(state.whole_drive(drive).0).or_default();
+                    *sum = sum.saturating_add(per_replica * replicas);
+                }
+            }
+        }
+        all
+    }
+
+    /// Collects the amounts that the capacity depends on, besides the usage of the drives.
+    pub async fn usage(self, driver: &Driver) -> Result<Usage, ShuttingDown> {
+        let stored = self.clone().by_pool(driver).await?;
+        let read = move |state: &MetaState, now_ms: u64| Usage {
+            stored,
+            trash: self.of_trash(state, now_ms),
+            full_percent: state.settings().full_percent,
+        };
+        driver.read_with_time(read).await
+    }
+
     /// Estimates the bytes of one copy of each pool's volumes, unless a node that is up has not reported.
     ///
     /// The reports of a large cluster have millions of entries. Each report is therefore a read of its own, and the
     /// leader handles heartbeats and requests in between.
-    pub async fn by_pool(self, driver: &Driver) -> Result<Option<BTreeMap<String, u64>>, ShuttingDown> {
+    async fn by_pool(self, driver: &Driver) -> Result<Option<BTreeMap<String, u64>>, ShuttingDown> {
         let reporting = self.reports.len();
         let mut all: Map<BranchId, Reported> = Map::default();
         for (position, report) in self.reports.into_iter().enumerate() {

@@ -824,6 +824,10 @@ impl ClusterService for ClusterRpc {
         self.perform(&request_id, AdminRequest::Provision { name: volume, action }).await
     }
 
+    async fn show_capacity(&self, request: Request<v1::ShowCapacityRequest>) -> RpcResult<v1::Capacity> {
+        self.capacity(request.into_inner()).await.map(Response::new)
+    }
+
     async fn describe_storage(&self, _: Request<v1::DescribeStorageRequest>) -> RpcResult<v1::Storage> {
         let nodes = self.ask(AdminRequest::NodeList).await?;
         let full_percent =

@@ -5,6 +5,7 @@
 
 pub mod backup;
 mod cache;
+mod capacity;
 mod catalog;
 pub mod cluster;
 pub mod convert;

@@ -1,7 +1,6 @@
 //! The calls for pools and for moving volumes. `pools.proto` documents them.
 
-use crate::driver::Driver;
-use crate::monitoring::Space;
+use crate::monitoring::Usage;
 use crate::rpc::RpcResult;
 use crate::rpc::convert::refused;
 use crate::rpc::execute::ClusterRpc;
@@ -36,7 +35,8 @@ impl ClusterRpc {
         let views = self.ask(AdminRequest::Pools(PoolRequest::List)).await?;
         let nodes: Vec<v1::Node> = self.ask(AdminRequest::NodeList).await?;
         let drives: Vec<v1::Drive> = self.ask(AdminRequest::DriveList).await?;
-        let pools = describe(&self.driver, self.members.observer.space(), views, &nodes, &drives).await?;
+        let usage = self.members.observer.space().usage(&self.driver).await?;
+        let pools = describe(&usage, views, &nodes, &drives);
         Ok(Response::new(v1::Pools { pools }))
     }
 
@@ -74,23 +74,19 @@ impl ClusterRpc {
 }
 
 /// Adds the capacity to each pool. `nodes` and `drives` are those of the whole cluster.
-pub async fn describe(
-    driver: &Driver,
-    space: Space,
+pub fn describe(
+    usage: &Usage,
     views: Vec<v1::Pool>,
     nodes: &[v1::Node],
     drives: &[v1::Drive],
-) -> Result<Vec<v1::Pool>, Status> {
-    let stored = space.by_pool(driver).await?;
-    let full_percent = driver.read(|state| state.settings().full_percent).await?;
+) -> Vec<v1::Pool> {
     let describe = |view: v1::Pool| {
         let own = Vec::from_iter(drives.iter().filter(|drive| view.drives.contains(&drive.id)).cloned());
-        let stored = stored.as_ref().map(|stored| stored.get(&view.name).copied().unwrap_or(0));
         let provisioned = view.capacity.as_ref().map_or(0, |capacity| capacity.provisioned);
-        let totals = Totals { stored, provisioned, full_percent, growth_per_day: None };
+        let totals = Totals { provisioned, ..usage.totals(Some(&view.name)) };
         v1::Pool { capacity: Some(capacity::summarize(nodes, &own, totals)), ..view }
     };
-    Ok(views.into_iter().map(describe).collect())
+    views.into_iter().map(describe).collect()
 }
 
 /// Returns the request that registers a drive. A media type or a pool name that is not valid must not keep the node

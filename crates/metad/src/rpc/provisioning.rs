@@ -25,7 +25,7 @@ impl NbdAddresses {
             up: node.up,
             nbd_address: addresses.get(&NodeId(node.id)).cloned().unwrap_or_default(),
             available: match node.up && !node.draining {
-                true => (node.capacity / 100 * full_percent).saturating_sub(node.used),
+                true => proto::capacity::guest_limit(node.capacity, full_percent).saturating_sub(node.used),
                 false => 0,
             },
             capacity: node.capacity,

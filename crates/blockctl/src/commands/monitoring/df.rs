@@ -11,12 +11,43 @@ const FORECAST_DAYS_MAX: f64 = 730.0;
 ///
 /// Raw figures count every copy of the data. Usable figures count one copy, as a guest sees it, and allow for the
 /// rule that copies must be on different nodes.
+///
+/// With --project, --class, --copies or --set, it shows the space for new volumes with those settings, as Proxmox VE and
+/// Kubernetes see it.
 #[derive(clap::Args, Debug)]
-#[command(after_help = examples!("df", "df --format json"))]
-pub struct Df {}
+#[command(after_help = examples!("df", "df --project lab --class standard", "df --format json"))]
+pub struct Df {
+    /// Show the space for volumes of this project, within its quota.
+    #[arg(long, value_name = "NAME")]
+    project: Option<String>,
+    /// Show the space for volumes of this class.
+    #[arg(long, value_name = "NAME")]
+    class: Option<String>,
+    /// Show the space for volumes with this many copies.
+    #[arg(long, value_name = "N")]
+    copies: Option<u8>,
+    /// Show the space for volumes with this property, such as pool=fast. Can be repeated.
+    #[arg(long, value_name = "KEY=VALUE", value_parser = values::key_value)]
+    set: Vec<(String, String)>,
+}
 
 impl Df {
     pub async fn run(self, context: &Context) -> Result<Output> {
+        let mut properties = values::unique_keys(&self.set)?;
+        properties.extend(self.class.map(|class| ("class".to_owned(), class)));
+        properties.extend(self.copies.map(|copies| ("copies".to_owned(), copies.to_string())));
+        if self.project.is_some() || !properties.is_empty() {
+            let request = v1::ShowCapacityRequest { project: self.project.unwrap_or_default(), properties };
+            let space = context.control()?.call(request, Rpc::show_capacity).await?;
+            let note = if space.provisional { " (estimated until all nodes have reported)" } else { "" };
+            let text = details(&[
+                ("Pool", space.pool.clone()),
+                ("Copies", space.copies.to_string()),
+                ("Quota", space.quota.map(format_size).unwrap_or_default()),
+                ("Usable", usage_text(space.used, space.size) + note),
+            ]);
+            return Ok(Output::new("capacity/1", json::of(&space), text));
+        }
         let sample = context.control()?.call(v1::SampleRequest {}, Rpc::sample).await?;
         let capacity = sample.capacity.unwrap_or_default();
         let nodes = Vec::from_iter(sample.nodes.into_iter().filter_map(|sample| sample.node));
@@ -91,9 +122,11 @@ fn to_text(capacity: &CapacitySummary) -> String {
         return "The cluster has no drives. To add one, run: blockctl drive add PATH".into();
     }
     let share = format!(" ({} of the usable capacity)", percent(capacity.provisioned, capacity.usable));
+    let trash = format!("{} more for guests when it gives way", format_size(capacity.reclaimable));
     details(&[
         ("Raw", usage_text(capacity.raw_used, capacity.raw)),
         ("Usable", usable_text(capacity)),
+        ("Trash", text_if(capacity.reclaimable > 0, trash)),
         ("Provisioned", format_size(capacity.provisioned) + &text_if(capacity.usable > 0, share)),
         ("If a node is lost", node_loss_text(capacity)),
         ("Forecast", forecast_text(capacity)),

@@ -168,7 +168,11 @@ impl Service {
             replicas: state.replicas_on(id),
             volumes: state.index().uses.get(&id).map_or(0, |u| u32::try_from(u.len()).unwrap_or(u32::MAX)),
             bad_blocks: self.bad_blocks_on(state, id).iter().map(|d| u64::from(d.blocks)).sum(),
-            scrub_percent: self.liveness.drive(drive.node, id).map(|s| s.scrub_percent.into()),
+            scrub_percent: self
+                .liveness
+                .drive(drive.node, id)
+                .filter(|s| s.serving)
+                .map(|s| s.scrub_percent.into()),
             pool: state.pool_of(id).to_owned(),
             media: state.media_of(id).map(v1::Media::from).unwrap_or_default().into(),
             slices: Vec::new(),

@@ -12,6 +12,7 @@ const ROOT: &str = "root";
 const ADMINS: &str = "root admin";
 const CLUSTER_OPERATORS: &str = "root admin operator";
 const CLUSTER_VIEWERS: &str = "root admin operator viewer";
+const CLUSTER_READERS: &str = "root admin operator viewer provisioner";
 const ALL_ADMINS: &str = "root admin admin:lab";
 const OPERATORS: &str = "root admin operator admin:lab operator:lab";
 const CREATORS: &str = "root admin operator admin:lab operator:lab provisioner provisioner:lab";
@@ -168,6 +169,8 @@ fn limit_calls() -> Vec<Case> {
     cases! {
         ShowProject VIEWERS ShowProjectRequest { name: "lab" }
         ShowProject CLUSTER_VIEWERS ShowProjectRequest { name: "lab2" }
+        ShowCapacity READERS ShowCapacityRequest { project: "lab" }
+        ShowCapacity CLUSTER_READERS ShowCapacityRequest { project: "lab2" }
         SetProject ALL_ADMINS SetDefinitionRequest { name: "lab", properties: pairs("copies=2") }
         SetProject ADMINS SetDefinitionRequest { name: "lab2", properties: pairs("copies=2") }
         SetProject ADMINS SetDefinitionRequest { name: "lab", mode: replace }

@@ -193,6 +193,7 @@ function capacity(space, chart) {
       spaceBar(ratio),
       facts(
         forecastFact(space),
+        ...(space.reclaimable_bytes ? [['Trash that gives way', format.bytes(space.reclaimable_bytes)]] : []),
         ['After losing a node', nodeLossText(space)],
         ['Provisioned', format.bytes(space.provisioned_bytes)],
         ['Raw', format.bytes(space.raw_used_bytes), muted(` of ${format.bytes(space.raw_bytes)}`)],

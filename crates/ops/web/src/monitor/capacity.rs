@@ -1,9 +1,11 @@
 //! Converts the raw capacity of the drives into the amount of data that still fits.
 //!
 //! Raw free space divided by the number of copies overstates it, because the copies of a chunk must be in different
-//! failure domains. The estimates assume that the balancer keeps the drives of each domain evenly filled.
+//! failure domains. Every usable capacity that blockd shows comes from [`summarize`].
+//! `docs/decisions/0075-usable-capacity.md` explains how balancing makes that space reachable.
 
 use api::v1::{self, CapacitySummary, Drive, Node, Pool};
+use proto::capacity::{guest_limit, usable_bytes};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The default number of copies of a volume.
@@ -11,7 +13,11 @@ const COPIES: usize = 3;
 
 /// The amounts that [`summarize`] cannot derive from the drives.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Totals {
+pub struct Totals<'a> {
+    /// The number of copies of new data. By default three, or one per node in a smaller cluster.
+    pub copies: Option<usize>,
+    /// The bytes of the trash that gives way to guests, by drive id.
+    pub trash: Option<&'a BTreeMap<u64, u64>>,
     /// The bytes of one copy of all data, if the nodes have reported them.
     pub stored: Option<u64>,
     /// The sum of the sizes of the volumes, in bytes.
@@ -28,59 +34,72 @@ struct Space<'a> {
     node: &'a Node,
     limit: u64,
     free: u64,
+    free_without_trash: u64,
 }
 
-/// Returns the most data of which `copies` copies fit, if no two copies may share one of the `domains`.
-fn fitting(mut domains: Vec<u64>, copies: usize) -> u64 {
-    domains.sort_unstable();
-    let mut rest: u64 = domains.iter().sum();
-    // A domain that is larger than the result holds one whole copy, and its remaining space is of no use.
-    for copies in (1..=copies as u64).rev() {
-        match domains.pop() {
-            Some(largest) if largest > rest / copies => rest -= largest,
-            Some(_) => return rest / copies,
-            None => break,
-        }
+/// Returns whether the drive's usage is current. A new leader knows none until the heartbeats arrive, and a drive
+/// reports none while it is being mounted. Only a drive that is serving reports the progress of its scrub.
+#[must_use]
+pub fn has_reported(drive: &Drive) -> bool {
+    drive.scrub_percent.is_some() && drive.state() != v1::DriveState::Down
+}
+
+/// Returns the space of each node on its drives that have one of the `states`.
+fn spaces<'a>(
+    nodes: &'a [Node],
+    drives: &[Drive],
+    totals: Totals,
+    states: &[v1::DriveState],
+) -> Vec<Space<'a>> {
+    let reported = || drives.iter().filter(|drive| has_reported(drive));
+    let replicas: u64 = reported().map(|drive| drive.replicas).sum();
+    let per_replica = reported().map(|drive| drive.used).sum::<u64>().checked_div(replicas).unwrap_or(0);
+    let empty = |node: &'a Node| (node.id, Space { node, limit: 0, free: 0, free_without_trash: 0 });
+    let mut all = BTreeMap::from_iter(nodes.iter().filter(|node| !node.draining).map(empty));
+    for drive in drives.iter().filter(|drive| states.contains(&drive.state())) {
+        let Some(space) = all.get_mut(&drive.node) else { continue };
+        let estimate = if has_reported(drive) { 0 } else { per_replica.saturating_mul(drive.replicas) };
+        let used = drive.used.max(estimate);
+        let trash = totals.trash.and_then(|trash| trash.get(&drive.id)).copied().unwrap_or(0);
+        let limit = guest_limit(drive.capacity, totals.full_percent);
+        space.limit += limit;
+        space.free += limit.saturating_sub(used);
+        space.free_without_trash += limit.saturating_sub(used.saturating_sub(trash));
     }
-    0
+    all.into_values().filter(|space| space.limit > 0).collect()
 }
 
-/// Sums an amount by failure domain. As in placement, those are the zones if there are enough, and otherwise the nodes.
-fn by_domain(nodes: &[Space], copies: usize, amount: fn(&Space) -> u64) -> Vec<u64> {
+/// Returns the data that fits into an amount of each node. As in placement, the failure domains are the zones if all
+/// nodes have one and there are enough. With fewer nodes than copies, each node holds one.
+fn fitting(nodes: &[Space], copies: usize, amount: fn(&Space) -> u64) -> u64 {
+    let copies = copies.min(nodes.len());
     let mut zones: BTreeMap<&str, u64> = BTreeMap::new();
     nodes.iter().for_each(|space| *zones.entry(&space.node.zone).or_default() += amount(space));
-    if zones.len() >= copies && copies > 1 {
-        zones.into_values().collect()
+    if zones.len() >= copies && !zones.contains_key("") {
+        usable_bytes(zones.into_values(), copies)
     } else {
-        nodes.iter().map(amount).collect()
+        usable_bytes(nodes.iter().map(amount), copies)
     }
 }
 
-/// Returns the raw and usable capacity of a cluster.
+/// Returns the raw and usable capacity of `drives`.
 #[must_use]
 pub fn summarize(nodes: &[Node], drives: &[Drive], totals: Totals) -> CapacitySummary {
-    let space = |node| {
-        let mut space = Space { node, limit: 0, free: 0 };
-        for drive in
-            drives.iter().filter(|drive| drive.node == node.id && drive.state() == v1::DriveState::Up)
-        {
-            let limit = drive.capacity / 100 * totals.full_percent;
-            space.limit += limit;
-            space.free += limit.saturating_sub(drive.used);
-        }
-        Some(space).filter(|space| node.up && !node.draining && space.limit > 0)
-    };
-    let open: Vec<Space> = nodes.iter().filter_map(space).collect();
-    let copies = drives.iter().map(|drive| drive.node).collect::<BTreeSet<_>>().len().clamp(1, COPIES);
-    // While too few nodes are up, writes continue with fewer copies.
-    let writable = copies.min(open.len());
-    let usable_free = fitting(by_domain(&open, writable, |space| space.free), writable);
+    let mut open = spaces(nodes, drives, totals, &[v1::DriveState::Up]);
+    open.retain(|space| space.node.up);
+    let all = spaces(nodes, drives, totals, &[v1::DriveState::Up, v1::DriveState::Down]);
+    let with_drives = BTreeSet::from_iter(drives.iter().map(|drive| drive.node)).len();
+    let copies = totals.copies.unwrap_or(with_drives.min(COPIES)).max(1);
+    // While too few nodes are up, writes continue with fewer copies. The missing copies must fit when the nodes return.
+    let writable =
+        |amount: fn(&Space) -> u64| fitting(&open, copies, amount).min(fitting(&all, copies, amount));
+    let usable_free = writable(|space| space.free);
     let raw_used: u64 = drives.iter().map(|drive| drive.used).sum();
     let stored = totals.stored.unwrap_or(raw_used / copies as u64);
 
     let after_loss = |lost: &Space| {
         let others: Vec<Space> = open.iter().filter(|space| space.node.id != lost.node.id).copied().collect();
-        let fits = fitting(by_domain(&others, copies, |space| space.limit), copies);
+        let fits = fitting(&others, copies, |space| space.limit);
         let signed = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
         ((signed(fits) - signed(raw_used / copies as u64)).min(signed(usable_free)), lost.node.name.clone())
     };
@@ -92,6 +111,7 @@ pub fn summarize(nodes: &[Node], drives: &[Drive], totals: Totals) -> CapacitySu
         usable: stored + usable_free,
         stored,
         usable_free,
+        reclaimable: writable(|space| space.free_without_trash).saturating_sub(usable_free),
         provisioned: totals.provisioned,
         free_after_node_loss: worst.as_ref().map(|(free, _)| *free),
         critical_node: worst.map(|(_, node)| node).unwrap_or_default(),
@@ -115,6 +135,7 @@ pub fn limit_to_pools(cluster: CapacitySummary, pools: &[Pool]) -> CapacitySumma
         usable: stored + usable_free,
         stored,
         usable_free,
+        reclaimable: parts().map(|part| part.reclaimable).sum(),
         // Space in other pools does not help a pool that cannot rebuild.
         free_after_node_loss: worst
             .map(|(free, _)| if free < 0 { free } else { after_loss().map(|p| p.0).sum() }),
@@ -139,7 +160,10 @@ mod tests {
             (
                 node,
                 Drive {
+                    id: id.into(),
                     node: id,
+                    replicas: 1,
+                    scrub_percent: Some(0),
                     state: v1::DriveState::Up.into(),
                     capacity: *capacity,
                     used: *used,
@@ -171,6 +195,28 @@ mod tests {
         let summary = summary(&cluster(&sizes));
         assert_eq!(summary.usable_free, 200);
         assert_eq!((summary.free_after_node_loss, &*summary.critical_node), (Some(-167), "n4"));
+    }
+
+    #[test]
+    fn a_small_node_that_is_down_or_has_not_reported_still_limits_the_cluster() {
+        for state in [v1::DriveState::Up, v1::DriveState::Down] {
+            let mut three = cluster(&[("", 9000, 100), ("", 9000, 100), ("", 600, 0)]);
+            three.1[2].scrub_percent = None;
+            three.1[2].state = state.into();
+            assert_eq!(summary(&three).usable_free, 500);
+        }
+    }
+
+    #[test]
+    fn the_trash_counts_only_where_it_makes_room_for_all_copies() {
+        let (nodes, drives) = cluster(&[("", 9000, 500), ("", 600, 500)]);
+        let trash = BTreeMap::from([(1, 400), (2, 30)]);
+        let space = |copies| {
+            let totals = Totals { copies, trash: Some(&trash), full_percent: 100, ..Totals::default() };
+            let summary = summarize(&nodes, &drives, totals);
+            (summary.usable_free, summary.reclaimable)
+        };
+        assert_eq!([None, Some(1)].map(space), [(100, 30), (8600, 430)]);
     }
 
     #[test]

@@ -116,17 +116,22 @@ impl MetaState {
     /// Returns the volumes in the trash that have replicas on the drive and may give way to a guest at the date `at`.
     /// Each has the log index of its deletion, and the oldest comes first.
     pub fn evictable_trash(&self, at: u64, drive: DriveId) -> BTreeSet<(LogIndex, VolumeId)> {
-        let is_enabled =
-            self.level() >= FeatureLevel::PROPERTIES && self.settings.trash_gives_way() && !self.is_paused();
-        let Some(stored) = self.branches_on(drive).filter(|_| is_enabled) else { return BTreeSet::new() };
+        let Some(stored) = self.branches_on(drive) else { return BTreeSet::new() };
         let may_go = |id: VolumeId| {
-            self.branches_of(id).any(|branch| stored.contains_key(&branch))
-                && !self.has_frozen(id)
-                && self.check_inventory_complete(id).is_ok()
-                && self.clones_of_volume(id).is_empty()
-                && self.snapshots_of(id).all(|(_, s)| s.protected_until(at, self.uptime_ms()).is_none())
+            self.branches_of(id).any(|branch| stored.contains_key(&branch)) && self.gives_way(at, id)
         };
         self.trash.iter().filter(|(id, _)| may_go(**id)).map(|(id, row)| (row.trashed_index, *id)).collect()
+    }
+
+    /// Returns whether a volume in the trash may be erased for a guest's write at the date `at`.
+    pub fn gives_way(&self, at: u64, id: VolumeId) -> bool {
+        self.level() >= FeatureLevel::PROPERTIES
+            && self.settings.trash_gives_way()
+            && !self.is_paused()
+            && !self.has_frozen(id)
+            && self.check_inventory_complete(id).is_ok()
+            && self.clones_of_volume(id).is_empty()
+            && self.snapshots_of(id).all(|(_, s)| s.protected_until(at, self.uptime_ms()).is_none())
     }
 
     /// Erases the snapshots, policy bindings, unreferenced branches and key of the volume `name`, whose row has

@@ -1,0 +1,113 @@
+//! The call `ShowCapacity`, which applies a class and a project to the capacity of the drives.
+
+use crate::access::gate;
+use crate::rpc::convert::refused;
+use crate::rpc::execute::ClusterRpc;
+use api::v1;
+use leader::AdminRequest;
+use meta::catalog::{Config, Owner, Property, Resolved, property};
+use meta::{AdminRefusal, Class, MetaState};
+use proto::DriveId;
+use proto::keys::{DataKeyId, WrappedKey};
+use std::collections::BTreeSet;
+use tonic::Status;
+use web::monitor::capacity::{Totals, has_reported, summarize};
+
+/// The settings and limits that a new volume would have.
+struct Target {
+    pool: String,
+    copies: u8,
+    /// The drives that may hold its replicas.
+    drives: BTreeSet<DriveId>,
+    /// Whether there are enough failure domains for its copies, and enough of them are up for a write.
+    is_writable: bool,
+    quota: Option<u64>,
+    /// The sum of the sizes of the project's volumes, in bytes.
+    provisioned: u64,
+}
+
+impl Target {
+    /// Follows the same rules as the creation of a volume.
+    fn resolve(state: &MetaState, request: &v1::ShowCapacityRequest) -> Result<Target, AdminRefusal> {
+        let project = &request.project;
+        let name = if project.is_empty() { "NEW".to_owned() } else { format!("{project}/NEW") };
+        state.check_new_name(&name)?;
+        let pairs = request.properties.iter().map(|(key, value)| (key.as_str(), value.as_str()));
+        let config = Config {
+            properties: property::parse(Owner::Volume, pairs)?,
+            // A class with encryption resolves only with a key. This placeholder is never stored.
+            key: Some(WrappedKey {
+                id: DataKeyId(1),
+                wrapping_key: String::new(),
+                ciphertext: String::new(),
+            }),
+            ..Config::default()
+        };
+        let automatic = Class { automatic: true, ..Class::default() };
+        let Resolved { class, placement, .. } = state.resolve_new(&name, &config, Some(automatic), None)?;
+        let drives = BTreeSet::from_iter(
+            state.drives().keys().copied().filter(|drive| state.allows(&placement, *drive)),
+        );
+        let up = drives.iter().filter(|drive| !state.drive_down(**drive));
+        let domains_up = BTreeSet::from_iter(up.map(|drive| state.domain_of(&placement, *drive))).len();
+        Ok(Target {
+            is_writable: state.check_placement(&placement, class.copies).is_ok()
+                && domains_up >= usize::from(class.min_in_sync),
+            pool: placement.pool,
+            copies: class.copies,
+            drives,
+            quota: state.project(project).and_then(|row| row.properties.get(&Property::Quota)?.number()),
+            provisioned: meta::total(state.volumes_of_project(project).map(|volume| state.size_of(volume))),
+        })
+    }
+
+    /// Applies the quota to the capacity of the drives.
+    fn limit(self, space: &v1::CapacitySummary, provisional: bool) -> v1::Capacity {
+        let free = if self.is_writable { space.usable_free.saturating_add(space.reclaimable) } else { 0 };
+        let quota = self.quota.unwrap_or(u64::MAX);
+        let size = space.usable.max(free).min(quota);
+        let available = free.min(quota.saturating_sub(self.provisioned));
+        v1::Capacity {
+            pool: self.pool,
+            copies: self.copies.into(),
+            size,
+            used: size - available,
+            available,
+            quota: self.quota,
+            provisional,
+        }
+    }
+}
+
+impl ClusterRpc {
+    pub(super) async fn capacity(
+        &self,
+        mut request: v1::ShowCapacityRequest,
+    ) -> Result<v1::Capacity, Status> {
+        let own_project = gate::principal().project().map(str::to_owned);
+        if let Some(own) = own_project {
+            if request.project.is_empty() {
+                request.project = own;
+            }
+            // The leader refuses this for any project but the caller's own.
+            self.execute(&[], AdminRequest::ProjectShow { name: request.project.clone() }).await?;
+        }
+        let nodes: Vec<v1::Node> = self.ask(AdminRequest::NodeList).await?;
+        let mut drives: Vec<v1::Drive> = self.ask(AdminRequest::DriveList).await?;
+        let target = self.driver.read(move |state| Target::resolve(state, &request)).await?;
+        let target = target.map_err(|refusal| refused(&refusal))?;
+        drives.retain(|drive| target.drives.contains(&DriveId(drive.id)));
+        let lacks_report =
+            drives.iter().any(|drive| drive.state() == v1::DriveState::Up && !has_reported(drive));
+        if lacks_report && !drives.iter().any(has_reported) {
+            // The pool would look empty. Clients retry this status, and the next heartbeat ends it.
+            let pool = &target.pool;
+            return Err(Status::unavailable(format!(
+                "no drive of pool {pool} has reported its usage yet; try again"
+            )));
+        }
+        let usage = self.members.observer.space().usage(&self.driver).await?;
+        let totals = Totals { copies: Some(target.copies.into()), ..usage.totals(Some(&target.pool)) };
+        Ok(target.limit(&summarize(&nodes, &drives, totals), lacks_report || totals.stored.is_none()))
+    }
+}
