@@ -31,16 +31,24 @@ my $status = do {
     no warnings 'once';
     local $PVE::Storage::Custom::BlockdPlugin::STATUS_TIMEOUT = 60;
     wait_until('all drives are up', sub { ctl('cluster status')->{drives_up} == 3 });
+    wait_until('all nodes have reported', sub { !ctl('df --copies=3')->{provisional} });
     status();
 };
 my ($total, $available, $used, $active) = @$status;
 my $capacity = sum(map { $_->{capacity_bytes} } ctl('drive list')->{drives}->@*);
-is($total, int($capacity / 3), 'the size allows for three copies');
+cmp_ok(abs($total / ($capacity / 3) - 0.95), '<', 0.04, 'three copies fit up to full_percent');
 is($used + $available, $total);
 ok($active);
 
 is_deeply(without_quorum(\&status), $status, 'a short outage shows the last values');
 is($PLUGIN->get_identity($SCFG, $STORE), ctl('cluster status')->{cluster}, 'identity');
+
+my $disk = alloc(600);
+ok(io(path($disk), 'write -P 1 0 1M'));
+my $used_size = sub { $PLUGIN->list_images($STORE, $SCFG, 600)->[0]->{used} };
+wait_until('the list has the used size', sub { $used_size->() == MIB });
+is(($PLUGIN->volume_size_info($SCFG, $STORE, $disk))[2], MIB, 'a disk has a used size');
+free($disk);
 
 ok($PLUGIN->activate_storage($STORE, $SCFG, {}));
 on_node(4);

@@ -77,6 +77,7 @@ subtest 'linked clones, renamed disks and imports stay in the project' => sub {
 
 subtest 'the quota is the size of the storage' => sub {
     wait_until('all drives are up', sub { ctl('cluster status')->{drives_up} == 3 });
+    wait_until('all nodes have reported', sub { !ctl('df --copies=3')->{provisional} });
     is_deeply(status(), [20 * MIB, 5 * MIB, 15 * MIB, 1], 'sizes count as used');
     ctl('project set team quota=10MB');
     is_deeply(status(), [10_000_000, 0, 10_000_000, 1], 'a quota below the usage');
@@ -85,8 +86,8 @@ subtest 'the quota is the size of the storage' => sub {
     cmp_ok($capacity, '>', 20 * MIB, 'without a quota, the drives count');
     ctl('project set team quota=1PiB');
     my ($total, $available) = status()->@*;
-    is($total, 1 << 50);
-    cmp_ok($available, '<=', $capacity, 'no more is available than the drives hold');
+    cmp_ok($total, '<', 1.1 * $capacity, 'a quota does not enlarge the storage');
+    cmp_ok($available, '<=', $total, 'no more is available than the drives hold');
 };
 
 subtest 'new disks, linked clones and imports are encrypted' => sub {

@@ -38,6 +38,7 @@ our $WORK_DIR = tempdir('pve-XXXX', DIR => $CLUSTER_DIR, CLEANUP => 1);
 
 @PVE::Storage::Custom::Blockd::Blockctl::COMMAND =
     (setting('BLOCKD_TEST_BLOCKCTL'), '--dir', $CLUSTER_DIR);
+$PVE::Storage::Custom::Blockd::LastStatus::DIR = $WORK_DIR;
 $PVE::Storage::Custom::Blockd::Guests::NODES_DIR = "$WORK_DIR/nodes";
 $PVE::Storage::Custom::Blockd::Access::SOURCE_TIMEOUT = 60;
 

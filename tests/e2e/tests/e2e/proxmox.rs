@@ -1,5 +1,7 @@
 //! Runs the Perl tests of the Proxmox VE storage plugin, which are in `deploy/proxmox/t`.
 
+mod capacity;
+
 use anyhow::Result;
 use e2e::{Host, Run, prerequisites};
 

@@ -26,12 +26,13 @@ parameters to them, so their signatures end with C<@>.
 
 use v5.36;
 
-use List::Util qw(max min sum0 uniq);
+use List::Util qw(max min);
 use POSIX qw(ceil);
 
 use PVE::Storage::Custom::Blockd::Access;
-use PVE::Storage::Custom::Blockd::Blockctl qw(blockctl now);
+use PVE::Storage::Custom::Blockd::Blockctl qw(blockctl);
 use PVE::Storage::Custom::Blockd::Device;
+use PVE::Storage::Custom::Blockd::LastStatus;
 use PVE::Storage::Custom::Blockd::Qemu;
 
 use parent qw(PVE::Storage::Plugin);
@@ -39,13 +40,12 @@ use parent qw(PVE::Storage::Plugin);
 use constant {
     NEWEST_API => 17,
     BASE_SNAPSHOT => '__base__',
-    DEFAULT_COPIES => 3,
     SECTOR_BYTES => 512,
     MIN_VOLUME_BYTES => 4096,
     NAME_IN_USE => 'E1008',
     NAME_ATTEMPTS => 20,
-    # Seconds for which status() repeats its last result while the cluster does not respond.
-    STATUS_MAX_AGE => 60,
+    # The errors with which metad refuses a call that it does not know.
+    UNKNOWN_CALL => [qw(E1910 E2101)],
 };
 
 # pvestatd queries all storages in turn, so one that hangs makes the whole node look unknown.
@@ -289,42 +289,30 @@ sub cluster_lock_storage($class, $storeid, $shared, $timeout, $function, @parame
     return scalar($function->(@parameters));
 }
 
-my %last_status;
+my sub query_capacity($storeid, @options) {
+    my $action = "get the status of storage '$storeid'";
+    my @limit = (timeout => $STATUS_TIMEOUT);
+    my $space = blockctl($action, ['df', @options], @limit, tolerate => UNKNOWN_CALL);
+    return $space if $space;
 
-# Returns the output of a blockctl command, or its recent output if the command fails.
-my sub query_status($storeid, @args) {
-    my ($action, $last) = ("get the status of storage '$storeid'", $last_status{"@args"});
-    if (my $output = eval { blockctl($action, \@args, timeout => $STATUS_TIMEOUT) }) {
-        $last = $last_status{"@args"} = { time => now(), output => $output };
-    } elsif (!$last || now() - $last->{time} > STATUS_MAX_AGE) {
-        die $@;
-    }
-    return $last->{output};
-}
-
-# Returns the bytes of a size as blockd formats a property, such as 2TiB, or undef for "none".
-my sub parse_size($text) {
-    my ($number, $unit, $binary) = $text =~ /^([0-9]+)([KMGTP]?)(i?)B\z/ or return undef;
-    return $number * ($binary ? 1024 : 1000)**($unit ? 1 + index('KMGTP', $unit) : 0);
+    # During an upgrade, a leader of release 0.1.0 knows only the capacity of the whole cluster.
+    $space->@{qw(size_bytes available_bytes used_bytes)} =
+        blockctl($action, ['df'], @limit)->@{qw(usable_bytes usable_free_bytes stored_bytes)};
+    return $space;
 }
 
 sub status($class, $storeid, $scfg, @) {
-    # Drives that are down report no usage.
-    my @drives = grep { $_->{state} =~ /^(?:up|draining)\z/ }
-        query_status($storeid, qw(drive list))->{drives}->@*;
-    my $nodes = uniq(map { $_->{node} } @drives) or return (0, 0, 0, 1);
-    my $copies = min($scfg->{'blockd-copies'} // DEFAULT_COPIES, $nodes);
-    my $total = int(sum0(map { $_->{capacity_bytes} } @drives) / $copies);
-    my $used = min($total, int(sum0(map { $_->{used_bytes} } @drives) / $copies));
+    # Even an empty project makes df describe new volumes instead of the whole cluster.
+    my @options = ('--project=' . ($scfg->{'blockd-project'} // ''), volume_options($scfg));
+    my @last = PVE::Storage::Custom::Blockd::LastStatus::load($storeid, "@options");
+    my $space = eval { query_capacity($storeid, @options) };
+    return (@last, 1) if @last && (!$space || $space->{provisional});
+    die $@ if !$space;
 
-    my $name = $scfg->{'blockd-project'};
-    my $project = defined($name) ? query_status($storeid, qw(project show), $name) : {};
-    my $quota = parse_size($project->{properties}->{quota} // 'none');
-    return ($total, $total - $used, $used, 1) if !defined($quota);
-
-    # A quota counts the sizes of the volumes, and may exceed what the drives can hold.
-    my $provisioned = min($quota, $project->{provisioned_bytes});
-    return ($quota, min($quota - $provisioned, $total - $used), $provisioned, 1);
+    my @bytes = $space->@{qw(size_bytes available_bytes used_bytes)};
+    PVE::Storage::Custom::Blockd::LastStatus::save($storeid, "@options", @bytes)
+        if !$space->{provisional};
+    return (@bytes, 1);
 }
 
 sub get_identity($class, $scfg, $storeid, @) {
@@ -342,6 +330,12 @@ sub parse_volname($class, $volname, @) {
     return ($vtype, $name, $vmid, undef, undef, $kind eq 'base' ? 1 : undef, 'raw');
 }
 
+# The nodes report this figure by themselves, so it costs no scan. It includes the snapshots, but
+# Proxmox VE expects no more than the size.
+my sub used_bytes($volume) {
+    return min($volume->{used_bytes} // 0, $volume->{size_bytes});
+}
+
 sub list_images($class, $storeid, $scfg, $vmid = undef, $vollist = undef, @) {
     my ($prefix, @images) = prefix($scfg);
     my %wanted = map { $_ => 1 } ($vollist // [])->@*;
@@ -349,8 +343,8 @@ sub list_images($class, $storeid, $scfg, $vmid = undef, $vollist = undef, @) {
         my ($volname, undef, $owner) = $volume->{name} =~ /^\Q$prefix\E($VOLNAME)\z/ or next;
         my $volid = "$storeid:$volname";
         next if $vollist ? !$wanted{$volid} : defined($vmid) && $owner ne $vmid;
-        my $size = $volume->{size_bytes};
-        push @images, { volid => $volid, vmid => int($owner), size => $size, format => 'raw' };
+        my %sizes = (size => $volume->{size_bytes}, used => used_bytes($volume));
+        push @images, { volid => $volid, vmid => int($owner), %sizes, format => 'raw' };
     }
     return \@images;
 }
@@ -359,8 +353,8 @@ sub volume_size_info($class, $scfg, $storeid, $volname, $timeout = undef, @) {
     my $volume = volume_name($scfg, $volname);
     my @show = (qw(volume show), $volume, '--chunks=0');
     my $shown = blockctl("get the size of volume $volume", \@show, timeout => $timeout);
-    # Measuring the used space would take seconds.
-    my @info = ($shown->{size_bytes}, 'raw', 0, undef, int($shown->{created_ms} / 1000));
+    my $used = used_bytes($shown);
+    my @info = ($shown->{size_bytes}, 'raw', $used, undef, int($shown->{created_ms} / 1000));
     return wantarray ? @info : $info[0];
 }
 
