@@ -23,6 +23,7 @@ mod monitoring;
 mod node;
 pub mod policy;
 mod pool;
+mod proxmox;
 mod retention;
 pub mod snapshot;
 pub mod tiers;
@@ -117,6 +118,9 @@ pub enum Command {
     /// These API tokens cannot add a host to the cluster. `cluster token` creates the join tokens for that.
     #[command(subcommand, after_help = examples!("token create ann --role admin"))]
     Token(monitoring::token::Command),
+    /// Set up blockd on a Proxmox VE cluster.
+    #[command(subcommand, after_help = examples!("proxmox setup"))]
+    Proxmox(proxmox::Command),
     Doctor(crate::doctor::Doctor),
     Bench(crate::bench::Bench),
     Top(monitoring::top::Top),
@@ -199,6 +203,7 @@ impl Command {
             Command::User(command) => block_on(command.run(context)),
             Command::Token(command) => block_on(command.run(context)),
             Command::Top(args) => block_on(args.run(context)),
+            Command::Proxmox(command) => command.run(context),
             Command::Doctor(args) => args.run(context),
             Command::Bench(args) => args.run(context),
             Command::Df(args) => block_on(args.run(context)),

@@ -1036,4 +1036,12 @@ error_codes! {
 
     /// A request to the scratch volume failed or took over a minute. `blockctl doctor` looks for the cause.
     BENCH_FAILED = 2941, FAILURE, "Benchmark failed"
+
+    /// `blockctl proxmox` runs as root on a Proxmox VE node. The Proxmox cluster must have quorum, which
+    /// `pvecm status` shows.
+    PROXMOX_UNAVAILABLE = 3010, PRECONDITION, "Proxmox VE cluster is unavailable"
+
+    /// The cause contains the message of the program that failed. Other nodes are reached with SSH as root, as for a
+    /// migration. Correct the cause and run the command again: it skips the steps that are complete.
+    PROXMOX_COMMAND_FAILED = 3011, FAILURE, "Command failed on a Proxmox VE node"
 }

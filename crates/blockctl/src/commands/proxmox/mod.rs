@@ -1,0 +1,18 @@
+//! `blockctl proxmox`, on top of the crate `proxmox`.
+
+mod setup;
+
+use crate::prelude::*;
+
+#[derive(clap::Subcommand, Debug)]
+pub enum Command {
+    Setup(setup::Setup),
+}
+
+impl Command {
+    pub fn run(self, context: &Context) -> Result<Output> {
+        match self {
+            Command::Setup(args) => args.run(context),
+        }
+    }
+}
