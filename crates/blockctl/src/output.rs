@@ -7,6 +7,7 @@ use crate::error::exit;
 use comfy_table::{Table, presets};
 use serde_json::{Map, Value, json};
 
+pub use admin::figures::time_of_day;
 pub use platform::wall_ms as now_ms;
 pub use proto::text::{approximate_duration, count, drive_id, exact_size, list, text_if};
 
@@ -113,12 +114,6 @@ fn align(mut table: Table) -> String {
         column.set_padding((0, 2));
     }
     table.trim_fmt()
-}
-
-/// Formats the time of day as `14:05:09 UTC`.
-pub fn time_of_day(unix_ms: u64) -> String {
-    let seconds = unix_ms / 1000;
-    format!("{:02}:{:02}:{:02} UTC", seconds / 3600 % 24, seconds / 60 % 60, seconds % 60)
 }
 
 /// Formats a time in the past as `3m 20s ago`.

@@ -1,4 +1,4 @@
-//! The administrative operations that consist of many calls: [`doctor`] and [`apply`].
+//! The administrative operations that consist of many calls: [`doctor`], [`apply`] and [`top`].
 //!
 //! Both `blockctl` and the metad leader run this code. It reaches the cluster through a [`client::control::Control`],
 //! which determines its rights. Because metad runs it for remote callers, it must not read files or the environment,
@@ -8,6 +8,8 @@
 
 pub mod apply;
 pub mod doctor;
+pub mod figures;
+pub mod top;
 pub mod values;
 
 /// The result of an operation.

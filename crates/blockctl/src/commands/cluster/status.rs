@@ -1,8 +1,8 @@
 //! `blockctl cluster status`.
 
-use crate::commands::monitoring::df::usable_text;
 use crate::prelude::*;
 use crate::watch;
+use admin::figures::usable_text;
 
 /// How long to wait for the usable capacity. The status is shown without it after that, or if metad is too old.
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(2);

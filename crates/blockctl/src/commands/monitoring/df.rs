@@ -1,7 +1,7 @@
 //! `blockctl df`. The leader computes the figures, and `docs/guides/capacity.md` explains them.
 
-use super::rates::{percent, size};
 use crate::prelude::*;
+use admin::figures::{node_state, percent, size, usable_text, usage_text};
 use api::v1::CapacitySummary;
 
 /// A forecast beyond this many days is shown without its number, which would suggest a precision that it lacks.
@@ -34,29 +34,6 @@ impl Df {
         });
         Ok(Output::new("df/2", json, format!("{}\n\n{nodes}", to_text(&capacity))))
     }
-}
-
-/// Returns the state of a node in one word.
-pub(super) fn node_state(node: &v1::Node) -> &'static str {
-    match node {
-        v1::Node { up: false, .. } => "down",
-        v1::Node { draining: true, .. } => "draining",
-        v1::Node { maintenance_since_ms: Some(_), .. } => "maintenance",
-        _ => "up",
-    }
-}
-
-/// Formats an amount as `1 GiB of 4 GiB used (25%), 3 GiB free`.
-fn usage_text(used: u64, total: u64) -> String {
-    let share = text_if(total > 0, format!(" ({})", percent(used, total)));
-    let [used, free, total] = [used, total.saturating_sub(used), total].map(format_size);
-    format!("{used} of {total} used{share}, {free} free")
-}
-
-/// Describes the usable capacity. `cluster status` and `top` show the same text.
-pub fn usable_text(capacity: &CapacitySummary) -> String {
-    let copies = if capacity.copies == 1 { "1 copy".into() } else { format!("{} copies", capacity.copies) };
-    text_if(capacity.raw > 0, format!("{} with {copies}", usage_text(capacity.stored, capacity.usable)))
 }
 
 fn node_loss_text(capacity: &CapacitySummary) -> String {

@@ -2,7 +2,6 @@
 
 pub mod dashboard;
 pub mod df;
-mod rates;
 pub mod token;
 pub mod top;
 pub mod volume;

@@ -3,10 +3,10 @@
 //! The current rates come from the leader's sample. The longer periods are kept only by the node on which the volume
 //! is attached, so the leader has to ask the nodes for them.
 
-use super::rates::{latency, mean_latency, per_second, throughput};
 use crate::commands::volume::used_text;
 use crate::prelude::*;
 use crate::watch;
+use admin::figures::{latency, mean_latency, per_second, throughput};
 use api::telemetry::REPORT_INTERVAL;
 use api::v1::{IoTotals, OperationTotals};
 

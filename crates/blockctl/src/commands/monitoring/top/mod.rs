@@ -1,20 +1,12 @@
-//! `blockctl top`.
-//!
-//! | module | purpose |
-//! | --- | --- |
-//! | [`overview`] | fetches the data, and turns it into rows or JSON |
-//! | [`layout`] | fits the rows into a screen |
-//! | [`screen`] | the terminal's modes and its keyboard |
+//! `blockctl top`: the terminal and the keyboard for [`admin::top`].
 
-mod layout;
-mod overview;
 mod screen;
 
 use crate::prelude::*;
 use crate::watch;
+use admin::top::{Sort, Source, State, View, layout};
 use clap::ValueEnum;
 use crossterm::event::{Event, KeyCode, KeyEvent, KeyModifiers};
-use overview::{Overview, Source};
 use screen::Screen;
 use std::io::IsTerminal;
 use tokio::sync::mpsc;
@@ -36,24 +28,6 @@ pub struct Top {
     /// Print the current figures and exit.
     #[arg(long)]
     once: bool,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, ValueEnum)]
-enum View {
-    #[default]
-    Volumes,
-    Nodes,
-    Drives,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, ValueEnum)]
-enum Sort {
-    #[default]
-    Iops,
-    Throughput,
-    Latency,
-    Used,
-    Name,
 }
 
 /// Returns the variant that follows `current`, and the first one after the last.
@@ -82,44 +56,29 @@ impl Top {
     }
 }
 
-/// The contents of the live view.
-#[derive(Default)]
-struct State {
-    view: View,
-    sort: Sort,
-    /// The number of rows that are scrolled out of the top. The layout limits it.
-    scroll: usize,
-    /// The latest data that has arrived.
-    overview: Option<Overview>,
-    /// Why the data is outdated.
-    error: Option<Failure>,
-}
-
-impl State {
-    /// Acts on a key. `page` is the number of visible rows. Returns false if the key ends the command.
-    fn press(&mut self, key: KeyEvent, page: usize) -> bool {
-        let before = (self.view, self.sort);
-        match key.code {
-            KeyCode::Char('c') if key.modifiers.contains(KeyModifiers::CONTROL) => return false,
-            KeyCode::Char('q' | 'Q') | KeyCode::Esc => return false,
-            KeyCode::Char('v') => self.view = View::Volumes,
-            KeyCode::Char('n') => self.view = View::Nodes,
-            KeyCode::Char('d') => self.view = View::Drives,
-            KeyCode::Tab => self.view = next(self.view),
-            KeyCode::Char('s') => self.sort = next(self.sort),
-            KeyCode::Up | KeyCode::Char('k') => self.scroll = self.scroll.saturating_sub(1),
-            KeyCode::Down | KeyCode::Char('j') => self.scroll = self.scroll.saturating_add(1),
-            KeyCode::PageUp => self.scroll = self.scroll.saturating_sub(page),
-            KeyCode::PageDown | KeyCode::Char(' ') => self.scroll = self.scroll.saturating_add(page),
-            KeyCode::Home => self.scroll = 0,
-            KeyCode::End => self.scroll = usize::MAX,
-            _ => {}
-        }
-        if before != (self.view, self.sort) {
-            self.scroll = 0;
-        }
-        true
+/// Acts on a key. `page` is the number of visible rows. Returns false if the key ends the command.
+fn press(state: &mut State, key: KeyEvent, page: usize) -> bool {
+    let before = (state.view, state.sort);
+    match key.code {
+        KeyCode::Char('c') if key.modifiers.contains(KeyModifiers::CONTROL) => return false,
+        KeyCode::Char('q' | 'Q') | KeyCode::Esc => return false,
+        KeyCode::Char('v') => state.view = View::Volumes,
+        KeyCode::Char('n') => state.view = View::Nodes,
+        KeyCode::Char('d') => state.view = View::Drives,
+        KeyCode::Tab => state.view = next(state.view),
+        KeyCode::Char('s') => state.sort = next(state.sort),
+        KeyCode::Up | KeyCode::Char('k') => state.scroll = state.scroll.saturating_sub(1),
+        KeyCode::Down | KeyCode::Char('j') => state.scroll = state.scroll.saturating_add(1),
+        KeyCode::PageUp => state.scroll = state.scroll.saturating_sub(page),
+        KeyCode::PageDown | KeyCode::Char(' ') => state.scroll = state.scroll.saturating_add(page),
+        KeyCode::Home => state.scroll = 0,
+        KeyCode::End => state.scroll = usize::MAX,
+        _ => {}
     }
+    if before != (state.view, state.sort) {
+        state.scroll = 0;
+    }
+    true
 }
 
 async fn run_live(control: Control, mut state: State) -> Result<Output> {
@@ -145,7 +104,7 @@ async fn run_live(control: Control, mut state: State) -> Result<Output> {
                 Err(error) => return Err(error),
             },
             event = screen.next_event() => match event {
-                Some(Event::Key(key)) if !state.press(key, layout::visible_rows(height)) => break,
+                Some(Event::Key(key)) if !press(&mut state, key, layout::visible_rows(height)) => break,
                 Some(_) => {}
                 None => break,
             },

@@ -1,6 +1,7 @@
-//! Formatting of rates and latencies.
+//! Formatting of rates, latencies and capacities.
 
-use proto::text::format_size;
+use api::v1::{self, CapacitySummary};
+use proto::text::{format_size, text_if};
 
 /// Formats operations per second. A low rate keeps a decimal place, so that it differs from none.
 pub fn per_second(rate: f64) -> String {
@@ -41,6 +42,35 @@ pub fn percent(part: u64, whole: u64) -> String {
         .checked_div(whole.into())
         .map(|percent| format!("{percent}%"))
         .unwrap_or_default()
+}
+
+/// Returns the state of a node in one word.
+pub fn node_state(node: &v1::Node) -> &'static str {
+    match node {
+        v1::Node { up: false, .. } => "down",
+        v1::Node { draining: true, .. } => "draining",
+        v1::Node { maintenance_since_ms: Some(_), .. } => "maintenance",
+        _ => "up",
+    }
+}
+
+/// Formats an amount as `1 GiB of 4 GiB used (25%), 3 GiB free`.
+pub fn usage_text(used: u64, total: u64) -> String {
+    let share = text_if(total > 0, format!(" ({})", percent(used, total)));
+    let [used, free, total] = [used, total.saturating_sub(used), total].map(format_size);
+    format!("{used} of {total} used{share}, {free} free")
+}
+
+/// Describes the usable capacity. `cluster status` and `top` show the same text.
+pub fn usable_text(capacity: &CapacitySummary) -> String {
+    let copies = if capacity.copies == 1 { "1 copy".into() } else { format!("{} copies", capacity.copies) };
+    text_if(capacity.raw > 0, format!("{} with {copies}", usage_text(capacity.stored, capacity.usable)))
+}
+
+/// Formats the time of day as `14:05:09 UTC`.
+pub fn time_of_day(unix_ms: u64) -> String {
+    let seconds = unix_ms / 1000;
+    format!("{:02}:{:02}:{:02} UTC", seconds / 3600 % 24, seconds / 60 % 60, seconds % 60)
 }
 
 #[cfg(test)]

@@ -2,12 +2,10 @@
 
 use super::overview::{Column, Overview, Row};
 use super::{Sort, State, View};
-use crate::commands::monitoring::df::usable_text;
-use crate::commands::monitoring::rates::{mean_latency, per_second, throughput};
-use crate::output::{count, text_if, time_of_day};
+use crate::figures::{mean_latency, per_second, throughput, time_of_day, usable_text};
 use api::v1::{ClusterSample, Health};
 use clap::ValueEnum;
-use proto::text::format_size;
+use proto::text::{count, format_size, text_if};
 
 const GAP: &str = "  ";
 /// The number of lines that [`summary`] returns.
@@ -18,18 +16,26 @@ const FULL_HEIGHT_MIN: usize = 14;
 /// The emphasis of a line.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Style {
+    /// Ordinary text.
     Plain,
+    /// A header, or the list of keys.
     Bar,
+    /// An idle or outdated row.
     Faint,
+    /// A healthy cluster.
     Good,
+    /// A row that needs attention.
     Warning,
+    /// A failure.
     Error,
 }
 
 /// One row of the screen.
 #[derive(Clone, Debug)]
 pub struct Line {
+    /// The text, without control characters.
     pub text: String,
+    /// Its emphasis.
     pub style: Style,
 }
 
@@ -196,8 +202,8 @@ pub fn frame(state: &mut State, width: usize, height: usize) -> Vec<Line> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::error::Failure;
     use api::v1::{DriveSample, IoRates, NodeSample, VolumeSample, VolumeSummary};
+    use proto::error::Failure;
 
     /// Returns a cluster with 30 idle volumes, a busy one, and a snapshot whose request is stalled.
     fn state() -> State {

@@ -1,14 +1,18 @@
 //! The data of `top`, and its tables.
 
 use super::{Sort, View};
-use crate::commands::monitoring::df::node_state;
-use crate::commands::monitoring::rates::{latency, mean_latency, per_second, percent, throughput};
-use crate::prelude::*;
-use api::v1::IoRates;
+use crate::Result;
+use crate::figures::{latency, mean_latency, node_state, per_second, percent, throughput};
+use api::v1::{self, IoRates};
+use client::control::{Control, Rpc};
 use client::follow::Follower;
 use proto::control::health::STALL_AFTER;
+use proto::text::{drive_id, format_size, list, text_if};
+use schema::json;
+use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::time::{Duration, Instant};
 
 /// The list of volumes is fetched again after an event, or else after this time. It can be far larger than a sample.
 const VOLUMES_LIFETIME: Duration = Duration::from_secs(6);
@@ -25,10 +29,16 @@ pub struct Source {
 }
 
 impl Source {
+    /// Returns a source that has fetched nothing yet.
     pub fn new(control: Control) -> Source {
         Source { control, samples: Follower::default(), volumes: Rc::default(), listed: None }
     }
 
+    /// Waits for the next sample.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the leader does not respond or denies access.
     pub async fn fetch(&mut self) -> Result<Overview> {
         let samples = self.samples.skip_backlog();
         let sample =
@@ -88,7 +98,7 @@ fn io_cells(io: Option<IoRates>) -> [String; 7] {
 }
 
 impl View {
-    pub fn columns(self) -> Vec<Column> {
+    pub(super) fn columns(self) -> Vec<Column> {
         let (before, after): (&[Column], &[Column]) = match self {
             View::Volumes => (
                 &[text("VOLUME", 0), text("NODE", 4), text("STATE", 6)],
@@ -148,8 +158,8 @@ impl Row {
 
 /// A sample, and the volumes that it omits because they are idle.
 pub struct Overview {
-    pub sample: v1::ClusterSample,
-    pub volumes: Rc<[v1::VolumeSummary]>,
+    pub(super) sample: v1::ClusterSample,
+    pub(super) volumes: Rc<[v1::VolumeSummary]>,
 }
 
 /// A volume, or a snapshot that has requests.
@@ -184,7 +194,7 @@ impl Overview {
     }
 
     /// Returns the rows of a table in the order `sort`.
-    pub fn rows(&self, view: View, sort: Sort) -> Vec<Row> {
+    pub(super) fn rows(&self, view: View, sort: Sort) -> Vec<Row> {
         let rows = match view {
             View::Volumes => sorted(&self.volumes(), sort, volume_row, |_| ()),
             View::Nodes => sorted(&self.sample.nodes, sort, node_row, |_| ()),
@@ -193,6 +203,7 @@ impl Overview {
         rows.into_iter().map(|(row, ())| row).collect()
     }
 
+    /// Returns all three tables in the order `sort`.
     pub fn to_json(&self, sort: Sort) -> Value {
         let (sample, status) = (&self.sample, self.sample.status.clone().unwrap_or_default());
         let array = |rows: Vec<(Row, Value)>| Value::from_iter(rows.into_iter().map(|(_, json)| json));
