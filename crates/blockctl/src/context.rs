@@ -101,6 +101,11 @@ impl Context {
         self.dry_run.then(|| Output::dry_run(action))
     }
 
+    /// Returns whether the command may ask the user a question.
+    pub fn asks(&self) -> bool {
+        !self.dry_run && !self.yes && std::io::stdin().is_terminal()
+    }
+
     /// Guards a destructive change like [`Context::preview`], and also requires confirmation: either `--yes`,
     /// or the user types `name` at a terminal.
     pub fn confirm(&self, action: &str, name: &str) -> Result<Option<Output>> {

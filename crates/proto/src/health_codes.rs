@@ -258,6 +258,20 @@ health_codes! {
     /// run takes place.
     POLICY_LATE "Scheduled snapshot is overdue"
 
+    /// On this node, every link of corosync uses the same network card as blockd. A rebuild or a busy guest can delay
+    /// corosync until the node loses quorum, and Proxmox VE then reboots a node with HA guests. Add a corosync link on
+    /// another card; 1 Gbit/s is enough. Only `blockctl doctor` reports this.
+    PROXMOX_COROSYNC_LINK "blockd shares corosync's link"
+
+    /// The firewall of Proxmox VE is enabled, and lacks a rule or an address that `blockctl proxmox firewall` adds.
+    /// Unless rules of your own admit blockd, a node is cut off when it next reconnects. Only `blockctl doctor`
+    /// reports this.
+    PROXMOX_FIREWALL "Proxmox VE's firewall lacks blockd's rules"
+
+    /// The host's LVM reads blockd's devices. A guest's volume group can then appear on the host, and a stalled volume
+    /// blocks pvestatd. Run `/usr/libexec/blockd-pve/lvm-filter add` on that node. Only `blockctl doctor` reports this.
+    PROXMOX_LVM_FILTER "LVM scans the disks of guests"
+
     /// `blockctl volume verify` found a replica that matches its checksums but holds other data than the
     /// newest replica. Guests may read that data. Run `blockctl volume verify VOLUME --repair`, and consider
     /// replacing the drive. The error ends when a verification finds no difference.

@@ -15,7 +15,7 @@ use tokio::time::timeout;
 ///
 /// The command checks the quorum, nodes, versions, clocks, certificates, each link between two nodes with small and
 /// large packets, drives, capacity and attachments. It ends with one verdict and the next command to run. It changes
-/// nothing, and also works without a quorum.
+/// nothing, and also works without a quorum. On Proxmox VE, it also checks the firewall, LVM's filter and corosync's links.
 ///
 /// Exits with 1 if it finds a warning or an error.
 #[derive(clap::Args, Debug)]
@@ -61,6 +61,9 @@ async fn gather(context: &Context, volume: Option<String>, logs: bool) -> Result
     }
     // This comes last, so that a blockd has had as long as this process to notice the loss of the leader.
     evidence.local_nodes = ask_local(admin_sockets(context)?).await;
+    if evidence.volume_name.is_none() && !context.names_cluster() && proxmox::nodes::is_proxmox() {
+        evidence.host_findings = proxmox::doctor::examine(&evidence.sample, &mut evidence.gaps);
+    }
     Ok(evidence)
 }
 

@@ -5,7 +5,12 @@
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
+pub mod doctor;
+pub mod firewall;
+mod membership;
+mod network;
 pub mod nodes;
+pub mod setup;
 
 /// The result of an operation.
 pub type Result<T, E = proto::error::Failure> = std::result::Result<T, E>;

@@ -43,6 +43,24 @@ pub fn list() -> Result<Vec<Node>> {
     parse(&std::fs::read_to_string(MEMBERS).map_err(|error| unavailable(&format!("{MEMBERS}: {error}")))?)
 }
 
+/// Returns the node on which this process runs.
+///
+/// # Panics
+///
+/// Panics unless `nodes` contains it, as the result of [`list`] does.
+pub fn local(nodes: &[Node]) -> &Node {
+    nodes.iter().find(|node| node.is_local).expect("the list contains this node")
+}
+
+/// Calls `work` for all nodes at once, so that their timeouts do not add up.
+pub(crate) fn on_each<T: Send>(nodes: &[Node], work: impl Fn(&Node) -> T + Sync) -> Vec<T> {
+    let work = &work;
+    std::thread::scope(|scope| {
+        let threads = Vec::from_iter(nodes.iter().map(|node| scope.spawn(move || work(node))));
+        threads.into_iter().map(|thread| thread.join().expect("the work does not panic")).collect()
+    })
+}
+
 fn unavailable(cause: &str) -> Failure {
     Failure::new(ErrorCode::PROXMOX_UNAVAILABLE, "cannot use the Proxmox VE cluster")
         .cause(cause)
@@ -174,7 +192,7 @@ impl Node {
         self.json(&["pvesh", "get", path, "--output-format", "json"])
     }
 
-    fn failure(&self, words: &[&str]) -> Failure {
+    pub(crate) fn failure(&self, words: &[&str]) -> Failure {
         // The text of a script would bury the cause.
         let shown = Vec::from_iter(words.iter().map(|word| if word.contains('\n') { "..." } else { *word }));
         let message = format!("`{}` failed on node {}", shown.join(" "), self.name);

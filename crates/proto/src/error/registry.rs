@@ -1044,4 +1044,15 @@ error_codes! {
     /// The cause contains the message of the program that failed. Other nodes are reached with SSH as root, as for a
     /// migration. Correct the cause and run the command again: it skips the steps that are complete.
     PROXMOX_COMMAND_FAILED = 3011, FAILURE, "Command failed on a Proxmox VE node"
+
+    /// `blockctl proxmox setup` needs all nodes online, one version of the packages, and an address for each node on
+    /// the storage network. It erases only disks that it lists as unused. The cause names the unmet condition.
+    PROXMOX_SETUP_REFUSED = 3012, PRECONDITION, "Proxmox VE cluster cannot be set up"
+
+    /// `blockctl proxmox setup` never creates a cluster beside another, because nodes would then see different disks
+    /// under one name. If the metads are on other hosts, add one node with `blockctl cluster join` first. If they are
+    /// lost, restore the metadata. If a node was reinstalled, remove its old entry with `blockctl node remove`. To
+    /// give up an old cluster and its data, run `blockctl node reset` on its nodes, erase its drives, and remove its
+    /// storage with `pvesm remove`.
+    PROXMOX_OTHER_CLUSTER = 3013, CONFLICT, "Nodes have traces of another cluster"
 }

@@ -6,12 +6,14 @@ use crate::prelude::*;
 
 #[derive(clap::Subcommand, Debug)]
 pub enum Command {
+    Firewall(setup::Firewall),
     Setup(setup::Setup),
 }
 
 impl Command {
     pub fn run(self, context: &Context) -> Result<Output> {
         match self {
+            Command::Firewall(args) => args.run(context),
             Command::Setup(args) => args.run(context),
         }
     }

@@ -39,6 +39,8 @@ pub struct Evidence {
     pub volume_name: Option<String>,
     /// One sentence for each request that has failed although there is a leader.
     pub gaps: Vec<String>,
+    /// Problems with the hosts' settings, which only a caller with access to the hosts can find.
+    pub host_findings: Vec<v1::Finding>,
 
     /// The leader's view of the cluster.
     pub sample: ClusterSample,

@@ -15,7 +15,7 @@ mod tests;
 mod volume;
 
 use super::evidence::Evidence;
-use super::report::Report;
+use super::report::{Finding, Rank, Report, Scope};
 
 /// Applies all rules.
 #[must_use]
@@ -32,5 +32,11 @@ pub fn diagnose(evidence: &Evidence) -> api::v1::Diagnosis {
         volume::check,
     ];
     rules.iter().for_each(|rule| rule(evidence, &mut report));
+    let of_hosts = evidence.host_findings.iter().cloned();
+    report.findings.extend(of_hosts.map(|message| Finding {
+        rank: Rank::Independent,
+        scope: Scope::Cluster,
+        message,
+    }));
     report.finish()
 }
