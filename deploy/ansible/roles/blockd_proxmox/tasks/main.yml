@@ -27,10 +27,21 @@
         deb: "{{ blockd_proxmox_package_copy }}"
       when: not (ansible_check_mode and blockd_proxmox_copy.changed)
 
+    # The package has done this once, but an upgrade of LVM may have replaced the file.
+    - name: Exclude blockd's devices from LVM's scans
+      ansible.builtin.command: /usr/libexec/blockd-pve/lvm-filter add
+      register: blockd_proxmox_lvm
+      changed_when: blockd_proxmox_lvm.stdout | length > 0
+
 - name: Configure the storage
   # All nodes of a Proxmox VE cluster share the configuration.
   when: inventory_hostname == blockd_proxmox_hosts | first | default('')
   block:
+    - name: Open blockd's ports in the firewall
+      ansible.builtin.command: blockctl proxmox firewall --format json
+      register: blockd_proxmox_firewall
+      changed_when: (blockd_proxmox_firewall.stdout | default('{}', true) | from_json).changed | default(false)
+
     - name: List the storages
       ansible.builtin.command: pvesh get /storage --output-format json
       register: blockd_proxmox_storages
