@@ -82,8 +82,13 @@ impl Options {
 /// Builds the packages `blockd` and `blockd-pve`, and prints their paths.
 pub fn run(options: &Options) -> Result<()> {
     println!("{}", build(options)?.display());
-    println!("{}", proxmox::build(&options.version(), &source_time()?, &options.output())?.display());
+    println!("{}", build_plugin(options)?.display());
     Ok(())
+}
+
+/// Builds the package `blockd-pve` and returns its path.
+pub fn build_plugin(options: &Options) -> Result<PathBuf> {
+    proxmox::build(&options.version(), &source_time()?, &options.output())
 }
 
 /// Builds the package `blockd` and returns its path.

@@ -23,7 +23,7 @@
 //!
 //! | Variable | Effect |
 //! | --- | --- |
-//! | `BLOCKD_PACKAGE`, `BLOCKD_PREVIOUS_PACKAGE` | The package to test, and that of the previous release. `cargo xtask verify` builds them. |
+//! | `BLOCKD_PACKAGE`, `BLOCKD_PVE_PACKAGE`, `BLOCKD_PREVIOUS_PACKAGE` | The packages to test, and that of the previous release. `cargo xtask verify` builds them. |
 //! | `BLOCKD_HOSTS_CACHE` | Where root file systems and Ansible are cached, by default `/var/cache/blockd-hosts`. |
 //! | `TMPDIR` | Where the hosts' changed files and their drives are stored. |
 
@@ -45,6 +45,11 @@ use std::path::PathBuf;
 /// Returns the path of the package under test.
 pub fn package() -> Result<PathBuf> {
     path_in("BLOCKD_PACKAGE")
+}
+
+/// Returns the path of the package `blockd-pve`.
+pub fn proxmox_package() -> Result<PathBuf> {
+    path_in("BLOCKD_PVE_PACKAGE")
 }
 
 /// Returns the path of the package of the previous release.

@@ -255,7 +255,10 @@ fn provide(need: Need) -> Result<Variables> {
         Need::Programs => vec![("BLOCKD_BIN_DIR", binaries::optimized_with_test_tools()?.into())],
         Need::Package => {
             let options = package::Options { bin_dir: Some(binaries::optimized()?), ..Default::default() };
-            vec![("BLOCKD_PACKAGE", package::build(&options)?.into())]
+            vec![
+                ("BLOCKD_PACKAGE", package::build(&options)?.into()),
+                ("BLOCKD_PVE_PACKAGE", package::build_plugin(&options)?.into()),
+            ]
         }
         Need::PreviousRelease => {
             let release = previous::build()?;

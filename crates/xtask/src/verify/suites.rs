@@ -68,7 +68,7 @@ pub enum Work {
 pub enum Need {
     /// The optimized programs, in the directory `BLOCKD_BIN_DIR`.
     Programs,
-    /// The Debian package of those programs, in the file `BLOCKD_PACKAGE`.
+    /// The Debian package of those programs, in the file `BLOCKD_PACKAGE`, and the plugin in `BLOCKD_PVE_PACKAGE`.
     Package,
     /// The previous release, in `BLOCKD_PREVIOUS_BIN_DIR` and `BLOCKD_PREVIOUS_PACKAGE`.
     PreviousRelease,

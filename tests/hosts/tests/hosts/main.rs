@@ -8,6 +8,7 @@
 mod ansible;
 mod guest;
 mod package;
+mod proxmox_setup;
 mod samples;
 
 use anyhow::{Context, Result, ensure};
