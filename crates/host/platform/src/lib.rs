@@ -1,9 +1,10 @@
-//! The services of the host that all programs use. The crate knows nothing about volumes or clusters.
+//! The services of the host that all programs use. The crate knows nothing about replication or clusters.
 //!
 //! - [`Address`] is a configured IP address or host name with a port, and [`Resolver`] resolves those of peers.
 //! - [`config`] loads a TOML file and reports errors with the offending key.
 //! - [`devices`] lists, examines and measures block devices.
 //! - [`files`] locks and durably replaces the files of a state directory.
+//! - [`keys`] has the cipher of encrypted volumes, and the wrapping keys in a file or in Vault.
 //! - [`logging`] writes rate-limited logfmt or JSON lines to stderr.
 //! - [`manual`] generates a program's manual pages.
 //! - [`metrics`] renders the `/metrics` page.
@@ -18,6 +19,7 @@ mod address;
 pub mod config;
 pub mod devices;
 pub mod files;
+pub mod keys;
 mod log_rotation;
 pub mod logging;
 pub mod manual;

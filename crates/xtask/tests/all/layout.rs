@@ -87,7 +87,7 @@ fn largest_circle(all: &Modules) -> Vec<&String> {
 #[test]
 fn the_crates_are_few_and_small() {
     let all = crates(&e2e::binaries::workspace_root().join("crates"));
-    assert!(all.iter().filter(|dir| !dir.ends_with("xtask")).count() <= 27, "merge some of {all:#?}");
+    assert!(all.iter().filter(|dir| !dir.ends_with("xtask")).count() <= 26, "merge some of {all:#?}");
     for dir in all {
         let lines: usize = modules(&dir.join("src"), "crate").values().map(|text| text.lines().count()).sum();
         assert!((1..=15_000).contains(&lines), "{} has {lines} lines without its tests", dir.display());

@@ -1,6 +1,6 @@
 //! A wrapping key in the transit secrets engine of HashiCorp Vault or OpenBao. The key never leaves the server.
 
-use crate::Error;
+use crate::keys::Error;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use proto::keys::DataKey;
@@ -15,7 +15,7 @@ use ureq::tls::{Certificate, PemItem, RootCerts, TlsConfig};
 /// The timeout of one request. A node waits four seconds for its keys, and should learn why they do not come.
 const TIMEOUT: Duration = Duration::from_millis(2500);
 
-pub(crate) struct VaultKey {
+pub(super) struct VaultKey {
     /// The server's URL, without a trailing slash.
     pub address: String,
     pub mount: String,

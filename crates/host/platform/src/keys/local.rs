@@ -3,7 +3,7 @@
 //! A wrapped key is the Base64 encoding of a random 12-byte nonce, followed by the data key's AES-256-GCM ciphertext and
 //! tag.
 
-use crate::{Error, fingerprint, random};
+use crate::keys::{Error, fingerprint, random};
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -11,9 +11,9 @@ use proto::keys::DataKey;
 use zeroize::Zeroizing;
 
 /// The length of the secret in bytes.
-pub(crate) const SECRET_LEN: usize = 32;
+pub(super) const SECRET_LEN: usize = 32;
 
-pub(crate) struct LocalKey {
+pub(super) struct LocalKey {
     pub name: String,
     key: LessSafeKey,
 }

@@ -5,12 +5,12 @@
 //! - [`export`] is the file format for wrapped keys.
 //!
 //! All primitives come from AWS-LC. `docs/decisions/0040-encryption.md` explains the design.
-#![warn(missing_docs)]
 
 pub mod export;
 mod local;
 mod vault;
 mod wrapping;
+#[allow(unsafe_code)]
 pub mod xts;
 
 pub use wrapping::{DEFAULT_FILE, WrappingKeys, covers};
