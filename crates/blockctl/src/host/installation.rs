@@ -7,8 +7,8 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::process::{Command, Stdio};
 
-/// How long systemctl may take to start or stop a service.
-const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long systemctl may take. On a busy host, a restart can use systemd's own limit of 90 seconds twice.
+const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const HEADER: &str =
     "# Created by blockctl. You may edit this file. The configuration reference lists all keys.\n";
@@ -169,7 +169,8 @@ impl Daemon {
             return Ok(());
         }
         let unit = format!("{name}.service");
-        systemctl(&["enable", &unit])
+        // The links matter only at the next boot, and reloading all units is slow on a busy host.
+        systemctl(&["enable", "--no-reload", &unit])
             .and_then(|()| systemctl(&[if reconfigured { "restart" } else { "start" }, &unit]))
             .map_err(|cause| self.failure(format!("{name} did not start")).cause(cause))
     }
