@@ -1044,4 +1044,18 @@ error_codes! {
     /// The cause contains the message of the program that failed. Other nodes are reached with SSH as root, as for a
     /// migration. Correct the cause and run the command again: it skips the steps that are complete.
     PROXMOX_COMMAND_FAILED = 3011, FAILURE, "Command failed on a Proxmox VE node"
+
+    /// `blockctl proxmox adopt` needs an LVM-thin or ZFS storage, a blockd storage that uses the default pool without a
+    /// class or a project, and blockd on every node. See `docs/guides/proxmox-adoption.md`.
+    ADOPTION_UNSUPPORTED = 3020, PRECONDITION, "Storage is not suitable for an adoption"
+
+    /// At some step of the plan, no further disk fits with all its copies. Nothing was changed. If the thin pools have
+    /// free space but have promised it to their disks, `--headroom` releases it. See `docs/guides/proxmox-adoption.md`.
+    ADOPTION_NO_SPACE = 3021, FULL, "Guests do not fit"
+
+    /// A move ended between QEMU's switch to the copy and the update of the VM's configuration. The VM is locked, so that
+    /// it cannot start from outdated data, and both volumes are kept. If it runs, `info block` in `qm monitor` shows the
+    /// volume that it uses. Otherwise choose the copy, and check its file systems. Put the chosen volume into
+    /// `/etc/pve/qemu-server/ID.conf`, and run `qm unlock`. See `docs/guides/proxmox-adoption.md`.
+    ADOPTION_SWITCH_INTERRUPTED = 3022, STATE, "Move was interrupted while QEMU switched disks"
 }

@@ -1,0 +1,103 @@
+# Runs `qm disk move` or `pct move-volume`, and records its progress in the host's note.
+#
+# Proxmox updates a VM's configuration about a second after QEMU has switched to the copy. After a
+# crash in between, the VM would start from the outdated source. This program therefore locks the VM
+# just before the switch. Proxmox then writes the configuration that it had loaded earlier, which
+# names the copy and has no lock, so one atomic write ends both states.
+#
+# The hooks exist only in this process. No file of Proxmox changes.
+
+use v5.36;
+
+use IO::Handle;
+use POSIX qw(WNOHANG);
+
+my ($state, $tool, $guest, $key, $storage, $digest) = @ARGV;
+
+# Perl closes the descriptors that it knows on exec, so no daemon inherits the host's lock.
+open(my $host_lock, '>>&=', 9) or die "the host is not locked: $!\n";
+
+sub note($line) {
+    open(my $file, '>>', "$state/move") or die "cannot open $state/move: $!\n";
+    print {$file} "$line\n" and $file->flush() and $file->sync()
+        or die "cannot write $state/move: $!\n";
+    return;
+}
+
+sub flush_configuration() {
+    system(qw(sync --file-system /var/lib/pve-cluster)) == 0
+        or die "cannot flush the configuration of VM $guest\n";
+    return;
+}
+
+# Replaces a function with $hook, which gets the original as its first argument.
+sub around($name, $hook) {
+    no strict 'refs';
+    no warnings qw(redefine prototype);
+    die "this version of Proxmox VE lacks $name; upgrade blockd\n" if !defined(&$name);
+    my $original = \&$name;
+    *$name = sub { $hook->($original, @_) };
+    return;
+}
+
+my ($target, $is_switching, $sees_monitor) = ('', 0, 0);
+
+sub on_monitor_command($original, @arguments) {
+    my $command = $arguments[2]->{execute};
+    $sees_monitor = 1 if $command eq 'query-version';
+    if ($command =~ /job-complete\z/ && !$is_switching) {
+        die "the copy was not recorded; upgrade blockd\n" if !$target;
+        PVE::QemuConfig->set_lock($guest, 'clone');
+        flush_configuration();
+        note('switching=yes');
+        $is_switching = 1;
+    }
+    return $original->(@arguments);
+}
+
+sub on_allocation($original, @arguments) {
+    # This runs under Proxmox's lock of the guest, so the VM cannot start after the check.
+    if ($tool eq 'qm' && PVE::QemuServer::check_running($guest)) {
+        PVE::QemuServer::Monitor::mon_cmd($guest, 'query-version');
+        die "cannot guard the move in this version of Proxmox VE; upgrade blockd\n" if !$sees_monitor;
+    }
+    $target = $original->(@arguments);
+    note("target=$target");
+    return $target;
+}
+
+# Proxmox deletes the copy after any error, even if the VM already writes to it.
+sub on_deletion($original, @arguments) {
+    return $original->(@arguments) if $arguments[1] ne $target;
+    die "keeping $target, which may have the newest data\n" if $is_switching;
+    $original->(@arguments);
+    note('target=');
+    return;
+}
+
+sub on_configuration($original, @arguments) {
+    $original->(@arguments);
+    return if !$is_switching || $arguments[2]->{$key} !~ /\Q$target\E(?:,|\z)/;
+    flush_configuration();
+    note('switching=no');
+    return;
+}
+
+my $child = fork() // die "cannot fork: $!\n";
+if (!$child) {
+    require "PVE/CLI/$tool.pm";
+    around('PVE::Storage::vdisk_alloc', \&on_allocation);
+    around('PVE::Storage::vdisk_free', \&on_deletion);
+    around('PVE::QMPClient::cmd', \&on_monitor_command) if $tool eq 'qm';
+    around('PVE::AbstractConfig::write_config', \&on_configuration);
+    my @command = $tool eq 'qm' ? qw(disk move) : 'move-volume';
+    @ARGV = (@command, $guest, $key, $storage, '--digest', $digest);
+    "PVE::CLI::$tool"->run_cli_handler();
+    exit(0);
+}
+
+my $is_cancelled = 0;
+until (waitpid($child, WNOHANG)) {
+    $is_cancelled ||= -e "$state/cancel" && kill('TERM', $child);
+    sleep(1);
+}

@@ -1,0 +1,182 @@
+# Carries out one step for src/adopt/execute.rs. The arguments after the third are a function and its arguments.
+# An empty $pool means ZFS. The script may be killed between any two commands.
+set -eu
+expected=$1 group=$2 pool=$3
+shift 3
+state=/var/lib/blockd-adopt
+units=/etc/systemd/system
+unit=blockd-adopt-$(printf %s "$group" | tr -c 'A-Za-z0-9_.-' _).service
+[ -n "$pool" ] && devices=/dev/$group || devices=/dev/zvol/$group
+export LVM_SUPPRESS_FD_WARNINGS=1
+
+outdated() {
+    echo outdated
+    exit 0
+}
+
+# Replaces the file $1 with standard input, atomically and durably.
+store() {
+    cat > "$1.new"
+    sync "$1.new"
+    mv "$1.new" "$1"
+    sync "${1%/*}"
+}
+
+# blockd looks for its drives only when it starts, and udev may activate them later, or never.
+activate_at_boot() {
+    command='udevadm settle; zvol_wait'
+    [ -z "$pool" ] || command="until vgs $group && lvchange -ay @blockd-adopt; do sleep 1; done"
+    store "$units/$unit" <<END
+# Created by blockctl proxmox adopt.
+[Unit]
+Description=Activation of blockd's drives in $group
+After=zfs-import.target
+Before=blockd.service
+
+[Service]
+Type=oneshot
+RemainAfterExit=yes
+ExecStart=/bin/sh -c '$command'
+TimeoutStartSec=15min
+END
+    mkdir -p $units/blockd.service.wants
+    ln -sf "../$unit" $units/blockd.service.wants/
+    sync $units/blockd.service.wants $units
+}
+
+create() {
+    activate_at_boot
+    if [ -z "$pool" ]; then
+        zfs create -V "$size" -o volblocksize=16k -o volmode=dev -o primarycache=metadata "$group/$name"
+        udevadm settle
+    elif [ "$place" = plain ]; then
+        lvcreate --yes --addtag blockd-adopt --addtag blockd-blank -n "$name" -L "${size}b" "$group"
+    else
+        lvcreate --yes --addtag blockd-adopt -n "$name" -V "${size}b" --thinpool "$group/$pool"
+    fi
+}
+
+provide() {
+    name=$1 place=$2 old=$3 size=$4 drive=$5
+    if [ "$old" = 0 ]; then
+        create
+    elif [ "$old" != "$size" ] && [ -z "$pool" ]; then
+        zfs set "volsize=$size" "$group/$name"
+    elif [ "$old" != "$size" ]; then
+        lvextend -L "${size}b" "$group/$name"
+    fi
+    if [ -n "$drive" ]; then
+        blockctl --yes drive grow "$drive" --force='the space was free before blockctl proxmox adopt'
+        return
+    fi
+    # Free extents hold old data. Erasing it once makes --force needless, which could format a drive with replicas.
+    if [ "$place" = plain ] && lvs -o lv_tags "$group/$name" | grep -q blockd-blank; then
+        for offset in 0 $(($(blockdev --getsize64 "$devices/$name") / 1048576 - 16)); do
+            dd if=/dev/zero of="$devices/$name" bs=1M seek="$offset" count=16 conv=fsync status=none
+        done
+        lvchange --deltag blockd-blank "$group/$name"
+    fi
+    blockctl --yes drive add "$devices/$name" || blockctl --yes drive add --no-format "$devices/$name"
+}
+
+# Takes Proxmox's lock of a guest until descriptor 8 is closed, and checks that its configuration is unchanged.
+hold_guest() {
+    tool=$1 guest=$2 digest=$3
+    config=/etc/pve/qemu-server/$guest.conf lock=/run/lock/qemu-server/lock-$guest.conf
+    [ "$tool" = qm ] || config=/etc/pve/lxc/$guest.conf lock=/run/lock/lxc/pve-config-$guest.lock
+    mkdir -p "${lock%/*}"
+    exec 8>> "$lock"
+    flock --wait 10 8 || outdated
+    [ "$(sha1sum "$config")" = "$digest  $config" ] || outdated
+    # A power failure must not bring back a configuration that names a deleted volume.
+    sync --file-system /var/lib/pve-cluster
+}
+
+# The move inherits the host's lock, and outlives blockctl and its SSH connection.
+move() {
+    hold_guest "$@"
+    exec 8>&-
+    rm -f $state/cancel
+    printf 'guest=%s\nkey=%s\nsource=%s\nsource_id=%s\n' "$guest" "$4" "$5" "$6" | store $state/move
+    printf %s "$8" > $state/move.pl
+    setsid --fork perl $state/move.pl $state "$tool" "$guest" "$4" "$7" "$digest" \
+        < /dev/null > $state/move.log 2>&1
+}
+
+forget() {
+    rm -f $state/move
+    sync $state
+}
+
+remove_unused() {
+    exec 8>&-
+    "$tool" set "$guest" --delete "$1" --digest "$digest"
+    forget
+}
+
+delete_local_source() {
+    hold_guest "$@"
+    remove_unused "$4"
+}
+
+# Proxmox would move the volume to the trash, where it keeps the space that the next disk needs.
+delete_blockd_source() {
+    hold_guest "$@"
+    # Proxmox does not flush an offline copy.
+    [ ! -b "$devices/$6" ] || sync "$devices/$6"
+    [ -n "$pool" ] || zpool sync "${group%%/*}"
+    # A template has a snapshot, and may have clones. The trash keeps it for them.
+    case $5 in
+    *base-"$guest"-*) ;;
+    *) blockctl --yes volume delete --now "$5" ;;
+    esac
+    remove_unused "$4"
+}
+
+delete_local_copy() {
+    hold_guest "$@"
+    pvesm free "$4"
+    forget
+}
+
+delete_blockd_copy() {
+    hold_guest "$@"
+    blockctl --yes volume delete --now "$4"
+    forget
+}
+
+drain() {
+    blockctl --yes drive drain "$1"
+}
+
+# LVM and ZFS refuse to remove a device that blockd has open.
+remove_device() {
+    [ -z "$2" ] || blockctl --yes drive remove "$2"
+    if [ -z "$pool" ]; then zfs destroy "$group/$1"; else lvremove --yes "$group/$1"; fi
+    set -- "$devices"/blockd-adopt*
+    [ -e "$1" ] || rm -f "$units/blockd.service.wants/$unit" "$units/$unit"
+}
+
+# Without --yes, LVM refuses if a volume has appeared in the pool since the decision. Discards would need it too.
+remove_pool() {
+    [ "$(lvs --noheadings -o thin_count "$group/$pool" | tr -d " ")" = 0 ] || { echo "$pool is not empty" >&2; exit 1; }
+    lvchange -an "$group/$pool"
+    lvremove --config devices/issue_discards=0 "$group/$pool" < /dev/null
+}
+
+withdraw() {
+    if [ -n "$2" ]; then pvesm set "$1" --nodes "$2"; else pvesm set "$1" --disable 1; fi
+}
+
+mkdir -p $state
+if [ "$1" = cancel ]; then
+    : > $state/cancel
+    exit
+fi
+exec 9>> /run/blockd-adopt.lock
+flock --wait 10 9 || outdated
+generation=0
+[ ! -e $state/generation ] || read -r generation < $state/generation
+[ "$generation" = "$expected" ] || outdated
+echo $((generation + 1)) | store $state/generation
+"$@"

@@ -1,0 +1,286 @@
+//! Reads the state of the hosts and of blockd. Output that cannot be parsed is an error, never an absent object.
+
+use super::site::{Device, Drive, GIB, Guest, Host, Kind, MoveNote, Pool, Site, Volume};
+use super::storages::{Storages, field, unsuitable};
+use crate::Result;
+use crate::nodes::Node;
+use proto::error::{ErrorCode, Failure};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use std::collections::BTreeMap;
+
+const SCRIPT: &str = include_str!("../../scripts/adopt-observe.sh");
+const DISK_KEYS: [&str; 9] =
+    ["ide", "sata", "scsi", "virtio", "efidisk", "tpmstate", "unused", "rootfs", "mp"];
+
+/// The output of the script on one host.
+#[derive(Default)]
+pub struct Report {
+    pub host: Host,
+    /// The host's name in blockd.
+    node: String,
+    /// All paths under which blockd may know the devices.
+    paths: BTreeMap<String, Kind>,
+}
+
+#[derive(Deserialize)]
+struct DriveRow {
+    id: String,
+    node: String,
+    path: String,
+    state: String,
+    pool: String,
+    capacity_bytes: u64,
+    used_bytes: u64,
+    unused_bytes: u64,
+    replicas: u64,
+}
+
+#[derive(Deserialize)]
+struct VolumeRow {
+    id: Value,
+    name: String,
+    state: String,
+    size_bytes: u64,
+    used_bytes: Option<u64>,
+    copies: u64,
+}
+
+fn unexpected(object: &str, cause: &str) -> Failure {
+    Failure::new(ErrorCode::PROXMOX_COMMAND_FAILED, format!("cannot read the state of {object}"))
+        .cause(cause)
+        .fix("correct the cause, and run the command again")
+}
+
+fn rows<T: DeserializeOwned>(local: &Node, command: &[&str], key: &str) -> Result<Vec<T>> {
+    let output: Value = local.json(&[&["blockctl", "--format=json"][..], command].concat())?;
+    serde_json::from_value(output[key].clone()).map_err(|error| unexpected("blockd", &error.to_string()))
+}
+
+pub fn site(nodes: &[Node], local: &Node, storages: &Storages) -> Result<Site> {
+    let reports = std::thread::scope(|scope| {
+        let threads = Vec::from_iter(nodes.iter().map(|node| scope.spawn(move || report(node, storages))));
+        let reports = threads.into_iter().map(|thread| thread.join().expect("parsing does not panic"));
+        reports.collect::<Result<Vec<_>>>()
+    })?;
+    // blockd is read after the hosts, so that the state of a copy is newer than the end of its move.
+    let drives: Vec<DriveRow> = rows(local, &["drive", "list"], "drives")?;
+    let volumes: Vec<VolumeRow> = rows(local, &["volume", "list"], "volumes")?;
+    let members: Vec<Value> = rows(local, &["node", "list"], "nodes")?;
+    let settings: Vec<Value> = rows(local, &["cluster", "config", "get", "full_percent"], "settings")?;
+    let replications: Vec<Value> = local.get("/cluster/replication")?;
+
+    let full_percent = settings
+        .first()
+        .and_then(|setting| field(setting, "value").trim_end_matches('%').parse::<u64>().ok());
+    let full_percent = full_percent.ok_or_else(|| unexpected("blockd", "full_percent is not a number"))?;
+    let mut site = Site { copies: storages.copies, full_percent, ..Site::default() };
+    let mut reports = Vec::from_iter(nodes.iter().map(|node| node.name.clone()).zip(reports));
+    for node in members.iter().map(|member| field(member, "name")) {
+        if reports.iter().all(|(_, report)| report.node != node) {
+            reports.push((format!("blockd node {node}"), Report { node, ..Report::default() }));
+        }
+    }
+    for (name, Report { mut host, node, paths }) in reports {
+        let Some(member) = members.iter().find(|member| member["name"] == node) else {
+            return Err(unsuitable(
+                format!("{name} is not in this blockd cluster"),
+                "blockctl proxmox setup",
+            ));
+        };
+        host.zone = field(member, "zone");
+        let own = drives.iter().filter(|drive| drive.node == node && drive.pool == "default");
+        host.drives.extend(own.map(|drive| Drive {
+            id: drive.id.clone(),
+            kind: paths.get(&drive.path).copied(),
+            capacity: drive.capacity_bytes,
+            used: drive.used_bytes,
+            can_grow: drive.unused_bytes > 0,
+            is_draining: drive.state == "draining" || member["draining"] == true,
+            has_replicas: drive.replicas > 0,
+        }));
+        for (id, guest) in &mut host.guests {
+            if replications.iter().any(|job| field(job, "guest").parse::<u32>() == Ok(*id)) {
+                guest.obstacle = Some("the guest has a replication job; remove the job");
+            }
+        }
+        site.hosts.insert(name, host);
+    }
+    let down = drives.iter().find(|drive| drive.state != "up" && drive.state != "draining");
+    site.fault = down.map(|drive| format!("drive {} on {} is {}", drive.id, drive.node, drive.state));
+    for row in volumes {
+        if row.state != "healthy" {
+            site.fault.get_or_insert_with(|| format!("volume {} is {}", row.name, row.state));
+        }
+        let VolumeRow { size_bytes: size, copies, .. } = row;
+        let used = row.used_bytes.unwrap_or(size);
+        let volume = Volume { id: row.id.to_string(), size, used, data: used, has_snapshots: false, copies };
+        site.volumes.extend(row.name.strip_prefix(&storages.prefix).map(|name| (name.to_owned(), volume)));
+    }
+    Ok(site)
+}
+
+fn report(node: &Node, storages: &Storages) -> Result<Report> {
+    let offered = if storages.is_offered_on(&node.name) { "yes" } else { "no" };
+    let text = node.run(&["sh", "-c", SCRIPT, "observe", &storages.group, &storages.thin_pool, offered])?;
+    let mut report = Report::default();
+    for section in text.split('\0').skip(1) {
+        let (title, body) = section.split_once('\n').unwrap_or((section, ""));
+        let parsed = parse_section(&mut report, storages, title, body);
+        parsed.ok_or_else(|| match title {
+            "note" => unsuitable(
+                format!("{} has an unfinished move between other storages", node.name),
+                "run the command with the earlier --local and --storage first",
+            ),
+            _ => unexpected(&node.name, &format!("{title}: {body}")),
+        })?;
+    }
+    Ok(report)
+}
+
+pub fn parse_section(report: &mut Report, storages: &Storages, title: &str, body: &str) -> Option<()> {
+    let host = &mut report.host;
+    match Vec::from_iter(title.split(' '))[..] {
+        ["generation", count] => host.generation = count.parse().ok()?,
+        ["busy"] => host.is_busy = true,
+        ["node"] => report.node = field(&serde_json::from_str(body).ok()?, "name"),
+        ["note"] => host.note = Some(parse_note(storages, body)?),
+        ["group", size, free] => {
+            // As in a default installation, some space stays free for repairing or extending the pool's metadata.
+            let reserve = (size.parse::<u64>().ok()? / 8).min(16 * GIB);
+            host.spare = free.parse::<u64>().ok()?.saturating_sub(reserve);
+            parse_lvm(host, storages, body)?;
+        }
+        ["zfs"] => parse_zfs(host, storages, body)?,
+        ["paths", name] => {
+            if let Some(kind) = kind_of(storages, name) {
+                report.paths.extend(body.lines().map(|path| (path.to_owned(), kind)));
+            }
+        }
+        ["guest", kind, id, state, digest] => {
+            let guest = Guest {
+                is_container: kind == "lxc",
+                is_running: state == "running",
+                digest: digest.into(),
+                ..parse_guest(storages, body)
+            };
+            host.guests.insert(id.parse().ok()?, guest);
+        }
+        _ => return None,
+    }
+    Some(())
+}
+
+fn kind_of(storages: &Storages, name: &str) -> Option<Kind> {
+    [Kind::Pooled, Kind::Plain].into_iter().find(|kind| storages.device_name(*kind) == name)
+}
+
+fn parse_note(storages: &Storages, text: &str) -> Option<MoveNote> {
+    // Later lines replace earlier ones.
+    let mut values = BTreeMap::<&str, &str>::new();
+    values.extend(text.lines().filter_map(|line| line.split_once('=')));
+    Some(MoveNote {
+        guest: values.get("guest")?.parse().ok()?,
+        key: (*values.get("key")?).into(),
+        source: storages.disks_in(values.get("source")?).pop()?,
+        source_id: (*values.get("source_id")?).into(),
+        target: match values.get("target").filter(|target| !target.is_empty()) {
+            Some(target) => Some(storages.disks_in(target).pop()?),
+            None => None,
+        },
+        is_switching: values.get("switching").is_some_and(|value| *value != "no"),
+    })
+}
+
+fn parse_lvm(host: &mut Host, storages: &Storages, text: &str) -> Option<()> {
+    // LVM prints two decimals, and nothing for an inactive volume, which must then count as full.
+    let hundredths =
+        |text: &str| if text.is_empty() { Some(10_000) } else { text.replace('.', "").parse::<u64>().ok() };
+    let mut volumes = BTreeMap::new();
+    for line in text.lines() {
+        let [name, id, size, pool, data, metadata] = Vec::from_iter(line.trim().split('|'))[..] else {
+            return None;
+        };
+        let size: u64 = size.parse().ok()?;
+        let used = size.checked_mul(hundredths(data)?)? / 10_000;
+        if name == storages.thin_pool {
+            host.pool =
+                Some(Pool { size, used, metadata_percent: hundredths(metadata)? / 100, ..Pool::default() });
+        } else if let Some(kind) = kind_of(storages, name) {
+            host.devices.insert(kind, Device { size, allocated: if data.is_empty() { 0 } else { used } });
+        } else if pool == storages.thin_pool {
+            let has_snapshots = text.contains(&format!("snap_{name}_"));
+            volumes.insert(
+                name.to_owned(),
+                Volume { id: id.into(), size, used, data: used, has_snapshots, copies: 0 },
+            );
+        }
+    }
+    if let Some(pool) = &mut host.pool {
+        pool.volumes = volumes;
+    }
+    host.has_storage = true;
+    Some(())
+}
+
+fn parse_zfs(host: &mut Host, storages: &Storages, text: &str) -> Option<()> {
+    let mut pool = Pool::default();
+    for line in text.lines().filter(|line| !line.contains('@')) {
+        let [path, id, used, available, data, size, quota] = Vec::from_iter(line.split('\t'))[..] else {
+            return None;
+        };
+        let used: u64 = used.parse().ok()?;
+        let size = size.parse::<u64>().or_else(|_| quota.parse::<u64>()).ok()?;
+        let name = path.strip_prefix(&storages.group)?.trim_start_matches('/');
+        if name.is_empty() {
+            // ZFS slows down when it is nearly full, and the root file system may share the space.
+            pool.size = (used + available.parse::<u64>().ok()?) / 100 * 85;
+            pool.used = used;
+        } else if kind_of(storages, name) == Some(Kind::Pooled) {
+            host.devices.insert(Kind::Pooled, Device { size, allocated: used });
+        } else if !name.contains('/') {
+            let snapshot = format!("{path}@");
+            let mut snapshots = text.lines().filter_map(|line| line.strip_prefix(&snapshot));
+            let has_snapshots = snapshots.any(|rest| !rest.starts_with("__base__\t"));
+            let data = data.parse().ok()?;
+            let volume = Volume { id: id.into(), size: size.max(used), used, data, has_snapshots, copies: 0 };
+            pool.volumes.insert(name.into(), volume);
+        }
+    }
+    host.pool = Some(pool);
+    host.has_storage = true;
+    Some(())
+}
+
+pub fn parse_guest(storages: &Storages, text: &str) -> Guest {
+    let mut guest = Guest::default();
+    let mut section = String::new();
+    for line in text.lines().filter(|line| !line.starts_with('#')) {
+        if line.starts_with('[') {
+            section = line.to_lowercase();
+            continue;
+        }
+        let Some((key, value)) = line.split_once(':') else { continue };
+        let value = value.trim();
+        let mut disks = Vec::from_iter(value.split([',', '=', ' ']).flat_map(|word| storages.disks_in(word)));
+        let is_disk = DISK_KEYS.contains(&key.trim_end_matches(|c: char| c.is_ascii_digit()))
+            && !value.contains("/dev/")
+            && (!value.contains("media=cdrom") || value.contains("-cloudinit"));
+        match (section.as_str(), key) {
+            ("", "lock") => guest.is_locked = true,
+            ("", "vmstate") => guest.obstacle = Some("the guest is hibernated; resume it"),
+            ("", "protection") if value != "0" => {
+                guest.obstacle = Some("the guest's protection forbids deleting the source; switch it off");
+            }
+            ("", _) if is_disk => guest.disks.extend(disks.pop().map(|disk| (key.to_owned(), disk))),
+            ("[pending]" | "[pve:pending]", _) => {
+                guest.obstacle = Some("the guest has pending changes; apply or revert them");
+            }
+            ("[special:cloudinit]", _) => disks.clear(),
+            _ => {}
+        }
+        guest.mentions.extend(disks);
+    }
+    guest
+}
