@@ -8,7 +8,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// The packages in the image, besides the essential ones.
-const PACKAGES: &str = "systemd,systemd-sysv,dbus,udev,kmod,fio,e2fsprogs,iproute2,procps,busybox-static";
+const PACKAGES: &str = "systemd,systemd-sysv,dbus,udev,kmod,fio,e2fsprogs,iproute2,procps,busybox-static,\
+    lvm2,thin-provisioning-tools,qemu-system-common";
 const ADD_KERNEL: &str = include_str!("../scripts/add-kernel.sh");
 /// The files that are added to the initial RAM disk for each machine.
 const PROGRAMS: [(&str, &str); 2] =

@@ -5,6 +5,7 @@
 //! cargo xtask verify --suite guests --test vhost_user    the tests whose names contain a word
 //! ```
 
+mod adoption;
 mod disks;
 mod kernel_devices;
 mod remote_mapping;
