@@ -1055,4 +1055,18 @@ error_codes! {
     /// give up an old cluster and its data, run `blockctl node reset` on its nodes, erase its drives, and remove its
     /// storage with `pvesm remove`.
     PROXMOX_OTHER_CLUSTER = 3013, CONFLICT, "Nodes have traces of another cluster"
+
+    /// `blockctl proxmox adopt` needs an LVM-thin or ZFS storage, a blockd storage that uses the default pool without a
+    /// class or a project, and blockd on every node. See `docs/guides/proxmox-adoption.md`.
+    ADOPTION_UNSUPPORTED = 3020, PRECONDITION, "Storage is not suitable for an adoption"
+
+    /// At some step of the plan, no further disk fits with all its copies. Nothing was changed. If the thin pools have
+    /// free space but have promised it to their disks, `--headroom` releases it. See `docs/guides/proxmox-adoption.md`.
+    ADOPTION_NO_SPACE = 3021, FULL, "Guests do not fit"
+
+    /// A move ended between QEMU's switch to the copy and the update of the VM's configuration. The VM is locked, so that
+    /// it cannot start from outdated data, and both volumes are kept. If it runs, `info block` in `qm monitor` shows the
+    /// volume that it uses. Otherwise choose the copy, and check its file systems. Put the chosen volume into
+    /// `/etc/pve/qemu-server/ID.conf`, and run `qm unlock`. See `docs/guides/proxmox-adoption.md`.
+    ADOPTION_SWITCH_INTERRUPTED = 3022, STATE, "Move was interrupted while QEMU switched disks"
 }

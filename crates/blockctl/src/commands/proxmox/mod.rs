@@ -1,5 +1,6 @@
 //! `blockctl proxmox`, on top of the crate `proxmox`.
 
+mod adopt;
 mod setup;
 
 use crate::prelude::*;
@@ -8,6 +9,7 @@ use crate::prelude::*;
 pub enum Command {
     Firewall(setup::Firewall),
     Setup(setup::Setup),
+    Adopt(adopt::Adopt),
 }
 
 impl Command {
@@ -15,6 +17,7 @@ impl Command {
         match self {
             Command::Firewall(args) => args.run(context),
             Command::Setup(args) => args.run(context),
+            Command::Adopt(args) => args.run(context),
         }
     }
 }
