@@ -11,6 +11,7 @@ pub mod repositories;
 mod restore;
 
 use super::retention::Keep;
+use super::volume::select::Selection;
 use crate::commands::job::{self, Waiting};
 use crate::prelude::*;
 use crate::progress::Progress;
@@ -84,8 +85,10 @@ struct Limit {
 ))]
 pub struct Create {
     /// Volumes to back up, or existing snapshots as VOLUME@SNAPSHOT.
-    #[arg(value_name = "VOLUME", required_unless_present = "metadata")]
+    #[arg(value_name = "VOLUME", required_unless_present_any = ["metadata", "selection"], conflicts_with = "selection")]
     volumes: Vec<String>,
+    #[command(flatten)]
+    selection: Selection,
     /// Also back up the cluster's metadata, as happens once a day.
     #[arg(long)]
     metadata: bool,
@@ -107,7 +110,10 @@ pub struct Create {
 }
 
 impl Create {
-    async fn run(self, context: &Context) -> Result<Output> {
+    async fn run(mut self, context: &Context) -> Result<Output> {
+        if self.selection.is_given() {
+            self.volumes = self.selection.names(context).await?;
+        }
         let repository = self.choice.resolve(&context.control()?).await?;
         let objects = Vec::from_iter(
             self.volumes.iter().map(String::as_str).chain(self.metadata.then_some("the metadata")),
