@@ -3,6 +3,11 @@
 use crate::v1::VolumeSummary;
 use std::str::FromStr;
 
+/// The label in which the Proxmox VE plugin records the Proxmox VE cluster that owns a volume.
+pub const PVE_OWNER: &str = "pve.owner";
+/// The label with the ID of the Proxmox VE guest that has the volume as a disk.
+pub const PVE_GUEST: &str = "pve.guest";
+
 /// Conditions on labels, all of which must hold.
 ///
 /// The conditions are separated by commas. Each is `KEY=VALUE`, `KEY!=VALUE`, `KEY` (the label exists) or `!KEY`.

@@ -272,7 +272,9 @@ pub async fn create_held(job: &Job, new: &NewVolume<'_>) -> Result<HeldVolume> {
             .cause("it did so before the volume was put on hold, so the volume was left as it is")
             .fix("stop that guest, and delete the volume or choose another name"));
     }
-    let labels = schema::marks::labels(&new.spec.labels);
+    let mut labels = schema::marks::labels(&new.spec.labels);
+    // A restored copy is not a disk of the guest until Proxmox VE attaches it.
+    labels.remove(schema::selector::PVE_GUEST);
     configure(daemon, name, v1::VolumeConfig { labels, unmark: created_by(job), ..Default::default() })
         .await?;
     wait_until_ready(daemon, name).await?;

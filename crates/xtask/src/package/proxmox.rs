@@ -10,12 +10,14 @@ use std::process::Command;
 const SOURCE: &str = "deploy/proxmox";
 
 /// The files other than Perl modules, each with its destination and mode.
-const FILES: [(&str, &str, u32); 7] = [
+const FILES: [(&str, &str, u32); 9] = [
     ("debian/postinst", "DEBIAN/postinst", 0o755),
     ("debian/postrm", "DEBIAN/postrm", 0o755),
     ("debian/triggers", "DEBIAN/triggers", 0o644),
     ("debian/blockd-pve-reconnect.service", "lib/systemd/system/blockd-pve-reconnect.service", 0o644),
     ("debian/blockd.conf", "lib/systemd/system/blockd.service.d/blockd-pve.conf", 0o644),
+    ("debian/blockd-pve-labels.service", "lib/systemd/system/blockd-pve-labels.service", 0o644),
+    ("bin/labels", "usr/libexec/blockd-pve/labels", 0o755),
     ("debian/copyright", "usr/share/doc/blockd-pve/copyright", 0o644),
     ("bin/reconnect", "usr/libexec/blockd-pve/reconnect", 0o755),
 ];

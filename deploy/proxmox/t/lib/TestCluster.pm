@@ -16,7 +16,7 @@ use PVE::Storage::Custom::BlockdPlugin;
 our @EXPORT = qw(
     $PLUGIN $SCFG $STORE $WORK_DIR MIB
     activate alloc configure_guest ctl deactivate error_of free holder io on_node path run
-    volume_names wait_until
+    in_pve_cluster volume_names wait_until
 );
 
 use constant MIB => 1 << 20;
@@ -52,6 +52,17 @@ sub on_node($number) {
 }
 
 on_node(1);
+
+# Makes the plugin run in the Proxmox VE cluster with this name, and returns its identity.
+sub in_pve_cluster($name) {
+    make_path(my $dir = $PVE::Storage::Custom::Blockd::Owner::PVE_DIR = "$WORK_DIR/$name");
+    open(my $file, '>', "$dir/pve-root-ca.pem") or die "cannot write to $dir: $!\n";
+    print $file "the certificate of $name\n";
+    close($file);
+    return PVE::Storage::Custom::Blockd::Owner::identity();
+}
+
+in_pve_cluster('main');
 
 # Runs blockctl with arguments that are separated by spaces.
 sub ctl($args, %options) {

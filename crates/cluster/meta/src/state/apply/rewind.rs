@@ -21,6 +21,7 @@ use proto::text::format_minute;
 use proto::{BranchId, DriveId, Generation, VolumeId};
 use schedule::calendar::MINUTE;
 use schema::event::EventKind;
+use schema::selector::{PVE_GUEST, PVE_OWNER};
 use std::collections::{BTreeMap, BTreeSet};
 use tenancy::properties::Property;
 
@@ -36,19 +37,23 @@ impl MetaState {
         self.layers_of(volume).number(Property::Rewind).map_or(0, |(window, _)| window)
     }
 
-    /// Returns the project and the name of the volume's rewind group. A group never spans projects, because its members
-    /// wait for each other.
-    pub fn rewind_group(&self, volume: VolumeId) -> Option<(Option<&str>, &str)> {
+    /// Returns the project, the Proxmox VE cluster and the name of the volume's rewind group. A group never spans
+    /// projects, because its members wait for each other.
+    pub fn rewind_group(&self, volume: VolumeId) -> Option<(Option<&str>, Option<&str>, &str)> {
         let name = &self.volumes.get(&volume)?.name;
-        let group = match self.catalog_entry(volume).and_then(|entry| entry.local.get(&Property::RewindGroup))
-        {
+        let entry = self.catalog_entry(volume);
+        let group = match entry.and_then(|entry| entry.local.get(&Property::RewindGroup)) {
             Some(value) => value.name()?,
             None => {
+                if let Some(owner) = entry.and_then(|entry| entry.labels.get(PVE_OWNER)) {
+                    let guest = entry?.labels.get(PVE_GUEST)?;
+                    return Some((project_of(name), Some(owner.as_str()), guest.as_str()));
+                }
                 let (guest, number) = name.rsplit('/').next()?.rsplit_once("-disk-")?;
                 number.parse::<u32>().is_ok().then_some(guest)?
             }
         };
-        Some((project_of(name), group))
+        Some((project_of(name), None, group))
     }
 
     /// Returns the sealed points of a branch, oldest first.

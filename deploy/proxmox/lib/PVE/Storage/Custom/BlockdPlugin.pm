@@ -10,7 +10,7 @@ PVE::Storage::Custom::BlockdPlugin - Proxmox VE storage on a blockd cluster
 
 =head1 DESCRIPTION
 
-Each Proxmox VE volume is a blockd volume of the same name. The plugin keeps no state of its own,
+Each Proxmox VE volume is a blockd volume of the same name. The plugin keeps its state in labels,
 and does its work by running C<blockctl>. In this file, C<$volname> is the name in Proxmox VE,
 C<$volume> is the name in blockd, which may have a project and a prefix, and C<$export> is a volume
 or C<VOLUME@SNAPSHOT>.
@@ -32,6 +32,10 @@ use POSIX qw(ceil);
 use PVE::Storage::Custom::Blockd::Access;
 use PVE::Storage::Custom::Blockd::Blockctl qw(blockctl now);
 use PVE::Storage::Custom::Blockd::Device;
+use PVE::Storage::Custom::Blockd::Guests;
+use PVE::Storage::Custom::Blockd::Hibernation;
+use PVE::Storage::Custom::Blockd::Labels;
+use PVE::Storage::Custom::Blockd::Owner;
 use PVE::Storage::Custom::Blockd::Qemu;
 
 use parent qw(PVE::Storage::Plugin);
@@ -52,9 +56,6 @@ use constant {
 our $STATUS_TIMEOUT = 0.4;
 
 my $VOLNAME = qr/(vm|base)-([0-9]+)-[A-Za-z0-9_.-]+/;
-
-# Volumes that are useless once Proxmox VE has freed them.
-my $TEMPORARY = qr/^vm-\d+-(?:cloudinit|fleece-\d+|state-.+)\z/;
 
 my %FEATURES = (
     snapshot => { current => 1, snap => 1 },
@@ -77,6 +78,12 @@ my sub prefix($scfg) {
 
 my sub volume_name($scfg, $volname) {
     return prefix($scfg) . (__PACKAGE__->parse_volname($volname))[1];
+}
+
+# Every method that opens or changes an existing volume calls this first.
+my sub check_owner($storeid, $scfg, $volname, %options) {
+    my $volume = volume_name($scfg, $volname);
+    return PVE::Storage::Custom::Blockd::Owner::check("$storeid:$volname", $volume, %options);
 }
 
 my sub is_base($volname) {
@@ -334,6 +341,14 @@ sub get_identity($class, $scfg, $storeid, @) {
 
 # Volumes
 
+# For blockd-pve-labels.service, and not part of the storage API. Returns a message for each failure.
+sub update_labels($class) {
+    my $storages = PVE::Storage::config()->{ids};
+    my @ids = grep { $storages->{$_}->{type} eq 'blockd' } keys %$storages or return;
+    my %prefixes = map { $_ => prefix($storages->{$_}) } @ids;
+    return PVE::Storage::Custom::Blockd::Labels::update_all(\%prefixes);
+}
+
 sub parse_volname($class, $volname, @) {
     my ($name, $kind, $vmid) = $volname =~ /^($VOLNAME)\z/
         or die "unable to parse blockd volume name '$volname'\n";
@@ -344,9 +359,11 @@ sub parse_volname($class, $volname, @) {
 
 sub list_images($class, $storeid, $scfg, $vmid = undef, $vollist = undef, @) {
     my ($prefix, @images) = prefix($scfg);
+    my $identity = PVE::Storage::Custom::Blockd::Owner::identity();
     my %wanted = map { $_ => 1 } ($vollist // [])->@*;
     for my $volume (blockctl("list storage '$storeid'", [qw(volume list)])->{volumes}->@*) {
         my ($volname, undef, $owner) = $volume->{name} =~ /^\Q$prefix\E($VOLNAME)\z/ or next;
+        next if PVE::Storage::Custom::Blockd::Owner::is_foreign($volume, $identity);
         my $volid = "$storeid:$volname";
         next if $vollist ? !$wanted{$volid} : defined($vmid) && $owner ne $vmid;
         my $size = $volume->{size_bytes};
@@ -372,6 +389,7 @@ sub volume_has_feature($class, $scfg, $feature, $storeid, $volname, $snapname = 
 sub alloc_image($class, $storeid, $scfg, $vmid, $format, $volname, $kib, @) {
     die "unsupported format '$format' - blockd volumes are raw\n" if $format ne 'raw';
     my @options = (size_option($kib * 1024), volume_options($scfg));
+    push @options, PVE::Storage::Custom::Blockd::Labels::options($vmid, $volname);
     my $command = sub($name) { ("create volume $name", [qw(volume create), $name, @options]) };
     return create_named($storeid, $scfg, $vmid, $volname, $command);
 }
@@ -379,12 +397,17 @@ sub alloc_image($class, $storeid, $scfg, $vmid, $format, $volname, $kib, @) {
 sub free_image($class, $storeid, $scfg, $volname, @) {
     my $volume = volume_name($scfg, $volname);
     PVE::Storage::Custom::Blockd::Device::remove_all($volume);
-    my @options = ('--with-snapshots', $volname =~ $TEMPORARY ? '--now' : '--to-trash');
+    my $shown = check_owner($storeid, $scfg, $volname, missing_ok => 1) or return undef;
+    # By the time the volume is restored from the trash, another guest may have this ID.
+    PVE::Storage::Custom::Blockd::Labels::leave_group($shown);
+    my $is_temporary = PVE::Storage::Custom::Blockd::Guests::is_temporary($volname);
+    my @options = ('--with-snapshots', $is_temporary ? '--now' : '--to-trash');
     blockctl("delete volume $volume", [qw(volume delete), $volume, @options], missing_ok => 1);
     return undef;
 }
 
 sub volume_resize($class, $scfg, $storeid, $volname, $size, $running, $snapname = undef, @) {
+    check_owner($storeid, $scfg, $volname);
     my $volume = volume_name($scfg, $volname);
     die "blockd: cannot resize $volume: snapshots and templates are read-only;"
         . " fix: clone it, and resize the clone\n"
@@ -394,16 +417,24 @@ sub volume_resize($class, $scfg, $storeid, $volname, $size, $running, $snapname 
 }
 
 sub rename_volume($class, $scfg, $storeid, $volname, $vmid, $new_volname = undef, @) {
+    my $shown = check_owner($storeid, $scfg, $volname);
     my $old = volume_name($scfg, $volname);
     PVE::Storage::Custom::Blockd::Device::remove_all($old);
     $vmid = ($class->parse_volname($new_volname))[2] if $new_volname;
     my $command = sub($new) { ("rename volume $old to $new", [qw(volume rename), $old, $new]) };
-    return "$storeid:" . create_named($storeid, $scfg, $vmid, $new_volname, $command);
+    PVE::Storage::Custom::Blockd::Labels::leave_group($shown);
+    $new_volname = create_named($storeid, $scfg, $vmid, $new_volname, $command);
+
+    # Proxmox VE must learn the new name in any case. update_labels() makes up for a failure.
+    my $renamed = { name => volume_name($scfg, $new_volname) };
+    eval { PVE::Storage::Custom::Blockd::Labels::set($renamed, 'pve.guest' => $vmid); 1 } or warn $@;
+    return "$storeid:$new_volname";
 }
 
 # Templates and linked clones
 
 sub create_base($class, $storeid, $scfg, $volname, @) {
+    check_owner($storeid, $scfg, $volname);
     die "blockd: volume $volname is a template already\n" if is_base($volname);
     my $base_volname = $volname =~ s/^vm-/base-/r;
     my ($volume, $base) = map { volume_name($scfg, $_) } $volname, $base_volname;
@@ -419,6 +450,7 @@ sub create_base($class, $storeid, $scfg, $volname, @) {
 }
 
 sub clone_image($class, $scfg, $storeid, $volname, $vmid, $snapname = undef, @) {
+    check_owner($storeid, $scfg, $volname, unclaimed_ok => 1);
     my $source = export_name($scfg, $volname, $snapname);
     die "blockd: cannot clone volume $source: it is neither a template nor a snapshot;"
         . " fix: create a full clone\n"
@@ -426,6 +458,7 @@ sub clone_image($class, $scfg, $storeid, $volname, $vmid, $snapname = undef, @) 
     # Without a class, a clone is configured like its source.
     my @options =
         defined($scfg->{'blockd-class'}) ? volume_options($scfg) : property_options($scfg);
+    push @options, PVE::Storage::Custom::Blockd::Labels::options($vmid, undef);
     my $command = sub($name) { ("clone $source", [qw(volume clone), $source, $name, @options]) };
     return create_named($storeid, $scfg, $vmid, undef, $command);
 }
@@ -456,8 +489,11 @@ sub qemu_blockdev_options($class, $scfg, $storeid, $volname, $ = undef, $options
 sub activate_volume($class, $storeid, $scfg, $volname, $snapname = undef, @) {
     my $export = export_name($scfg, $volname, $snapname);
     my $may_migrate_tpm = $scfg->{'blockd-migrate-tpm'};
+    my $shown = check_owner($storeid, $scfg, $volname, unclaimed_ok => 1);
     # Any node may read a snapshot.
     PVE::Storage::Custom::Blockd::Access::acquire("$storeid:$volname", $export, $may_migrate_tpm)
+        if $export !~ /\@/;
+    PVE::Storage::Custom::Blockd::Hibernation::check("$storeid:$volname", $shown)
         if $export !~ /\@/;
     PVE::Storage::Custom::Blockd::Device::create($export) if uses_device($scfg, $volname);
     return 1;
@@ -467,12 +503,14 @@ sub activate_volume($class, $storeid, $scfg, $volname, $snapname = undef, @) {
 # source of a migration calls it while the guest runs on the target.
 sub deactivate_volume($class, $storeid, $scfg, $volname, $snapname = undef, @) {
     my $export = export_name($scfg, $volname, $snapname);
+    PVE::Storage::Custom::Blockd::Hibernation::release($export);
     PVE::Storage::Custom::Blockd::Device::remove($export);
     PVE::Storage::Custom::Blockd::Access::release($export) if $export !~ /\@/;
     return 1;
 }
 
 sub map_volume($class, $storeid, $scfg, $volname, $snapname = undef, @) {
+    check_owner($storeid, $scfg, $volname, unclaimed_ok => 1);
     return PVE::Storage::Custom::Blockd::Device::create(export_name($scfg, $volname, $snapname));
 }
 
@@ -497,12 +535,14 @@ sub volume_snapshot_needs_fsfreeze(@) {
 }
 
 sub volume_snapshot($class, $scfg, $storeid, $volname, $snapname, @) {
+    check_owner($storeid, $scfg, $volname);
     my $snapshot = snapshot_name($scfg, $volname, $snapname);
     blockctl("create snapshot $snapshot", [qw(snapshot create), $snapshot]);
     return undef;
 }
 
 sub volume_snapshot_delete($class, $scfg, $storeid, $volname, $snapname, @) {
+    check_owner($storeid, $scfg, $volname, missing_ok => 1) or return undef;
     my $snapshot = snapshot_name($scfg, $volname, $snapname);
     PVE::Storage::Custom::Blockd::Device::remove($snapshot);
     blockctl("delete snapshot $snapshot", [qw(snapshot delete), $snapshot], missing_ok => 1);
@@ -510,6 +550,7 @@ sub volume_snapshot_delete($class, $scfg, $storeid, $volname, $snapname, @) {
 }
 
 sub rename_snapshot($class, $scfg, $storeid, $volname, $old_name, $new_name, @) {
+    check_owner($storeid, $scfg, $volname);
     my ($old, $new) = map { snapshot_name($scfg, $volname, $_) } $old_name, $new_name;
     PVE::Storage::Custom::Blockd::Device::remove($old);
     blockctl("rename snapshot $old", [qw(snapshot rename), $old, $new]);
@@ -518,12 +559,14 @@ sub rename_snapshot($class, $scfg, $storeid, $volname, $old_name, $new_name, @) 
 
 # Proxmox VE asks this for all disks of a guest before it rolls back the first.
 sub volume_rollback_is_possible($class, $scfg, $storeid, $volname, $snapname, @) {
+    check_owner($storeid, $scfg, $volname);
     my $snapshot = snapshot_name($scfg, $volname, $snapname);
     blockctl("roll back to $snapshot", [qw(snapshot show), $snapshot]);
     return 1;
 }
 
 sub volume_snapshot_rollback($class, $scfg, $storeid, $volname, $snapname, @) {
+    check_owner($storeid, $scfg, $volname);
     my $snapshot = snapshot_name($scfg, $volname, $snapname);
     PVE::Storage::Custom::Blockd::Device::remove(volume_name($scfg, $volname));
     # Proxmox VE would neither show a safety snapshot nor ever delete it.
@@ -564,6 +607,7 @@ my sub check_stream_format($volname, $format, $base, $with_snapshots) {
 }
 
 sub volume_export($class, $scfg, $storeid, $fh, $volname, $format, $snapname, $base, $with, @) {
+    check_owner($storeid, $scfg, $volname, unclaimed_ok => 1);
     check_stream_format($volname, $format, $base, $with);
     my $export = export_name($scfg, $volname, $snapname);
     my $noun = $export =~ /\@/ ? 'snapshot' : 'volume';
@@ -580,6 +624,7 @@ sub volume_import(
     my $vmid = ($class->parse_volname($volname))[2];
     my $size = PVE::Storage::Plugin::read_common_header($fh);
     my @options = ("--size=$size", volume_options($scfg));
+    push @options, PVE::Storage::Custom::Blockd::Labels::options($vmid, $volname);
 
     # blockctl creates the volume before it reads any data, so another name can still be tried.
     my $import = sub($name) {

@@ -12,20 +12,34 @@ use PVE::INotify;
 
 our $NODES_DIR = '/etc/pve/nodes';
 
-# Returns the current settings in a configuration file, without snapshots and pending changes.
+my $DRIVE_KEY = qr/^(?:(?:ide|sata|scsi|virtio|efidisk|tpmstate|mp)\d+|rootfs)\z/;
+
+# Returns the volume ID or the path in the setting of a drive.
+my sub source($setting) {
+    return ($setting =~ /(?:^|,)(?:file=|volume=)?([^,=]+)(?:,|\z)/)[0] // '';
+}
+
+# Returns the entries config and volids of a guest. See list().
 my sub read_config($file) {
-    my %config;
+    my (%config, %volids, $in_section);
+    my @entries = (config => \%config, volids => \%volids);
     # The guest may have been moved or deleted meanwhile.
-    open(my $handle, '<', $file) or return $!{ENOENT} ? {} : die "cannot read $file: $!\n";
+    open(my $handle, '<', $file) or return $!{ENOENT} ? @entries : die "cannot read $file: $!\n";
     while (defined(my $line = <$handle>)) {
-        last if $line =~ /^\[/;
-        $config{$1} = $2 if $line =~ /^([a-z][\w-]*):\s*(.*?)\s*$/;
+        $in_section = 1 if $line =~ /^\[/;
+        my ($key, $value) = $line =~ /^([a-z][\w-]*):\s*(.*?)\s*$/ or next;
+        $config{$key} = $value if !$in_section;
+        $volids{ source($value) } = 1 if $key =~ $DRIVE_KEY || $key eq 'vmstate';
     }
-    return \%config;
+    return @entries;
 }
 
 # Returns the guests of one node, or of all nodes, as hashes with the keys id, node, is_vm, is_local
-# and config.
+# and these:
+#
+#   config  the current settings, without snapshots and pending changes
+#   volids  the set of its volumes, including those of snapshots and pending changes. Unused disks
+#           are left out, because 'qm disk rescan' adds any volume that has a matching name
 sub list($node = '*') {
     my @guests;
     for my $file (glob("$NODES_DIR/$node/{qemu-server,lxc}/*.conf")) {
@@ -35,7 +49,7 @@ sub list($node = '*') {
             node => $owner,
             is_vm => $type eq 'qemu-server',
             is_local => $owner eq PVE::INotify::nodename(),
-            config => read_config($file),
+            read_config($file),
         };
     }
     return @guests;
@@ -43,6 +57,19 @@ sub list($node = '*') {
 
 sub list_local() {
     return list(PVE::INotify::nodename());
+}
+
+# Returns whether a volume, given by its name or ID, is useless once Proxmox VE has freed it.
+sub is_temporary($name) {
+    return scalar($name =~ /(?:^|:)vm-\d+-(?:cloudinit|fleece-\d+|state-.+)\z/);
+}
+
+# Returns the volume IDs or paths of the disks that hold the guest's data, by keys such as scsi0.
+sub disks($guest) {
+    my $config = $guest->{config};
+    my @keys = grep { $_ =~ $DRIVE_KEY && $config->{$_} !~ /(?:^|,)media=cdrom\b/ } keys %$config;
+    my %disks = map { $_ => source($config->{$_}) } @keys;
+    return { %disks{ grep { !is_temporary($disks{$_}) } @keys } };
 }
 
 # Returns whether the guest has the volume open while it runs.
