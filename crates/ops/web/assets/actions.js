@@ -9,9 +9,15 @@ const UNITS = { MiB: 2 ** 20, GiB: 2 ** 30, TiB: 2 ** 40 };
 
 const NAME = '[A-Za-z0-9_][A-Za-z0-9_.\\-]*';
 
-function nameField(label, value) {
-  const input = textInput('name', { value, maxlength: 128, pattern: NAME });
-  return field(label, input, 'Letters, digits, hyphens, underscores and dots.');
+/** The names of Proxmox VE's own snapshots cannot contain a dot, so this prefix rules out a collision. */
+export const snapshotName = ({ labels }, name) => (labels['pve.owner'] ? `blockd.${name}` : name);
+
+export function snapshotNameField(volume) {
+  const prefix = snapshotName(volume, '');
+  const value = `manual-${format.timestamp(now()).replace(/[-:]/g, '').replace(' ', '-')}`;
+  const input = textInput('name', { value, maxlength: 128 - prefix.length, pattern: NAME });
+  const note = prefix && ` The name gets the prefix "${prefix}", and Proxmox VE does not list the snapshot.`;
+  return field('Snapshot name', input, `Letters, digits, hyphens, underscores and dots.${note}`);
 }
 
 function volumeNameField(label, value) {
@@ -89,15 +95,17 @@ export function growVolume({ name, size_bytes: size }) {
   });
 }
 
-export function createSnapshot({ name }) {
+export function createSnapshot(volume) {
+  const { name } = volume;
   openDialog({
     title: `Snapshot ${name}`,
     text: 'The snapshot is crash-consistent, and takes no space until the volume changes.',
-    fields: [nameField('Snapshot name', `manual-${format.timestamp(now()).replace(/[-:]/g, '').replace(' ', '-')}`)],
+    fields: [snapshotNameField(volume)],
     submit: 'Take snapshot',
     async run(values) {
-      await request('POST', '/snapshots', { names: [{ volume: name, snapshot: values.name }] });
-      return `Created snapshot ${name}@${values.name}`;
+      const snapshot = snapshotName(volume, values.name);
+      await request('POST', '/snapshots', { names: [{ volume: name, snapshot }] });
+      return `Created snapshot ${name}@${snapshot}`;
     },
   });
 }

@@ -13,6 +13,7 @@ import { h, patch } from './dom.js';
 import * as format from './format.js';
 import * as backups from './pages/backups.js';
 import * as events from './pages/events.js';
+import * as guests from './pages/guests.js';
 import * as jobs from './pages/jobs.js';
 import { loginPage } from './pages/login.js';
 import * as nodes from './pages/nodes.js';
@@ -25,6 +26,7 @@ import { empty, failure, heading, icon, notice, tone } from './widgets.js';
 
 const SECTIONS = {
   overview: 'Overview',
+  guests: 'Guests',
   volumes: 'Volumes',
   backups: 'Backups',
   projects: 'Projects',
@@ -37,6 +39,7 @@ const SECTIONS = {
 const PAGES = new Map(
   Object.entries({
     overview,
+    guests,
     volumes,
     'volumes/': volume,
     nodes,
@@ -55,8 +58,11 @@ const prefersDark = matchMedia('(prefers-color-scheme: dark)');
 /** The open page, and the state of its loading. */
 let current = null;
 let loginError = null;
-/** Whether the navigation offers the page of projects, and the last event at which that was checked. */
-const projectsLink = { isShown: false, checkedAt: null };
+/** The pages that the navigation offers only once they have content, and the last event at which that was checked. */
+const optionalLinks = {
+  guests: { isShown: false, checkedAt: null },
+  projects: { isShown: false, checkedAt: null },
+};
 
 /** Returns the part of the URL that selects the page. */
 const address = () => location.hash.split('?')[0];
@@ -85,7 +91,7 @@ async function reload() {
   if (visit.isLoading || !canLoad || !isInUse) return;
   Object.assign(visit, { isLoading: true, isOutdated: false });
   try {
-    checkProjectsLink();
+    Object.entries(optionalLinks).forEach(checkLink);
     await visit.page.load();
     Object.assign(visit, { isLoaded: true, error: null });
   } catch (error) {
@@ -96,14 +102,15 @@ async function reload() {
   if (visit === current) (visit.isOutdated ? reload : draw)();
 }
 
-function checkProjectsLink() {
+function checkLink([section, link]) {
   const { outage, cluster } = state.overview;
-  if (projectsLink.isShown || outage || projectsLink.checkedAt === cluster.last_event) return;
-  projectsLink.checkedAt = cluster.last_event;
+  if (link.isShown || outage || link.checkedAt === cluster.last_event) return;
+  link.checkedAt = cluster.last_event;
+  const module = PAGES.get(section);
   // The page does not wait for the result, which the next update draws.
-  projects.isRelevant().then(
-    (isRelevant) => (projectsLink.isShown = isRelevant),
-    () => (projectsLink.checkedAt = null),
+  module.isRelevant().then(
+    (isRelevant) => (link.isShown = isRelevant),
+    () => (link.checkedAt = null),
   );
 }
 
@@ -167,7 +174,7 @@ function sidebar() {
     jobs: counter(cluster.jobs.filter((job) => job.state === 'running').length, 'busy'),
   };
   const link = ([section, label]) =>
-    (section !== 'projects' || projectsLink.isShown) &&
+    (optionalLinks[section]?.isShown ?? true) &&
     h(
       'a',
       { href: `#/${section}`, 'aria-current': section === current.section && 'page' },

@@ -5,6 +5,7 @@
 
 use super::http::Https;
 use super::webdriver::{Browser, ENTER};
+use crate::safety::site;
 use anyhow::{Context, Result, ensure};
 use backup::tiers::Standby;
 use client::nbd_client::{Client, Settings};
@@ -12,9 +13,11 @@ use client::records::Commit;
 use e2e::{Cluster, Host, Json, Run, eventually, prerequisites};
 use serde_json::json;
 use std::path::Path;
+use std::time::UNIX_EPOCH;
 
 const MARKUP: &str = "<img src=x onerror=window.injected=1><b>bold</b>";
 const SECTIONS: [&str; 7] = ["overview", "volumes", "backups", "nodes", "jobs", "events", "trash"];
+const GUEST_DISKS: [&str; 3] = ["vm-100-disk-0", "vm-100-disk-1", "vm-100-disk-2"];
 const PASSWORD: &str = "//input[@type='password']";
 
 #[test]
@@ -85,6 +88,112 @@ fn a_browser_backs_up_and_restores_a_volume() -> Result<()> {
     ensure!(errors.is_empty(), "the console shows {errors:#?}");
     drop(browser);
     cluster.destroy()
+}
+
+#[test]
+#[ignore = "needs Chromium"]
+fn a_browser_snapshots_backs_up_and_rewinds_a_guest() -> Result<()> {
+    prerequisites::require(&["chromium", "chromedriver", "perl"])?;
+    let cluster = Host::exclusive()?.cluster(3).start()?;
+    cluster.ctl("dev up --backup")?;
+    cluster.ctl(&format!("repository add nas {}", cluster.path("nas").display()))?;
+    let plugin =
+        |code: &str| cluster.with_proxmox_plugin("perl").args(["-MTestCluster", "-e", code]).run().map(drop);
+    plugin(
+        r#"alloc(100, $_, 1024) for undef, undef, 'vm-100-cloudinit';
+        configure_guest(1, 100, "name: shop\nscsi0: fast:vm-100-disk-0\nscsi1: fast:vm-100-disk-1\nsata0: /dev/sdb\n");
+        $PVE::Storage::STORAGES{fast} = $SCFG;
+        die $_ for $PLUGIN->update_labels();
+        in_pve_cluster('other');
+        alloc(100, 'vm-100-disk-7');"#,
+    )?;
+    let (api, browser) = (Https::new(&cluster)?, Browser::start(&cluster)?);
+    browser.set_screen(1440, 900, "light")?;
+    browser.open(&format!("{}/#token={}", api.url, api.token.as_deref().context("no token")?))?;
+    browser.wait_for("//nav/a[contains(., 'Guests')]")?;
+    tour(&browser, "busy", &["guests"])?;
+
+    press_for_guest(&browser, "Snapshot")?;
+    browser.wait_for("//dialog//strong[.='Not included: sata0']")?;
+    plugin("alloc(100, undef, 1024)")?;
+    browser.click("//dialog//button[.='Take snapshot']")?;
+    browser.wait_for("//dialog//strong[contains(., 'have changed')]")?;
+    browser.click("//dialog//button[.='Cancel']")?;
+    press_for_guest(&browser, "Snapshot")?;
+    submit(&browser, "name", "monday", "Created snapshot blockd.monday")?;
+    for disk in GUEST_DISKS {
+        ensure!(cluster.snapshots(disk)? == [format!("{disk}@blockd.monday")]);
+    }
+    for other in ["vm-100-cloudinit", "vm-100-disk-7"] {
+        ensure!(cluster.snapshots(other)?.is_empty(), "{other} is not a disk of the guest");
+    }
+    rewind_a_guest(&cluster, &browser)?;
+
+    press_for_guest(&browser, "Back up")?;
+    browser.click("//dialog//button[.='Back up']")?;
+    browser.wait_for("//*[@id='toasts'][contains(., 'Backing up guest')]")?;
+    for disk in GUEST_DISKS {
+        visit(&browser, &format!("volumes/{disk}"))?;
+        browser.wait_for("//div[dt='Last backup']//span[.='Current']")?;
+    }
+    cluster.ctl("job wait")?;
+    cluster.ctl("backup create --selector pve.guest=100 --group")?;
+    cluster.ctl("backup restore vm-100-disk-7 --as copy")?;
+    ensure!(cluster.show("copy")?["labels"]["pve.guest"].is_null(), "a restored copy has joined the guest");
+    let errors = browser.console_errors()?;
+    ensure!(errors.is_empty(), "the console shows {errors:#?}");
+    drop(browser);
+    cluster.destroy()
+}
+
+fn press_for_guest(browser: &Browser, label: &str) -> Result<()> {
+    browser.click(&format!("//section/header[h2='100 (shop)']//button[.='{label}']"))
+}
+
+/// The last disk has no history, and must be left out.
+fn rewind_a_guest(cluster: &Cluster, browser: &Browser) -> Result<()> {
+    let old = crate::random_bytes(1 << 20);
+    let new = vec![7; 1 << 20];
+    for disk in &GUEST_DISKS[..2] {
+        site::fill(cluster, disk, &old)?;
+        cluster.ctl(&format!("volume set {disk} rewind=1h"))?;
+    }
+    let ready_ms = UNIX_EPOCH.elapsed()?.as_millis();
+    eventually(200, || {
+        let volume = cluster.show(GUEST_DISKS[0])?;
+        let last_ms = volume.list("rewind/ranges")?.last().context("no history")?.uint("last_ms")?;
+        ensure!(u128::from(last_ms) > ready_ms, "no minute has both disks");
+        Ok(())
+    })?;
+    cluster.ctl("volume label vm-100-disk-0 pve.state=hibernated")?;
+    press_for_guest(browser, "Rewind")?;
+    browser.wait_for("//*[@id='toasts'][contains(., 'it is hibernated')]")?;
+    cluster.ctl("volume label vm-100-disk-0 pve.state-")?;
+
+    // The dialog proposes the latest minute, so it is opened before the disks change.
+    press_for_guest(browser, "Rewind")?;
+    browser.wait_for("//dialog//small[.='No history']")?;
+    for disk in GUEST_DISKS {
+        site::fill(cluster, disk, &new)?;
+        eventually(60, || {
+            let listed = cluster.json("volume list")?;
+            ensure!(
+                listed.list("volumes")?.iter().all(|volume| volume["in_use"] == false),
+                "{disk} is in use"
+            );
+            Ok(())
+        })?;
+    }
+    browser.fill("//dialog//input[@name='confirm']", &format!("100{ENTER}"))?;
+    browser.wait_for("//dialog//strong[contains(., 'no state of')][contains(., 'vm-100-disk-2')]")?;
+    screenshot(browser, "rewind")?;
+    browser.click("//dialog//input[@name='omit:vm-100-disk-2']")?;
+    submit(browser, "confirm", "100", "Rewound 2 disks of guest 100")?;
+    for (disk, contents) in GUEST_DISKS.into_iter().zip([&old, &old, &new]) {
+        cluster.wait(disk, "healthy")?;
+        site::check(cluster, disk, contents)?;
+    }
+    Ok(())
 }
 
 fn follow_tiers_and_a_task(cluster: &Cluster, browser: &Browser) -> Result<()> {

@@ -10,5 +10,5 @@ mod model;
 mod repositories;
 mod rewind;
 mod roles;
-mod site;
+pub mod site;
 mod space;

@@ -1,0 +1,164 @@
+// The guests of Proxmox VE, which its plugin describes in the labels of their volumes, and the dialogs that act on all
+// disks of one guest.
+
+import { snapshotName, snapshotNameField } from './actions.js';
+import { get, path, request } from './api.js';
+import { field, openDialog, select, textInput, toast } from './dialog.js';
+import { h } from './dom.js';
+import * as format from './format.js';
+import { notice } from './widgets.js';
+
+const NO_REWIND = {
+  hibernated: 'it is hibernated, and its saved memory would not match the disks. Resume it and shut it down first',
+  template: 'it is a template, whose disks never change',
+};
+
+const namesOf = (disks) => disks.map(({ name }) => name);
+const idsOf = (disks) => String(disks.map(({ id, name }) => `${id} ${name}`).sort());
+
+/** Returns the guests in the order of their IDs. Two Proxmox VE clusters can use the same ID. */
+export function groupByGuest(volumes) {
+  const members = volumes.filter(({ labels }) => labels['pve.owner'] && labels['pve.guest']);
+  const groups = Map.groupBy(members, ({ labels }) => `${labels['pve.guest']} ${labels['pve.owner']}`);
+  const guests = Array.from(groups, ([key, disks]) => {
+    // A new disk does not have all labels yet.
+    const label = (name) => disks.map(({ labels }) => labels[`pve.${name}`]).find(Boolean);
+    const [id, owner, name, state, elsewhere] = ['guest', 'owner', 'name', 'state', 'elsewhere'].map(label);
+    return { key, id, owner, state, elsewhere, disks, title: name ? `${id} (${name})` : id };
+  });
+  return guests.sort((a, b) => a.key.localeCompare(b.key, 'en', { numeric: true }));
+}
+
+/** Asks the leader for the guest's present disks, because the page shows a cached list. */
+async function fetchGuest({ key, id, owner }) {
+  const { volumes } = await get('/volumes');
+  const guest = groupByGuest(volumes).find((other) => other.key === key);
+  if (!guest) throw { message: 'the guest no longer has disks in blockd' };
+  const isUnused = ({ name, labels }) =>
+    !labels['pve.guest'] && (labels['pve.owner'] ?? owner) === owner && /\bvm-(\d+)-disk-\d+$/.exec(name)?.[1] === id;
+  return { ...guest, unused: volumes.filter(isUnused) };
+}
+
+function warnings({ elsewhere, unused }) {
+  return [
+    elsewhere &&
+      notice(
+        'warn',
+        `Not included: ${elsewhere}`,
+        'These disks are on other storages, or are shared with another guest. Their contents may not match the included disks.',
+      ),
+    unused.length > 0 &&
+      notice(
+        'warn',
+        `Not included: ${namesOf(unused).join(', ')}`,
+        'The guest does not use these volumes. If you have just attached one, open this dialog again in half a minute.',
+      ),
+  ];
+}
+
+/** Opens the dialog that `describe` returns for the guest's present state. Its `run` receives the state at that time. */
+async function openGuestDialog(verb, listed, describe) {
+  try {
+    const guest = await fetchGuest(listed);
+    const dialog = await describe(guest);
+    if (document.querySelector('dialog')) return;
+    openDialog({
+      ...dialog,
+      title: `${verb} guest ${guest.title}`,
+      fields: [warnings(guest), dialog.fields],
+      async run(values) {
+        const latest = await fetchGuest(guest);
+        if (idsOf(latest.disks) !== idsOf(guest.disks) || latest.elsewhere !== guest.elsewhere)
+          throw { message: 'the disks of the guest have changed', remedy: 'close this dialog, and open it again' };
+        return dialog.run(values, latest);
+      },
+    });
+  } catch (error) {
+    if (error instanceof Error) reportError(error);
+    toast(`Cannot ${verb.toLowerCase()} guest ${listed.title}: ${error.message}`, 'error');
+  }
+}
+
+export function snapshotGuest(listed) {
+  openGuestDialog('Snapshot', listed, ({ title, disks }) => ({
+    text: `These disks are captured at one instant, without the guest's memory: ${namesOf(disks).join(', ')}.`,
+    fields: snapshotNameField(disks[0]),
+    submit: 'Take snapshot',
+    async run({ name }) {
+      const snapshot = snapshotName(disks[0], name);
+      await request('POST', '/snapshots', { names: namesOf(disks).map((volume) => ({ volume, snapshot })) });
+      return `Created snapshot ${snapshot} of guest ${title}`;
+    },
+  }));
+}
+
+export function backUpGuest(listed, repositories) {
+  const choices = repositories.map(({ name }) => [name, name]);
+  openGuestDialog('Back up', listed, ({ title, disks }) => ({
+    text: `These disks are captured at one instant, without the guest's configuration: ${namesOf(disks).join(', ')}.`,
+    fields: field('Repository', select('repository', choices, choices[0][0])),
+    submit: 'Back up',
+    async run({ repository }) {
+      await request('POST', '/backups', { repository, volumes: namesOf(disks), group: true });
+      return `Backing up guest ${title}. The Backups page shows the progress.`;
+    },
+  }));
+}
+
+/** Minutes are in UTC, because daylight saving time makes some local ones ambiguous. */
+const minuteOf = (ms) => new Date(ms).toISOString().slice(0, 16);
+const rangesOf = ({ rewind }) => rewind?.ranges ?? [];
+
+function leaveOutField(disk) {
+  const ranges = rangesOf(disk);
+  const gaps = ranges.length > 1 ? `, with ${format.count(ranges.length - 1, 'gap')}` : '';
+  return h(
+    'label.field',
+    h('span', h('input', { type: 'checkbox', name: `omit:${disk.name}` }), `Leave out ${disk.name}`),
+    h(
+      'small',
+      ranges.length
+        ? `History from ${minuteOf(ranges[0].first_ms)}Z to ${minuteOf(ranges.at(-1).last_ms)}Z${gaps}`
+        : 'No history',
+    ),
+  );
+}
+
+function checkState({ state }) {
+  if (Object.hasOwn(NO_REWIND, state)) throw { message: NO_REWIND[state] };
+}
+
+async function rewind(guest, disks, values) {
+  checkState(guest);
+  // metad checks only the disks that it rewinds.
+  if (guest.disks.some((disk) => disk.in_use))
+    throw { message: `the disks of guest ${guest.title} are in use`, remedy: 'stop the guest in Proxmox VE' };
+  const ms = Date.parse(`${values.minute}Z`);
+  const chosen = disks.filter(({ name }) => !values[`omit:${name}`]);
+  if (!chosen.length) throw { message: 'all disks are left out', remedy: 'include at least one disk' };
+  const lacking = chosen.filter((disk) => !rangesOf(disk).some((range) => range.first_ms <= ms && ms <= range.last_ms));
+  if (lacking.length)
+    throw {
+      message: `there is no state of ${minuteOf(ms)}Z for ${namesOf(lacking).join(', ')}`,
+      remedy: 'choose another minute, or leave those disks out, so that they keep their present contents',
+    };
+  await request('POST', '/rewind', { names: namesOf(chosen), minute_ms: ms });
+  return `Rewound ${format.count(chosen.length, 'disk')} of guest ${guest.title} to ${minuteOf(ms)}Z`;
+}
+
+export function rewindGuest(listed) {
+  openGuestDialog('Rewind', listed, async (guest) => {
+    checkState(guest);
+    const disks = await Promise.all(guest.disks.map(({ name }) => get(path`/volumes/${name}`)));
+    const ends = disks.flatMap(rangesOf).map((range) => range.last_ms);
+    if (!ends.length) throw { message: 'its disks have no history. To record one, set their property rewind' };
+    const minute = textInput('minute', { type: 'datetime-local', value: minuteOf(Math.max(...ends)) });
+    return {
+      text: 'The guest must be stopped. Its disks return to one instant, and their present contents are kept in snapshots.',
+      fields: [field('Minute (UTC)', minute), disks.map(leaveOutField)],
+      confirm: guest.id,
+      submit: 'Rewind',
+      run: (values, latest) => rewind(latest, disks, values),
+    };
+  });
+}
