@@ -9,27 +9,36 @@ use std::process::Command;
 
 const SOURCE: &str = "deploy/proxmox";
 
-/// The files other than Perl modules, each with its destination and mode.
-const FILES: [(&str, &str, u32); 7] = [
+/// The files other than Perl modules and templates, each with its destination and mode.
+const FILES: &[(&str, &str, u32)] = &[
     ("debian/postinst", "DEBIAN/postinst", 0o755),
+    ("debian/prerm", "DEBIAN/prerm", 0o755),
     ("debian/postrm", "DEBIAN/postrm", 0o755),
     ("debian/triggers", "DEBIAN/triggers", 0o644),
     ("debian/blockd-pve-reconnect.service", "lib/systemd/system/blockd-pve-reconnect.service", 0o644),
+    ("debian/blockd-pve-shutdown.service", "lib/systemd/system/blockd-pve-shutdown.service", 0o644),
+    ("debian/blockd-pve-watch.service", "lib/systemd/system/blockd-pve-watch.service", 0o644),
     ("debian/blockd.conf", "lib/systemd/system/blockd.service.d/blockd-pve.conf", 0o644),
     ("debian/copyright", "usr/share/doc/blockd-pve/copyright", 0o644),
     ("bin/reconnect", "usr/libexec/blockd-pve/reconnect", 0o755),
+    ("bin/shutdown", "usr/libexec/blockd-pve/shutdown", 0o755),
+    ("bin/watch", "usr/libexec/blockd-pve/watch", 0o755),
 ];
 
 /// Builds the package in the directory `output`, and returns its path.
 pub fn build(version: &str, time: &str, output: &Path) -> Result<PathBuf> {
     let (source, scratch) = (Path::new(SOURCE), tempfile::tempdir()?);
     let tree = Tree(scratch.path().join("blockd-pve"));
-    for (file, destination, mode) in FILES {
+    for &(file, destination, mode) in FILES {
         tree.write(destination, fs::read(source.join(file))?, mode)?;
     }
     let modules = Command::new("find").current_dir(source.join("lib")).words("PVE -name *.pm").run()?;
     for module in modules.lines() {
         tree.write(&format!("usr/share/perl5/{module}"), fs::read(source.join("lib").join(module))?, 0o644)?;
+    }
+    for template in ["blockd-health-subject.txt.hbs", "blockd-health-body.txt.hbs"] {
+        let text = fs::read(source.join("templates").join(template))?;
+        tree.write(&format!("usr/share/pve-manager/templates/default/{template}"), text, 0o644)?;
     }
     let (name, text) = changelog(version, time)?;
     let path = format!("usr/share/doc/blockd-pve/{name}");

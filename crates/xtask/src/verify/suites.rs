@@ -142,7 +142,7 @@ pub const SUITES: &[Suite] = &[
         needs_root: true,
         needs: &[Need::Programs],
         queue: Queue::Clusters,
-        work: Work::Tests(&["e2e::faults::"]),
+        work: Work::Tests(&["e2e::faults::", "e2e::proxmox::outages::"]),
     },
     Suite {
         name: "jepsen-like",

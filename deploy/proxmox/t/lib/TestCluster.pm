@@ -8,15 +8,17 @@ use v5.36;
 use Exporter qw(import);
 use File::Path qw(make_path);
 use File::Temp qw(tempdir);
+use POSIX ();
 use Time::HiRes qw(sleep);
 
+use PVE::RESTEnvironment;
 use PVE::Storage;
 use PVE::Storage::Custom::BlockdPlugin;
 
 our @EXPORT = qw(
     $PLUGIN $SCFG $STORE $WORK_DIR MIB
     activate alloc configure_guest ctl deactivate error_of free holder io on_node path run
-    volume_names wait_until
+    start_task task_succeeds volume_names wait_until
 );
 
 use constant MIB => 1 << 20;
@@ -40,6 +42,8 @@ our $WORK_DIR = tempdir('pve-XXXX', DIR => $CLUSTER_DIR, CLEANUP => 1);
     (setting('BLOCKD_TEST_BLOCKCTL'), '--dir', $CLUSTER_DIR);
 $PVE::Storage::Custom::Blockd::Guests::NODES_DIR = "$WORK_DIR/nodes";
 $PVE::Storage::Custom::Blockd::Access::SOURCE_TIMEOUT = 60;
+$PVE::Storage::Custom::Blockd::State::SHARED_DIR = "$WORK_DIR/shared";
+$PVE::Storage::Custom::Blockd::Wait::BOOT_TIMEOUT = 0;
 
 # Makes the plugin run on node 1, 2 or 3 from now on.
 sub on_node($number) {
@@ -47,6 +51,7 @@ sub on_node($number) {
     @PVE::Storage::Custom::Blockd::Blockctl::NODE_OPTIONS = ("--node=n$number");
     $PVE::Storage::Custom::Blockd::Qemu::NBD_SOCKET = "$CLUSTER_DIR/n$number/nbd.sock";
     $PVE::Storage::Custom::Blockd::Device::LINK_DIR = "$WORK_DIR/dev$number";
+    $PVE::Storage::Custom::Blockd::State::LOCAL_DIR = "$WORK_DIR/state$number";
     $ENV{BLOCKD_LINK_DIR} = "$WORK_DIR/dev$number";
     return;
 }
@@ -83,7 +88,24 @@ sub wait_until($description, $condition) {
 # Returns the error with which the code dies. The plugin does not wait for that error to pass.
 sub error_of : prototype(&) ($code) {
     local $PVE::Storage::Custom::Blockd::Access::SOURCE_TIMEOUT = 0;
+    local $PVE::Storage::Custom::Blockd::Wait::TIMEOUT = 0;
     return eval { $code->(); 1 } ? 'no error' : $@;
+}
+
+# Runs the code in a process of its own, like a task, and returns a handle that reads its log.
+sub start_task($code) {
+    my $pid = open(my $log, '-|') // die "cannot fork: $!\n";
+    return $log if $pid;
+    open(STDERR, '>&', \*STDOUT) or POSIX::_exit(1);
+    STDERR->autoflush(1);
+    my $succeeded = eval { $code->(); 1 } or print STDERR $@;
+    POSIX::_exit($succeeded ? 0 : 1);
+}
+
+# Waits for the end of a task, and returns whether it succeeded.
+sub task_succeeds($log) {
+    print map { "# $_" } <$log>;
+    return close($log);
 }
 
 # Writes a guest's configuration, and removes it from other nodes.

@@ -33,6 +33,7 @@ use PVE::Storage::Custom::Blockd::Access;
 use PVE::Storage::Custom::Blockd::Blockctl qw(blockctl now);
 use PVE::Storage::Custom::Blockd::Device;
 use PVE::Storage::Custom::Blockd::Qemu;
+use PVE::Storage::Custom::Blockd::Wait;
 
 use parent qw(PVE::Storage::Plugin);
 
@@ -158,7 +159,10 @@ sub plugindata($class, @) {
         content => [{ map { $_ => 1 } @content }, { images => 1, rootdir => 1 }],
         format => [{ raw => 1 }, 'raw'],
         meta => { 'display-name' => 'blockd' },
-        'advanced-properties' => { map { ("blockd-$_" => 1) } qw(kernel prefix project properties) },
+        'advanced-properties' =>
+            { map { ("blockd-$_" => 1) } qw(kernel migrate-tpm prefix project properties) },
+        # The storage is always shared, and the dialogs of built-in storages omit bwlimit too.
+        'hidden-properties' => { shared => 1, bwlimit => 1 },
         'sensitive-properties' => {},
     };
 }
@@ -270,6 +274,17 @@ sub on_update_hook($class, $storeid, $changes, @) {
     return check_definitions($storeid, $changes);
 }
 
+# Replaces on_update_hook() from API version 13 on. The Edit dialog also submits unchanged fields,
+# and checking those would make it impossible to disable the storage while the cluster is down.
+sub on_update_hook_full($class, $storeid, $scfg, $changes, $deleted = undef, @) {
+    my %updated = (%$scfg, %$changes);
+    delete(@updated{ ($deleted // [])->@* });
+    my @changed = grep { defined($updated{$_}) && $updated{$_} ne ($scfg->{$_} // '') }
+        qw(blockd-class blockd-properties);
+    check_definitions($storeid, \%updated) if @changed;
+    return;
+}
+
 # The storage
 
 sub activate_storage($class, $storeid, @) {
@@ -357,6 +372,8 @@ sub list_images($class, $storeid, $scfg, $vmid = undef, $vollist = undef, @) {
 
 sub volume_size_info($class, $scfg, $storeid, $volname, $timeout = undef, @) {
     my $volume = volume_name($scfg, $volname);
+    # If this fails for its cloud-init drive, a starting VM tries to create that drive again.
+    PVE::Storage::Custom::Blockd::Wait::until_reachable($volume) if !$timeout;
     my @show = (qw(volume show), $volume, '--chunks=0');
     my $shown = blockctl("get the size of volume $volume", \@show, timeout => $timeout);
     # Measuring the used space would take seconds.
@@ -456,9 +473,10 @@ sub qemu_blockdev_options($class, $scfg, $storeid, $volname, $ = undef, $options
 sub activate_volume($class, $storeid, $scfg, $volname, $snapname = undef, @) {
     my $export = export_name($scfg, $volname, $snapname);
     my $may_migrate_tpm = $scfg->{'blockd-migrate-tpm'};
+    my @names = ("$storeid:$volname", $export);
+    my $acquire = sub { PVE::Storage::Custom::Blockd::Access::acquire(@names, $may_migrate_tpm) };
     # Any node may read a snapshot.
-    PVE::Storage::Custom::Blockd::Access::acquire("$storeid:$volname", $export, $may_migrate_tpm)
-        if $export !~ /\@/;
+    PVE::Storage::Custom::Blockd::Wait::until_usable(@names, $acquire) if $export !~ /\@/;
     PVE::Storage::Custom::Blockd::Device::create($export) if uses_device($scfg, $volname);
     return 1;
 }

@@ -10,7 +10,7 @@ use IPC::Open3 qw(open3);
 use Symbol qw(gensym);
 use Time::HiRes qw(clock_gettime CLOCK_MONOTONIC);
 
-our @EXPORT_OK = qw(blockctl local_node now);
+our @EXPORT_OK = qw(blockctl is_outage local_node now run_program);
 
 # The tests change these to address one node of a development cluster.
 our @COMMAND = ('/usr/bin/blockctl');
@@ -64,6 +64,16 @@ my sub execute($command, $options) {
     return ($?, @output);
 }
 
+# Runs another program for at most $timeout seconds, and returns the same as execute().
+sub run_program($command, $timeout) {
+    return execute($command, { timeout => $timeout });
+}
+
+# Returns whether an error of this module means that metad or blockd is unreachable or timed out.
+sub is_outage($error) {
+    return scalar($error =~ /\[E(?:1900|1901|1908|1909|1984|2105)\]$|did not respond within/);
+}
+
 # The error is the last line. Progress reports may precede it.
 my sub parse_error($status, $stderr) {
     my $last_line = (split(/\n/, $stderr))[-1] // '';
@@ -79,6 +89,7 @@ my sub parse_error($status, $stderr) {
 #   local          the command talks to this host's blockd instead of the cluster
 #   tolerate       error codes for which to return undef instead of dying
 #   missing_ok     return undef if the object does not exist
+#   is_check       return the output of a check also if its result is negative
 #   timeout        seconds after which to give up; blockctl has longer timeouts of its own
 #   stdin, stdout  file handles for a volume's data
 sub blockctl($action, $args, %options) {
@@ -86,6 +97,7 @@ sub blockctl($action, $args, %options) {
     my ($status, $stderr, $stdout) = eval { execute(\@command, \%options) };
     die "blockd: cannot $action: $@" if !defined($status);
     return $options{stdout} ? {} : $JSON->decode($stdout) if $status == 0;
+    return $JSON->decode($stdout) if $options{is_check} && $status == 1 << 8 && length($stdout);
 
     my $error = parse_error($status, $stderr);
     return undef if grep { $_ eq $error->{code} } ($options{tolerate} // [])->@*;

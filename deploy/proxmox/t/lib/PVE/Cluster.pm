@@ -1,0 +1,22 @@
+package PVE::Cluster;
+
+use v5.36;
+
+use PVE::INotify;
+
+my %broadcasts;
+
+sub cfs_update() {
+    return;
+}
+
+sub broadcast_node_kv($key, $data) {
+    $broadcasts{$key}->{ PVE::INotify::nodename() } = $data;
+    return;
+}
+
+sub get_node_kv($key) {
+    return $broadcasts{$key} // {};
+}
+
+1;

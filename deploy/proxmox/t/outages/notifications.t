@@ -1,0 +1,69 @@
+#!/usr/bin/perl -T
+
+use v5.36;
+
+use Test::More;
+
+use TestCluster;
+
+use PVE::Storage::Custom::Blockd::Notifier;
+
+no warnings qw(once redefine);
+
+my %notifiers = map { $_ => PVE::Storage::Custom::Blockd::Notifier->new() } 1 .. 3;
+my $time = 0;
+
+# Lets the nodes poll once in each simulated minute, and returns their notifications.
+my sub run_minutes($minutes, @nodes) {
+    for (1 .. $minutes) {
+        $time += 60;
+        for my $node (@nodes) {
+            on_node($node);
+            $notifiers{$node}->poll($time);
+        }
+    }
+    return splice(@PVE::Notify::SENT);
+}
+
+my sub describe(@sent) {
+    return join("\n", map { "$_->{fields}->{hostname} $_->{severity} $_->{summary}" } @sent);
+}
+
+my sub wait_until_healthy() {
+    return wait_until('it is healthy', sub { eval { !ctl('cluster status')->{checks}->@* } });
+}
+
+wait_until_healthy();
+is(describe(run_minutes(6, 1 .. 3)), '', 'a healthy cluster is silent');
+
+subtest 'a problem and its end are reported once' => sub {
+    ctl('node maintenance on n3');
+    is(describe(run_minutes(4, 1 .. 3)), '', 'not within the time of a reboot');
+    is(describe(run_minutes(8, 1 .. 3)), 'pve1 warning Node n3 is in maintenance');
+    is(describe(run_minutes(8, 2, 3)), '', 'the next sender does not repeat it');
+    ctl('node maintenance off n3');
+    is(describe(run_minutes(3, 2, 3)), 'pve2 info The cluster is healthy again');
+};
+
+subtest 'a node that is cut off from blockd leaves the sending to others' => sub {
+    for (1 .. 3) {
+        is(describe(run_minutes(1, 2)), '');
+        local @PVE::Storage::Custom::Blockd::Blockctl::COMMAND = ('false');
+        is(describe(run_minutes(1, 1)), '');
+    }
+};
+
+subtest 'the loss of both quorums is reported, and so is its end' => sub {
+    run_minutes(1, 1 .. 3);
+    ctl('dev kill m1 m2');
+    wait_until('the quorum is lost', sub { !eval { ctl('node list') } });
+    {
+        local *PVE::Storage::Custom::Blockd::State::save = sub(@) { die "read-only\n" };
+        like(describe(run_minutes(4, 2, 3)), qr/\Apve2 error .*lost their quorum.*\z/);
+    }
+    ctl('dev start m1 m2');
+    wait_until_healthy();
+    is(describe(run_minutes(4, 1 .. 3)), 'pve1 info The cluster is healthy again');
+};
+
+done_testing();
