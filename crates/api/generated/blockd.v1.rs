@@ -557,6 +557,13 @@ pub mod cluster_service_client {
         ) -> std::result::Result<tonic::Response<super::Pools>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListPools", request.into_request()).await
         }
+        /// Returns the space that guests can use in volumes of a project and a class.
+        pub async fn show_capacity(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ShowCapacityRequest>,
+        ) -> std::result::Result<tonic::Response<super::Capacity>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ShowCapacity", request.into_request()).await
+        }
         /// Puts drives into a pool, which it can create. Returns a job if replicas have to move off the drives.
         pub async fn assign_drives(
             &mut self,
@@ -1769,6 +1776,11 @@ pub mod cluster_service_server {
             &self,
             request: tonic::Request<super::ListPoolsRequest>,
         ) -> std::result::Result<tonic::Response<super::Pools>, tonic::Status>;
+        /// Returns the space that guests can use in volumes of a project and a class.
+        async fn show_capacity(
+            &self,
+            request: tonic::Request<super::ShowCapacityRequest>,
+        ) -> std::result::Result<tonic::Response<super::Capacity>, tonic::Status>;
         /// Puts drives into a pool, which it can create. Returns a job if replicas have to move off the drives.
         async fn assign_drives(
             &self,
@@ -2964,6 +2976,12 @@ pub mod cluster_service_server {
                     let inner = Arc::clone(&self.inner);
                     let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
                     let handler = |request| async move { <T as ClusterService>::list_pools(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
+                }
+                "/blockd.v1.ClusterService/ShowCapacity" => {
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::show_capacity(&inner, request).await };
                     crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/AssignDrives" => {

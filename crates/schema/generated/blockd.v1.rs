@@ -3713,6 +3713,64 @@ impl ::prost::Name for ListPoolsRequest {
         "/blockd.v1.ListPoolsRequest".into()
     }
 }
+/// Request of the `ShowCapacity` call. It describes a new volume.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ShowCapacityRequest {
+    /// The volume's project. If empty, it is the project to which the caller is confined, or else none.
+    #[prost(string, tag = "1")]
+    pub project: ::prost::alloc::string::String,
+    /// The volume's own properties, such as `class` and `copies`. In a URL, they are a JSON object.
+    #[prost(btree_map = "string, string", tag = "2")]
+    pub properties: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+}
+impl ::prost::Name for ShowCapacityRequest {
+    const NAME: &'static str = "ShowCapacityRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ShowCapacityRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ShowCapacityRequest".into()
+    }
+}
+/// The space for volumes of one kind. All amounts are in bytes, and count one copy.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Capacity {
+    /// The pool of such volumes.
+    #[prost(string, tag = "1")]
+    pub pool: ::prost::alloc::string::String,
+    /// Their number of copies.
+    #[prost(uint32, tag = "2")]
+    pub copies: u32,
+    /// The data in the pool plus the data that still fits, but at most `quota`.
+    #[prost(uint64, tag = "3")]
+    pub size: u64,
+    /// `size` minus `available`.
+    #[prost(uint64, tag = "4")]
+    pub used: u64,
+    /// The data that guests can write to new volumes within the quota. It includes the space of the trash that gives way.
+    #[prost(uint64, tag = "5")]
+    pub available: u64,
+    /// The project's limit on the sum of the sizes of its volumes, if it has one.
+    #[prost(uint64, optional, tag = "6")]
+    pub quota: ::core::option::Option<u64>,
+    /// Whether some usage is estimated, because nodes have not reported it since an election or a restart.
+    #[prost(bool, tag = "7")]
+    pub provisional: bool,
+}
+impl ::prost::Name for Capacity {
+    const NAME: &'static str = "Capacity";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Capacity".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Capacity".into()
+    }
+}
 /// Request of the `AssignDrives` call.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AssignDrivesRequest {
@@ -9328,6 +9386,9 @@ pub struct CapacitySummary {
     /// The time until `usable_free` reaches zero at that rate. Unset if the data is not growing.
     #[prost(double, optional, tag = "11")]
     pub days_until_full: ::core::option::Option<f64>,
+    /// The data that guests can write beyond `usable_free`, because the trash gives way to them.
+    #[prost(uint64, tag = "12")]
+    pub reclaimable: u64,
 }
 impl ::prost::Name for CapacitySummary {
     const NAME: &'static str = "CapacitySummary";
