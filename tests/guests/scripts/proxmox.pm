@@ -54,8 +54,11 @@ sub PVE::QMPClient::cmd($, $, $command) {
     return $reply;
 }
 
-sub PVE::QemuServer::Monitor::mon_cmd($id, $execute, $json = '') {
-    return PVE::QMPClient->cmd($id, { execute => $execute, json => $json });
+# Supports only strings as arguments, and returns the members of the reply as a list of one object.
+sub PVE::QemuServer::Monitor::mon_cmd($id, $execute, %arguments) {
+    my $json = join(', ', map { qq("$_": "$arguments{$_}") } keys %arguments);
+    my $reply = PVE::QMPClient->cmd($id, { execute => $execute, arguments => \%arguments, json => $json });
+    return [{ $reply =~ /"([\w-]+)": (?|"([^"]*)"|(true))/g }];
 }
 
 sub PVE::Storage::vdisk_alloc($, $storage, $id) {
@@ -89,7 +92,7 @@ sub hold($point) {
 sub PVE::CLI::qm::run_cli_handler($) {
     my (undef, undef, $id, $key, $storage, undef, $digest) = @ARGV;
     my $config = unlocked_config($id, $digest);
-    my $monitor = sub(@command) { PVE::QemuServer::Monitor::mon_cmd($id, @command) };
+    my $monitor = sub($execute, $json = '') { PVE::QMPClient->cmd($id, { execute => $execute, json => $json }) };
     my $await = sub($status) {
         while (1) {
             my $jobs = $monitor->('query-jobs');
@@ -106,7 +109,7 @@ sub PVE::CLI::qm::run_cli_handler($) {
         . '"sync": "full", "auto-dismiss": false, "buf-size": 1048576');
     hold('copying');
     $await->('ready');
-    $monitor->('job-complete', '"id": "move"');
+    PVE::QemuServer::Monitor::mon_cmd($id, 'job-complete', id => 'move');
     $await->('concluded');
     $monitor->('job-dismiss', '"id": "move"');
     $monitor->('blockdev-del', '"node-name": "disk"');

@@ -42,11 +42,26 @@ sub around($name, $hook) {
 
 my ($target, $is_switching, $sees_monitor) = ('', 0, 0);
 
+# Makes each write wait for the copy. Otherwise a crash between the lock and the switch would leave
+# a copy without the last writes, and nothing would show which of the two volumes is current.
+sub synchronize_copy($job) {
+    my $monitor = sub(@command) { PVE::QemuServer::Monitor::mon_cmd($guest, @command) };
+    $monitor->('block-job-change', id => $job, type => 'mirror', 'copy-mode' => 'write-blocking');
+    while (1) {
+        my ($shown) = grep { $_->{device} eq $job } $monitor->('query-block-jobs')->@*;
+        die "the mirror $job has failed\n" if !$shown || $shown->{status} eq 'concluded';
+        return if $shown->{'actively-synced'};
+        sleep(1);
+    }
+}
+
 sub on_monitor_command($original, @arguments) {
     my $command = $arguments[2]->{execute};
     $sees_monitor = 1 if $command eq 'query-version';
     if ($command =~ /job-complete\z/ && !$is_switching) {
         die "the copy was not recorded; upgrade blockd\n" if !$target;
+        my $job = $arguments[2]->{arguments};
+        synchronize_copy($job->{id} // $job->{device});
         PVE::QemuConfig->set_lock($guest, 'clone');
         flush_configuration();
         note('switching=yes');
