@@ -9,7 +9,7 @@ use std::process::Command;
 
 /// The packages in the image, besides the essential ones.
 const PACKAGES: &str = "systemd,systemd-sysv,dbus,udev,kmod,fio,e2fsprogs,iproute2,procps,busybox-static,\
-    lvm2,thin-provisioning-tools,qemu-system-common";
+    lvm2,thin-provisioning-tools,qemu-utils/bookworm-backports";
 const ADD_KERNEL: &str = include_str!("../scripts/add-kernel.sh");
 /// The files that are added to the initial RAM disk for each machine.
 const PROGRAMS: [(&str, &str); 2] =
@@ -56,8 +56,10 @@ fn build(dir: &Path) -> Result<()> {
     mmdebstrap.words(&format!("--variant=essential --architectures=amd64 --include={PACKAGES}"));
     mmdebstrap.args(["--dpkgopt=force-unsafe-io", "--dpkgopt=path-exclude=/usr/share/locale/*"]);
     mmdebstrap.arg(format!("--customize-hook=sh '{}' \"$1\"", hook.display())).arg("bookworm").arg(&tree);
-    // Debian 12 has Linux 6.12 only in its security archive.
-    for (label, suite) in [("Debian", "bookworm"), ("Debian-Security", "bookworm-security")] {
+    // Debian 12 has Linux 6.12 only in its security archive, and a recent QEMU only in its backports.
+    let suites =
+        [("Debian", "bookworm"), ("Debian", "bookworm-backports"), ("Debian-Security", "bookworm-security")];
+    for (label, suite) in suites {
         let mirror = hosts::mirror(label)?.with_context(|| format!("apt has no source labelled {label}"))?;
         mmdebstrap.arg(format!("deb {mirror} {suite} main"));
     }
