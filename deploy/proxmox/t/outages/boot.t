@@ -19,7 +19,7 @@ subtest 'only tasks wait for the quorum, and not for ever' => sub {
         no warnings 'once';
         local $PVE::RESTEnvironment::IS_WORKER = 0;
         my $call = start_task(sub { activate($disk) });
-        like(scalar(<$call>), qr/^blockd: cannot activate/, 'an API call fails at once');
+        like(scalar(<$call>), qr/^blockd: cannot use/, 'an API call fails at once');
     }
     my @tasks = map { start_task($_) } sub { activate($disk) },
         sub { $PLUGIN->volume_size_info($SCFG, $STORE, $disk) };
@@ -42,7 +42,7 @@ for my $late ('n1', 'n2 n3') {
 }
 
 my $missing = start_task(sub { activate('vm-100-disk-9') });
-like(scalar(<$missing>), qr/^blockd: cannot activate/, 'a missing volume is no reason to wait');
+like(scalar(<$missing>), qr/^blockd: cannot use/, 'a missing volume is no reason to wait');
 
 my $foreign = alloc(101);
 configure_guest(2, 101, "scsi0: $STORE:$foreign\n");

@@ -59,17 +59,20 @@ sub check($volid, $volume, %options) {
     my @show = (qw(volume show), $volume, '--chunks=0');
     my $shown = blockctl("use volume $volume", \@show, missing_ok => $options{missing_ok})
         or return undef;
-    my $identity = identity();
     my $owner = $shown->{labels}->{'pve.owner'};
+    my $may_claim = !defined($owner)
+        && grep { $_->{volids}->{$volid} } PVE::Storage::Custom::Blockd::Guests::list();
+    return $shown if !defined($owner) && !$may_claim && $options{unclaimed_ok};
+    my $identity = identity();
     die "blockd: volume $volume belongs to another Proxmox VE cluster ($owner); fix: give each"
         . " cluster a storage with its own --blockd-prefix, or, if that cluster no longer exists,"
         . " run 'blockctl volume label --selector pve.owner=$owner pve.owner=$identity'\n"
         if is_foreign($shown, $identity);
     return $shown if defined($owner);
 
-    if (grep { $_->{volids}->{$volid} } PVE::Storage::Custom::Blockd::Guests::list()) {
+    if ($may_claim) {
         blockctl("claim volume $volume", [qw(volume label), $volume, "pve.owner=$identity"]);
-    } elsif (!$options{unclaimed_ok}) {
+    } else {
         die "blockd: volume $volume has no owner, and no guest of this Proxmox VE cluster uses it;"
             . " fix: if no other cluster uses it either, run"
             . " 'blockctl volume label $volume pve.owner=$identity'\n";
