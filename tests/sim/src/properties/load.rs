@@ -1,7 +1,7 @@
 //! LOAD: a saturated network alone neither costs a replica nor closes a link.
 //!
 //! A scenario with a slow network begins with a *surge*: before the first fault is injected, the guests write faster
-//! than the network can carry. Nothing is wrong with any drive or node during that time.
+//! than the network can carry. All drives are mounted, and nothing is wrong with any of them or with any node.
 
 use crate::cluster::net::HostIndex;
 use crate::counts::Property;

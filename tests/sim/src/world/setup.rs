@@ -134,10 +134,12 @@ impl World {
                 self.admin(request);
             }
         }
-        if self.volumes.iter().all(|v| self.metad.ready(&v.name)) {
+        // A node announces a mounted drive by closing its links, and LOAD is about the effects of load alone.
+        let surge = self.scenario.surge();
+        let all_mounted = self.metad.state.drives().values().all(|drive| !drive.mounts.is_empty());
+        if (all_mounted || surge == Span(0)) && self.volumes.iter().all(|v| self.metad.ready(&v.name)) {
             self.trace.note(self.now, || "the volumes are ready".into());
             self.phase = Phase::Faults;
-            let surge = self.scenario.surge();
             self.surge_until = self.now + surge;
             let after_surge = |delay: Span| Span(surge.0 + delay.0);
             for volume in 0..self.volumes.len() {
