@@ -5,7 +5,7 @@ mod schedules;
 
 use clap::{Parser, ValueEnum};
 use proto::bugs::Bug;
-use sim::counts::{Fault, Guest};
+use sim::counts::{Fault, Guest, Operator};
 use sim::{Counts, Focus, Options, Outcome};
 use std::num::NonZero;
 use std::ops::Range;
@@ -270,7 +270,9 @@ impl Cli {
         // These scenarios exclude clones, so require only the event that they focus on.
         match self.focus() {
             Focus::Restores => zeroes.retain(|z| *z == Fault::MetadRestored.name()),
-            Focus::Full => zeroes.retain(|z| *z == Guest::NoSpace.name()),
+            Focus::Full => zeroes.retain(|z| [Guest::NoSpace.name(), Operator::Evicted.name()].contains(z)),
+            // Drives rarely fill up by chance, so `--full` and the unfocused runs check for evictions.
+            Focus::Pools => zeroes.retain(|z| *z != Operator::Evicted.name()),
             _ => {}
         }
         if zeroes.is_empty() || done < COVERAGE_SEEDS || self.scenario.is_some() {
