@@ -1,5 +1,6 @@
 //! The observed state of the cluster, and the arithmetic of its space. All sizes are in bytes.
 
+use proto::capacity::{guest_limit, usable_bytes};
 use std::collections::{BTreeMap, BTreeSet};
 
 pub const MIB: u64 = 1 << 20;
@@ -196,14 +197,8 @@ impl Site {
             let has_zone = zones.len() as u64 >= self.copies && !host.zone.is_empty();
             *domains.entry(if has_zone { &host.zone } else { name }).or_default() += host.capacity();
         }
-        let mut sizes = Vec::from_iter(domains.into_values());
-        sizes.sort_unstable();
-        // The largest domains hold one copy each at most, so the others must hold the remaining copies.
-        let mut usable = u64::MAX;
-        for copies in (1..=self.copies).rev() {
-            usable = usable.min(sizes.iter().sum::<u64>() / copies);
-            sizes.pop();
-        }
-        usable / 100 * self.full_percent.saturating_sub(10)
+        let percent = self.full_percent.saturating_sub(10);
+        let limits = domains.into_values().map(|capacity| guest_limit(capacity, percent));
+        usable_bytes(limits, usize::try_from(self.copies).unwrap_or(0))
     }
 }
