@@ -55,9 +55,28 @@ sub synchronize_copy($job) {
     }
 }
 
+# A mirror cannot see the holes of a thin volume or zvol, and writes them as zeros. The copy would
+# then take the disk's full size, for which the plan has no room. Proxmox sets these options only for
+# disks with discard=on, and only from machine version 10.0 on.
+sub keep_copy_sparse($command, $arguments) {
+    my @options = qw(detect-zeroes discard);
+    if ($command eq 'blockdev-add') {
+        my @nodes = ($arguments);
+        push @nodes, $nodes[-1]->{file} while ref($nodes[-1]->{file});
+        return if $nodes[-1]->{driver} ne 'nbd' && ($nodes[-1]->{filename} // '') !~ m{^/dev/blockd/};
+        $_->@{@options} = ('unmap') x @options for grep { $_->{driver} ne 'zeroinit' } @nodes;
+    } elsif ($command eq 'drive-mirror') {
+        my $members = join('', map { qq("$_":"unmap",) } @options);
+        $arguments->{target} =~ s<:(/dev/blockd/.+)><:json:{"driver":"host_device","filename":"$1"}>;
+        $arguments->{target} =~ s/json:\{\K/$members/;
+    }
+    return;
+}
+
 sub on_monitor_command($original, @arguments) {
     my $command = $arguments[2]->{execute};
     $sees_monitor = 1 if $command eq 'query-version';
+    keep_copy_sparse($command, $arguments[2]->{arguments}) if $arguments[2]->{arguments};
     if ($command =~ /job-complete\z/ && !$is_switching) {
         die "the copy was not recorded; upgrade blockd\n" if !$target;
         my $job = $arguments[2]->{arguments};
