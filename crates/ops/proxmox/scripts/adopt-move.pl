@@ -26,7 +26,7 @@ sub note($line) {
 
 sub flush_configuration() {
     system(qw(sync --file-system /var/lib/pve-cluster)) == 0
-        or die "cannot flush the configuration of VM $guest\n";
+        or die "cannot flush the configuration of guest $guest\n";
     return;
 }
 
@@ -110,8 +110,11 @@ sub on_deletion($original, @arguments) {
 }
 
 sub on_configuration($original, @arguments) {
+    my $names_copy = $target && ($arguments[2]->{$key} // '') =~ /\Q$target\E(?:,|\z)/;
+    # From now on the guest may write to the copy, so it must never count as a partial one again.
+    note('complete=yes') if $names_copy;
     $original->(@arguments);
-    return if !$is_switching || $arguments[2]->{$key} !~ /\Q$target\E(?:,|\z)/;
+    return if !$names_copy;
     flush_configuration();
     note('switching=no');
     return;

@@ -160,7 +160,8 @@ fn conclude(site: &Site, host: &str, note: &MoveNote) -> Next {
         return step(Step::ForgetMove);
     }
     let Some(current) = guest.disks.get(&note.key) else { return step(Step::ForgetMove) };
-    if *current == note.source && site.references(host, target) == 0 && site.volume(host, target).is_some() {
+    let is_partial = *current == note.source && !note.is_complete;
+    if is_partial && site.references(host, target) == 0 && site.volume(host, target).is_some() {
         return step(Step::DeletePartialCopy { guest: id, disk: target.clone() });
     }
     // Proxmox renames the copy of a template's disk.

@@ -190,6 +190,7 @@ fn parse_note(storages: &Storages, text: &str) -> Option<MoveNote> {
             None => None,
         },
         is_switching: values.get("switching").is_some_and(|value| *value != "no"),
+        is_complete: values.contains_key("complete"),
     })
 }
 

@@ -202,6 +202,7 @@ pub fn copy(site: &mut Site, name: &str, guest: u32, key: &str, source: &Disk) -
         source_id: old.id,
         target: Some(target.clone()),
         is_switching: false,
+        is_complete: false,
     });
     target
 }

@@ -115,6 +115,8 @@ pub struct MoveNote {
     pub target: Option<Disk>,
     /// Whether QEMU may have switched to the copy, while Proxmox has not updated the configuration.
     pub is_switching: bool,
+    /// Whether the configuration may have named the copy, which can then have newer data than the source.
+    pub is_complete: bool,
 }
 
 #[derive(Clone, Default, Debug)]

@@ -231,6 +231,18 @@ fn an_interrupted_switch_keeps_both_volumes() {
 }
 
 #[test]
+fn a_complete_copy_stays_if_the_configuration_names_the_source_again() {
+    let reverted = |is_complete: bool| {
+        after_move(|site| {
+            n1(site).note.as_mut().unwrap().is_complete = is_complete;
+            configure(site, "scsi0: lvm:vm-100-disk-0");
+        })
+    };
+    assert!(matches!(reverted(false), Next::Do(_, Step::DeletePartialCopy { .. })));
+    assert_eq!(reverted(true), on_n1(Step::ForgetMove));
+}
+
+#[test]
 fn guests_that_fill_a_pool_stop_the_moves() {
     let cancelled = after_move(|site| {
         n1(site).is_busy = true;
