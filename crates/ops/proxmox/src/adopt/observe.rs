@@ -67,6 +67,7 @@ pub fn site(nodes: &[Node], local: &Node, storages: &Storages) -> Result<Site> {
     // blockd is read after the hosts, so that the state of a copy is newer than the end of its move.
     let drives: Vec<DriveRow> = rows(local, &["drive", "list"], "drives")?;
     let volumes: Vec<VolumeRow> = rows(local, &["volume", "list"], "volumes")?;
+    let snapshots: Vec<Value> = rows(local, &["snapshot", "list"], "snapshots")?;
     let members: Vec<Value> = rows(local, &["node", "list"], "nodes")?;
     let settings: Vec<Value> = rows(local, &["cluster", "config", "get", "full_percent"], "settings")?;
     let replications: Vec<Value> = local.get("/cluster/replication")?;
@@ -115,7 +116,9 @@ pub fn site(nodes: &[Node], local: &Node, storages: &Storages) -> Result<Site> {
         }
         let VolumeRow { size_bytes: size, copies, .. } = row;
         let used = row.used_bytes.unwrap_or(size);
-        let volume = Volume { id: row.id.to_string(), size, used, data: used, has_snapshots: false, copies };
+        let has_snapshots =
+            snapshots.iter().any(|it| it["volume"] == row.name && it["snapshot"] != "__base__");
+        let volume = Volume { id: row.id.to_string(), size, used, data: used, has_snapshots, copies };
         site.volumes.extend(row.name.strip_prefix(&storages.prefix).map(|name| (name.to_owned(), volume)));
     }
     Ok(site)

@@ -53,6 +53,7 @@ impl fmt::Display for Plan {
 pub fn predict(site: &Site, choices: &Choices) -> Plan {
     let (steps, remainders) = rehearse(&mut site.clone(), choices);
     let mut cleared = site.clone();
+    cleared.volumes.values_mut().for_each(|volume| volume.has_snapshots = false);
     for host in cleared.hosts.values_mut() {
         for guest in host.guests.values_mut() {
             guest.is_running = false;
