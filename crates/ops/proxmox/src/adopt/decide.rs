@@ -299,6 +299,12 @@ fn remove_devices(site: &Site) -> Option<Next> {
     if drives.any(|drive| drive.kind.is_some() && drive.has_replicas) {
         return None;
     }
+    // If the metadata was lost, blockd knows no replicas, but the devices have the only data of these disks.
+    let guests = site.hosts.values().flat_map(|host| host.guests.values());
+    let mut disks = guests.flat_map(|guest| guest.disks.values());
+    if disks.any(|disk| disk.side == Side::Blockd && !site.volumes.contains_key(&disk.name)) {
+        return None;
+    }
     site.hosts.iter().find_map(|(name, host)| {
         let kind = *host.devices.keys().next()?;
         Some(retire(name, kind, host.drive(kind)))

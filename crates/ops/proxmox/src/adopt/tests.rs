@@ -243,6 +243,15 @@ fn a_complete_copy_stays_if_the_configuration_names_the_source_again() {
 }
 
 #[test]
+fn the_way_back_keeps_the_devices_of_a_cluster_that_has_lost_its_metadata() {
+    let mut site = small();
+    rehearse(&mut site, &Choices::default());
+    site.volumes.clear();
+    site.hosts.values_mut().for_each(|host| host.drives.clear());
+    assert!(matches!(next(&site, &choices(Goal::Back, None)), Next::End(rest) if rest.len() == 3));
+}
+
+#[test]
 fn guests_that_fill_a_pool_stop_the_moves() {
     let cancelled = after_move(|site| {
         n1(site).is_busy = true;
