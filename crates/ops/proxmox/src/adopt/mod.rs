@@ -60,9 +60,11 @@ impl Plan {
     /// Fails if the plan has a [`Plan::shortage`].
     pub fn check(&self) -> Result<()> {
         let Some(shortage) = &self.shortage else { return Ok(()) };
+        let fix = "see --headroom and --guest in the help, run fstrim in the guests, or add a drive; \
+                   with fewer hosts than copies, run pvesm set STORAGE --blockd-copies N";
         Err(Failure::new(ErrorCode::ADOPTION_NO_SPACE, "the guests' disks will not fit")
             .cause(shortage)
-            .fix("see --headroom and --guest in the help, run fstrim in the guests, or add a drive"))
+            .fix(fix))
     }
 }
 
