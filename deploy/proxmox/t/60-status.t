@@ -48,6 +48,16 @@ ok(io(path($disk), 'write -P 1 0 1M'));
 my $used_size = sub { $PLUGIN->list_images($STORE, $SCFG, 600)->[0]->{used} };
 wait_until('the list has the used size', sub { $used_size->() == MIB });
 is(($PLUGIN->volume_size_info($SCFG, $STORE, $disk))[2], MIB, 'a disk has a used size');
+
+subtest 'a storage whose class was deleted is full, and its disks work' => sub {
+    local $PVE::Storage::Custom::BlockdPlugin::STATUS_TIMEOUT = 60;
+    local $SCFG->{'blockd-class'} = 'deleted';
+    my $warning;
+    local $SIG{__WARN__} = sub($text) { $warning = $text };
+    is_deeply([status()->@[1, 3]], [0, 1], 'active, without available space');
+    like($warning, qr/Class deleted not found/);
+    ok($PLUGIN->activate_volume($STORE, $SCFG, $disk), 'a guest can start');
+};
 free($disk);
 
 ok($PLUGIN->activate_storage($STORE, $SCFG, {}));

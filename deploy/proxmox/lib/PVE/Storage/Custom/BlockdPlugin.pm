@@ -30,7 +30,7 @@ use List::Util qw(max min);
 use POSIX qw(ceil);
 
 use PVE::Storage::Custom::Blockd::Access;
-use PVE::Storage::Custom::Blockd::Blockctl qw(blockctl);
+use PVE::Storage::Custom::Blockd::Blockctl qw(blockctl is_outage);
 use PVE::Storage::Custom::Blockd::Device;
 use PVE::Storage::Custom::Blockd::Guests;
 use PVE::Storage::Custom::Blockd::Hibernation;
@@ -328,8 +328,16 @@ sub status($class, $storeid, $scfg, @) {
     my @options = ('--project=' . ($scfg->{'blockd-project'} // ''), volume_options($scfg));
     my @last = PVE::Storage::Custom::Blockd::LastStatus::load($storeid, "@options");
     my $space = eval { query_capacity($storeid, @options) };
+    my $error = $@;
     return (@last, 1) if @last && (!$space || $space->{provisional});
-    die $@ if !$space;
+    if (!$space) {
+        die $error if is_outage($error);
+        # The class, project or pool admits no new disks, but the existing ones remain usable.
+        my $whole = eval { blockctl('get the capacity', ['df'], timeout => $STATUS_TIMEOUT) }
+            or die $error;
+        warn $error;
+        return ($whole->{usable_bytes}, 0, $whole->{usable_bytes}, 1);
+    }
 
     my @bytes = $space->@{qw(size_bytes available_bytes used_bytes)};
     PVE::Storage::Custom::Blockd::LastStatus::save($storeid, "@options", @bytes)
