@@ -45,6 +45,21 @@ subtest 'a problem and its end are reported once' => sub {
     is(describe(run_minutes(3, 2, 3)), 'pve2 info The cluster is healthy again');
 };
 
+subtest 'an adopted thin pool is reported if its guests can fill it' => sub {
+    my $run = sub($disk_size) {
+        my @lvs = ('pve|data||1000|96.00|3.00', 'pve|blockd-adopt-data|data|700|99.00|');
+        push @lvs, "pve|vm-100-disk-0|data|$disk_size|50.00|";
+        {
+            local $PVE::Storage::Custom::Blockd::ThinPools::DEVICES = '/dev/null';
+            local @PVE::Storage::Custom::Blockd::ThinPools::COMMAND = ('printf', '  %s\n', @lvs);
+            run_minutes(1, 3);
+        }
+        return describe(run_minutes(2, 2));
+    };
+    like($run->(530), qr{\Apve2 error Thin pool pve/data on pve3, .*\z});
+    is($run->(280), 'pve2 info The cluster is healthy again');
+};
+
 subtest 'a node that is cut off from blockd leaves the sending to others' => sub {
     for (1 .. 3) {
         is(describe(run_minutes(1, 2)), '');

@@ -8,6 +8,7 @@ package PVE::Storage::Custom::Blockd::Notifier;
 
 use v5.36;
 
+use JSON::PP qw(decode_json encode_json);
 use List::Util qw(uniq);
 
 use PVE::Cluster;
@@ -16,10 +17,12 @@ use PVE::Notify;
 
 use PVE::Storage::Custom::Blockd::Blockctl qw(blockctl);
 use PVE::Storage::Custom::Blockd::State;
+use PVE::Storage::Custom::Blockd::ThinPools;
 
 use constant {
     # The name of the templates, the notification's type, and the key of the broadcasts.
     NAME => 'blockd-health',
+    POOLS_KEY => 'blockd-thin-pools',
     # Seconds after which a node's broadcast no longer counts.
     BROADCAST_MAX_AGE => 90,
     STATUS_TIMEOUT => 20,
@@ -49,6 +52,14 @@ my sub current_problems() {
         $problems{$key} = { $check->%{qw(code text action)}, severity => $severity };
     }
     return \%problems;
+}
+
+# Publishes the problems of this host's thin pools, and returns those of all hosts.
+my sub pool_problems() {
+    my $own = eval { PVE::Storage::Custom::Blockd::ThinPools::problems(PVE::INotify::nodename()) }
+        or warn $@;
+    PVE::Cluster::broadcast_node_kv(POOLS_KEY, encode_json($own)) if $own;
+    return map { decode_json($_)->%* } values PVE::Cluster::get_node_kv(POOLS_KEY)->%*;
 }
 
 my sub outage($error) {
@@ -130,6 +141,7 @@ sub poll($self, $time) {
     my $is_sender = is_sender($time, $current ? 0 : 1);
     # An outage says nothing about the earlier problems, so they stay.
     $current //= { %$reported, METAD_NO_QUORUM => outage($error) };
+    $current = { %$current, pool_problems() };
     my @keys = settled_changes($self, $time, $reported, $current);
     return if !$is_sender || !@keys;
 
