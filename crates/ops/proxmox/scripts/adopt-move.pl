@@ -109,8 +109,18 @@ sub on_deletion($original, @arguments) {
     return;
 }
 
+# qemu-img does not flush an offline copy. blockd does that when the client disconnects, but a local
+# volume could lose its last writes after the configuration names it.
+sub flush_local_copy() {
+    my $path = PVE::Storage::path(PVE::Storage::config(), $target);
+    return if !-b $path && !-d $path;
+    system('sync', -d $path ? '--file-system' : (), $path) == 0 or die "cannot flush $target\n";
+    return;
+}
+
 sub on_configuration($original, @arguments) {
     my $names_copy = $target && ($arguments[2]->{$key} // '') =~ /\Q$target\E(?:,|\z)/;
+    flush_local_copy() if $names_copy && !$is_switching;
     # From now on the guest may write to the copy, so it must never count as a partial one again.
     note('complete=yes') if $names_copy;
     $original->(@arguments);
