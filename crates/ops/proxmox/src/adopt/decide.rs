@@ -160,7 +160,8 @@ fn conclude(site: &Site, host: &str, note: &MoveNote) -> Next {
         return step(Step::ForgetMove);
     }
     let Some(current) = guest.disks.get(&note.key) else { return step(Step::ForgetMove) };
-    if *current == note.source && site.references(host, target) == 0 && site.volume(host, target).is_some() {
+    let is_partial = *current == note.source && !note.is_complete;
+    if is_partial && site.references(host, target) == 0 && site.volume(host, target).is_some() {
         return step(Step::DeletePartialCopy { guest: id, disk: target.clone() });
     }
     // Proxmox renames the copy of a template's disk.
@@ -296,6 +297,12 @@ fn retire(name: &str, kind: Kind, drive: Option<&Drive>) -> Next {
 fn remove_devices(site: &Site) -> Option<Next> {
     let mut drives = site.hosts.values().flat_map(|host| &host.drives);
     if drives.any(|drive| drive.kind.is_some() && drive.has_replicas) {
+        return None;
+    }
+    // If the metadata was lost, blockd knows no replicas, but the devices have the only data of these disks.
+    let guests = site.hosts.values().flat_map(|host| host.guests.values());
+    let mut disks = guests.flat_map(|guest| guest.disks.values());
+    if disks.any(|disk| disk.side == Side::Blockd && !site.volumes.contains_key(&disk.name)) {
         return None;
     }
     site.hosts.iter().find_map(|(name, host)| {

@@ -53,6 +53,7 @@ impl fmt::Display for Plan {
 pub fn predict(site: &Site, choices: &Choices) -> Plan {
     let (steps, remainders) = rehearse(&mut site.clone(), choices);
     let mut cleared = site.clone();
+    cleared.volumes.values_mut().for_each(|volume| volume.has_snapshots = false);
     for host in cleared.hosts.values_mut() {
         for guest in host.guests.values_mut() {
             guest.is_running = false;
@@ -202,6 +203,7 @@ pub fn copy(site: &mut Site, name: &str, guest: u32, key: &str, source: &Disk) -
         source_id: old.id,
         target: Some(target.clone()),
         is_switching: false,
+        is_complete: false,
     });
     target
 }
