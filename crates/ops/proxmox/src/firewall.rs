@@ -17,6 +17,7 @@ use std::net::IpAddr;
 
 const SET: &str = "blockd";
 const SET_IN_RULES: &str = "+dc/blockd";
+const CONFIG_FILE: &str = "/etc/pve/firewall/cluster.fw";
 const SETS_PATH: &str = "/cluster/firewall/ipset";
 const SET_PATH: &str = "/cluster/firewall/ipset/blockd";
 const RULES_PATH: &str = "/cluster/firewall/rules";
@@ -39,6 +40,13 @@ fn is_on(value: &Value) -> bool {
     text(value).parse::<u64>().is_ok_and(|number| number > 0)
 }
 
+/// Returns whether the text of `cluster.fw` switches the firewall on. The last setting counts.
+fn is_enabled(config: &str) -> bool {
+    let config = config.to_lowercase();
+    let value = config.lines().rev().find_map(|line| line.trim_start().strip_prefix("enable:"));
+    value.is_some_and(|value| is_on(&Value::from(value.trim())))
+}
+
 /// Like [`Node::get`] with a timeout, because doctor must finish on a broken host.
 fn get<T: DeserializeOwned>(node: &Node, path: &str) -> Result<T> {
     node.json(&["timeout", "60", "pvesh", "get", path, "--output-format", "json"])
@@ -47,8 +55,10 @@ fn get<T: DeserializeOwned>(node: &Node, path: &str) -> Result<T> {
 impl Firewall {
     pub fn read(node: &Node) -> Result<Firewall> {
         let has_set = get::<Vec<Value>>(node, SETS_PATH)?.iter().any(|set| set["name"] == SET);
+        // pvesh 9.2.11 fails for /cluster/firewall/options, whose schema has no list of parameters.
+        let config = node.run(&["timeout", "60", "sh", "-c", r#"[ ! -e "$0" ] || cat "$0""#, CONFIG_FILE])?;
         Ok(Firewall {
-            enabled: is_on(&get::<Value>(node, "/cluster/firewall/options")?["enable"]),
+            enabled: is_enabled(&config),
             set: if has_set { Some(get(node, SET_PATH)?) } else { None },
             rules: get(node, RULES_PATH)?,
         })
@@ -186,6 +196,14 @@ impl fmt::Display for Additions {
 mod tests {
     use super::*;
     use serde_json::json;
+
+    #[test]
+    fn the_firewall_is_off_unless_its_file_enables_it() {
+        assert!(is_enabled("[OPTIONS]\n\npolicy_in: DROP\nenable: 1\n\n[RULES]\n"));
+        for config in ["", "[OPTIONS]\nenable: 0\n", "[OPTIONS]\n# enable: 1\n"] {
+            assert!(!is_enabled(config), "{config}");
+        }
+    }
 
     #[test]
     fn only_missing_addresses_and_missing_or_disabled_rules_are_added() {

@@ -24,6 +24,11 @@ def lsblk():
     print(json.dumps(listing))
 
 
+def on_all_nodes(command, text):
+    for node in json.loads(Path("/etc/pve/.members").read_text())["nodelist"]:
+        subprocess.run([*SSH, node, command], input=text, text=True, check=True)
+
+
 def enforce(state):
     """Makes every node drop the packets to blockd's ports that no rule accepts, in both directions."""
     lines = ["flush ruleset", "add table ip pve"]
@@ -36,12 +41,11 @@ def enforce(state):
                 for peer in state[FIREWALL + "ipset/" + rule[key].removeprefix("+dc/")]:
                     lines.append(f"{add} ip {field} {peer['cidr']} {rule['proto']} dport {rule['dport']} accept")
         lines += [f"{add} {protocol} dport 7400-7444 drop" for protocol in ("tcp", "udp")]
-    for node in json.loads(Path("/etc/pve/.members").read_text())["nodelist"]:
-        subprocess.run([*SSH, node, "nft -f -"], input="\n".join(lines) + "\n", text=True, check=True)
+    on_all_nodes("nft -f -", "\n".join(lines) + "\n")
 
 
 def api():
-    state = {"/storage": [], FIREWALL + "options": {}, FIREWALL + "ipset": [], FIREWALL + "rules": []}
+    state = {"/storage": [], FIREWALL + "ipset": [], FIREWALL + "rules": []}
     if STATE.exists():
         state = json.loads(STATE.read_text())
     verb, path, *rest = ARGS
@@ -51,8 +55,9 @@ def api():
     if verb == "get":
         print(json.dumps(state[path]))
         return
-    if verb == "set":
-        state[path].update(options)
+    if (verb, path) == ("set", FIREWALL + "options"):
+        config = f"[OPTIONS]\nenable: {options['enable']}\n"
+        on_all_nodes("mkdir -p /etc/pve/firewall; cat > /etc/pve/firewall/cluster.fw", config)
     elif verb == "delete":
         path, position = path.rsplit("/", 1)
         del state[path][int(position)]
