@@ -585,6 +585,8 @@ pub(crate) struct BackupScheduler {
     /// `None` while the cluster has no records.
     pub(crate) next_check: Option<Time>,
     pub(crate) next_cleanup: Time,
+    /// The numbers of repositories, volumes and nodes at the latest check.
+    pub(crate) objects: [usize; 3],
 }
 
 impl BackupScheduler {

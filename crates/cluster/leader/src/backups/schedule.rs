@@ -46,7 +46,12 @@ impl Service {
         {
             return;
         }
-        let is_cleanup_due = self.now >= self.backups.next_cleanup;
+        // A warning must end with its object, so a removal does not wait for the interval.
+        let objects =
+            [records.named::<RepositoryConfig>().count(), state.volumes().len(), state.nodes().len()];
+        let before = std::mem::replace(&mut self.backups.objects, objects);
+        let has_fewer = objects.into_iter().zip(before).any(|(now, before)| now < before);
+        let is_cleanup_due = has_fewer || self.now >= self.backups.next_cleanup;
         if is_cleanup_due {
             self.backups.next_cleanup = self.now + CLEANUP_INTERVAL;
         }
