@@ -12,6 +12,7 @@ use meta::abbreviate;
 use meta::model::{DownCause, Fill};
 use meta::pools::rules::Placements;
 use meta::refusal::AdminRefusal;
+use meta::state::survey::Fault;
 use meta::{MetaState, total};
 use proto::health_codes;
 use proto::text::count as counted;
@@ -122,6 +123,7 @@ impl Service {
             }
         }
         let mut suspect = self.suspect_branches(state);
+        let mut fewest_copies = u8::MAX;
         for (branch, row, survey) in state.survey_all() {
             if survey.degraded > 0 {
                 suspect.remove(&branch);
@@ -135,10 +137,16 @@ impl Service {
             totals.fragile |= survey.fragile > 0;
             totals.since = totals.since.into_iter().chain(row.unhealthy_since).min();
             if let Some(status) = self.session_status(branch, row) {
-                totals.left += status.resync_left;
                 totals.rate += status.resync_rate;
+                if status.resync_left > 0 && (conditions.down.is_empty() || can_resync(state, branch)) {
+                    totals.left += status.resync_left;
+                    fewest_copies = fewest_copies.min(survey.min_usable);
+                }
             }
         }
+        // A session counts a chunk in full until it has compared it, although most of a thin volume is empty.
+        let used = total(state.drives().keys().map(|drive| self.space(state, *drive).1));
+        totals.left = totals.left.min(used / u64::from(fewest_copies.max(1)));
         for branch in suspect {
             totals.suspect_listed += u32::from(listed.binary_search(&branch).is_ok());
         }
@@ -195,8 +203,8 @@ impl Service {
                 "replicas will be resynced, or rebuilt after down_out".to_owned(),
                 "start the nodes that are down",
             ),
-            (left, 0) => format!("resync: {} left", format_size(left)),
-            (left, rate) => format!("resync: {} left, {} s", format_size(left), left.div_ceil(rate)),
+            (left, 0) => format!("resync: up to {} left", format_size(left)),
+            (left, rate) => format!("resync: up to {} left, {} s", format_size(left), left.div_ceil(rate)),
         };
         let unlisted = match totals.degraded - totals.degraded_listed {
             0 => String::new(),
@@ -381,6 +389,15 @@ impl Service {
             }
         }
     }
+}
+
+/// Returns whether the branch has a stale replica on a drive that is up. The others cannot be resynced yet.
+fn can_resync(state: &MetaState, branch: BranchId) -> bool {
+    state
+        .survey(branch)
+        .faults
+        .keys()
+        .any(|(drive, fault)| *fault == Fault::Stale && !state.drive_down(*drive))
 }
 
 /// Returns a warning for each node in maintenance. It takes the place of `NODE_DOWN`.
