@@ -5,6 +5,8 @@
 //!
 //! A node ID that is logged with `%` in the field `node` or `peer` is replaced by the node's name, once
 //! [`set_node_names`] has supplied it.
+//!
+//! If stderr leads to the journal, each line starts with its priority, so that `journalctl --priority` can select it.
 
 use crate::LogFormat;
 use crate::locked;
@@ -13,10 +15,11 @@ use chrono::{DateTime, SecondsFormat};
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::fmt::Write as _;
 use std::io::Write as _;
+use std::os::unix::fs::MetadataExt;
 use std::sync::Mutex;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use tracing::field::{Field, Visit};
-use tracing::{Event, Metadata, Subscriber};
+use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::filter::{ParseError, Targets};
 use tracing_subscriber::layer::{Context, SubscriberExt};
 use tracing_subscriber::{Layer, Registry, reload};
@@ -67,16 +70,42 @@ pub(crate) fn parse_filter(filter: &str) -> Result<Targets, ParseError> {
 /// Installs the process-wide logger. `filter` uses the syntax of [`Targets`].
 pub fn start(filter: &str, format: LogFormat) -> FilterHandle {
     let (filter, handle) = reload::Layer::new(parse_filter(filter).unwrap_or_default());
-    let layer = LineLayer { format, limits: Mutex::default(), out: Mutex::new(LogFile::from_environment()) };
+    let layer = LineLayer {
+        format,
+        is_journal: is_journal(),
+        limits: Mutex::default(),
+        out: Mutex::new(LogFile::from_environment()),
+    };
     let subscriber = Registry::default().with(filter).with(layer);
     // This fails only if a logger is already installed, which happens in tests. That logger stays in place.
     let _ = tracing::subscriber::set_global_default(subscriber);
     FilterHandle(handle)
 }
 
+/// Returns whether stderr leads to the journal. A process whose stderr was redirected inherits the variable too, so
+/// systemd.exec(5) asks for this comparison.
+fn is_journal() -> bool {
+    let (Ok(stream), Ok(stderr)) = (std::env::var("JOURNAL_STREAM"), std::fs::metadata("/proc/self/fd/2"))
+    else {
+        return false;
+    };
+    stream == format!("{}:{}", stderr.dev(), stderr.ino())
+}
+
+/// Returns the prefix from sd-daemon(3), which journald removes from the line.
+fn priority(level: Level) -> &'static str {
+    match level {
+        Level::ERROR => "<3>",
+        Level::WARN => "<4>",
+        Level::INFO => "<6>",
+        _ => "<7>",
+    }
+}
+
 /// The tracing layer that rate-limits, formats and writes events.
 struct LineLayer {
     format: LogFormat,
+    is_journal: bool,
     limits: Mutex<HashMap<tracing::callsite::Identifier, RateLimit>>,
     out: Mutex<Option<LogFile>>,
 }
@@ -126,9 +155,10 @@ impl<S: Subscriber> Layer<S> for LineLayer {
             LogFormat::Logfmt => logfmt(since, event.metadata(), &fields),
             LogFormat::Json => json(since, event.metadata(), &fields),
         };
+        let prefix = if self.is_journal { priority(*event.metadata().level()) } else { "" };
         let mut file = locked(&self.out);
         // Errors are ignored because there is nowhere left to report them.
-        let _ = std::io::stderr().write_all(line.as_bytes());
+        let _ = std::io::stderr().write_all([prefix, line.as_str()].concat().as_bytes());
         file.iter_mut().for_each(|file| file.count(&line));
         let mut recent = locked(&RECENT);
         if recent.len() == RECENT_LINES {
