@@ -86,6 +86,9 @@ fn has_changed(before: &Output, after: &Output, format: Format) -> bool {
         let mut json = output.json.clone();
         let checks = json.get_mut("checks").and_then(Value::as_array_mut).into_iter().flatten();
         checks.for_each(|check| check["action"] = Value::Null);
+        for problem in json.get_mut("problems").and_then(Value::as_array_mut).into_iter().flatten() {
+            *problem = problem["next_command"].take();
+        }
         // The leader's clock and log advance all the time, so only its identity counts.
         json.insert("metad".into(), json.get("metad").map(|metad| metad["leader"].clone()).into());
         json

@@ -158,6 +158,7 @@ impl Metad {
         stop: impl Future<Output = ()> + Send + 'static,
     ) -> anyhow::Result<()> {
         tokio::spawn(crate::watchdog::feed(self.node.driver.clone(), self.raft.clone()));
+        tokio::spawn(crate::monitoring::diagnosis::run(self.running.members.clone()));
         tokio::spawn(crate::monitoring::growth::run(self.running.members.clone()));
         tokio::spawn(crate::versions::run(self.running.members.clone()));
         let (drained, drain) = tokio::sync::oneshot::channel();

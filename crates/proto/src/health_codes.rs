@@ -51,8 +51,8 @@ health_codes! {
     /// automatically: run `blockctl user create --replace` or `blockctl token create --replace`.
     CERTIFICATE_EXPIRING "A certificate expires soon"
 
-    /// The leader's clock differs from that of most nodes by more than a minute. Correct it, for
-    /// example with NTP. Until then, policies neither create nor delete snapshots. Everything else
+    /// A host's clock differs from that of most nodes by more than a minute. Correct it, for
+    /// example with NTP. If it is the leader's, policies neither create nor delete snapshots. Everything else
     /// works normally. `blockctl doctor` reports any host whose clock is off by more than five seconds.
     CLOCK_SKEW "A host's clock is wrong"
 
@@ -138,7 +138,7 @@ health_codes! {
 
     /// The drive takes more than 20 ms per operation, and is ten times slower than drives with a comparable load.
     /// Check its SMART data, the kernel log, and whether other programs use the device. If the device is at fault,
-    /// retire it with `blockctl drive drain DRIVE`. Only `blockctl doctor` reports this.
+    /// retire it with `blockctl drive drain DRIVE`.
     DRIVE_SLOW "Drive is much slower than the others"
 
     /// A test read of `blockctl doctor` has failed or timed out, although the drive still counts as up. The kernel
@@ -169,16 +169,16 @@ health_codes! {
     KEY_MISSING "An encrypted volume lacks its key"
 
     /// Two running nodes cannot connect to each other's data port. Check the cables, switches, routes and
-    /// firewalls between them. Only `blockctl doctor` reports this.
+    /// firewalls between them.
     LINK_DOWN "Network between two nodes is partitioned"
 
     /// Small packets pass between two nodes but full-size ones are lost, or the nodes have different MTUs.
     /// Connections then work until they carry data. Set the same MTU on all nodes and on every switch between them.
-    /// For an MTU of 9000, `ping -M do -s 8972 PEER` tests the path. Only `blockctl doctor` reports this.
+    /// For an MTU of 9000, `ping -M do -s 8972 PEER` tests the path.
     LINK_MTU_MISMATCH "MTU mismatch between two nodes"
 
     /// Packets or connections pass between two nodes in only one direction. The usual cause is a firewall rule on
-    /// the node that cannot be reached, or a missing route on the other. Only `blockctl doctor` reports this.
+    /// the node that cannot be reached, or a missing route on the other.
     LINK_ONE_WAY "One-way partition between two nodes"
 
     /// The backups of the metadata in a repository have their own key, which is lost with the metads. Run

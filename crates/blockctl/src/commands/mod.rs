@@ -42,7 +42,7 @@ use clap::{CommandFactory, Parser, Subcommand};
 #[derive(Parser, Debug)]
 #[command(name = "blockctl", version, infer_subcommands = true, max_term_width = 100)]
 #[command(after_help = examples!(
-    "cluster status",
+    "status",
     "volume create web --size 20GiB",
     "volume list --format json",
 ))]
@@ -55,6 +55,15 @@ pub struct Cli {
 
 #[derive(Subcommand, Debug)]
 pub enum Command {
+    /// Show the cluster's health and capacity, and what to do about each problem.
+    ///
+    /// The first line names the cause of the worst problem. Without a quorum, the command names the missing metads and fails.
+    #[command(after_help = examples!("status", "status --watch", "status --format json"))]
+    Status {
+        /// Keep running, and show each change. In JSON, each change is one line.
+        #[arg(long)]
+        watch: bool,
+    },
     /// Set up, inspect, configure and recover the cluster.
     #[command(subcommand, after_help = examples!("cluster status"))]
     Cluster(cluster::Command),
@@ -169,7 +178,8 @@ impl Command {
     /// Returns whether the command runs until it is interrupted, which is then not a failure.
     fn is_live(&self, context: &Context) -> bool {
         match self {
-            Command::Cluster(cluster::Command::Status { watch })
+            Command::Status { watch }
+            | Command::Cluster(cluster::Command::Status { watch })
             | Command::Job(job::Command::List { watch }) => *watch,
             Command::Volume(volume::Command::Metrics(args)) => args.watch,
             Command::Events(args) => args.watch,
@@ -181,6 +191,7 @@ impl Command {
 
     fn dispatch(self, context: &Context) -> Result<Output> {
         match self {
+            Command::Status { watch } => block_on(cluster::status::run(context, watch)),
             Command::Cluster(command) => block_on(command.run(context)),
             Command::Node(command) => block_on(command.run(context)),
             Command::Drive(command) => block_on(command.run(context)),

@@ -1,7 +1,7 @@
 //! `blockctl doctor`. It runs [`admin::doctor`] itself instead of asking the leader, so that it works without a quorum.
 
 mod bundle;
-mod render;
+pub mod render;
 
 use crate::local;
 use crate::prelude::*;
@@ -49,7 +49,7 @@ impl Doctor {
 }
 
 /// Asks all daemons. With `logs`, they also send their logs and metrics.
-async fn gather(context: &Context, volume: Option<String>, logs: bool) -> Result<Evidence> {
+pub async fn gather(context: &Context, volume: Option<String>, logs: bool) -> Result<Evidence> {
     let mut evidence = Evidence { is_dev: context.dir.is_some(), ..Evidence::new(volume) };
     match context.control() {
         Ok(control) => {

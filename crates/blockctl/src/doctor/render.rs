@@ -41,14 +41,46 @@ fn to_text(report: &Diagnosis) -> String {
         sections.extend((!lines.is_empty()).then(|| format!("{title}:\n  {}", lines.join("\n  "))));
     }
     sections.push(match &report.verdict {
-        Some(Finding { summary, next_command: command, next_host: host, .. }) => {
-            let host = host.as_ref().map(|host| format!("   # on {host}")).unwrap_or_default();
-            format!("Verdict: {summary}.\nNext:    {command}{host}")
-        }
+        Some(verdict) => format!("Verdict: {}.\nNext:    {}", summary(verdict), next_command(verdict)),
         None if report.elsewhere.is_empty() => format!("Verdict: {}.", all_clear(report)),
         None => format!("Verdict: {}.\nNext:    blockctl doctor", all_clear(report)),
     });
     sections.join("\n\n")
+}
+
+fn summary(finding: &Finding) -> String {
+    format!("{}{}", finding.summary, lasting(finding.since_ms))
+}
+
+fn next_command(finding: &Finding) -> String {
+    let host = finding.next_host.as_ref().map(|host| format!("   # on {host}")).unwrap_or_default();
+    format!("{}{host}", finding.next_command)
+}
+
+/// Formats the head of the status: a line with `health` and the first cause, and then each cause with its consequences.
+pub fn problems(health: &str, all: &[Finding]) -> String {
+    let causes = Vec::from_iter(all.iter().filter(|finding| finding.caused_by.is_none()));
+    let Some(first) = causes.first() else { return format!("{health}\n") };
+    let others = text_if(causes.len() > 1, format!(", and {}", count(causes.len() - 1, "other problem")));
+    let mut text = format!("{health} {}{others}\n", first.summary);
+    for cause in causes {
+        text += &format!("  {}: {}\n", cause.code, summary(cause));
+        let effects = Vec::from_iter(all.iter().filter(|one| one.caused_by() == cause.key).cloned());
+        let effects = abbreviated(&effects, |effect| {
+            // The operator may be unable to remove the cause, and then needs the way out of an error.
+            let remedy = text_if(effect.severity() == v1::Grade::Error, format!("; {}", effect.remedy));
+            format!("{}{remedy} ({})", effect.summary, effect.code)
+        });
+        let lines = details(&[
+            ("Cause", cause.cause.clone()),
+            ("Effects", effects.join("\n")),
+            ("Plan", cause.plan.clone()),
+            ("Fix", cause.remedy.clone()),
+            ("Next", next_command(cause)),
+        ]);
+        text.extend(lines.lines().map(|line| format!("    {line}\n")));
+    }
+    text
 }
 
 fn abbreviated(findings: &[Finding], format: fn(&Finding) -> String) -> Vec<String> {
@@ -69,8 +101,8 @@ fn abbreviated(findings: &[Finding], format: fn(&Finding) -> String) -> Vec<Stri
 }
 
 fn finding_text(finding: &Finding) -> String {
-    let head = format!("{}[{}]: {}", finding.severity(), finding.code, finding.summary);
-    let lines = [("cause", &finding.cause), ("fix", &finding.remedy)]
+    let head = format!("{}[{}]: {}", finding.severity(), finding.code, summary(finding));
+    let lines = [("cause", &finding.cause), ("plan", &finding.plan), ("fix", &finding.remedy)]
         .into_iter()
         .filter(|(_, text)| !text.is_empty());
     lines.fold(head, |text, (label, line)| format!("{text}\n  {label}: {line}"))

@@ -3,7 +3,7 @@
 //! The nodes keep a stream open for the orders, because the leader may be unable to connect to them. A witness, for
 //! example, need not be on the storage network.
 
-use api::v1::{Examination, ExaminationOrder, NodeExamination};
+use api::v1::{Examination, ExaminationOrder, Node, NodeExamination};
 use platform::locked;
 use proto::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,6 +19,22 @@ const TIMEOUT: Duration = Duration::from_secs(8);
 const QUEUE: usize = 8;
 
 pub type Orders = mpsc::Sender<Result<ExaminationOrder, Status>>;
+
+/// The results of an examination, and the nodes as they were before it.
+pub struct Tests {
+    pub nodes: Vec<Node>,
+    pub results: Vec<NodeExamination>,
+}
+
+impl Tests {
+    /// Returns the results, unless one of `nodes` has gone down since. They would claim that it is still running.
+    pub fn if_current(&self, nodes: &[Node]) -> Option<Vec<NodeExamination>> {
+        let was_down = |node: &Node| {
+            self.nodes.iter().any(|old| old.id == node.id && old.down_since_ms == node.down_since_ms)
+        };
+        nodes.iter().filter(|node| !node.up).all(was_down).then(|| self.results.clone())
+    }
+}
 
 #[derive(Default)]
 struct State {

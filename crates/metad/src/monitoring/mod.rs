@@ -2,6 +2,7 @@
 //!
 //! - [`Observer`] is the leader's part. It receives the nodes' reports, and takes the samples.
 //! - `backups` evaluates the records of the backup daemons.
+//! - [`diagnosis`] finds the causes of the problems in the status.
 //! - [`examinations`] passes the orders of `blockctl doctor` to the nodes.
 //! - [`growth`] enlarges volumes that fill up.
 //! - [`settings`] manages the API tokens and the webhook.
@@ -9,6 +10,7 @@
 //! - [`http`] is the thread that every metad runs for the history, the webhook and the dashboard.
 
 mod backups;
+pub mod diagnosis;
 pub mod examinations;
 pub mod growth;
 pub mod http;
@@ -31,6 +33,8 @@ use web::monitor::Telemetry;
 pub struct Observer {
     telemetry: Mutex<Telemetry>,
     pub examinations: Examinations,
+    /// The tests that the leader has ordered by itself, while the cluster has a fault.
+    tests: Mutex<Option<examinations::Tests>>,
     latest: Mutex<Option<Cached>>,
     /// Held while a sample is taken.
     sampling: tokio::sync::Mutex<()>,

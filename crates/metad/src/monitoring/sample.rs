@@ -28,8 +28,36 @@ async fn ask<T: Content>(members: &Members, request: AdminRequest) -> Result<T, 
 }
 
 impl Observer {
-    /// Completes the status of the replicated state with the health of the metads, the nodes' reports and the backups.
-    pub async fn status(
+    /// Completes the status of the replicated state, and diagnoses its problems.
+    pub async fn status(&self, members: &Members, status: ClusterStatus) -> Result<ClusterStatus, Status> {
+        let status = self.add_checks(members, status).await?;
+        // The problems name hosts and the volumes of other projects.
+        if crate::access::gate::principal().project().is_some() {
+            return Ok(status);
+        }
+        let nodes: Vec<v1::Node> = ask(members, AdminRequest::NodeList).await?;
+        let drives: Vec<v1::Drive> = ask(members, AdminRequest::DriveList).await?;
+        self.diagnose(status, nodes, drives).await
+    }
+
+    async fn diagnose(
+        &self,
+        status: ClusterStatus,
+        nodes: Vec<v1::Node>,
+        drives: Vec<v1::Drive>,
+    ) -> Result<ClusterStatus, Status> {
+        let tests = locked(&self.tests).as_ref().and_then(|tests| tests.if_current(&nodes));
+        let capacity = locked(&self.latest).as_ref().and_then(|cached| cached.sample.capacity.clone());
+        let measured = locked(&self.telemetry).sample(nodes, drives, Instant::now());
+        let sample = ClusterSample { time_ms: wall_ms(), status: Some(status), capacity, ..measured };
+        // With thousands of problems, the rules would delay Raft on this runtime.
+        tokio::task::spawn_blocking(move || admin::doctor::status(sample, tests))
+            .await
+            .map_err(crate::rpc::internal)
+    }
+
+    /// Adds the health of the metads, the nodes' reports and the backups.
+    async fn add_checks(
         &self,
         members: &Members,
         mut status: ClusterStatus,
@@ -114,7 +142,8 @@ impl Observer {
         if views.len() > 1 {
             pools = crate::rpc::pools::describe(&usage, views, &nodes, &drives);
         }
-        let status = self.status(members, status).await?;
+        let status = self.add_checks(members, status).await?;
+        let status = self.diagnose(status, nodes.clone(), drives.clone()).await?;
         let records = self.backup_records(members).await?;
         let sample = ClusterSample {
             time_ms: wall_ms(),

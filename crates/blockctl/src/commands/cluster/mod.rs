@@ -4,7 +4,7 @@ mod access;
 mod backup;
 mod events;
 mod orphans;
-mod status;
+pub mod status;
 mod versions;
 
 pub use events::Events;

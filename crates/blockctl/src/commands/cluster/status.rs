@@ -1,5 +1,6 @@
-//! `blockctl cluster status`.
+//! `blockctl status`, which is also `blockctl cluster status`.
 
+use crate::doctor::{self, render};
 use crate::prelude::*;
 use crate::watch;
 use admin::figures::usable_text;
@@ -8,10 +9,30 @@ use admin::figures::usable_text;
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub async fn run(context: &Context, watch: bool) -> Result<Output> {
-    watch::follow(context, watch, Rpc::watch_status, Rpc::status, v1::StatusRequest {}, describe).await
+    match watch::follow(context, watch, Rpc::watch_status, Rpc::status, v1::StatusRequest {}, describe).await
+    {
+        // In JSON, scripts rely on the error.
+        Err(error) if error.code == ErrorCode::NO_QUORUM && context.format == Format::Table => {
+            without_quorum(context).await.ok_or(error)
+        }
+        result => result,
+    }
 }
 
-async fn describe(control: &Control, status: v1::ClusterStatus) -> Result<Output> {
+/// Diagnoses the cluster from the daemons that respond. Returns `None` if a leader has appeared meanwhile.
+async fn without_quorum(context: &Context) -> Option<Output> {
+    let evidence =
+        doctor::gather(context, None, false).await.ok().filter(|all| all.leader_error.is_some())?;
+    let text = render::problems(health_name(v1::Health::Err), &admin::doctor::diagnose(&evidence).findings);
+    Some(Output { exit: exit::UNREACHABLE, ..Output::message("cluster.status/2", text) })
+}
+
+async fn describe(control: &Control, mut status: v1::ClusterStatus) -> Result<Output> {
+    // A leader of release 0.1.0 sends only the checks.
+    if status.problems.len() < status.checks.len() {
+        status =
+            admin::doctor::status(v1::ClusterSample { status: Some(status), ..Default::default() }, None);
+    }
     let capacity = tokio::time::timeout(SAMPLE_TIMEOUT, fetch_capacity(control)).await.ok().flatten();
     Ok(Output::new("cluster.status/2", json::of(&status), to_text(&status, capacity.as_ref())))
 }
@@ -40,21 +61,7 @@ fn resync_text(status: &v1::ClusterStatus) -> String {
 }
 
 fn to_text(status: &v1::ClusterStatus, capacity: Option<&v1::CapacitySummary>) -> String {
-    // The first line is a summary that monitoring scripts can use alone.
-    let mut summary = vec![health_name(status.health())];
-    for check in &status.checks {
-        if !summary.contains(&check.code.as_str()) {
-            summary.push(&check.code);
-        }
-    }
-    let mut text = summary.join(" ") + "\n";
-    for check in &status.checks {
-        let action = text_if(!check.action.is_empty(), format!("; {}", check.action));
-        text += &format!("  {}: {}{}{action}\n", check.code, check.text, lasting(check.since_ms));
-    }
-    if let Some(check) = status.checks.first() {
-        text += &format!("  For details, run: blockctl explain {}\n", check.code);
-    }
+    let text = render::problems(health_name(status.health()), &status.problems);
     let leader = status.metad.as_ref().map_or(0, |metad| metad.leader);
     let hosts = |voter| {
         let name = |m: &v1::EnrolledMetad| format!("{}{}", m.name, text_if(m.id == leader, " (leader)"));

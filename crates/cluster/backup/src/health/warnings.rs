@@ -129,7 +129,10 @@ impl Records {
         summarize(self.pending_tasks().filter(|task| task.waits > 0).filter_map(|task| {
             let failure = task.failure.as_ref()?;
             let id = self.job_id(task.id);
-            let text = format!("Job {id} ({}) is waiting: {}", task.work.describe(), failure.summary());
+            let repository =
+                task.work.repository().map(|name| format!(", repository {name}")).unwrap_or_default();
+            let text =
+                format!("Job {id} ({}{repository}) is waiting: {}", task.work.describe(), failure.summary());
             let action = format!("remove the cause, and the job continues; or run blockctl job cancel {id}");
             Some(Warning::new(health_codes::BACKUP_JOB_WAITING, text, action))
         }))

@@ -25,6 +25,8 @@ pub struct Evidence {
     pub now_ms: u64,
     /// Whether this is a development cluster, whose daemons are not run by systemd.
     pub is_dev: bool,
+    /// Whether the result is the cluster's status. That raises alerts, so it tolerates larger differences of the clocks.
+    pub is_status: bool,
     /// Why no leader has responded. If it is set, all fields from `sample` on are empty.
     pub leader_error: Option<Failure>,
     /// The metads that have responded, by id.
@@ -84,6 +86,12 @@ impl Evidence {
     pub(super) fn metad_name(&self, id: u64) -> String {
         let mut metads = self.sample.status.iter().flat_map(|status| &status.metads);
         metads.find(|metad| metad.id == id).map_or_else(|| format!("metad {id}"), |metad| metad.name.clone())
+    }
+
+    /// Returns the node on a metad's host. Both have the host's name, except in a development cluster.
+    pub(super) fn node_beside(&self, metad: u64) -> Option<&Node> {
+        let name = if self.is_dev { format!("n{metad}") } else { self.metad_name(metad) };
+        self.nodes().find(|node| node.name == name)
     }
 
     /// Returns the nodes that the leader has listed.
@@ -149,4 +157,21 @@ pub fn host_of(address: &str) -> &str {
 /// Returns whether the reason for a failed connection shows that the host is up but nothing listens on the port.
 pub fn is_refused(reason: &str) -> bool {
     reason.to_lowercase().contains("connection refused")
+}
+
+/// Returns the word that follows the first occurrence of `noun`, such as the name in "Node n2 is down".
+pub fn word_after<'a>(noun: &str, text: &'a str) -> Option<&'a str> {
+    let mut words = text.split(' ').skip_while(|word| !word.eq_ignore_ascii_case(noun));
+    words.nth(1).map(|word| word.trim_end_matches([':', ',', ')']))
+}
+
+/// Extracts blockd's own plan from the action of a node or drive that is down. The operator's options follow a colon.
+pub fn rebuild_plan(action: &str) -> String {
+    let options = [": add a node", ": start the node"].into_iter().find_map(|start| action.split_once(start));
+    match options.map_or(action, |(plan, _)| plan) {
+        reason if reason.starts_with("no other node") => {
+            format!("its replicas are not rebuilt, because {reason}")
+        }
+        plan => plan.into(),
+    }
 }

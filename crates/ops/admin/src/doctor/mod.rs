@@ -2,15 +2,19 @@
 //!
 //! [`gather()`] does all the I/O, and fills an [`Evidence`] with whatever responds. The rules behind [`diagnose`] are
 //! pure functions of the evidence. They add findings to a report, which chooses the verdict.
+//!
+//! The leader applies the same rules to the cluster's [`status()`], from which the dashboard and the alerts are made.
 
 mod evidence;
 mod gather;
 mod redact;
 mod report;
 mod rules;
+mod status;
 
 pub use evidence::{Evidence, Metad};
 pub use gather::{DAEMON_TIMEOUT, Survey, gather};
 pub use redact::redact;
 pub use report::milliseconds;
 pub use rules::diagnose;
+pub use status::{needs_examination, status};

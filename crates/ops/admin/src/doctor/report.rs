@@ -1,7 +1,6 @@
-//! The findings, and the choice of the one that is the verdict.
+//! The findings, and the report that collects them.
 
 use api::v1;
-use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut};
 
@@ -21,6 +20,8 @@ pub enum Rank {
     Symptom,
     /// A problem that explains no symptom, such as a certificate that expires next week.
     Independent,
+    /// A weakness of the setup, such as too few metads. It may last for months, and must not hide a new fault.
+    Advice,
 }
 
 /// The object of a finding. It decides whether the finding concerns a given volume.
@@ -30,6 +31,8 @@ pub enum Scope {
     /// The problem affects no volume's I/O yet, or it is a total over several volumes.
     Cluster,
     Node(u32),
+    Metad(u64),
+    Repository(String),
     /// The links between one node and some others.
     Links(u32, Vec<u32>),
     Drive(u64),
@@ -41,7 +44,17 @@ pub enum Scope {
 pub struct Finding {
     pub rank: Rank,
     pub scope: Scope,
+    /// Tells findings with the same code apart where the scope does not, such as the name of a user.
+    pub object: Option<String>,
+    /// The leader's check from which the finding was made.
+    pub check: Option<v1::HealthCheck>,
     pub message: v1::Finding,
+}
+
+impl From<v1::Finding> for Finding {
+    fn from(message: v1::Finding) -> Finding {
+        Finding { rank: Rank::Independent, scope: Scope::Cluster, object: None, check: None, message }
+    }
 }
 
 impl Deref for Finding {
@@ -62,9 +75,7 @@ impl Finding {
     /// Returns an independent warning about the cluster, whose next command explains the code.
     pub fn new(area: Area, code: &str, summary: String) -> Finding {
         let message = v1::Finding { code: code.into(), area: area.into(), summary, ..Default::default() };
-        Finding { rank: Rank::Independent, scope: Scope::Cluster, message }
-            .graded(Grade::Warning)
-            .next(format!("blockctl explain {code}"))
+        Finding::from(message).graded(Grade::Warning).next(format!("blockctl explain {code}"))
     }
 
     pub fn graded(self, severity: Grade) -> Finding {
@@ -77,6 +88,14 @@ impl Finding {
 
     pub fn about(self, rank: Rank, scope: Scope) -> Finding {
         Finding { rank, scope, ..self }
+    }
+
+    pub fn object(self, object: impl Into<String>) -> Finding {
+        Finding { object: Some(object.into()), ..self }
+    }
+
+    pub fn plan(self, plan: impl Into<String>) -> Finding {
+        Finding { message: v1::Finding { plan: plan.into(), ..self.message }, ..self }
     }
 
     pub fn cause(self, cause: impl Into<String>) -> Finding {
@@ -126,24 +145,6 @@ impl Report {
         }
     }
 
-    /// Orders the findings so that the root cause of the worst problem is first.
-    ///
-    /// A possible cause counts as being as serious as the worst symptom. A slow drive is only a warning, for example,
-    /// but it comes before the stalled I/O that it explains.
-    fn sort(&mut self) {
-        let symptoms = self.findings.iter().filter(|finding| finding.rank == Rank::Symptom);
-        let worst_symptom = symptoms.map(|finding| finding.severity).max();
-        self.findings.sort_by_key(|finding| {
-            let inherited = worst_symptom.filter(|_| finding.rank < Rank::Symptom);
-            (
-                Reverse(inherited.max(Some(finding.severity))),
-                finding.rank,
-                Reverse(finding.severity),
-                finding.area,
-            )
-        });
-    }
-
     fn check(&self, area: Area) -> v1::AreaCheck {
         let worst =
             |all: &[Finding]| all.iter().filter(|one| one.area() == area).map(|one| one.severity()).max();
@@ -156,9 +157,8 @@ impl Report {
         v1::AreaCheck { area: area.into(), result: result.into(), details: self.areas.get(&area).cloned() }
     }
 
-    /// Chooses the verdict.
-    pub fn finish(mut self) -> v1::Diagnosis {
-        self.sort();
+    /// Makes the first finding the verdict.
+    pub fn finish(self) -> v1::Diagnosis {
         let areas = (1..).map_while(|number: i32| Area::try_from(number).ok());
         let messages = |all: Vec<Finding>| all.into_iter().map(|finding| finding.message).collect();
         v1::Diagnosis {

@@ -58,9 +58,9 @@ fn summary(sample: &ClusterSample) -> [Line; SUMMARY_LINES] {
         Health::Err => Style::Error,
         _ => Style::Warning,
     };
-    let worst = status.checks.iter().rev().max_by_key(|check| check.health);
+    let cause = status.checks.first();
     let others = text_if(status.checks.len() > 1, format!(" ({} problems)", status.checks.len()));
-    let problem = worst.map(|check| format!("{others}: {}", check.text)).unwrap_or_default();
+    let problem = cause.map(|check| format!("{others}: {}", check.text)).unwrap_or_default();
     let resync = format!("; resync: {} left", format_size(status.resync_left));
     let cluster = format!(
         "Cluster {} at {}: {} of {} up, {} of {} up, {}",

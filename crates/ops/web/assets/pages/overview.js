@@ -32,6 +32,7 @@ const CAPACITY_RANGES = ['hour', 'day', 'month', 'year'];
 /** The capacity chart starts with the longest range that has this many points. */
 const POINTS_MIN = 24;
 const EVENTS_SHOWN = 6;
+const EFFECTS_SHOWN = 5;
 
 export function open({ reload }) {
   const charts = new IoCharts();
@@ -131,16 +132,36 @@ function health({ health: level, cluster }) {
         tally('Metadata voters', 'nodes', voters.filter((metad) => metad.up).length, voters.length, 'up'),
       ),
     ),
-    cluster.checks.length > 0 && h('ul.checks', cluster.checks.map(check)),
+    cluster.checks.length > 0 && h('ul.checks', causes(cluster).map(problem)),
   );
 }
 
-function check({ health: level, code, text, action: remedy, since_ms: since }) {
+/** Returns the root causes, each with its `effects`. A leader of release 0.1.0 sends only the checks. */
+function causes({ checks, problems }) {
+  const all = checks.map((check, index) => ({ ...check, remedy: check.action, ...problems[index] }));
+  const effectsOf = ({ key }) => all.filter((other) => key && other.caused_by === key);
+  return all.filter((one) => !one.caused_by).map((cause) => ({ ...cause, effects: effectsOf(cause) }));
+}
+
+function problem({ key, code, text, cause, effects, plan, remedy, since_ms: since, ...rest }) {
+  const isError = (one) => one.health === 'HEALTH_ERR';
+  const level = effects.some(isError) ? 'HEALTH_ERR' : rest.health;
+  const shown = effects.slice(0, EFFECTS_SHOWN).map((one) => (isError(one) ? `${one.text} (${one.remedy})` : one.text));
+  if (effects.length > shown.length) shown.push(`${effects.length - shown.length} more`);
+  const line = (label, content) => content && h('p', `${label}: `, content);
   return h(
     'li',
-    { class: tone(level) },
+    { key, class: tone(level) },
     icon(tone(level)),
-    h('div', h('strong', format.sentence(text)), remedy && h('p', format.sentence(remedy))),
+    h(
+      'div',
+      h('strong', format.sentence(text)),
+      line('Cause', cause),
+      line('Effects', shown.join('; ')),
+      line('Plan', plan),
+      line('Fix', remedy),
+      line('Next', rest.next_command && [h('code', rest.next_command), rest.next_host && ` on ${rest.next_host}`]),
+    ),
     h(
       'div.meta',
       since && h('span', `for ${format.since(since)}`),

@@ -1,6 +1,7 @@
 //! The task that fetches the leader's samples, and the handle through which others read the results.
 
 use super::history::History;
+use super::journal::Journal;
 use super::webhook::Notifier;
 use api::telemetry::REPORT_INTERVAL;
 use api::v1::{CheckApiTokenResponse, ClusterSample, Health, HealthCheck, SampleRequest};
@@ -104,6 +105,7 @@ impl Monitor {
     /// Polls the leader. Never returns.
     pub async fn run(&self) {
         let control = self.control.with_timeout(POLL_TIMEOUT);
+        let mut journal = Journal::default();
         let mut notifier = Notifier::new(self.local.clone());
         let (mut forecast_at, mut save_at) = (Instant::now(), Instant::now() + SAVE_INTERVAL);
         loop {
@@ -118,6 +120,9 @@ impl Monitor {
             }
             self.publish(control.call(SampleRequest {}, Rpc::sample).await);
             let view = self.view.borrow().clone();
+            if let Some(status) = view.sample.as_ref().and_then(|sample| sample.status.as_ref()) {
+                journal.observe(&status.problems, view.outage.as_ref());
+            }
             notifier.observe(&view);
             let _ =
                 tokio::time::timeout_at((started + REPORT_INTERVAL).into(), self.refresh.notified()).await;

@@ -11,6 +11,7 @@ pub mod backups;
 pub mod capacity;
 mod collector;
 pub mod history;
+mod journal;
 pub mod metrics;
 mod telemetry;
 pub mod webhook;

@@ -167,7 +167,13 @@ impl Notifier {
     pub fn observe(&mut self, view: &View) {
         let status = view.sample.as_ref().and_then(|sample| sample.status.as_ref());
         let checks = status.iter().flat_map(|status| &status.checks).chain(&view.outage);
-        self.debouncer.update(checks.map(|check| (key(check), check.clone())).collect(), Instant::now());
+        // An outage has no diagnosis, and neither have the checks of an older leader.
+        let mut diagnosed = status.iter().flat_map(|status| &status.problems);
+        let current = Vec::from_iter(checks.map(|check| {
+            let stable = diagnosed.next().map(|problem| (problem.key.clone(), String::new()));
+            (stable.unwrap_or_else(|| key(check)), check.clone())
+        }));
+        self.debouncer.update(current.iter().cloned().collect(), Instant::now());
         if let Some(finished) = self.delivery.take_if(|delivery| delivery.thread.is_finished()) {
             match finished.succeeded.load(Ordering::Acquire) {
                 true => self.announced = finished.problems,
@@ -176,11 +182,9 @@ impl Notifier {
         }
         let problems = self.debouncer.settled.clone();
         let only_in = |these: &Problems, others: &Problems| -> Vec<HealthCheck> {
-            these
-                .iter()
-                .filter(|(key, _)| !others.contains_key(key))
-                .map(|(_, check)| check.clone())
-                .collect()
+            let mut only = Vec::from_iter(these.iter().filter(|(key, _)| !others.contains_key(*key)));
+            only.sort_by_cached_key(|(key, _)| current.iter().take_while(|(other, _)| other != *key).count());
+            only.into_iter().map(|(_, check)| check.clone()).collect()
         };
         let (new, resolved) = (only_in(&problems, &self.announced), only_in(&self.announced, &problems));
         let is_sender = self.local.is_leader()
@@ -191,7 +195,7 @@ impl Notifier {
             None => self.announced = problems,
             Some(_) if Instant::now() < self.retry_at => {}
             Some(url) => {
-                let all: Vec<HealthCheck> = problems.values().cloned().collect();
+                let all: Vec<HealthCheck> = only_in(&problems, &Problems::new());
                 let cluster = status.map_or("", |status| &status.name);
                 self.deliver(url, message(cluster, &self.local.host_name(), &all, &new, &resolved), problems);
             }

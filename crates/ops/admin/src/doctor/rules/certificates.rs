@@ -67,6 +67,7 @@ fn check_daemons(evidence: &Evidence, report: &mut Report, latest_ms: u64) {
         report.findings.extend(expiring(evidence, &subject, expires_ms, lead_ms).map(|finding| {
             finding
                 .graded(severity)
+                .about(Rank::Independent, Scope::Metad(*id))
                 .cause(CAUSE)
                 .remedy(REMEDY)
                 .next_on(name, "journalctl --unit metad --lines 50")
@@ -77,6 +78,7 @@ fn check_daemons(evidence: &Evidence, report: &mut Report, latest_ms: u64) {
 fn check_users(evidence: &Evidence, report: &mut Report) {
     let renew = |finding: Finding, name: &str| {
         finding
+            .object(format!("user {name}"))
             .remedy(format!("issue a new one and give it to the client, or run blockctl user delete {name}"))
             .next(format!("blockctl user create {name} --replace --output {name}"))
     };
@@ -128,6 +130,7 @@ fn check_tokens(evidence: &Evidence, report: &mut Report) {
                         "it was created with a limited lifetime, until {}",
                         format_date(expires_ms)
                     ))
+                    .object(format!("token {name}"))
                     .remedy(format!("replace it and update its clients, or run blockctl token revoke {name}"))
                     .next(format!("blockctl token create {name} --role {} --ttl {ttl} --replace", token.role))
             },

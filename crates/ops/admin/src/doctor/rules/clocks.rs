@@ -8,6 +8,8 @@ use std::collections::BTreeMap;
 
 /// The largest tolerated difference. NTP achieves milliseconds, but the measurement includes the delay of a message.
 const TOLERANCE_MS: u64 = 5000;
+/// The same for the status. Beyond this difference, the leader no longer trusts its own clock.
+const STATUS_TOLERANCE_MS: u64 = 60_000;
 
 #[derive(Clone, Copy)]
 struct Clock {
@@ -17,8 +19,9 @@ struct Clock {
 }
 
 impl Clock {
-    fn agrees_with(self, other: Clock) -> bool {
-        self.offset_ms.abs_diff(other.offset_ms) <= TOLERANCE_MS + self.uncertainty_ms + other.uncertainty_ms
+    fn agrees_with(self, other: Clock, evidence: &Evidence) -> bool {
+        let tolerance_ms = if evidence.is_status { STATUS_TOLERANCE_MS } else { TOLERANCE_MS };
+        self.offset_ms.abs_diff(other.offset_ms) <= tolerance_ms + self.uncertainty_ms + other.uncertainty_ms
     }
 }
 
@@ -48,7 +51,7 @@ fn describe(offset_ms: i64) -> String {
 
 pub fn check(evidence: &Evidence, report: &mut Report) {
     let clocks = clocks(evidence);
-    let votes = |clock: &Clock| clocks.values().filter(|other| clock.agrees_with(**other)).count();
+    let votes = |clock: &Clock| clocks.values().filter(|other| clock.agrees_with(**other, evidence)).count();
     let mut sorted: Vec<Clock> = clocks.values().copied().collect();
     sorted.sort_by_key(|clock| clock.offset_ms);
     // If a majority agrees, the median belongs to it.
@@ -67,7 +70,8 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
 
     // The leader's own check cannot tell which host is wrong.
     report.findings.retain(|finding| finding.code != health_codes::CLOCK_SKEW);
-    let finding = |summary| Finding::new(Area::Clocks, health_codes::CLOCK_SKEW, summary);
+    let plan = "policies and lifecycle rules pause if the leader's clock is off by more than a minute";
+    let finding = |summary| Finding::new(Area::Clocks, health_codes::CLOCK_SKEW, summary).plan(plan);
     if votes(&reference) * 2 <= clocks.len() {
         let each =
             clocks.iter().map(|(name, clock)| format!("{name} is {} this host", describe(clock.offset_ms)));
@@ -77,7 +81,7 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
         return report.findings.push(finding.next_on("each host", "timedatectl set-ntp true"));
     }
     let leader = evidence.leader().map(|leader| evidence.metad_name(leader.id));
-    for (name, clock) in clocks.iter().filter(|(_, clock)| !clock.agrees_with(reference)) {
+    for (name, clock) in clocks.iter().filter(|(_, clock)| !clock.agrees_with(reference, evidence)) {
         let offset = describe(clock.offset_ms.saturating_sub(reference.offset_ms));
         let role = text_if(leader.as_ref() == Some(name), " (the metad leader)");
         let finding = finding(format!("The clock of {name}{role} is {offset} the other hosts' clocks"))
@@ -87,6 +91,6 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
                 clocks.len()
             ))
             .remedy("synchronize it with NTP; data is safe, but schedules and certificates need the time");
-        report.findings.push(finding.next_on(name, "timedatectl set-ntp true"));
+        report.findings.push(finding.object(name).next_on(name, "timedatectl set-ntp true"));
     }
 }

@@ -1,9 +1,9 @@
 //! Slow drives, and capacity.
 //!
 //! No latency is wrong by itself: 200 ms is normal for a busy hard disk. A drive is slow only if drives that do at
-//! least comparable work are many times faster.
+//! least comparable work are many times faster. A hard disk is compared only with other hard disks.
 
-use crate::doctor::evidence::Evidence;
+use crate::doctor::evidence::{Evidence, rebuild_plan};
 use crate::doctor::report::{Area, Finding, Rank, Report, Scope, milliseconds};
 use api::v1::{self, CapacitySummary, Drive, DriveSample, IoRates};
 use proto::health_codes;
@@ -38,6 +38,14 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
             Scope::Drive(id) => finding.next(format!("blockctl drive drain {}", drive_id(id))),
             _ => finding,
         }
+    });
+    report.refine(&[health_codes::DRIVE_DOWN], |finding| {
+        let Scope::Drive(id) = finding.scope else { return finding };
+        let plan = rebuild_plan(&finding.remedy);
+        finding
+            .plan(plan)
+            .remedy("replace the drive, unless it is only disconnected or still being mounted")
+            .next(format!("blockctl drive replace {} DEVICE", drive_id(id)))
     });
     report.refine(&[health_codes::DRIVE_GROWN], |finding| match finding.scope {
         Scope::Drive(id) => finding.next(format!("blockctl drive grow {}", drive_id(id))),
@@ -111,10 +119,21 @@ fn is_as_busy(other: Option<IoRates>, own: Option<IoRates>) -> bool {
         && other.bytes_per_second() * 2.0 + LITTLE_BYTES_PER_SECOND >= own.bytes_per_second()
 }
 
+/// Returns whether any drive is much slower than the others.
+pub fn has_slow_drive(evidence: &Evidence) -> bool {
+    evidence.drives().any(|(drive, sample)| slow(evidence, drive, sample).is_some())
+}
+
 fn slow(evidence: &Evidence, drive: &Drive, sample: &DriveSample) -> Option<Finding> {
+    // The leader runs this for every status, so the usual case must not compare all pairs of drives.
+    let own = measurements(evidence, drive, sample);
+    if own.iter().filter_map(|(_, measured)| *measured).all(|(seconds, floor)| seconds <= floor) {
+        return None;
+    }
     // The current load matters too, because a burst that has just begun delays the test reads.
     let is_peer = |(other, of_other): &(&Drive, &DriveSample)| {
         other.id != drive.id
+            && (drive.media() != v1::Media::Hdd || other.media == drive.media)
             && is_as_busy(of_other.recent, sample.recent)
             && is_as_busy(of_other.io, sample.io)
     };
@@ -135,8 +154,7 @@ fn slow(evidence: &Evidence, drive: &Drive, sample: &DriveSample) -> Option<Find
             )
         })
     };
-    let causes: Vec<String> =
-        measurements(evidence, drive, sample).into_iter().enumerate().filter_map(compare).collect();
+    let causes: Vec<String> = own.into_iter().enumerate().filter_map(compare).collect();
     let finding = Finding::new(Area::Drives, health_codes::DRIVE_SLOW, format!("{} is slow", name(drive)));
     (!causes.is_empty()).then(|| with_remedy(finding.cause(causes.join("; ")), drive))
 }

@@ -1,6 +1,6 @@
 //! Converts the leader's health checks and the problems that the nodes report about themselves.
 
-use crate::doctor::evidence::Evidence;
+use crate::doctor::evidence::{Evidence, word_after};
 use crate::doctor::report::{Area, Finding, Grade, Rank, Report, Scope};
 use api::v1::{Health, HealthCheck};
 use proto::health_codes;
@@ -10,7 +10,19 @@ use proto::text::{approximate_duration, count, drive_id};
 const STALLED_MS: u64 = 5000;
 
 pub fn check(evidence: &Evidence, report: &mut Report) {
-    report.findings.extend(evidence.checks().iter().map(|check| convert(evidence, check)));
+    // The leader has derived these checks with the same rules, from older tests.
+    let is_derived = |code: &str| code.starts_with("LINK_") || code == health_codes::DRIVE_SLOW;
+    let checks = evidence.checks().iter().filter(|check| !is_derived(&check.code));
+    report.findings.extend(checks.map(|check| convert(evidence, check)));
+    report.refine(&[health_codes::KEYS_UNAVAILABLE, health_codes::KEYS_NOT_ON_ALL_METADS], |finding| {
+        finding.next("blockctl key status")
+    });
+    report.refine(&[health_codes::NODE_CHECK_FAILED], |finding| match finding.scope.clone() {
+        Scope::Repository(name) if finding.summary.contains("there is no backup repository") => finding
+            .remedy("mount its file system; if the repository has moved, set its new location")
+            .next(format!("blockctl repository set {name} --url URL")),
+        _ => finding,
+    });
     check_requests(evidence, report);
     for examination in evidence.examinations.iter().flatten() {
         let name = evidence.node_name(examination.node);
@@ -48,8 +60,13 @@ fn classify(code: &str) -> (Area, Rank) {
         health_codes::DRIVE_FULL => (Area::Capacity, Rank::Drive),
         health_codes::DRIVE_NEARLY_FULL
         | health_codes::DRIVE_USAGE_HIGH
-        | health_codes::CLUSTER_OVERCOMMITTED
         | health_codes::CLUSTER_NO_DRIVES => (Area::Capacity, Rank::Independent),
+        health_codes::CLUSTER_OVERCOMMITTED => (Area::Capacity, Rank::Advice),
+        health_codes::METAD_FEW => (Area::Quorum, Rank::Advice),
+        health_codes::DRIVE_GROWN => (Area::Drives, Rank::Advice),
+        health_codes::VOLUME_NOT_REPLICATED | health_codes::VOLUME_ON_SLOW_MEDIA => {
+            (Area::Volumes, Rank::Advice)
+        }
         health_codes::VOLUME_STALLED => (Area::Attachments, Rank::Symptom),
         health_codes::VOLUME_UNAVAILABLE
         | health_codes::VOLUME_BELOW_MIN
@@ -70,12 +87,6 @@ fn classify(code: &str) -> (Area, Rank) {
     }
 }
 
-/// Returns the word that follows the first occurrence of `noun`, such as the name in "Node n2 is down".
-fn word_after<'a>(noun: &str, text: &'a str) -> Option<&'a str> {
-    let mut words = text.split(' ').skip_while(|word| !word.eq_ignore_ascii_case(noun));
-    words.nth(1).map(|word| word.trim_end_matches([':', ',']))
-}
-
 fn drive_in(evidence: &Evidence, text: &str) -> Option<u64> {
     evidence.drives().map(|(drive, _)| drive.id).find(|id| text.contains(&drive_id(*id)))
 }
@@ -85,31 +96,52 @@ fn volume_in(text: &str) -> Option<Scope> {
     Some(Scope::Volume(word_after("volume", text)?.split('@').next()?.into()))
 }
 
-/// Finds the object of a health check, which only its text names.
+/// Finds the object of a health check, which only its text names. The text may end with an error message that names
+/// other objects, so the code decides what to look for.
 fn scope_of(evidence: &Evidence, check: &HealthCheck) -> Option<Scope> {
-    if matches!(
-        &*check.code,
-        health_codes::VOLUME_STALLED | health_codes::REPLICA_DIFFERS | health_codes::POLICY_LATE
-    ) {
-        return volume_in(&check.text);
-    }
-    drive_in(evidence, &check.text).map(Scope::Drive).or_else(|| {
-        let name = word_after("node", &check.text)?;
+    let text = check.text.as_str();
+    let subject = text.split(": ").next()?;
+    let repository = |name: &str| Scope::Repository(name.into());
+    let metad = || word_after("metad", subject)?.parse().ok().map(Scope::Metad);
+    let node = || {
+        let name = word_after("node", subject)?;
         evidence.nodes().find(|node| node.name == name).map(|node| Scope::Node(node.id))
-    })
+    };
+    match check.code.as_str() {
+        health_codes::VOLUME_STALLED | health_codes::REPLICA_DIFFERS | health_codes::POLICY_LATE => {
+            volume_in(text)
+        }
+        health_codes::NODE_CHECK_FAILED | health_codes::BACKUP_JOB_WAITING => {
+            word_after("repository", subject).map(repository)
+        }
+        health_codes::BACKUP_FAILED => subject.strip_suffix(" failed")?.rsplit(' ').next().map(repository),
+        _ => drive_in(evidence, subject).map(Scope::Drive).or_else(node).or_else(metad),
+    }
+}
+
+/// Returns the part of a check's key that its scope does not provide.
+fn object_of(check: &HealthCheck) -> Option<&str> {
+    let subject = check.text.split(": ").next()?;
+    match check.code.as_str() {
+        health_codes::NODE_CHECK_FAILED => subject.split_once(" cannot use ").map(|(_, need)| need),
+        health_codes::KEYS_NOT_ON_ALL_METADS => word_after("on", subject),
+        health_codes::TIER_FULL => word_after("the", subject),
+        health_codes::POLICY_LATE => Some(subject),
+        // One check stands for all cases, and the case that it describes changes.
+        health_codes::BACKUP_FAILED | health_codes::BACKUP_JOB_WAITING => Some(""),
+        _ => None,
+    }
 }
 
 fn convert(evidence: &Evidence, check: &HealthCheck) -> Finding {
     let (area, rank) = classify(&check.code);
-    let seconds = check.since_ms.map(|since| evidence.sample.time_ms.saturating_sub(since) / 1000);
-    let lasting =
-        seconds.filter(|seconds| *seconds > 0).map(|s| format!(" (for {})", approximate_duration(s)));
     let severity = if check.health() == Health::Err { Grade::Error } else { Grade::Warning };
-    let finding = Finding::new(area, &check.code, format!("{}{}", check.text, lasting.unwrap_or_default()));
-    finding
+    let mut finding = Finding::new(area, &check.code, check.text.clone())
         .graded(severity)
         .about(rank, scope_of(evidence, check).unwrap_or(Scope::Cluster))
-        .remedy(&check.action)
+        .remedy(&check.action);
+    finding.since_ms = check.since_ms;
+    Finding { object: object_of(check).map(String::from), check: Some(check.clone()), ..finding }
 }
 
 /// Checks the age of the requests in flight. The leader omits a stall while it has no heartbeat from the node.

@@ -1,25 +1,39 @@
 //! Turns the evidence into findings. The rules do no I/O and read no clock.
 //!
 //! [`health`] first converts the leader's health checks. Each other module then summarizes its areas, adds causes and
-//! remedies to those findings, and adds the findings that the leader cannot know.
+//! remedies to those findings, and adds the findings that the leader cannot know. Finally, [`chain`] puts each
+//! cause before its consequences.
 
 mod certificates;
+mod chain;
 mod clocks;
 mod drives;
 mod health;
 mod links;
 mod nodes;
 mod quorum;
+mod repairs;
 #[cfg(test)]
 mod tests;
 mod volume;
 
 use super::evidence::Evidence;
-use super::report::{Finding, Rank, Report, Scope};
+use super::report::{Finding, Report};
+
+pub(super) use chain::arrange;
+pub(super) use drives::has_slow_drive;
 
 /// Applies all rules.
 #[must_use]
 pub fn diagnose(evidence: &Evidence) -> api::v1::Diagnosis {
+    let mut report = apply(evidence);
+    arrange(evidence, &mut report.findings);
+    arrange(evidence, &mut report.elsewhere);
+    report.finish()
+}
+
+/// Returns the findings in no particular order.
+pub(super) fn apply(evidence: &Evidence) -> Report {
     let mut report = Report { gaps: evidence.gaps.clone(), ..Report::default() };
     let rules = [
         health::check,
@@ -32,11 +46,8 @@ pub fn diagnose(evidence: &Evidence) -> api::v1::Diagnosis {
         volume::check,
     ];
     rules.iter().for_each(|rule| rule(evidence, &mut report));
-    let of_hosts = evidence.host_findings.iter().cloned();
-    report.findings.extend(of_hosts.map(|message| Finding {
-        rank: Rank::Independent,
-        scope: Scope::Cluster,
-        message,
-    }));
-    report.finish()
+    // The summary of a host's setting names the node, and contains nothing that changes.
+    let of_host = |message: &api::v1::Finding| Finding::from(message.clone()).object(&message.summary);
+    report.findings.extend(evidence.host_findings.iter().map(of_host));
+    report
 }

@@ -1,6 +1,6 @@
 //! Nodes that are down, or that have not examined themselves.
 
-use crate::doctor::evidence::{Evidence, host_of, is_refused};
+use crate::doctor::evidence::{Evidence, host_of, is_refused, rebuild_plan, word_after};
 use crate::doctor::report::{Area, Finding, Rank, Report, Scope};
 use api::v1::Node;
 use proto::health_codes;
@@ -20,7 +20,7 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
             let Scope::Node(id) = finding.scope else { return finding };
             let Some(node) = evidence.node(id) else { return finding };
             match &*finding.code {
-                health_codes::NODE_DOWN => explain_down(evidence, finding.error(), node),
+                health_codes::NODE_DOWN => explain_down(evidence, finding, node),
                 health_codes::NODE_FLAPPING => show_log(evidence, finding, &node.name),
                 _ => Finding { rank: if node.up { Rank::Independent } else { Rank::Node }, ..finding }
                     .next(format!("blockctl node maintenance off {}", node.name)),
@@ -95,7 +95,8 @@ pub fn show_log(evidence: &Evidence, finding: Finding, node: &str) -> Finding {
 /// Tells from the other nodes' attempts to connect whether the process, the host or the network has failed.
 fn explain_down(evidence: &Evidence, finding: Finding, node: &Node) -> Finding {
     let Node { name, data_address, .. } = node;
-    let plan = finding.remedy.clone();
+    let plan = rebuild_plan(&finding.remedy);
+    let finding = finding.plan(plan);
     if let Some(examination) = evidence.examination(node.id) {
         if let Some(hung) = examination.problems.iter().find(|line| line.starts_with("the event loop")) {
             let finding = finding.cause(format!("its blockd is running, but {hung}"));
@@ -129,10 +130,16 @@ fn explain_down(evidence: &Evidence, finding: Finding, node: &Node) -> Finding {
         ),
         None => ("metad receives no heartbeat from it".into(), "start the host and its blockd"),
     };
-    let finding = finding.cause(cause).remedy(format!("{remedy}; as for its replicas, {plan}"));
-    match (evidence.is_dev, is_stopped) {
-        (true, _) => finding.next(format!("blockctl dev start {name}")),
-        (false, true) => finding.next_on(name, "systemctl start blockd"),
-        (false, false) => finding.next(format!("ping -c 3 {}", host_of(data_address))),
+    let finding = finding.cause(cause).remedy(remedy);
+    let silent = evidence.checks().iter().filter(|check| check.code == health_codes::METAD_DOWN);
+    let metad = silent
+        .filter_map(|check| word_after("metad", &check.text)?.parse::<u64>().ok())
+        .find(|id| evidence.node_beside(*id).is_some_and(|beside| beside.id == node.id));
+    match (evidence.is_dev, is_stopped, metad) {
+        (true, _, None) => finding.next(format!("blockctl dev start {name}")),
+        (true, _, Some(id)) => finding.next(format!("blockctl dev start m{id} {name}")),
+        (false, true, None) => finding.next_on(name, "systemctl start blockd"),
+        (false, true, Some(_)) => finding.next_on(name, "systemctl start metad blockd"),
+        (false, false, _) => finding.next(format!("ping -c 3 {}", host_of(data_address))),
     }
 }

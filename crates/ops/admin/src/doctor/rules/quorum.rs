@@ -33,6 +33,8 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
             finding.cause +=
                 &format!("; node {name} still reaches the metad at {metad}, so run this command there too");
         }
+        let finding =
+            finding.plan("nothing can be attached or changed, and a volume that loses a replica waits");
         report.findings.push(finding.error().about(Rank::Quorum, Scope::AllVolumes));
         report
             .gaps
@@ -64,7 +66,10 @@ fn start(evidence: &Evidence, finding: Finding, down: &[&MetadMember]) -> Findin
         let names: Vec<String> = down.iter().map(|metad| format!("m{}", metad.id)).collect();
         return finding.next(format!("blockctl dev start {}", names.join(" ")));
     }
-    match (down.iter().find(|metad| is_refused(reason(evidence, metad))), down.first()) {
+    let is_host_up = |metad: &MetadMember| {
+        is_refused(reason(evidence, metad)) || evidence.node_beside(metad.id).is_some_and(|node| node.up)
+    };
+    match (down.iter().find(|metad| is_host_up(metad)), down.first()) {
         (Some(stopped), _) => finding.next_on(host_of(&stopped.address), "systemctl start metad"),
         (None, Some(silent)) => finding.next(format!("ping -c 3 {}", host_of(&silent.address))),
         (None, None) => finding,

@@ -123,6 +123,20 @@ impl Evidence {
         diagnose(self).findings.into_iter().map(|finding| finding.code).collect()
     }
 
+    fn status(&self) -> ClusterStatus {
+        crate::doctor::status(self.sample.clone(), self.examinations.clone())
+    }
+
+    /// Returns the keys of the status's problems. A consequence has a `+` before it.
+    fn chain(&self) -> Vec<String> {
+        let status = self.status();
+        assert!(
+            status.checks.iter().map(|check| &check.code).eq(status.problems.iter().map(|one| &one.code))
+        );
+        let mark = |one: &Finding| format!("{}{}", if one.caused_by.is_some() { "+" } else { "" }, one.key);
+        status.problems.iter().map(mark).collect()
+    }
+
     fn verdict(&self) -> Finding {
         diagnose(self).verdict.unwrap()
     }
@@ -405,4 +419,79 @@ fn a_drive_on_an_enlarged_device_is_to_be_grown() {
         evidence.add_check(Health::Warn, code, "Drive 0000000000000002 on node h2");
         assert_eq!(diagnose(&evidence).findings[0].next_command, "blockctl drive grow 0000000000000002");
     }
+}
+
+#[test]
+fn a_lost_host_explains_its_metad_but_not_that_of_another_host() {
+    let mut evidence = healthy();
+    evidence.add_check(Health::Warn, "METAD_DOWN", "metad 2 at 10.0.0.2:7400 is not responding");
+    evidence.add_check(Health::Warn, "METAD_DOWN", "metad 3 at 10.0.0.3:7400 is not responding");
+    evidence.kill(3, REFUSED);
+    evidence.sample.status.as_mut().unwrap().checks[3].action =
+        "no other node has capacity: add a node, or start h3".into();
+    assert_eq!(
+        evidence.chain(),
+        ["NODE_DOWN/h3", "+VOLUME_DEGRADED", "+METAD_DOWN/metad 3", "METAD_DOWN/metad 2"]
+    );
+    let status = evidence.status();
+    assert_eq!(status.problems[0], evidence.verdict());
+    assert_eq!(status.problems[0].plan, "its replicas are not rebuilt, because no other node has capacity");
+    assert_eq!(next(&status.problems[0]), (Some("h3"), "systemctl start metad blockd"));
+    assert_eq!(status.checks[2].action, "it returns with its host");
+    assert_eq!(status.health(), Health::Warn);
+}
+
+#[test]
+fn the_status_names_a_partition_and_doctor_does_not_repeat_it() {
+    let mut evidence = healthy();
+    [1, 2, 4].into_iter().for_each(|peer| evidence.drop_packets(peer, 3));
+    assert!(evidence.chain().is_empty(), "the tests are older than a sample without a symptom");
+    evidence.mark_down(3);
+    assert_eq!(evidence.chain(), ["LINK_ONE_WAY/h3", "+NODE_DOWN/h3", "+VOLUME_DEGRADED"]);
+    evidence.sample.status = Some(evidence.status());
+    assert_eq!(evidence.codes(), ["LINK_ONE_WAY", "NODE_DOWN", "VOLUME_DEGRADED"]);
+}
+
+#[test]
+fn a_node_that_has_returned_since_the_tests_is_no_broken_link() {
+    let mut evidence = healthy();
+    evidence.kill(3, REFUSED);
+    evidence.sample = healthy().sample;
+    evidence.add_check(Health::Warn, "VOLUME_DEGRADED", "1 volume degraded");
+    assert_eq!(evidence.chain(), ["VOLUME_DEGRADED"]);
+}
+
+#[test]
+fn a_repository_explains_its_own_backups_and_keeps_its_key() {
+    for (nodes, repository, failed) in
+        [("Node h1", "nas", "+BACKUP_FAILED"), ("Nodes h1, h2", "s3", "BACKUP_FAILED")]
+    {
+        let mut evidence = healthy();
+        evidence.add_check(Health::Warn, "METAD_FEW", "the cluster has only 2 of the 3 metads");
+        evidence.add_check(
+            Health::Warn,
+            "NODE_CHECK_FAILED",
+            &format!("{nodes} cannot use repository nas: gone"),
+        );
+        let text = format!("The backup of volume web to {repository} failed: node h1 is busy");
+        evidence.add_check(Health::Warn, "BACKUP_FAILED", &text);
+        assert_eq!(evidence.chain(), ["NODE_CHECK_FAILED/repository nas", failed, "METAD_FEW"]);
+        let repair = evidence.status().problems[1].repair.clone().unwrap();
+        assert_eq!(
+            (repair.kind(), &*repair.volume, &*repair.repository),
+            (RepairKind::BackUp, "web", repository)
+        );
+    }
+}
+
+#[test]
+fn the_status_tolerates_a_hard_disk_among_ssds_and_a_small_clock_error() {
+    let mut evidence = healthy();
+    (1..=4).for_each(|drive| evidence.set_writes(drive, 100.0, 0.001));
+    evidence.set_writes(2, 100.0, 0.1);
+    evidence.sample.nodes[3].clock_offset_ms = 600_000;
+    assert_eq!(evidence.chain(), ["DRIVE_SLOW/0000000000000002", "CLOCK_SKEW/h4"]);
+    evidence.sample.drives[1].drive.as_mut().unwrap().media = Media::Hdd.into();
+    evidence.sample.nodes[3].clock_offset_ms = 20_000;
+    assert!(evidence.chain().is_empty());
 }

@@ -51,7 +51,7 @@ fn concerns(evidence: &Evidence, name: &str, scope: &Scope) -> bool {
     let is_cut_off = |node: u32| has_node(node) && evidence.node(node).is_some_and(|node| !node.up);
     match scope {
         Scope::AllVolumes => true,
-        Scope::Cluster => false,
+        Scope::Cluster | Scope::Metad(_) | Scope::Repository(_) => false,
         Scope::Node(node) => has_node(*node),
         Scope::Links(a, others) => {
             is_cut_off(*a) || others.iter().any(|b| uses_link(*a, *b) || is_cut_off(*b))

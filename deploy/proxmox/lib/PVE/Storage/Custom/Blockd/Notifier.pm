@@ -42,11 +42,17 @@ my sub shared_file() {
 my sub current_problems() {
     my $status = blockctl('get the health', [qw(cluster status)], timeout => STATUS_TIMEOUT);
     my %problems;
-    for my $check ($status->{checks}->@*) {
-        my $key = join(' ', $check->{code}, $check->{text} =~ /^(?:Node|Drive|[Mm]etad) (\S+) /);
-        my $severity = $check->{health} eq 'HEALTH_WARN' ? 'warning' : 'error';
-        next if $problems{$key} && $problems{$key}->{severity} eq 'error';
-        $problems{$key} = { $check->%{qw(code text action)}, severity => $severity };
+    for my $problem ($status->{problems}->@*) {
+        my $place = keys %problems;
+        $problems{ $problem->{key} } = {
+            $problem->%{qw(code severity)},
+            text => $problem->{summary},
+            action => join('; ', grep { length } $problem->@{qw(remedy plan)}),
+            place => $place,
+        };
+        # A cause comes before its consequences, and must not be reported later than they are.
+        $problems{ $problem->{caused_by} }->{severity} = 'error'
+            if $problem->{caused_by} && $problem->{severity} eq 'error';
     }
     return \%problems;
 }
@@ -58,6 +64,7 @@ my sub outage($error) {
         severity => 'error',
         text => 'Node ' . PVE::INotify::nodename() . " cannot reach the cluster: $cause",
         action => $remedy // 'run blockctl doctor',
+        place => -1,
     };
 }
 
@@ -103,7 +110,8 @@ my sub settled_changes($self, $time, $reported, $current) {
 
 my sub notify($reported, $current, @keys) {
     my %others = %$current;
-    my @new = sort { $a->{severity} cmp $b->{severity} } grep { defined } delete(@others{@keys});
+    my @new = sort { $a->{severity} cmp $b->{severity} || $a->{place} <=> $b->{place} }
+        grep { defined } delete(@others{@keys});
     my @resolved = map { $reported->{$_} } grep { !$current->{$_} } @keys;
     my $summary =
         @new ? $new[0]->{text}

@@ -1,0 +1,110 @@
+//! Orders the findings: the root cause of the worst problem first, and each cause before its consequences.
+
+use super::repairs::repair;
+use crate::doctor::evidence::Evidence;
+use crate::doctor::report::{Finding, Grade, Rank, Scope};
+use proto::health_codes;
+use proto::text::drive_id;
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+/// Sorts the findings, and sets their `key`, `repair` and `caused_by`.
+pub fn arrange(evidence: &Evidence, findings: &mut [Finding]) {
+    let mut seen: BTreeMap<String, usize> = BTreeMap::new();
+    for finding in findings.iter_mut() {
+        let key = key(evidence, finding);
+        let number = seen.entry(key.clone()).or_default();
+        *number += 1;
+        finding.message.key = if *number == 1 { key } else { format!("{key}#{number}") };
+        finding.message.repair = Some(repair(evidence, finding));
+    }
+    sort_by_severity(findings);
+
+    let causes = Vec::from_iter(findings.iter().filter(|finding| finding.rank != Rank::Symptom).cloned());
+    let cause_of = |effect: &Finding| {
+        causes.iter().filter(|cause| explains(evidence, cause, effect)).min_by_key(|cause| cause.rank)
+    };
+    for finding in findings.iter_mut() {
+        let root = std::iter::successors(cause_of(finding), |cause| cause_of(cause)).last();
+        finding.message.caused_by = root.map(|root| root.key.clone());
+        if root.is_some() && finding.code == health_codes::METAD_DOWN {
+            // The usual advice includes removing the metad, which is wrong for a host that is merely off.
+            finding.message.remedy = "it returns with its host".into();
+            if let Some(check) = &mut finding.check {
+                check.action.clone_from(&finding.message.remedy);
+            }
+        }
+    }
+
+    // A cause and its consequences take the place of the most serious one among them.
+    let group = |finding: &Finding| finding.caused_by.as_ref().unwrap_or(&finding.key).clone();
+    let mut places = BTreeMap::new();
+    for (place, finding) in findings.iter().enumerate() {
+        places.entry(group(finding)).or_insert(place);
+    }
+    findings.sort_by_cached_key(|finding| (places[&group(finding)], finding.caused_by.is_some()));
+}
+
+/// A possible cause counts as being as serious as the worst symptom. A slow drive is only a warning, for example, but
+/// it comes before the stalled I/O that it may explain.
+fn sort_by_severity(findings: &mut [Finding]) {
+    let symptoms = findings.iter().filter(|finding| finding.rank == Rank::Symptom);
+    let worst_symptom = symptoms.map(|finding| finding.severity).max();
+    findings.sort_by_key(|finding| {
+        let inherited = worst_symptom.filter(|_| finding.rank < Rank::Symptom);
+        (
+            Reverse(inherited.max(Some(finding.severity))),
+            finding.rank,
+            Reverse(finding.severity),
+            finding.area,
+        )
+    });
+}
+
+fn key(evidence: &Evidence, finding: &Finding) -> String {
+    let object = finding.object.clone().unwrap_or_else(|| match &finding.scope {
+        Scope::AllVolumes | Scope::Cluster => String::new(),
+        Scope::Node(node) | Scope::Links(node, _) => evidence.node_name(*node),
+        Scope::Metad(id) => format!("metad {id}"),
+        Scope::Drive(id) => drive_id(*id),
+        Scope::Volume(name) | Scope::Repository(name) => name.clone(),
+    });
+    if object.is_empty() { finding.code.clone() } else { format!("{}/{object}", finding.code) }
+}
+
+/// Returns whether `cause` leads directly to `effect`. The relation must have no cycle.
+fn explains(evidence: &Evidence, cause: &Finding, effect: &Finding) -> bool {
+    let is_outage = matches!(cause.rank, Rank::Network | Rank::Node | Rank::Drive)
+        && cause.code != health_codes::STATE_DIR_FULL;
+    match (effect.code.as_str(), &effect.scope) {
+        (health_codes::METAD_DOWN, Scope::Metad(id)) => {
+            // A host whose blockd still responds is not off, so its metad has a problem of its own.
+            let node = evidence.node_beside(*id).filter(|node| !evidence.is_running(node));
+            is_outage && node.is_some_and(|node| cause.scope == Scope::Node(node.id))
+        }
+        (health_codes::NODE_DOWN | health_codes::NODE_FLAPPING, Scope::Node(node)) => {
+            is_outage
+                && matches!(&cause.scope, Scope::Links(hub, others) if hub == node || others.contains(node))
+        }
+        (health_codes::VOLUME_STALLED, _) => {
+            is_outage || (cause.code == health_codes::KEYS_UNAVAILABLE && cause.severity() == Grade::Error)
+        }
+        (
+            health_codes::VOLUME_UNAVAILABLE
+            | health_codes::VOLUME_BELOW_MIN
+            | health_codes::VOLUME_SINGLE_COPY
+            | health_codes::VOLUME_DEGRADED,
+            _,
+        ) => is_outage,
+        (health_codes::BACKUP_FAILED | health_codes::BACKUP_JOB_WAITING, Scope::Repository(_)) => {
+            cause.code == health_codes::NODE_CHECK_FAILED && cause.scope == effect.scope
+        }
+        (health_codes::BACKUP_OVERDUE | health_codes::DRILL_OVERDUE, _) => {
+            matches!(
+                cause.code.as_str(),
+                health_codes::BACKUP_TASKS_STALLED | health_codes::BACKUP_JOB_WAITING
+            )
+        }
+        _ => false,
+    }
+}

@@ -1,0 +1,69 @@
+//! Names the operation that removes each problem, so that a program can offer it.
+
+use crate::doctor::evidence::{Evidence, word_after};
+use crate::doctor::report::{Finding, Scope};
+use api::v1::{Repair, RepairKind};
+use proto::health_codes as codes;
+use proto::text::drive_id;
+
+pub fn repair(evidence: &Evidence, finding: &Finding) -> Repair {
+    let kind = kind(finding);
+    let mut repair = Repair { kind: kind.into(), ..Repair::default() };
+    match &finding.scope {
+        Scope::Node(id) => repair.node = evidence.node_name(*id),
+        Scope::Drive(id) => {
+            repair.drive = drive_id(*id);
+            repair.node = evidence.drive(*id).map(|(drive, _)| drive.node_name.clone()).unwrap_or_default();
+        }
+        Scope::Volume(name) => repair.volume.clone_from(name),
+        Scope::Repository(name) => repair.repository.clone_from(name),
+        _ => {}
+    }
+    if kind == RepairKind::BackUp && finding.summary.starts_with("The backup of volume ") {
+        repair.volume = word_after("volume", &finding.summary).unwrap_or_default().into();
+    }
+    repair
+}
+
+fn kind(finding: &Finding) -> RepairKind {
+    match (finding.code.as_str(), &finding.scope) {
+        // The rule for a full drive has chosen between growing, balancing and adding.
+        _ if finding.next_command.starts_with("blockctl drive grow") => RepairKind::GrowDrive,
+        _ if finding.next_command == "blockctl cluster balance" => RepairKind::Balance,
+        (
+            codes::DRIVE_USAGE_HIGH
+            | codes::DRIVE_NEARLY_FULL
+            | codes::DRIVE_FULL
+            | codes::CLUSTER_NO_DRIVES
+            | codes::CLUSTER_FILLING_UP
+            | codes::CLUSTER_NO_REBUILD_SPACE
+            | codes::CLUSTER_OVERCOMMITTED
+            | codes::VOLUME_NOT_REPLICATED
+            | codes::TRASH_AT_RISK
+            | codes::REWIND_AT_RISK,
+            _,
+        ) => RepairKind::AddDrive,
+        (
+            codes::DRIVE_DOWN
+            | codes::DRIVE_FAILING
+            | codes::DRIVE_MEDIA_ERRORS
+            | codes::DRIVE_ROLLED_BACK
+            | codes::DRIVE_SLOW
+            | codes::DRIVE_TEST_FAILED
+            | codes::DRIVE_WEARING_OUT,
+            Scope::Drive(_),
+        ) => RepairKind::ReplaceDrive,
+        (codes::METAD_FEW, _) => RepairKind::AddHost,
+        (codes::NODE_MAINTENANCE, Scope::Node(_)) => RepairKind::EndMaintenance,
+        (codes::NODE_CHECK_FAILED, Scope::Repository(_)) => RepairKind::EditRepository,
+        (codes::BACKUP_FAILED, Scope::Repository(_)) => RepairKind::BackUp,
+        (codes::REPLICA_DIFFERS, Scope::Volume(_)) => RepairKind::RepairVolume,
+        (codes::DELETIONS_PAUSED, _) => RepairKind::ReviewDeletions,
+        (codes::METADATA_KEY_NOT_EXPORTED, _) => RepairKind::ExportMetadataKey,
+        (codes::KEYS_UNAVAILABLE | codes::KEYS_NOT_ON_ALL_METADS | codes::KEY_MISSING, _) => {
+            RepairKind::ShowKeys
+        }
+        (codes::BACKUP_JOB_WAITING | codes::BACKUP_OVERDUE | codes::DRILL_OVERDUE, _) => RepairKind::ShowJobs,
+        _ => RepairKind::Manual,
+    }
+}
