@@ -2,6 +2,7 @@
 
 use super::search::Secrets;
 use super::{Contents, PLAIN, connect, ensure_locked, key_file, key_of, wait_for_check};
+use crate::monitoring::status;
 use anyhow::{Context, Result};
 use e2e::{Cluster, Host, Json, Process, Run, eventually, wait_until};
 use rustix::process::Signal;
@@ -116,6 +117,7 @@ fn survive_an_outage(cluster: &Cluster, vault: &mut Vault<'_>) -> Result<()> {
     cluster.kill("n1")?;
     cluster.start("n1")?;
     assert!(wait_for_check(cluster, "KEYS_UNAVAILABLE")?.contains(&reason));
+    status::expect(cluster, &reason, &["repair the key file or the key service"])?;
     // While this attach is being refused, the guest has tried to get its key too.
     ensure_locked(cluster, "n1", "idle", &reason)?;
     let progress = guest.progress()?;
@@ -127,6 +129,7 @@ fn survive_an_outage(cluster: &Cluster, vault: &mut Vault<'_>) -> Result<()> {
     cluster.wait("busy", "detached")?;
     cluster.check("n2", "busy", "busy.log")?;
     cluster.verify("busy")?;
+    status::expect_healthy(cluster)?;
     eventually(60, || cluster.ctl("key status")).map(drop)
 }
 

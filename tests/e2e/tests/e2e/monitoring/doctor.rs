@@ -1,5 +1,6 @@
 //! `blockctl doctor` names the cause of real faults, and finds nothing once its remedy has been applied.
 
+use super::status;
 use crate::MIB;
 use crate::faults::power_loss::{forgetful::NEEDS, mount};
 use anyhow::{Context, Result, ensure};
@@ -33,7 +34,8 @@ fn expect_healthy(cluster: &Cluster) -> Result<()> {
         let all_ok = report.strings("checks", "result")?.iter().all(|result| result == "ok");
         ensure!(all_ok && report.list("not_checked")?.is_empty(), "{report:#}");
         Ok(())
-    })
+    })?;
+    status::expect_healthy(cluster)
 }
 
 /// Runs the `blockctl` command that the verdict recommends.
@@ -193,9 +195,16 @@ fn doctor_names_a_slow_drive() -> Result<()> {
         "DRIVE_SLOW",
         &["on node n2 is slow", "recent writes take", "blockctl drive drain"],
     )?;
+    let advice = status::expect(&cluster, "on node n2 is slow", &["add a replacement"])?;
     guest.stop()?;
     disk.slow_down_reads()?;
     expect(&cluster, "", "DRIVE_SLOW", &["on node n2 is slow", "test reads take"])?;
+    cluster.command("drive add --node n2 --yes").arg(status::spare_device(&cluster, "spare")?).run()?;
+    status::follow_advice(&cluster, &advice, "--wait 120")?;
+    // An idle drive would not count as slow either, so the guest must be writing.
+    let guest = cluster.start_load("n1", "v", "v.log", "--depth 4")?;
+    status::expect_healthy(&cluster)?;
+    guest.stop()?;
     cluster.kill("n2")?;
     cluster.destroy()
 }
@@ -218,6 +227,10 @@ fn doctor_names_the_host_with_the_wrong_clock() -> Result<()> {
         let phrases = [&*format!("The clock of {daemon}"), &format!("is 10m {description}"), "set-ntp"];
         let report = expect(&cluster, "", "CLOCK_SKEW", &phrases)?;
         assert_eq!(report["verdict"]["next_host"], daemon);
+        // The leader learns the time of each host from its node.
+        if daemon == "n2" {
+            status::expect(&cluster, "The clock of n2", &["set-ntp true   # on n2"])?;
+        }
         cluster.signal(daemon, "TERM")?;
         cluster.start(daemon)?;
         expect_healthy(&cluster)?;
@@ -246,6 +259,7 @@ fn doctor_names_a_node_that_cannot_renew_its_certificate() -> Result<()> {
     std::fs::create_dir(&credential)?;
     reconfigure(ONE_DAY, "")?;
     expect(&cluster, "", "CERTIFICATE_EXPIRING", &["node n2", "unable to renew"])?;
+    status::expect(&cluster, "The certificate of node n2", &["unable to renew"])?;
     std::fs::remove_dir(&credential)?;
     expect_healthy(&cluster)?;
     cluster.destroy()
@@ -368,6 +382,10 @@ fn doctor_names_an_mtu_mismatch_and_a_one_way_partition() -> Result<()> {
             format!("table ip t {{ chain c {{ type filter hook {hook} priority 0; {rule} drop; }}; }}");
         remote.command().args(["nft", &table]).run()?;
         expect(&cluster, "", "LINK_ONE_WAY", &[problem])?;
+        // The rule against new connections leaves the existing ones intact, so the leader sees no fault.
+        if !rule.contains("syn") {
+            status::expect(&cluster, problem, &["check the firewall"])?;
+        }
         remote.run("nft flush ruleset")?;
         expect_healthy(&cluster)?;
     }

@@ -9,5 +9,6 @@ mod node;
 mod operations;
 mod prometheus;
 mod rules;
+pub mod status;
 mod terminal;
 mod webdriver;
