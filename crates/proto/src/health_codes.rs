@@ -199,7 +199,7 @@ health_codes! {
     /// lists a standby, the leader cannot connect to it, or the setting `auto_voters` is off.
     METAD_FEW "Too few metads"
 
-    /// The dashboard and the webhook report this when their metad cannot reach a leader. Attached volumes keep
+    /// The dashboard and the alerts report this when their metad cannot reach a leader. Attached volumes keep
     /// working, but nothing can be attached or changed, and a further failure blocks I/O. Start the metads that are
     /// down, or repair the network between them. `blockctl doctor` names them.
     METAD_NO_QUORUM "The metads have no leader"
@@ -207,6 +207,10 @@ health_codes! {
     /// `blockctl doctor` has received no response from any metad of a cluster. Start the metads, and check the
     /// addresses, the network and the client certificate.
     METAD_UNREACHABLE "No metad responds"
+
+    /// The latest message to a target of alerts has failed, so you may not learn of other problems. The leader keeps
+    /// trying. `blockctl alert list` shows the reason. Correct the target with `blockctl alert set`, or remove it.
+    ALERT_UNDELIVERED "Alerts cannot be delivered"
 
     /// The backup daemon of every node checks each repository, each hook that a backup policy names, and each Redis
     /// server of the read cache. Typical causes are a file system that one host has not mounted, a hook that was not

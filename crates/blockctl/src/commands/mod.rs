@@ -126,8 +126,11 @@ pub enum Command {
     Top(monitoring::top::Top),
     Df(monitoring::df::Df),
     Dashboard(monitoring::dashboard::Dashboard),
-    /// Post changes of the cluster's health to a chat service or another URL.
-    #[command(subcommand, after_help = examples!("webhook set https://chat.example.com/hooks/abc"))]
+    /// Report problems by e-mail, ntfy, Gotify or a webhook.
+    #[command(subcommand, after_help = examples!("alert list"))]
+    Alert(monitoring::alert::Command),
+    /// Manage the alert target named `webhook`. `blockctl alert` replaces this command.
+    #[command(subcommand, hide = true, after_help = examples!("webhook set https://chat.example.com/hooks/abc"))]
     Webhook(monitoring::webhook::Command),
     Events(cluster::Events),
     /// List, export and verify the audit log of changes, attaches and denials.
@@ -208,6 +211,7 @@ impl Command {
             Command::Bench(args) => args.run(context),
             Command::Df(args) => block_on(args.run(context)),
             Command::Dashboard(args) => block_on(args.run(context)),
+            Command::Alert(command) => block_on(command.run(context)),
             Command::Webhook(command) => block_on(command.run(context)),
             Command::Events(args) => block_on(args.run(context)),
             Command::Audit(command) => block_on(command.run(context)),

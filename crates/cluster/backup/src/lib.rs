@@ -1,4 +1,4 @@
-//! The records that describe backups, standbys, tiers and the read cache.
+//! The records that describe backups, standbys, tiers, the read cache and alerts.
 //!
 //! metad keeps them as [`Records`] in its replicated state. [`Object`] lists their kinds. The module `backups` of the
 //! crate `leader` changes the settings and starts the work, and the backup daemons store its progress and its results.
@@ -7,6 +7,7 @@
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
+pub mod alerts;
 pub mod cache;
 pub mod guard;
 pub mod health;

@@ -1,5 +1,6 @@
 //! The kinds of record, and a typed set of them.
 
+use crate::alerts::{AlertTarget, Announced};
 use crate::cache::{Secret, Settings};
 use crate::guard::{Pause, Timeline};
 use crate::repository::Lineage;
@@ -66,6 +67,7 @@ macro_rules! kinds {
 }
 
 kinds! {
+    Announced = "announced/",
     AgeReset = "backup/age-reset/",
     ColdVolume = "backup/cold/",
     DaemonStatus = "backup/daemon/",
@@ -88,6 +90,7 @@ kinds! {
     Catalog = "catalog/",
     Lineage = "lineage/",
     Receipt = "receipt/",
+    AlertTarget = "secret/alert/",
     Secret = "secret/cache",
     MetadataKey = "secret/metadata-key",
     RepositorySecret = "secret/repository/",

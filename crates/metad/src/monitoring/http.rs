@@ -1,4 +1,4 @@
-//! The thread for the history, the webhook and the dashboard.
+//! The thread for the history, the alerts and the dashboard.
 //!
 //! It has its own runtime and runs at normal priority, so that neither browsers nor attackers can take CPU time from
 //! Raft or from the guests. It reaches the cluster through this metad's local socket, like any other client.
@@ -27,10 +27,6 @@ impl LocalMetad for Members {
         self.leadership.check().is_ok()
     }
 
-    fn webhook(&self) -> Option<String> {
-        self.driver.roster().web.webhook.clone().filter(|_| self.is_voter()).map(|url| url.0)
-    }
-
     fn check_token(&self, hash: &[u8]) -> Option<CheckApiTokenResponse> {
         let is_informed = self.is_voter() && self.leadership.state_age() < api::tokens::OUTAGE_GRACE;
         is_informed.then(|| settings::check_token(&self.driver.roster(), hash))
@@ -56,10 +52,6 @@ impl LocalMetad for Members {
 
     fn set_growth(&self, bytes_per_day: Option<f64>) {
         *locked(&self.observer.growth_per_day) = bytes_per_day;
-    }
-
-    fn set_webhook_result(&self, result: Result<(), String>) {
-        *locked(&self.observer.webhook_error) = result.err().unwrap_or_default();
     }
 }
 
@@ -119,7 +111,7 @@ pub struct Web {
 }
 
 impl Web {
-    /// Starts the thread. Without a `site`, it only keeps the history and serves the webhook.
+    /// Starts the thread. Without a `site`, it only keeps the history and sends the alerts.
     pub fn start(config: &Config, members: Members, site: Option<Site>) -> anyhow::Result<Web> {
         let socket = std::path::absolute(&config.admin_socket)?.display().to_string();
         let (control, state_dir) = (Control::new(vec![socket], DEFAULT_TIMEOUT)?, config.state_dir.clone());
@@ -128,16 +120,17 @@ impl Web {
         std::thread::Builder::new().name("web".into()).spawn(move || {
             platform::priority::lower();
             let tls = members.transport.tls.clone();
-            let monitor = Arc::new(Monitor::new(control, Arc::new(members), state_dir));
+            let monitor = Arc::new(Monitor::new(control, Arc::new(members.clone()), state_dir.clone()));
             runtime.block_on(async {
                 tokio::select! {
                     () = monitor.run() => {}
+                    () = super::notifier::run(members, monitor.view(), state_dir) => {}
                     () = serve(site, tls, monitor.clone()) => {}
                     _ = stopping => {}
                 }
                 monitor.save().await;
             });
-            // A delivery to the webhook must not delay the shutdown.
+            // A blocking task must not delay the shutdown.
             runtime.shutdown_background();
             drop((monitor, done));
         })?;

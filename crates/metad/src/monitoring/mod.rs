@@ -4,23 +4,28 @@
 //! - `backups` evaluates the records of the backup daemons.
 //! - [`examinations`] passes the orders of `blockctl doctor` to the nodes.
 //! - [`growth`] enlarges volumes that fill up.
-//! - [`settings`] manages the API tokens and the webhook.
+//! - [`settings`] manages the API tokens.
+//! - [`alerts`] manages the targets of alerts, and `notifier` sends the messages.
 //! - `space` estimates the space of volumes and pools from the reports.
-//! - [`http`] is the thread that every metad runs for the history, the webhook and the dashboard.
+//! - [`http`] is the thread that every metad runs for the history, the alerts and the dashboard.
 
+pub mod alerts;
 mod backups;
 pub mod examinations;
 pub mod growth;
 pub mod http;
+mod notifier;
 mod sample;
 pub mod settings;
 mod space;
 
 use api::v1::{ClusterSample, NodeReport, ReportResponse};
+use backup::alerts::AlertTarget;
 use examinations::Examinations;
 use platform::locked;
 use proto::NodeId;
 pub use space::{Space, Usage};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use web::monitor::Telemetry;
@@ -38,8 +43,8 @@ pub struct Observer {
     backups: Arc<Mutex<backup::health::Progress>>,
     /// The forecast from this metad's history, in bytes per day.
     growth_per_day: Mutex<Option<f64>>,
-    /// Why the latest delivery to the webhook failed. Empty if it did not.
-    webhook_error: Mutex<String>,
+    /// Why the latest delivery to each of these targets failed, and the settings that it used.
+    alert_errors: Mutex<BTreeMap<String, (AlertTarget, String)>>,
 }
 
 impl Observer {

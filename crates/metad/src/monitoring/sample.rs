@@ -44,6 +44,7 @@ impl Observer {
             wall_ms(),
         ));
         checks.extend(backups);
+        checks.extend(super::alerts::warning(members));
         if crate::access::gate::principal().project().is_some() {
             checks.clear();
         }

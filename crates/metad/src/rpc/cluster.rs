@@ -11,7 +11,7 @@ use super::watch::{self, Messages};
 use super::{catalog, snapshots};
 use crate::access::gate;
 use crate::driver::shutting_down;
-use crate::monitoring::settings;
+use crate::monitoring::{alerts, settings};
 use crate::rpc::catalog::class;
 use api::v1::cluster_service_server::ClusterService;
 use api::v1::{self, Done};
@@ -317,11 +317,28 @@ impl ClusterService for ClusterRpc {
     }
 
     async fn set_webhook(&self, request: Request<v1::SetWebhookRequest>) -> RpcResult<Done> {
-        settings::set_webhook(&self.members, request.into_inner()).await.map(Response::new)
+        alerts::set_webhook(&self.members, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn set_alert_target(&self, request: Request<v1::SetAlertTargetRequest>) -> RpcResult<Done> {
+        alerts::set(self, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn list_alert_targets(&self, _: Request<v1::ListRequest>) -> RpcResult<v1::AlertTargets> {
+        alerts::list(&self.members).await.map(Response::new)
+    }
+
+    async fn test_alert_target(&self, request: Request<v1::TestAlertTargetRequest>) -> RpcResult<Done> {
+        let name = request.into_inner().name;
+        alerts::test(&self.members, &name, ErrorCode::ALERT_TEST_FAILED).await.map(Response::new)
+    }
+
+    async fn remove_alert_target(&self, request: Request<v1::NameRequest>) -> RpcResult<Done> {
+        alerts::remove(self, request.into_inner()).await.map(Response::new)
     }
 
     async fn show_webhook(&self, request: Request<v1::ShowWebhookRequest>) -> RpcResult<v1::Webhook> {
-        settings::show_webhook(&self.members, request.into_inner().test).await.map(Response::new)
+        alerts::show_webhook(&self.members, request.into_inner().test).await.map(Response::new)
     }
 
     async fn list_nodes(&self, _: Request<v1::ListNodesRequest>) -> RpcResult<v1::Nodes> {

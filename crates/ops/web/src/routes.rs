@@ -100,15 +100,11 @@ mod tests {
         fn is_leader(&self) -> bool {
             false
         }
-        fn webhook(&self) -> Option<String> {
-            None
-        }
         fn authorities_pem(&self) -> String {
             String::new()
         }
         fn add_metrics(&self, _: &mut platform::metrics::Page) {}
         fn set_growth(&self, _: Option<f64>) {}
-        fn set_webhook_result(&self, _: Result<(), String>) {}
     }
 
     /// Returns the roles that may use a route which this server answers by itself. It does not consult the schema, so

@@ -1069,4 +1069,12 @@ error_codes! {
     /// volume that it uses. Otherwise choose the copy, and check its file systems. Put the chosen volume into
     /// `/etc/pve/qemu-server/ID.conf`, and run `qm unlock`. See `docs/guides/proxmox-adoption.md`.
     ADOPTION_SWITCH_INTERRUPTED = 3022, STATE, "Move was interrupted while QEMU switched disks"
+
+    /// E-mail needs a sender and a recipient, and sends a password only over TLS. The URL for ntfy ends with the topic.
+    /// Gotify needs the token of an application. See `docs/guides/alerts.md`.
+    INVALID_ALERT_TARGET = 3180, USAGE, "Invalid alert target"
+
+    /// The server could not be reached, or refused the login, a recipient or the message. If a private authority has
+    /// issued its certificate, give that authority with `--ca-file`. Redirects are not followed.
+    ALERT_TEST_FAILED = 3181, FAILURE, "Test message was not delivered"
 }

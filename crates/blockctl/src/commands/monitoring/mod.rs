@@ -1,5 +1,6 @@
 //! The commands that show the cluster's load and capacity, and those that set up access for monitoring.
 
+pub mod alert;
 pub mod dashboard;
 pub mod df;
 pub mod token;

@@ -38,6 +38,7 @@ const PLAIN_CALLS: &[(&str, &str)] = &[
     (CLUSTER_VIEWERS, "ListRepositories ListLatestBackups ListDrills ListBackupDaemons"),
     (CLUSTER_VIEWERS, "ListBackupPolicies ListStandbys ListTiers ListVolumeTiers ListLifecycleRules"),
     (CLUSTER_VIEWERS, "PlanLifecycle ShowCache"),
+    (ADMINS, "SetAlertTarget ListAlertTargets TestAlertTarget RemoveAlertTarget"),
     (ADMINS, "ShowMetadataKey ConfirmMetadataKey"),
     (ADMINS, "ShowRepositoryAccess AddRepository SetRepository RemoveRepository ScanRepository"),
     (ADMINS, "StartDrill VerifyBackups PruneBackups DeleteBackups SetBackupPolicy"),

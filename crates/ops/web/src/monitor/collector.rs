@@ -1,7 +1,6 @@
 //! The task that fetches the leader's samples, and the handle through which others read the results.
 
 use super::history::History;
-use super::webhook::Notifier;
 use api::telemetry::REPORT_INTERVAL;
 use api::v1::{CheckApiTokenResponse, ClusterSample, Health, HealthCheck, SampleRequest};
 use client::control::{Control, ControlError, Rpc};
@@ -25,8 +24,6 @@ pub trait LocalMetad: Send + Sync {
     fn host_name(&self) -> String;
     /// Returns whether this metad is the leader.
     fn is_leader(&self) -> bool;
-    /// Returns the URL of the webhook. A standby does not know it.
-    fn webhook(&self) -> Option<String>;
     /// Looks up an API token by its digest. A standby cannot, and returns `None`.
     fn check_token(&self, hash: &[u8]) -> Option<CheckApiTokenResponse>;
     /// Queues a record for the audit log.
@@ -37,8 +34,6 @@ pub trait LocalMetad: Send + Sync {
     fn add_metrics(&self, page: &mut Page);
     /// Receives the growth of the stored data in bytes per day, for the samples that this metad takes as the leader.
     fn set_growth(&self, bytes_per_day: Option<f64>);
-    /// Receives the outcome of a delivery to the webhook.
-    fn set_webhook_result(&self, result: Result<(), String>);
 }
 
 /// The cluster as one metad currently sees it.
@@ -104,7 +99,6 @@ impl Monitor {
     /// Polls the leader. Never returns.
     pub async fn run(&self) {
         let control = self.control.with_timeout(POLL_TIMEOUT);
-        let mut notifier = Notifier::new(self.local.clone());
         let (mut forecast_at, mut save_at) = (Instant::now(), Instant::now() + SAVE_INTERVAL);
         loop {
             let started = Instant::now();
@@ -117,8 +111,6 @@ impl Monitor {
                 save_at = started + SAVE_INTERVAL;
             }
             self.publish(control.call(SampleRequest {}, Rpc::sample).await);
-            let view = self.view.borrow().clone();
-            notifier.observe(&view);
             let _ =
                 tokio::time::timeout_at((started + REPORT_INTERVAL).into(), self.refresh.notified()).await;
         }

@@ -4,16 +4,16 @@
 //! [`capacity`] estimate into one `ClusterSample`.
 //!
 //! **Every metad** runs a [`Monitor`], which fetches that sample every two seconds. It records the [`history`], derives
-//! the capacity forecast from it, and posts health changes to the [`webhook`]. Each metad therefore has the whole
+//! the capacity forecast from it, and supplies the health for the [`alerts`]. Each metad therefore has the whole
 //! history, although none of it is replicated. [`metrics`] renders a sample for Prometheus.
 
+pub mod alerts;
 pub mod backups;
 pub mod capacity;
 mod collector;
 pub mod history;
 pub mod metrics;
 mod telemetry;
-pub mod webhook;
 
 pub use collector::{LocalMetad, Monitor, View};
 pub use telemetry::Telemetry;

@@ -2,6 +2,7 @@
 blockd_upgrade_node: "{{ blockd_node_name | default(inventory_hostname) }}"
 # Restarting a node does not make these worse.
 blockd_upgrade_unrelated_warnings:
+  - ALERT_UNDELIVERED
   - BACKUP_DAMAGED
   - BACKUP_FAILED
   - BACKUP_JOB_WAITING

@@ -1,5 +1,6 @@
 //! Metrics, alerts, the dashboard, the HTTP API and `blockctl doctor`.
 
+mod alerts;
 mod api;
 mod backups;
 mod browser;

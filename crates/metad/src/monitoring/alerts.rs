@@ -1,0 +1,205 @@
+//! The calls that manage the targets of alerts. `alerts.proto` documents them.
+//!
+//! Targets are records, except for the one named `webhook`, which stays where release 0.1.0 looks for it.
+
+use crate::access::refuse;
+use crate::rpc::convert::refused;
+use crate::rpc::dry_run;
+use crate::rpc::execute::ClusterRpc;
+use crate::rpc::members::Members;
+use api::v1::{self, AlertKind, EventKind};
+use backup::Record;
+use backup::alerts::{AlertTarget, Announced, Protocol};
+use leader::AdminRequest;
+use meta::access::AccessOp;
+use meta::access::web::{WebOp, WebhookUrl};
+use meta::records::{Commit, RecordEvent};
+use meta::{AdminRefusal, MetaState};
+use platform::locked;
+use proto::compat::FeatureLevel;
+use proto::error::Failure;
+use proto::{ErrorCode, exit, health_codes};
+use std::collections::BTreeMap;
+use tonic::Status;
+use web::monitor::alerts::{self, Change, Message};
+
+const WEBHOOK: &str = "webhook";
+const KINDS: [(AlertKind, Protocol); 4] = [
+    (AlertKind::Email, Protocol::Email),
+    (AlertKind::Ntfy, Protocol::Ntfy),
+    (AlertKind::Gotify, Protocol::Gotify),
+    (AlertKind::Webhook, Protocol::Webhook),
+];
+
+fn webhook(url: &str) -> AlertTarget {
+    AlertTarget { url: url.into(), ..AlertTarget::default() }
+}
+
+/// Returns all targets by name.
+pub(super) fn targets(state: &MetaState) -> BTreeMap<String, AlertTarget> {
+    let stored =
+        state.backups().named::<AlertTarget>().map(|(name, target)| (name.to_owned(), target.clone()));
+    stored.chain(state.web().webhook.iter().map(|url| (WEBHOOK.to_owned(), webhook(&url.0)))).collect()
+}
+
+async fn current_targets(members: &Members) -> Result<BTreeMap<String, AlertTarget>, Status> {
+    members.leadership.confirm().await?;
+    Ok(members.driver.read(targets).await?)
+}
+
+/// Notes the outcome of a delivery.
+pub(super) fn note(members: &Members, name: &str, target: &AlertTarget, result: &Result<(), String>) {
+    let mut errors = locked(&members.observer.alert_errors);
+    match result {
+        Ok(()) => errors.remove(name),
+        Err(error) => errors.insert(name.into(), (target.clone(), error.clone())),
+    };
+}
+
+fn last_error(members: &Members, name: &str, target: &AlertTarget) -> String {
+    let failed = locked(&members.observer.alert_errors).get(name).cloned();
+    failed.filter(|(tried, _)| tried == target).map(|(_, error)| error).unwrap_or_default()
+}
+
+/// Returns the warning about failed deliveries. It omits the servers' responses, because viewers can read it.
+pub(super) fn warning(members: &Members) -> Option<v1::HealthCheck> {
+    let names = Vec::from_iter(locked(&members.observer.alert_errors).keys().cloned());
+    let action = format!("find the reason with: blockctl alert test {}", names.first()?);
+    let text = format!("Alerts cannot be delivered to {}", names.join(", "));
+    Some(v1::HealthCheck::warning(health_codes::ALERT_UNDELIVERED, text, action))
+}
+
+pub async fn list(members: &Members) -> Result<v1::AlertTargets, Status> {
+    let all = current_targets(members).await?;
+    let described = all.into_iter().map(|(name, target)| v1::AlertTarget {
+        kind: KINDS.iter().find(|pair| pair.1 == target.protocol).map_or(0, |pair| pair.0.into()),
+        origin: alerts::origin(&target),
+        last_error: last_error(members, &name, &target),
+        has_secret: !target.secret.is_empty(),
+        has_ca: !target.ca_pem.is_empty(),
+        name,
+        from: target.from,
+        to: target.to,
+        user: target.user,
+    });
+    Ok(v1::AlertTargets { targets: described.collect() })
+}
+
+fn invalid(cause: &str) -> Status {
+    let fix = "correct the settings; blockctl alert set --help has examples";
+    refuse(ErrorCode::INVALID_ALERT_TARGET, ["The alert target is not valid", cause, fix])
+}
+
+fn unknown(name: &str) -> Status {
+    let failure = Failure::new(ErrorCode::NOT_FOUND, format!("Alert target {name:.80} does not exist"));
+    api::error::refusal(failure.fix("blockctl alert list"))
+}
+
+fn event(kind: EventKind, text: String) -> Option<RecordEvent> {
+    Some(RecordEvent { kind: kind.to_string(), text, is_warning: false })
+}
+
+pub async fn set(rpc: &ClusterRpc, request: v1::SetAlertTargetRequest) -> Result<v1::Done, Status> {
+    let kind = request.kind();
+    let v1::SetAlertTargetRequest { name, url, from, to, user, secret, ca_pem, request_id, .. } = request;
+    if !backup::is_valid_name(&name) {
+        return Err(invalid("its name must have 1 to 64 letters, digits, '-', '_' or '.'"));
+    }
+    let Some((_, protocol)) = KINDS.into_iter().find(|pair| pair.0 == kind) else {
+        return Err(invalid("its kind must be email, ntfy, gotify or webhook"));
+    };
+    let target = AlertTarget { protocol, url, from, to, user, secret, ca_pem };
+    alerts::check(&target).map_err(|cause| invalid(&cause))?;
+    if name == WEBHOOK {
+        if target != webhook(&target.url) {
+            return Err(invalid("the name webhook is reserved for a webhook that has only a URL"));
+        }
+        return set_webhook(&rpc.members, v1::SetWebhookRequest { url: target.url, request_id }).await;
+    }
+    // A leader of release 0.1.0 would send nothing to the target.
+    rpc.leadership.confirm().await?;
+    let level = rpc.driver.read(MetaState::level).await?;
+    if level < FeatureLevel::PROPERTIES {
+        return Err(refused(&AdminRefusal::LevelTooLow { needed: FeatureLevel::PROPERTIES, level }));
+    }
+    let commit = Commit {
+        writes: [(AlertTarget::key(&name), Some(target.encode()))].into(),
+        event: event(EventKind::AlertTargetSet, format!("Set alert target {name} ({kind})")),
+        ..Commit::default()
+    };
+    Ok(rpc.perform(&request_id, AdminRequest::Records(commit)).await?.into_inner())
+}
+
+pub async fn remove(rpc: &ClusterRpc, request: v1::NameRequest) -> Result<v1::Done, Status> {
+    let v1::NameRequest { name, request_id } = request;
+    if name == WEBHOOK {
+        return set_webhook(&rpc.members, v1::SetWebhookRequest { url: String::new(), request_id }).await;
+    }
+    let mut commit = Commit {
+        writes: [(AlertTarget::key(&name), None), (Announced::key(&name), None)].into(),
+        event: event(EventKind::AlertTargetRemoved, format!("Removed alert target {name}")),
+        ..Commit::default()
+    };
+    if !current_targets(&rpc.members).await?.contains_key(&name) {
+        // No record has this version, so only the retry of a request that has removed the target succeeds.
+        commit.expected.insert(AlertTarget::key(&name), u64::MAX);
+    }
+    let result = rpc.perform(&request_id, AdminRequest::Records(commit)).await;
+    result.map(tonic::Response::into_inner).map_err(|status| {
+        match api::error::detail(&status).map(|detail| detail.error_code()) {
+            Some(ErrorCode::RECORD_CHANGED) => unknown(&name),
+            _ => status,
+        }
+    })
+}
+
+/// Sends a test message, and refuses with `code` if that fails.
+pub async fn test(members: &Members, name: &str, code: ErrorCode) -> Result<v1::Done, Status> {
+    let target = current_targets(members).await?.remove(name).ok_or_else(|| unknown(name))?;
+    dry_run::stop()?;
+    let status = members.observer.sample(members).await?.status.unwrap_or_default();
+    let change = Change { open: alerts::problems(&status.checks), ..Change::default() };
+    let message =
+        Message { cluster: status.name, sender: members.host_name(), time_ms: platform::wall_ms(), change };
+    let result = alerts::send(target.clone(), message).await;
+    note(members, name, &target, &result);
+    result.map(|()| v1::Done {}).map_err(|cause| {
+        let message =
+            format!("The metad on {} cannot send to {}", members.host_name(), alerts::origin(&target));
+        refuse(
+            code,
+            [&message, &cause, "check the settings, and that every metad's host can reach the server"],
+        )
+    })
+}
+
+pub async fn set_webhook(members: &Members, request: v1::SetWebhookRequest) -> Result<v1::Done, Status> {
+    let url = Some(request.url).filter(|url| !url.is_empty());
+    if let Some(Err(cause)) = url.as_deref().map(|url| alerts::check(&webhook(url))) {
+        let fix = "give the whole URL, such as https://chat.example.com/hooks/abc";
+        return Err(refuse(ErrorCode::INVALID_WEBHOOK, ["Invalid webhook URL", &cause, fix]));
+    }
+    let op = WebOp::WebhookSet { url: url.map(WebhookUrl) };
+    members.issuer.apply(&request.request_id, AccessOp::Web(op)).await?;
+    locked(&members.observer.alert_errors).remove(WEBHOOK);
+    Ok(v1::Done {})
+}
+
+pub async fn show_webhook(members: &Members, is_test: bool) -> Result<v1::Webhook, Status> {
+    let Some(target) = current_targets(members).await?.remove(WEBHOOK) else {
+        if !is_test {
+            return Ok(v1::Webhook::default());
+        }
+        let failure =
+            Failure::new(ErrorCode::WEBHOOK_FAILED, "Cannot test the webhook").with_exit(exit::PRECONDITION);
+        return Err(api::error::refusal(failure.cause("no webhook is set").fix("blockctl webhook set URL")));
+    };
+    if is_test {
+        test(members, WEBHOOK, ErrorCode::WEBHOOK_FAILED).await?;
+    }
+    Ok(v1::Webhook {
+        origin: alerts::origin(&target),
+        url_sha256: api::pki::Fingerprint::of(target.url.as_bytes()).to_string(),
+        last_error: last_error(members, WEBHOOK, &target),
+    })
+}

@@ -1,0 +1,174 @@
+//! Sends the alerts that [`Tracker`] finds due, and stores what each target has been told.
+//!
+//! A delivery is stored only after it has succeeded, so a crash can repeat a message but cannot suppress one. The
+//! cluster's problems are stored in a record, for the next leader. An outage is stored in a local file, because
+//! nothing can be committed during it.
+
+use super::alerts::{note, targets};
+use crate::rpc::members::Members;
+use backup::Record;
+use backup::alerts::{AlertTarget, Announced, Problem};
+use leader::AdminRequest;
+use meta::MetaState;
+use meta::records::Commit;
+use platform::locked;
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use web::monitor::View;
+use web::monitor::alerts::{Message, Tracker, is_outage, problems, send};
+
+/// The pause after a failure grows by this step, because mail servers lock out clients that keep failing to log in.
+const RETRY_STEP: Duration = Duration::from_secs(30);
+const RETRY_MAX: Duration = Duration::from_secs(300);
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The file in the state directory that holds [`Notifier::outages`].
+const OUTAGES_FILE: &str = "alerts.json";
+
+/// The replicated state of one target.
+struct Stored {
+    name: String,
+    target: AlertTarget,
+    announced: Announced,
+    /// The version of the record `announced`, or 0 if there is none.
+    version: u64,
+}
+
+/// Returns the name of the cluster and its targets.
+fn read(state: &MetaState) -> (String, Vec<Stored>) {
+    let all = targets(state).into_iter().map(|(name, target)| {
+        let address = format!("{} {}", target.url, target.to.join(","));
+        let audience = api::pki::Fingerprint::of(address.as_bytes()).to_string();
+        let record = state.backups().find::<Announced>(&name).filter(|record| record.audience == audience);
+        let problems = record.map(|record| record.problems.clone()).unwrap_or_default();
+        let version = state.backups().version::<Announced>(&name);
+        Stored { name, target, announced: Announced { audience, problems }, version }
+    });
+    (state.header().cluster.as_ref().map(|cluster| cluster.name.clone()).unwrap_or_default(), all.collect())
+}
+
+/// The problems that a message leaves open, and the version of the record from which they follow.
+struct Told {
+    problems: Vec<Problem>,
+    version: u64,
+}
+
+/// The deliveries to one target. Each target has its own, so that a dead server delays no other.
+#[derive(Default)]
+struct Channel {
+    target: AlertTarget,
+    delivery: Option<(JoinHandle<Result<(), String>>, Told)>,
+    /// The latest successful delivery. It takes precedence over the record until that changes.
+    told: Option<Told>,
+    pause: Duration,
+    retry_at: Option<Instant>,
+}
+
+struct Notifier {
+    members: Members,
+    state_dir: PathBuf,
+    tracker: Tracker,
+    /// The outage that this metad has announced to each target.
+    outages: BTreeMap<String, Problem>,
+}
+
+/// Follows `view`, and sends the alerts. Never returns.
+pub async fn run(members: Members, mut view: watch::Receiver<View>, state_dir: PathBuf) {
+    let file = std::fs::read(state_dir.join(OUTAGES_FILE)).unwrap_or_default();
+    // Without the file, at worst the end of an outage goes unannounced.
+    let outages = serde_json::from_slice(&file).unwrap_or_default();
+    let mut notifier = Notifier { members, state_dir, tracker: Tracker::new(Instant::now()), outages };
+    let mut channels = BTreeMap::<String, Channel>::new();
+    while view.changed().await.is_ok() {
+        let View { sample, outage, .. } = view.borrow_and_update().clone();
+        let Ok((cluster, all)) = notifier.members.driver.read(read).await else { break };
+        let current = match (outage, sample.as_ref().and_then(|sample| sample.status.as_ref())) {
+            (None, Some(status)) => problems(&status.checks),
+            (outage, _) => problems(outage.as_slice()),
+        };
+        let is_leader = notifier.is_leader();
+        notifier.tracker.observe(current, is_leader, Instant::now());
+
+        let exists = |name: &str, target: &AlertTarget| {
+            all.iter().any(|stored| stored.name == name && stored.target == *target)
+        };
+        channels.retain(|name, channel| exists(name, &channel.target));
+        locked(&notifier.members.observer.alert_errors)
+            .retain(|name, (target, _)| is_leader && exists(name, target));
+        for stored in &all {
+            let new = || Channel { target: stored.target.clone(), ..Channel::default() };
+            let channel = channels.entry(stored.name.clone()).or_insert_with(new);
+            notifier.collect(&stored.name, channel).await;
+            notifier.advance(&cluster, stored, channel).await;
+        }
+    }
+    std::future::pending().await
+}
+
+impl Notifier {
+    fn is_leader(&self) -> bool {
+        self.members.leadership.check().is_ok()
+    }
+
+    /// Takes the result of a delivery that has ended.
+    async fn collect(&mut self, name: &str, channel: &mut Channel) {
+        let Some((task, mut told)) = channel.delivery.take_if(|(task, _)| task.is_finished()) else { return };
+        let result = task.await.unwrap_or_else(|error| Err(error.to_string()));
+        note(&self.members, name, &channel.target, &result);
+        if let Err(error) = result {
+            channel.pause = (channel.pause + RETRY_STEP).min(RETRY_MAX);
+            channel.retry_at = Some(Instant::now() + channel.pause);
+            tracing::warn!(to = name, %error, retry_secs = channel.pause.as_secs(), "cannot send an alert");
+            return;
+        }
+        let outage = told.problems.iter().position(is_outage).map(|index| told.problems.remove(index));
+        if self.outages.get(name) != outage.as_ref() {
+            self.outages.remove(name);
+            self.outages.extend(outage.map(|outage| (name.to_owned(), outage)));
+            let json = serde_json::json!(self.outages).to_string();
+            if let Err(error) = platform::files::replace(&self.state_dir, OUTAGES_FILE, json) {
+                tracing::warn!(%error, "cannot save the state of the alerts in state_dir");
+            }
+        }
+        channel.pause = Duration::ZERO;
+        channel.told = Some(told);
+    }
+
+    /// Stores the latest delivery, or else starts the next one if it is due.
+    async fn advance(&self, cluster: &str, stored: &Stored, channel: &mut Channel) {
+        // The state of a metad that is not a voter may be arbitrarily old.
+        if channel.delivery.is_some() || !self.members.is_voter() {
+            return;
+        }
+        let told = channel.told.as_ref().filter(|told| told.version == stored.version);
+        let mut known = told.map_or(&stored.announced.problems, |told| &told.problems).clone();
+        if known != stored.announced.problems && self.is_leader() && self.store(stored, known.clone()).await {
+            return;
+        }
+        known.extend(self.outages.get(&stored.name).cloned());
+        let now = Instant::now();
+        if channel.retry_at.is_none_or(|at| now >= at)
+            && let Some(change) = self.tracker.due(&known, now)
+        {
+            let told = Told { problems: change.open.clone(), version: stored.version };
+            let sender = self.members.host_name();
+            let message = Message { cluster: cluster.into(), sender, time_ms: platform::wall_ms(), change };
+            channel.delivery = Some((tokio::spawn(send(stored.target.clone(), message)), told));
+        }
+    }
+
+    /// Returns whether the record was written. If not, the next poll tries again.
+    async fn store(&self, stored: &Stored, problems: Vec<Problem>) -> bool {
+        let key = Announced::key(&stored.name);
+        let record = Announced { audience: stored.announced.audience.clone(), problems };
+        let commit = Commit {
+            expected: [(key.clone(), stored.version)].into(),
+            writes: [(key, Some(record.encode()))].into(),
+            ..Commit::default()
+        };
+        let request = self.members.driver.handle_admin_request(None, None, AdminRequest::Records(commit));
+        matches!(tokio::time::timeout(COMMIT_TIMEOUT, request).await, Ok(Ok(Some(Ok(_)))))
+    }
+}

@@ -1,0 +1,300 @@
+//! Checks the settings of a target, and delivers messages over SMTP or HTTP. No error contains a secret.
+
+use super::message::{Message, shorten};
+use backup::alerts::{AlertTarget, Protocol};
+use lettre::message::Mailbox;
+use lettre::message::header::ContentType;
+use lettre::transport::smtp::authentication::Credentials;
+use lettre::transport::smtp::client::{self as smtp, Tls, TlsParameters};
+use lettre::{SmtpTransport, Transport};
+use serde_json::json;
+use std::sync::Arc;
+use std::time::Duration;
+use ureq::http::Uri;
+use ureq::tls::{Certificate, PemItem, RootCerts, TlsConfig};
+
+/// `blockctl webhook test` must get its result within one attempt of the client.
+const HTTP_TIMEOUT: Duration = Duration::from_secs(4);
+/// The time for each step of SMTP. Mail servers delay their greeting to deter spammers.
+const SMTP_TIMEOUT: Duration = Duration::from_secs(20);
+/// The time for a whole delivery.
+const TIMEOUT: Duration = Duration::from_secs(45);
+const URL_MAX: usize = 2000;
+const ERROR_MAX: usize = 300;
+/// ntfy turns a message of more than 4,096 bytes into an attachment, or refuses it.
+const NTFY_MAX: usize = 4000;
+/// The scheme of a mail server without TLS.
+const INSECURE: &str = "smtp+insecure";
+
+fn parse(target: &AlertTarget) -> Result<Uri, String> {
+    let schemes: &[&str] = match target.protocol {
+        Protocol::Email => &["smtp", "smtps", INSECURE],
+        _ => &["http", "https"],
+    };
+    let uri: Uri = target.url.parse().map_err(|error| format!("the URL is malformed: {error}"))?;
+    let has_port = uri.authority().is_some_and(|authority| !authority.as_str().ends_with(authority.host()));
+    if target.url.len() > URL_MAX {
+        Err(format!("the URL is longer than {URL_MAX} characters"))
+    } else if has_port && uri.port().is_none() {
+        // The parser reports no port in this case, so the secret would go to the default port.
+        Err("the URL's port is not a number up to 65535".into())
+    } else if !schemes.contains(&uri.scheme_str().unwrap_or_default()) || uri.host().is_none_or(str::is_empty)
+    {
+        Err(format!("the URL must start with {}:// and a host name", schemes.join(":// or ")))
+    } else {
+        Ok(uri)
+    }
+}
+
+/// Returns the scheme, host and port of a target's URL, which unlike the rest are not secret.
+#[must_use]
+pub fn origin(target: &AlertTarget) -> String {
+    let Ok(uri) = parse(target) else { return String::new() };
+    let port = uri.port_u16().map(|port| format!(":{port}")).unwrap_or_default();
+    format!("{}://{}{port}", uri.scheme_str().unwrap_or_default(), uri.host().unwrap_or_default())
+}
+
+/// Checks the settings of a target without contacting its server.
+///
+/// # Errors
+/// Returns the reason if a setting is missing, malformed or unsafe, or would have no effect.
+pub fn check(target: &AlertTarget) -> Result<(), String> {
+    let uri = parse(target)?;
+    let AlertTarget { protocol, url, from, to, user, secret, ca_pem } = target;
+    let is_plain = matches!(uri.scheme_str(), Some("http" | INSECURE));
+    let has_path = uri.path().len() > 1;
+    let problem = match protocol {
+        _ if !ca_pem.is_empty() && is_plain => "a certificate has no effect without TLS",
+        _ if !ca_pem.is_empty() && authorities(target).is_empty() => "the certificate is not in PEM encoding",
+        Protocol::Email if has_path || url.contains(['@', '?', '#']) => {
+            "the URL of a mail server has only a host and a port; give the user and the password separately"
+        }
+        Protocol::Email if from.is_empty() || to.is_empty() => "e-mail needs a sender and a recipient",
+        Protocol::Email if user.is_empty() != secret.is_empty() => "a login needs both a user and a password",
+        Protocol::Email if is_plain && !secret.is_empty() => "a password is never sent without TLS",
+        Protocol::Email => return compose(target, &Message::default()).map(drop),
+        _ if !(from.is_empty() && to.is_empty() && user.is_empty()) => {
+            "only e-mail has a sender, recipients and a user"
+        }
+        _ if !secret.bytes().all(|byte| byte.is_ascii_graphic()) => {
+            "a token consists of ASCII characters without spaces"
+        }
+        Protocol::Ntfy if uri.path().ends_with('/') => "the URL must end with the topic",
+        Protocol::Gotify if secret.is_empty() || url.contains(['?', '#']) => {
+            "Gotify needs the URL of the server, and separately the token of an application"
+        }
+        _ => return Ok(()),
+    };
+    Err(problem.into())
+}
+
+/// Delivers a message within 45 seconds. It uses a thread of normal priority, so that TLS cannot delay Raft.
+///
+/// # Errors
+/// Returns the reason unless the server has accepted the message.
+pub async fn send(target: AlertTarget, message: Message) -> Result<(), String> {
+    let (done, result) = tokio::sync::oneshot::channel();
+    let deliver = move || {
+        platform::priority::lower();
+        let result = match target.protocol {
+            Protocol::Email => mail(&target, &message),
+            _ => post(&target, &message),
+        };
+        let _ = done.send(result.map_err(|error| redact(&target, error)));
+    };
+    std::thread::Builder::new().name("alert".into()).spawn(deliver).map_err(|error| error.to_string())?;
+    match tokio::time::timeout(TIMEOUT, result).await {
+        Ok(Ok(result)) => result,
+        _ => Err(format!("the server did not accept the message within {} s", TIMEOUT.as_secs())),
+    }
+}
+
+/// Makes an error safe for logs and terminals. It may quote the request, or the server's response.
+fn redact(target: &AlertTarget, mut error: String) -> String {
+    for secret in [target.url.trim_end_matches('/'), target.secret.as_str()] {
+        if !secret.is_empty() {
+            error = error.replace(secret, "[redacted]");
+        }
+    }
+    shorten(&error.replace(char::is_control, " "), ERROR_MAX)
+}
+
+fn authorities(target: &AlertTarget) -> Vec<Certificate<'static>> {
+    let certificates =
+        ureq::tls::parse_pem(target.ca_pem.as_bytes()).map_while(Result::ok).filter_map(|item| match item {
+            PemItem::Certificate(certificate) => Some(certificate),
+            _ => None,
+        });
+    certificates.collect()
+}
+
+fn compose(target: &AlertTarget, message: &Message) -> Result<lettre::Message, String> {
+    let mailbox =
+        |text: &str| text.parse::<Mailbox>().map_err(|_| format!("{text:?} is not an e-mail address"));
+    let from = mailbox(&target.from)?;
+    // Large providers refuse mail without an ID.
+    let random = platform::random_u128().map_err(|error| error.to_string())?;
+    let id = format!("<{random:032x}@{}>", from.email.domain());
+    let mut mail = lettre::Message::builder().from(from).message_id(Some(id)).subject(message.title());
+    for recipient in &target.to {
+        mail = mail.to(mailbox(recipient)?);
+    }
+    mail.header(ContentType::TEXT_PLAIN).body(message.body()).map_err(|error| error.to_string())
+}
+
+fn mail(target: &AlertTarget, message: &Message) -> Result<(), String> {
+    let uri = parse(target)?;
+    let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
+    let reason = |error: lettre::transport::smtp::Error| error.to_string();
+    let mut tls = TlsParameters::builder(host.into());
+    if !target.ca_pem.is_empty() {
+        tls =
+            tls.add_root_certificate(smtp::Certificate::from_pem(target.ca_pem.as_bytes()).map_err(reason)?);
+    }
+    let (port, tls) = match uri.scheme_str() {
+        Some(INSECURE) => (25, Tls::None),
+        Some("smtps") => (465, Tls::Wrapper(tls.build_rustls().map_err(reason)?)),
+        _ => (587, Tls::Required(tls.build_rustls().map_err(reason)?)),
+    };
+    let mut transport = SmtpTransport::builder_dangerous(host)
+        .port(uri.port_u16().unwrap_or(port))
+        .tls(tls)
+        .timeout(Some(SMTP_TIMEOUT))
+        // A closed mailbox must not keep an alert from the other recipients, but a test must reveal it.
+        .allow_partial_recipients(!message.is_test());
+    if !target.user.is_empty() {
+        transport = transport.credentials(Credentials::new(target.user.clone(), target.secret.clone()));
+    }
+    transport.build().send(&compose(target, message)?).map(drop).map_err(reason)
+}
+
+fn agent(target: &AlertTarget) -> ureq::Agent {
+    let mut roots = authorities(target);
+    let system = rustls_native_certs::load_native_certs().certs;
+    roots.extend(system.iter().map(|der| Certificate::from_der(der).to_owned()));
+    let provider = Arc::new(api::pki::rustls::crypto::aws_lc_rs::default_provider());
+    let tls = TlsConfig::builder()
+        .root_certs(RootCerts::new_with_certs(&roots))
+        .unversioned_rustls_crypto_provider(provider);
+    let config = ureq::Agent::config_builder()
+        .tls_config(tls.build())
+        .timeout_global(Some(HTTP_TIMEOUT))
+        .http_status_as_error(false)
+        .max_redirects(0)
+        .user_agent(format!("blockd/{}", proto::compat::VERSION));
+    config.build().new_agent()
+}
+
+fn post(target: &AlertTarget, message: &Message) -> Result<(), String> {
+    let url = match target.protocol {
+        Protocol::Gotify => format!("{}/message", target.url.trim_end_matches('/')),
+        _ => target.url.clone(),
+    };
+    let mut request = agent(target).post(url);
+    if !target.secret.is_empty() {
+        request = match target.protocol {
+            Protocol::Gotify => request.header("x-gotify-key", target.secret.as_str()),
+            _ => request.header("authorization", format!("Bearer {}", target.secret)),
+        };
+    }
+    let response = match target.protocol {
+        Protocol::Ntfy => request
+            .header("x-title", message.title())
+            .header("x-priority", message.priority([3, 4, 5]).to_string())
+            .send(shorten(&message.body(), NTFY_MAX)),
+        Protocol::Gotify => {
+            let priority = message.priority([4, 6, 9]);
+            let body = json!({"title": message.title(), "message": message.body(), "priority": priority});
+            request.content_type("application/json").send(body.to_string())
+        }
+        _ => request.content_type("application/json").send(message.json().to_string()),
+    };
+    match response.map_err(|error| error.to_string())?.status() {
+        status if status.is_success() => Ok(()),
+        status => Err(format!("the server responded with status {status}")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::io::{BufRead, BufReader, Read, Write};
+
+    fn target(protocol: Protocol, url: &str) -> AlertTarget {
+        AlertTarget { protocol, url: url.into(), secret: "s3cr3t".into(), ..AlertTarget::default() }
+    }
+
+    #[test]
+    fn the_origin_omits_credentials_and_the_path() {
+        let webhook = |url: &str| target(Protocol::Webhook, url);
+        assert_eq!(
+            origin(&webhook("https://ann:pw@chat.example:8443/hooks/x?y")),
+            "https://chat.example:8443"
+        );
+        assert_eq!(origin(&webhook("http://[::1]/x")), "http://[::1]");
+        for url in [
+            "http://host:99999/x",
+            "http://ann:pass/word@host/x",
+            "a.example/x",
+            "ftp://a/b",
+            "https://",
+            "http://a b/",
+            "",
+        ] {
+            assert!(check(&webhook(url)).is_err(), "{url}");
+        }
+    }
+
+    #[test]
+    fn unsafe_and_ineffective_settings_are_refused_without_quoting_a_secret() {
+        let email = |url: &str| AlertTarget {
+            from: "blockd@example.com".into(),
+            to: vec!["Ann <ann@example.com>".into()],
+            user: "ann".into(),
+            ..target(Protocol::Email, url)
+        };
+        check(&email("smtp://mail")).unwrap();
+        for (target, reason) in [
+            (email("smtp+insecure://mail"), "never sent"),
+            (email("smtp://ann:s3cr3t@mail"), "separately"),
+            (AlertTarget { from: "a@b\r\nBcc: c@d".into(), ..email("smtp://mail") }, "address"),
+            (AlertTarget { ca_pem: "x".into(), ..email("smtp://mail") }, "PEM"),
+            (AlertTarget { protocol: Protocol::Ntfy, ..email("https://ntfy/a") }, "only e-mail"),
+            (target(Protocol::Ntfy, "https://ntfy"), "topic"),
+            (target(Protocol::Gotify, "https://gotify/message?token=s3cr3t"), "separately"),
+        ] {
+            let error = check(&target).unwrap_err();
+            assert!(error.contains(reason) && !error.contains("s3cr3t"), "{error}");
+        }
+        assert_eq!(redact(&email("smtp://mail"), "bad\ns3cr3t".into()), "bad [redacted]");
+    }
+
+    /// Returns the request with which a test message reaches `path`.
+    fn request(protocol: Protocol, path: &str) -> String {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let url = format!("http://{}{path}", listener.local_addr().unwrap());
+        let server = std::thread::spawn(move || {
+            let mut reader = BufReader::new(listener.accept().unwrap().0);
+            let lines = (&mut reader).lines().map_while(Result::ok);
+            let head = Vec::from_iter(lines.take_while(|line| !line.is_empty()));
+            let length = head.iter().find_map(|line| line.strip_prefix("content-length: ")).unwrap();
+            let body = std::io::read_to_string((&mut reader).take(length.parse().unwrap())).unwrap();
+            reader.get_mut().write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n").unwrap();
+            format!("{}\n\n{body}", head.join("\n"))
+        });
+        post(&target(protocol, &url), &Message { cluster: "lab".into(), ..Message::default() }).unwrap();
+        server.join().unwrap()
+    }
+
+    #[test]
+    fn ntfy_and_gotify_get_their_own_formats() {
+        let ntfy = request(Protocol::Ntfy, "/topic");
+        for part in ["POST /topic ", "Bearer s3cr3t", "x-title: [blockd lab] Test", "\n\nCluster lab"] {
+            assert!(ntfy.contains(part), "{ntfy}");
+        }
+        let gotify = request(Protocol::Gotify, "/push/");
+        for part in ["POST /push/message ", "x-gotify-key: s3cr3t", r#""message":"Cluster lab"#] {
+            assert!(gotify.contains(part), "{gotify}");
+        }
+    }
+}

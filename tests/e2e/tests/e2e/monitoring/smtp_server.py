@@ -1,0 +1,48 @@
+"""Runs aiosmtpd in the current directory, with STARTTLS, with TLS and without TLS.
+
+The first two require a login. The file `ports` gets the three ports, and `mails` one line of JSON per message.
+"""
+
+import asyncio
+import email
+import email.policy
+import json
+import pathlib
+import ssl
+
+from aiosmtpd.smtp import SMTP, AuthResult
+
+
+class Inbox:
+    async def handle_DATA(self, server, session, envelope):
+        mail = email.message_from_bytes(envelope.content, policy=email.policy.strict)
+        with open("mails", "a") as file:
+            print(json.dumps({"to": envelope.rcpt_tos, "subject": mail["subject"], "body": mail.get_content()}), file=file)
+        return "250 OK"
+
+
+def authenticate(server, session, envelope, mechanism, data):
+    return AuthResult(success=(data.login, data.password) == (b"ann", b"s3cr3t-right"), handled=False)
+
+
+async def main():
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain("smtp.pem", "smtp.key")
+    loop = asyncio.get_running_loop()
+
+    async def listen(wrapper, **options):
+        server = await loop.create_server(lambda: SMTP(Inbox(), hostname="mail", **options), "127.0.0.1", 0, ssl=wrapper)
+        return server.sockets[0].getsockname()[1]
+
+    login = {"authenticator": authenticate, "auth_required": True}
+    ports = [
+        await listen(None, tls_context=tls, require_starttls=True, **login),
+        await listen(tls, auth_require_tls=False, **login),
+        await listen(None),
+    ]
+    pathlib.Path("mails").touch()
+    pathlib.Path("ports").write_text(json.dumps(ports))
+    await asyncio.Event().wait()
+
+
+asyncio.run(main())
