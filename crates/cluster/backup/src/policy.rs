@@ -89,6 +89,12 @@ impl Policy {
             .map_or(Ok(()), |name| Err(format!("{name:?} is not the name of a hook")))
     }
 
+    /// Returns false for the volumes that no policy backs up: those that are held, retired or still being created.
+    #[must_use]
+    pub fn can_select(volume: &v1::VolumeSummary) -> bool {
+        volume.hold.is_none() && volume.retired_name.is_empty() && volume.creator().is_none()
+    }
+
     /// Returns the names of the volumes that the policy selects. Held and retired volumes are never selected.
     #[must_use]
     pub fn selected_volumes(&self, volumes: &[v1::VolumeSummary]) -> Vec<String> {
@@ -96,12 +102,9 @@ impl Policy {
         let has_labels = |volume| {
             selector.as_ref().is_none_or(|selector| selector.as_ref().is_ok_and(|s| s.matches(volume)))
         };
-        let is_usable = |volume: &v1::VolumeSummary| {
-            volume.hold.is_none() && volume.retired_name.is_empty() && volume.creator().is_none()
-        };
-        let selected = volumes
-            .iter()
-            .filter(|volume| is_usable(volume) && self.matches_name(&volume.name) && has_labels(volume));
+        let selected = volumes.iter().filter(|volume| {
+            Policy::can_select(volume) && self.matches_name(&volume.name) && has_labels(volume)
+        });
         selected.map(|volume| volume.name.clone()).collect()
     }
 

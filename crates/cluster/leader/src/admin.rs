@@ -382,7 +382,7 @@ pub(crate) fn objects(request: &AdminRequest) -> Option<Vec<Object<'_>>> {
         }
         AdminRequest::Backups(request) => match &request.call {
             // The handler filters the response.
-            Call::ListBackups(_) => Vec::new(),
+            Call::ListBackups(_) | Call::ShowCoverage(_) => Vec::new(),
             Call::StartBackup(request) => request.volumes.iter().map(|name| Volume(name)).collect(),
             Call::StartRestore(request) => vec![NewName(&request.name)],
             Call::CancelJob(request) => vec![Object::Job(JobId(request.id))],

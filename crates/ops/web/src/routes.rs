@@ -116,7 +116,8 @@ mod tests {
             ("POST" | "DELETE", "/session")
             | ("GET", "/metrics" | "/prometheus/targets" | "/overview" | "/stream")
             | ("GET", "/history/io" | "/history/capacity") => "admin operator viewer",
-            ("GET", "/openapi.json" | "/search/volumes") => {
+            ("GET", "/openapi.json" | "/search/volumes")
+            | ("GET", "/forms" | "/schedule-preview" | "/volumes/{name}/history") => {
                 "admin operator viewer admin:lab operator:lab viewer:lab"
             }
             _ => panic!("this test does not know the route {action}"),

@@ -252,6 +252,7 @@ fn show(shown: v1::Repository) -> Output {
         ("Read-only, as of", shown.as_of_ms.map(format_date).unwrap_or_default()),
         ("Contents", format!("{} of {}", count(shown.backups, "backup"), count(shown.volumes, "volume"))),
         ("Damaged", list(&shown.damaged)),
+        ("Unusable on", shown.node_failures.join("; ")),
         ("Metadata backed up", when(shown.metadata_ms) + &failure.unwrap_or_default()),
         ("Verified", when(shown.verified_ms)),
         ("Pruned", when(shown.pruned_ms)),

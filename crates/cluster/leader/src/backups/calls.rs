@@ -59,6 +59,7 @@ macro_rules! backup_calls {
                 ShowMetadataKey(ListRequest) -> MetadataKey => repositories::show_metadata_key,
                 ListBackups(ListBackupsRequest) -> Backups => results::list_backups,
                 ListLatestBackups(ListByVolumeRequest) -> LatestBackups => results::list_latest_backups,
+                ShowCoverage(ListRequest) -> Coverage => coverage::show_coverage,
                 ListDrills(ListByVolumeRequest) -> Drills => results::list_drills,
                 ListBackupDaemons(ListRequest) -> BackupDaemons => results::list_backup_daemons,
                 ListBackupPolicies(ListRequest) -> BackupPolicies => policies::list_backup_policies,

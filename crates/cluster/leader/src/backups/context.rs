@@ -71,6 +71,11 @@ impl<'a> Context<'a> {
         self.scope.as_ref().is_some_and(Scope::is_confined)
     }
 
+    /// Returns whether the caller may know of the volume with this name.
+    pub fn contains(&self, name: &str) -> bool {
+        self.scope.as_ref().is_none_or(|scope| scope.contains(name))
+    }
+
     /// Returns the current name of a backup's volume, if this cluster has that volume, perhaps in the trash. The name in
     /// the backup proves nothing: another cluster or a deleted project may have had the same one.
     pub fn origin(&self, backup: &CatalogEntry) -> Option<&str> {

@@ -11,6 +11,7 @@
 mod cache;
 pub(crate) mod calls;
 mod context;
+mod coverage;
 mod jobs;
 mod lifecycle;
 mod plan;

@@ -19,6 +19,7 @@ const LOCK_RANGE_MS: std::ops::RangeInclusive<u64> = 10_000..=3653 * 86_400_000;
 pub fn list_repositories(cx: &Context, _: v1::ListRequest) -> Result<v1::Repositories> {
     let describe = |(name, config): (&str, &RepositoryConfig)| {
         let status: RepositoryStatus = cx.records.value(name).unwrap_or_default();
+        let lacking = cx.records.lacking(&backup::Need::Repository(name.into())).into_iter();
         v1::Repository {
             name: name.into(),
             url: config.url.clone(),
@@ -37,6 +38,7 @@ pub fn list_repositories(cx: &Context, _: v1::ListRequest) -> Result<v1::Reposit
             pruned_ms: status.pruned_ms,
             verified_ms: status.verified_ms,
             damaged: status.damaged,
+            node_failures: lacking.map(|(node, failure)| format!("{node}: {}", failure.summary())).collect(),
         }
     };
     Ok(v1::Repositories {

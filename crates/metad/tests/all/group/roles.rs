@@ -34,7 +34,7 @@ const PLAIN_CALLS: &[(&str, &str)] = &[
     (OPERATORS, "ApplyConfig"),
     (ADMINS, "RotateKeys ExportKeys ImportKeys EraseKey"),
     ("root metad", "ListRecords CommitRecords SubmitWork DeleteByRule"),
-    (VIEWERS, "ListBackups"),
+    (VIEWERS, "ListBackups ShowCoverage"),
     (CLUSTER_VIEWERS, "ListRepositories ListLatestBackups ListDrills ListBackupDaemons"),
     (CLUSTER_VIEWERS, "ListBackupPolicies ListStandbys ListTiers ListVolumeTiers ListLifecycleRules"),
     (CLUSTER_VIEWERS, "PlanLifecycle ShowCache"),

@@ -1,10 +1,13 @@
 //! This metad's history of I/O and capacity.
 
 use crate::app::App;
+use crate::auth::Caller;
 use crate::error::{Error, Result};
 use crate::monitor::history::{self, Points, Subject};
 use api::v1::{self, ShowVolumeRequest};
+use axum::http::StatusCode;
 use client::control::Rpc;
+use proto::ErrorCode;
 
 fn period(range: v1::HistoryRange) -> history::Range {
     match range {
@@ -57,6 +60,17 @@ pub async fn io(app: &App, query: v1::IoHistoryRequest) -> Result<v1::IoHistory>
         write_latency_seconds: column(&points, |point| point.write_latency_seconds),
         p99_latency_seconds: column(&points, |point| point.p99_latency_seconds),
     })
+}
+
+pub async fn of_volume(app: &App, caller: &Caller, query: v1::VolumeHistoryRequest) -> Result<v1::IoHistory> {
+    let v1::VolumeHistoryRequest { name, range } = query;
+    if let Some(project) = caller.token.rights().and_then(|rights| rights.project)
+        && proto::names::project_of(&name) != Some(project.as_str())
+    {
+        let message = format!("project {project} has no volume {name:.200}");
+        return Err(Error::new(StatusCode::NOT_FOUND, ErrorCode::NOT_FOUND, message).remedy("check the name"));
+    }
+    io(app, v1::IoHistoryRequest { volume: Some(name), range, ..Default::default() }).await
 }
 
 pub fn capacity(app: &App, query: v1::CapacityHistoryRequest) -> v1::CapacityHistory {

@@ -1,6 +1,7 @@
 //! The part of `/api/v1` that this server answers by itself: `MonitorService`, the login, and the dashboard's stream.
 //! `monitor.proto` documents the calls.
 
+mod forms;
 mod history;
 pub mod login;
 mod overview;
@@ -24,6 +25,9 @@ pub async fn answer(
     Ok(match name {
         "ShowOverview" => json::of(&overview::show(app, typed(request)?).await),
         "ShowIoHistory" => json::of(&history::io(app, typed(request)?).await?),
+        "ShowVolumeHistory" => json::of(&history::of_volume(app, caller, typed(request)?).await?),
+        "DescribeForms" => json::of(&forms::describe()),
+        "PreviewSchedule" => json::of(&forms::preview_schedule(typed(request)?)?),
         "ShowCapacityHistory" => json::of(&history::capacity(app, typed(request)?)),
         "SearchVolumes" => json::of(&volumes::search(app, caller, typed(request)?).await?),
         _ => unreachable!("a test makes every call, and {name} has no handler"),

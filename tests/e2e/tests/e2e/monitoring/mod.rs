@@ -5,6 +5,7 @@ mod api;
 mod backups;
 mod browser;
 mod doctor;
+mod forms;
 pub mod http;
 mod node;
 mod operations;

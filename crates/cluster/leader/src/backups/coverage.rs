@@ -1,0 +1,77 @@
+//! Which volumes their backups protect, and which deleted volumes can be restored.
+
+use super::context::{Context, Result};
+use backup::{Catalog, CatalogEntry, METADATA_PREFIX, Policy};
+use schema::v1::{self, CoverageState};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A backup and the name of its repository.
+type Found<'a> = (&'a str, &'a CatalogEntry);
+
+fn keep_newer<'a>(newest: &mut Found<'a>, other: Found<'a>) {
+    // Sequence numbers are immune to wrong clocks, but each repository has its own.
+    let is_comparable = newest.0 == other.0;
+    let order = |backup: &CatalogEntry| (is_comparable.then_some(backup.sequence), backup.taken_ms);
+    if order(other.1) > order(newest.1) {
+        *newest = other;
+    }
+}
+
+fn row(cx: &Context, volume: &str, state: CoverageState, newest: Option<Found>) -> v1::VolumeCoverage {
+    v1::VolumeCoverage {
+        volume: volume.into(),
+        state: state.into(),
+        policies: Vec::new(),
+        repository: newest.map(|(repository, _)| repository.into()),
+        backup: newest.map(|(_, backup)| cx.describe(backup, &[])),
+    }
+}
+
+pub fn show_coverage(cx: &Context, _: v1::ListRequest) -> Result<v1::Coverage> {
+    let mut owned = BTreeMap::new();
+    let mut absent = BTreeMap::new();
+    for catalog in
+        cx.records.values::<Catalog>().filter(|catalog| !catalog.volume.starts_with(METADATA_PREFIX))
+    {
+        let damaged = cx.damaged(&catalog.repository);
+        for backup in catalog.backups.iter().filter(|backup| cx.sees(backup) && !damaged.contains(&backup.id))
+        {
+            let found = (catalog.repository.as_str(), backup);
+            let newest = match cx.owner(backup) {
+                Some(volume) => owned.entry(volume).or_insert(found),
+                None => absent.entry((backup.volume.as_str(), backup.lineage.as_str())).or_insert(found),
+            };
+            keep_newer(newest, found);
+        }
+    }
+
+    let mut volumes = cx.volumes();
+    volumes.retain(|volume| cx.contains(&volume.name));
+    let mut policies = BTreeMap::<String, Vec<String>>::new();
+    for (name, policy) in cx.records.named::<Policy>() {
+        for volume in policy.selected_volumes(&volumes) {
+            policies.entry(volume).or_default().push(name.into());
+        }
+    }
+    let overdue = cx.records.overdue_backups(cx.now_ms);
+    let failed = cx.records.failed_backups().map(|status| status.volume.as_str());
+    let behind = BTreeSet::from_iter(overdue.iter().filter_map(|case| case.volume).chain(failed));
+    let rows = volumes.iter().map(|volume| {
+        let name = volume.name.as_str();
+        let policies = policies.remove(name).unwrap_or_default();
+        let newest = owned.get(name).copied();
+        let is_late =
+            overdue.iter().any(|case| case.volume.is_none() && policies.iter().any(|own| own == case.policy));
+        let state = match newest {
+            _ if !Policy::can_select(volume) => CoverageState::Exempt,
+            _ if policies.is_empty() => CoverageState::Unprotected,
+            _ if is_late || behind.contains(name) => CoverageState::Behind,
+            None => CoverageState::Waiting,
+            Some(_) => CoverageState::Protected,
+        };
+        v1::VolumeCoverage { policies, ..row(cx, name, state, newest) }
+    });
+    let absent =
+        absent.into_iter().map(|((name, _), found)| row(cx, name, CoverageState::Absent, Some(found)));
+    Ok(v1::Coverage { volumes: rows.chain(absent).collect() })
+}
