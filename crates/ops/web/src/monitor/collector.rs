@@ -1,6 +1,7 @@
 //! The task that fetches the leader's samples, and the handle through which others read the results.
 
 use super::history::History;
+use super::journal::Journal;
 use api::telemetry::REPORT_INTERVAL;
 use api::v1::{CheckApiTokenResponse, ClusterSample, Health, HealthCheck, SampleRequest};
 use client::control::{Control, ControlError, Rpc};
@@ -99,6 +100,7 @@ impl Monitor {
     /// Polls the leader. Never returns.
     pub async fn run(&self) {
         let control = self.control.with_timeout(POLL_TIMEOUT);
+        let mut journal = Journal::default();
         let (mut forecast_at, mut save_at) = (Instant::now(), Instant::now() + SAVE_INTERVAL);
         loop {
             let started = Instant::now();
@@ -111,6 +113,10 @@ impl Monitor {
                 save_at = started + SAVE_INTERVAL;
             }
             self.publish(control.call(SampleRequest {}, Rpc::sample).await);
+            let view = self.view.borrow().clone();
+            if let Some(status) = view.sample.as_ref().and_then(|sample| sample.status.as_ref()) {
+                journal.observe(&status.problems, view.outage.as_ref());
+            }
             let _ =
                 tokio::time::timeout_at((started + REPORT_INTERVAL).into(), self.refresh.notified()).await;
         }

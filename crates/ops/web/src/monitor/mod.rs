@@ -12,6 +12,7 @@ pub mod backups;
 pub mod capacity;
 mod collector;
 pub mod history;
+mod journal;
 pub mod metrics;
 mod telemetry;
 

@@ -11,5 +11,6 @@ mod node;
 mod operations;
 mod prometheus;
 mod rules;
+pub mod status;
 mod terminal;
 mod webdriver;
