@@ -43,27 +43,31 @@ impl std::fmt::Debug for AlertTarget {
     }
 }
 
-/// A failed health check, as an alert describes it.
+/// A finding of the diagnosis, as an alert describes it.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Problem {
     /// The health code.
     pub code: String,
-    /// The node, drive or other object that tells apart problems with one code. It may be empty.
-    pub subject: String,
+    /// Identifies it, such as `NODE_DOWN/node03`.
+    pub key: String,
+    /// Whether another problem has caused it.
+    pub is_consequence: bool,
     /// Whether it is an error, as opposed to a warning.
     pub is_error: bool,
     /// The description.
     pub text: String,
     /// The remedy.
     pub action: String,
+    /// Further lines: the evidence, what blockd does by itself, and the next command.
+    pub details: Vec<String>,
 }
 
 impl Problem {
     /// Returns whether both are the same problem. The texts may differ, because many contain counts or times.
     #[must_use]
     pub fn is_same(&self, other: &Problem) -> bool {
-        self.code == other.code && self.subject == other.subject
+        self.key == other.key
     }
 }
 

@@ -158,7 +158,7 @@ pub async fn test(members: &Members, name: &str, code: ErrorCode) -> Result<v1::
     let target = current_targets(members).await?.remove(name).ok_or_else(|| unknown(name))?;
     dry_run::stop()?;
     let status = members.observer.sample(members).await?.status.unwrap_or_default();
-    let change = Change { open: alerts::problems(&status.checks), ..Change::default() };
+    let change = Change { open: alerts::problems(&status), ..Change::default() };
     let message =
         Message { cluster: status.name, sender: members.host_name(), time_ms: platform::wall_ms(), change };
     let result = alerts::send(target.clone(), message).await;

@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use web::monitor::View;
-use web::monitor::alerts::{Message, Tracker, is_outage, problems, send};
+use web::monitor::alerts::{self, Message, Tracker, is_outage, problems, send};
 
 /// The pause after a failure grows by this step, because mail servers lock out clients that keep failing to log in.
 const RETRY_STEP: Duration = Duration::from_secs(30);
@@ -85,8 +85,8 @@ pub async fn run(members: Members, mut view: watch::Receiver<View>, state_dir: P
         let View { sample, outage, .. } = view.borrow_and_update().clone();
         let Ok((cluster, all)) = notifier.members.driver.read(read).await else { break };
         let current = match (outage, sample.as_ref().and_then(|sample| sample.status.as_ref())) {
-            (None, Some(status)) => problems(&status.checks),
-            (outage, _) => problems(outage.as_slice()),
+            (None, Some(status)) => problems(status),
+            (outage, _) => Vec::from_iter(outage.map(alerts::outage)),
         };
         let is_leader = notifier.is_leader();
         notifier.tracker.observe(current, is_leader, Instant::now());

@@ -19,7 +19,7 @@ fn plain(markdown: &str) -> String {
 }
 
 fn setting(row: &str) -> Option<v1::FormField> {
-    let [_, key, values, default, description, _] =
+    let [_, key, values, default, description, _]: [String; 6] =
         Vec::from_iter(row.split('|').map(plain)).try_into().ok()?;
     let mut choices = Vec::new();
     if values.contains(" or ") {

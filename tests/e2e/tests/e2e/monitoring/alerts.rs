@@ -122,12 +122,12 @@ fn a_problem_and_its_end_are_mailed_once_across_leaders_and_a_lost_quorum() -> R
     })?;
     cluster.kill("m3")?;
     cluster.start("m1 m2 m3")?;
-    wait_for(&cluster, "Resolved", "leader")?;
+    wait_for(&cluster, "Resolved", "m3 cannot reach a leader")?;
     wait_for(&cluster, "Resolved", "dead")?;
-    assert_eq!(count(&cluster, "Resolved", "n4")?, 0);
+    assert_eq!(count(&cluster, "Resolved: Node", "n4")?, 0);
 
     cluster.start("n4")?;
-    wait_for(&cluster, "Resolved", "n4")?;
+    wait_for(&cluster, "Resolved: Node", "n4")?;
     assert_eq!(count(&cluster, "NODE_DOWN", "n4")?, 1);
     assert_eq!(count(&cluster, "METAD_NO_QUORUM", "m3")?, 1);
     cluster.destroy()

@@ -62,7 +62,7 @@ fn classify(code: &str) -> (Area, Rank) {
         | health_codes::DRIVE_USAGE_HIGH
         | health_codes::CLUSTER_NO_DRIVES => (Area::Capacity, Rank::Independent),
         health_codes::CLUSTER_OVERCOMMITTED => (Area::Capacity, Rank::Advice),
-        health_codes::METAD_FEW => (Area::Quorum, Rank::Advice),
+        health_codes::METAD_FEW | health_codes::ALERT_UNDELIVERED => (Area::Quorum, Rank::Advice),
         health_codes::DRIVE_GROWN => (Area::Drives, Rank::Advice),
         health_codes::VOLUME_NOT_REPLICATED | health_codes::VOLUME_ON_SLOW_MEDIA => {
             (Area::Volumes, Rank::Advice)

@@ -65,7 +65,14 @@ impl Message {
             Some(true) => "has a serious problem",
         };
         let mut text = format!("Cluster {} {state}.", self.cluster);
-        text.extend(new.iter().map(|new| format!("\n{}: {}. Action: {}.", new.code, new.text, new.action)));
+        for problem in new {
+            if problem.is_consequence && !problem.is_error {
+                text += &format!("\nConsequence: {}.", problem.text);
+            } else {
+                text += &format!("\n{}: {}. Action: {}.", problem.code, problem.text, problem.action);
+                text.extend(problem.details.iter().map(|line| format!("\n  {line}")));
+            }
+        }
         text.extend(resolved.iter().map(|old| format!("\nResolved: {}.", old.text)));
         text.extend(
             open.iter().filter(|old| !new.contains(old)).map(|old| format!("\nStill open: {}.", old.text)),
@@ -75,7 +82,7 @@ impl Message {
 
     /// Returns the message as plain text.
     pub(super) fn body(&self) -> String {
-        let paragraphs = self.text().replace('\n', "\n\n");
+        let paragraphs = self.text().replace('\n', "\n\n").replace("\n\n  ", "\n  ");
         format!("{paragraphs}\n\nSent by {} at {}.\n", self.sender, format_date(self.time_ms))
     }
 

@@ -9,4 +9,4 @@ mod tracker;
 
 pub use message::Message;
 pub use send::{check, origin, send};
-pub use tracker::{Change, Tracker, is_outage, problems};
+pub use tracker::{Change, Tracker, is_outage, outage, problems};

@@ -2,9 +2,10 @@
 //!
 //! The leader announces all problems but one: each voter announces by itself that it cannot reach a leader.
 
-use api::v1::{Health, HealthCheck};
+use api::v1::{ClusterStatus, Finding, Grade, HealthCheck};
 use backup::alerts::Problem;
 use proto::health_codes;
+use proto::text::format_date;
 use std::time::{Duration, Instant};
 
 /// A problem must last this long before it is announced. Restarts and elections cause shorter ones.
@@ -19,32 +20,38 @@ pub fn is_outage(problem: &Problem) -> bool {
     problem.code == health_codes::METAD_NO_QUORUM
 }
 
-fn subject(check: &HealthCheck) -> String {
-    match Vec::from_iter(check.text.splitn(3, ' '))[..] {
-        ["Node" | "Drive" | "metad" | "Metad", name, _] => name.into(),
-        _ => String::new(),
+/// Describes the failure of this metad to reach a leader.
+#[must_use]
+pub fn outage(check: HealthCheck) -> Problem {
+    let HealthCheck { code, text, action, .. } = check;
+    Problem { key: code.clone(), code, is_error: true, text, action, ..Problem::default() }
+}
+
+fn problem(finding: &Finding) -> Problem {
+    let since = finding.since_ms.map(format_date).unwrap_or_default();
+    let run = finding.next_host.as_ref().map_or_else(|| "Run".to_owned(), |host| format!("Run on {host}"));
+    let lines = [
+        ("Since", &since),
+        ("Cause", &finding.cause),
+        ("Plan", &finding.plan),
+        (run.as_str(), &finding.next_command),
+    ];
+    let lines = lines.into_iter().filter(|(_, text)| !text.is_empty());
+    Problem {
+        code: finding.code.clone(),
+        key: finding.key.clone(),
+        is_consequence: finding.caused_by.is_some(),
+        is_error: finding.severity() == Grade::Error,
+        text: finding.summary.clone(),
+        action: finding.remedy.clone(),
+        details: lines.map(|(label, text)| format!("{label}: {text}")).collect(),
     }
 }
 
-/// Returns the distinct problems among `checks`, in their order.
+/// Returns the problems of the diagnosis. Each cause is followed by its consequences.
 #[must_use]
-pub fn problems(checks: &[HealthCheck]) -> Vec<Problem> {
-    let mut all = Vec::<Problem>::new();
-    for check in checks {
-        let problem = Problem {
-            code: check.code.clone(),
-            subject: subject(check),
-            is_error: check.health() == Health::Err,
-            text: check.text.clone(),
-            action: check.action.clone(),
-        };
-        match all.iter_mut().find(|other| other.is_same(&problem)) {
-            Some(other) if problem.is_error && !other.is_error => *other = problem,
-            Some(_) => {}
-            None => all.push(problem),
-        }
-    }
-    all
+pub fn problems(status: &ClusterStatus) -> Vec<Problem> {
+    status.problems.iter().map(problem).collect()
 }
 
 /// The news for one target.
@@ -86,7 +93,10 @@ impl Tracker {
         self.leading_since = self.leading_since.or(Some(now)).filter(|_| is_informed);
         let previous = std::mem::take(&mut self.present);
         for problem in current {
-            let since = find(&previous, &problem).map_or(now, |(_, since)| *since);
+            // A consequence often outlasts its cause for a moment, which must not make it news.
+            let old = find(&previous, &problem)
+                .filter(|(old, _)| problem.is_error || old.is_consequence == problem.is_consequence);
+            let since = old.map_or(now, |(_, since)| *since);
             self.present.push((problem, since));
         }
         self.gone.extend(previous.into_iter().map(|(problem, _)| (problem, now)));
@@ -101,10 +111,15 @@ impl Tracker {
             since.is_some_and(|since| now >= since + time)
         };
         let mut change = Change::default();
+        let mut is_due = false;
         for (problem, since) in &self.present {
             let old = known.iter().find(|old| old.is_same(problem));
             let is_news = old.is_none_or(|old| problem.is_error && !old.is_error);
-            if is_news && now >= *since + SETTLE_TIME && is_responsible(problem, SETTLE_TIME) {
+            // The warnings that follow from one fault appear one by one. They join a message, but never cause one.
+            let is_minor = problem.is_consequence && !problem.is_error;
+            let has_settled = now >= *since + SETTLE_TIME;
+            if is_news && (is_minor || has_settled) && is_responsible(problem, SETTLE_TIME) {
+                is_due |= !is_minor;
                 change.new.push(problem.clone());
                 change.open.push(problem.clone());
             } else if let Some(old) = old {
@@ -118,7 +133,7 @@ impl Tracker {
                 change.open.push(old.clone());
             }
         }
-        (!change.new.is_empty() || !change.resolved.is_empty()).then_some(change)
+        (is_due || !change.resolved.is_empty()).then_some(change)
     }
 }
 
@@ -142,12 +157,15 @@ mod tests {
             Scene { tracker: Tracker::new(now), now, known: Vec::new(), is_leader: true }
         }
 
-        /// Polls once a second, and returns the news. A code that ends in `!` is an error.
+        /// Polls once a second, and returns the news. A code that ends in `!` is an error, and one that
+        /// starts with `>` is a consequence.
         fn run(&mut self, secs: u32, codes: &str) -> String {
             let mut news = Vec::new();
             for second in 0..secs {
                 let problem = |code: &str| Problem {
-                    code: code.trim_end_matches('!').into(),
+                    code: code.trim_matches(['>', '!']).into(),
+                    key: code.trim_matches(['>', '!']).into(),
+                    is_consequence: code.starts_with('>'),
                     is_error: code.ends_with('!'),
                     text: format!("for {second} s"),
                     ..Problem::default()
@@ -183,6 +201,17 @@ mod tests {
     fn a_warning_that_becomes_an_error_is_announced_again() {
         let mut scene = Scene::new();
         assert_eq!(["a", "a!", "a", "a!"].map(|codes| scene.run(20, codes)), ["+a", "+a", "", ""]);
+    }
+
+    #[test]
+    fn a_consequence_causes_a_message_only_if_it_is_an_error_or_outlasts_its_cause() {
+        let mut scene = Scene::new();
+        assert_eq!(scene.run(8, "a"), "");
+        assert_eq!(scene.run(3, "a >b"), "+a +b");
+        assert_eq!(scene.run(20, "a >b >c!"), "+c");
+        assert_eq!(scene.run(20, "a >d"), "");
+        assert_eq!(scene.run(10, "d"), "");
+        assert_eq!(scene.run(1, "d"), "+d");
     }
 
     #[test]
