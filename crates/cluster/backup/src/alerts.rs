@@ -1,4 +1,4 @@
-//! The records that say where alerts go, and which problems each target has been told of.
+//! The records that say where alerts go, and which problems each target has been notified of.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,4 @@
-//! Sends the alerts that [`Tracker`] finds due, and stores what each target has been told.
+//! Sends the alerts that [`Tracker`] finds due, and stores the problems that each target knows of.
 //!
 //! A delivery is stored only after it has succeeded, so a crash can repeat a message but cannot suppress one. The
 //! cluster's problems are stored in a record, for the next leader. An outage is stored in a local file, because
@@ -50,7 +50,7 @@ fn read(state: &MetaState) -> (String, Vec<Stored>) {
 }
 
 /// The problems that a message leaves open, and the version of the record from which they follow.
-struct Told {
+struct Sent {
     problems: Vec<Problem>,
     version: u64,
 }
@@ -59,9 +59,9 @@ struct Told {
 #[derive(Default)]
 struct Channel {
     target: AlertTarget,
-    delivery: Option<(JoinHandle<Result<(), String>>, Told)>,
+    delivery: Option<(JoinHandle<Result<(), String>>, Sent)>,
     /// The latest successful delivery. It takes precedence over the record until that changes.
-    told: Option<Told>,
+    sent: Option<Sent>,
     pause: Duration,
     retry_at: Option<Instant>,
 }
@@ -114,7 +114,7 @@ impl Notifier {
 
     /// Takes the result of a delivery that has ended.
     async fn collect(&mut self, name: &str, channel: &mut Channel) {
-        let Some((task, mut told)) = channel.delivery.take_if(|(task, _)| task.is_finished()) else { return };
+        let Some((task, mut sent)) = channel.delivery.take_if(|(task, _)| task.is_finished()) else { return };
         let result = task.await.unwrap_or_else(|error| Err(error.to_string()));
         note(&self.members, name, &channel.target, &result);
         if let Err(error) = result {
@@ -123,7 +123,7 @@ impl Notifier {
             tracing::warn!(to = name, %error, retry_secs = channel.pause.as_secs(), "cannot send an alert");
             return;
         }
-        let outage = told.problems.iter().position(is_outage).map(|index| told.problems.remove(index));
+        let outage = sent.problems.iter().position(is_outage).map(|index| sent.problems.remove(index));
         if self.outages.get(name) != outage.as_ref() {
             self.outages.remove(name);
             self.outages.extend(outage.map(|outage| (name.to_owned(), outage)));
@@ -133,7 +133,7 @@ impl Notifier {
             }
         }
         channel.pause = Duration::ZERO;
-        channel.told = Some(told);
+        channel.sent = Some(sent);
     }
 
     /// Stores the latest delivery, or else starts the next one if it is due.
@@ -142,8 +142,8 @@ impl Notifier {
         if channel.delivery.is_some() || !self.members.is_voter() {
             return;
         }
-        let told = channel.told.as_ref().filter(|told| told.version == stored.version);
-        let mut known = told.map_or(&stored.announced.problems, |told| &told.problems).clone();
+        let sent = channel.sent.as_ref().filter(|sent| sent.version == stored.version);
+        let mut known = sent.map_or(&stored.announced.problems, |sent| &sent.problems).clone();
         if known != stored.announced.problems && self.is_leader() && self.store(stored, known.clone()).await {
             return;
         }
@@ -152,10 +152,10 @@ impl Notifier {
         if channel.retry_at.is_none_or(|at| now >= at)
             && let Some(change) = self.tracker.due(&known, now)
         {
-            let told = Told { problems: change.open.clone(), version: stored.version };
+            let sent = Sent { problems: change.open.clone(), version: stored.version };
             let sender = self.members.host_name();
             let message = Message { cluster: cluster.into(), sender, time_ms: platform::wall_ms(), change };
-            channel.delivery = Some((tokio::spawn(send(stored.target.clone(), message)), told));
+            channel.delivery = Some((tokio::spawn(send(stored.target.clone(), message)), sent));
         }
     }
 

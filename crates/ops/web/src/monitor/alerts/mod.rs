@@ -1,7 +1,7 @@
 //! Alerts about changes of the cluster's health. `docs/decisions/0083-alerts.md` explains the design.
 //!
 //! The [`Tracker`] decides which changes are due, a [`Message`] puts them into words, and [`send()`] delivers it.
-//! metad drives all three, and stores what each target has been told.
+//! metad drives all three, and stores the problems that each target knows of.
 
 mod message;
 mod send;

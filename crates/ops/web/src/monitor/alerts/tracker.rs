@@ -103,7 +103,7 @@ impl Tracker {
         self.gone.retain(|(problem, at)| find(&self.present, problem).is_none() && now < *at + CLEAR_TIME);
     }
 
-    /// Returns the news for a target that has been told of the `known` problems, if there is any.
+    /// Returns the news for a target that has been notified of the `known` problems, if there is any.
     #[must_use]
     pub fn due(&self, known: &[Problem], now: Instant) -> Option<Change> {
         let is_responsible = |problem: &Problem, time: Duration| {
