@@ -2,7 +2,6 @@
 
 use super::history::History;
 use super::journal::Journal;
-use super::webhook::Notifier;
 use api::telemetry::REPORT_INTERVAL;
 use api::v1::{CheckApiTokenResponse, ClusterSample, Health, HealthCheck, SampleRequest};
 use client::control::{Control, ControlError, Rpc};
@@ -26,8 +25,6 @@ pub trait LocalMetad: Send + Sync {
     fn host_name(&self) -> String;
     /// Returns whether this metad is the leader.
     fn is_leader(&self) -> bool;
-    /// Returns the URL of the webhook. A standby does not know it.
-    fn webhook(&self) -> Option<String>;
     /// Looks up an API token by its digest. A standby cannot, and returns `None`.
     fn check_token(&self, hash: &[u8]) -> Option<CheckApiTokenResponse>;
     /// Queues a record for the audit log.
@@ -38,8 +35,6 @@ pub trait LocalMetad: Send + Sync {
     fn add_metrics(&self, page: &mut Page);
     /// Receives the growth of the stored data in bytes per day, for the samples that this metad takes as the leader.
     fn set_growth(&self, bytes_per_day: Option<f64>);
-    /// Receives the outcome of a delivery to the webhook.
-    fn set_webhook_result(&self, result: Result<(), String>);
 }
 
 /// The cluster as one metad currently sees it.
@@ -106,7 +101,6 @@ impl Monitor {
     pub async fn run(&self) {
         let control = self.control.with_timeout(POLL_TIMEOUT);
         let mut journal = Journal::default();
-        let mut notifier = Notifier::new(self.local.clone());
         let (mut forecast_at, mut save_at) = (Instant::now(), Instant::now() + SAVE_INTERVAL);
         loop {
             let started = Instant::now();
@@ -123,7 +117,6 @@ impl Monitor {
             if let Some(status) = view.sample.as_ref().and_then(|sample| sample.status.as_ref()) {
                 journal.observe(&status.problems, view.outage.as_ref());
             }
-            notifier.observe(&view);
             let _ =
                 tokio::time::timeout_at((started + REPORT_INTERVAL).into(), self.refresh.notified()).await;
         }

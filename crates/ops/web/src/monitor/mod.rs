@@ -4,9 +4,10 @@
 //! [`capacity`] estimate into one `ClusterSample`.
 //!
 //! **Every metad** runs a [`Monitor`], which fetches that sample every two seconds. It records the [`history`], derives
-//! the capacity forecast from it, and posts health changes to the [`webhook`]. Each metad therefore has the whole
+//! the capacity forecast from it, and supplies the health for the [`alerts`]. Each metad therefore has the whole
 //! history, although none of it is replicated. [`metrics`] renders a sample for Prometheus.
 
+pub mod alerts;
 pub mod backups;
 pub mod capacity;
 mod collector;
@@ -14,7 +15,6 @@ pub mod history;
 mod journal;
 pub mod metrics;
 mod telemetry;
-pub mod webhook;
 
 pub use collector::{LocalMetad, Monitor, View};
 pub use telemetry::Telemetry;

@@ -1,9 +1,11 @@
 //! Metrics, alerts, the dashboard, the HTTP API and `blockctl doctor`.
 
+mod alerts;
 mod api;
 mod backups;
 mod browser;
 mod doctor;
+mod forms;
 pub mod http;
 mod node;
 mod operations;
