@@ -15,6 +15,10 @@ use tokio::time::{Instant, sleep, timeout};
 /// The gRPC header with which a client of metad's local socket names the token for which it acts. The leader then
 /// allows only what that token may do, and logs the caller as `token/NAME`.
 pub const CALLER_HEADER: &str = "blockd-token";
+/// In [`CALLER_HEADER`], this prefix and a stamp in hexadecimal stand for a user's login. No token has such a name.
+pub const LOGIN_PREFIX: &str = "login:";
+/// The gRPC header that marks the request of a session whose login is not fresh. It can only reduce a caller's rights.
+pub const STALE_HEADER: &str = "blockd-stale-login";
 /// The gRPC header with the IP address of the client for which a request is made. metad believes it only from its
 /// local socket and from other metads.
 pub const ADDRESS_HEADER: &str = "blockd-client-address";

@@ -16,6 +16,8 @@ pub struct Call {
     pub method: MethodDescriptor,
     /// The callers that may make it.
     pub callers: Callers,
+    /// Whether a dashboard session may make it only shortly after its login.
+    pub needs_fresh_login: bool,
     /// Its routes in the HTTP API.
     pub routes: Vec<Route>,
 }
@@ -82,6 +84,7 @@ impl Call {
                 .filter_map(Value::as_enum_number)
                 .map(callers)
                 .fold(Callers::default(), Callers::and),
+            needs_fresh_login: option(&method.options(), "fresh_login").as_bool() == Some(true),
             routes: list("http").iter().filter_map(Value::as_str).map(Route::parse).collect(),
             method,
         }

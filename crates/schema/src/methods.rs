@@ -33,6 +33,18 @@ impl From<ErrorDetail> for Failure {
 }
 
 impl v1::ApiToken {
+    /// Returns whether the message describes a user's login instead of a token.
+    #[must_use]
+    pub fn is_login(&self) -> bool {
+        self.name.is_empty() && !self.user.is_empty()
+    }
+
+    /// Returns the caller as the logs name it: `token/NAME` or `user/NAME`.
+    #[must_use]
+    pub fn caller(&self) -> String {
+        if self.is_login() { format!("user/{}", self.user) } else { format!("token/{}", self.name) }
+    }
+
     /// Returns the token's rights, or `None` if its role is from a later release.
     #[must_use]
     pub fn rights(&self) -> Option<Rights> {
@@ -43,6 +55,47 @@ impl v1::ApiToken {
     #[must_use]
     pub fn is_among(&self, callers: Callers) -> bool {
         self.rights().is_some_and(|rights| callers.include(&Principal::Holder(rights)))
+    }
+}
+
+impl v1::User {
+    /// Lists the user's credentials.
+    #[must_use]
+    pub fn credentials_text(&self) -> String {
+        let login = match self.login() {
+            v1::LoginMethod::Unspecified => "",
+            v1::LoginMethod::Invited => "invitation",
+            v1::LoginMethod::Password => "password",
+            v1::LoginMethod::PasswordAndTotp => "password with TOTP",
+            v1::LoginMethod::Oidc => "single sign-on",
+        };
+        let certificate = match (self.expires_ms, self.outdated) {
+            (0, _) => String::new(),
+            (_, true) => "certificate of an old CA (needs user create --replace)".into(),
+            (expires_ms, false) => format!("certificate until {}", proto::text::format_date(expires_ms)),
+        };
+        let all = [login.to_owned(), certificate].into_iter().filter(|text| !text.is_empty());
+        Vec::from_iter(all.chain(self.tokens.iter().map(|name| format!("token {name}")))).join(", ")
+    }
+}
+
+impl fmt::Display for v1::Invitation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.url.is_empty() { write!(f, "https://DASHBOARD{}", self.path) } else { f.write_str(&self.url) }
+    }
+}
+
+impl fmt::Display for v1::LoginSettings {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.certificate_expires_ms.map(proto::text::format_date) {
+            Some(date) => {
+                writeln!(f, "Certificate:     for {}, until {date}", self.certificate_names.join(", "))?
+            }
+            None => writeln!(f, "Certificate:     none installed")?,
+        }
+        let Some(provider) = &self.provider else { return f.write_str("Single sign-on:  off") };
+        writeln!(f, "Single sign-on:  {} as client {}", provider.issuer, provider.client_id)?;
+        write!(f, "Roles:           {} (from the claim {})", provider.roles.join(", "), provider.groups_claim)
     }
 }
 

@@ -96,6 +96,7 @@ async fn create_token(control: &Control) -> std::result::Result<String, ControlE
             hash: api::pki::api_token_hash(&secret).expect("a generated token is well-formed").0.to_vec(),
             ttl_ms: None,
             replace: true,
+            user: String::new(),
             request_id: request_id(),
         };
         control.call(request, Rpc::create_api_token).await

@@ -94,7 +94,7 @@ impl Set {
     }
 }
 
-fn read_password(file: &Path) -> Result<String> {
+pub(super) fn read_password(file: &Path) -> Result<String> {
     let text = if file == Path::new("-") {
         read_line("standard input")?
     } else {

@@ -110,7 +110,7 @@ pub enum Command {
     /// The cluster's settings are under `cluster config`.
     #[command(subcommand, after_help = examples!("config export"))]
     Config(crate::apply::ConfigCommand),
-    /// Create, list and delete users, which have a certificate and a role.
+    /// Manage users, which have a role, and a password, a certificate or tokens.
     #[command(subcommand, after_help = examples!("user create ann --output ann"))]
     User(user::Command),
     /// Create, list and revoke the tokens for the dashboard, the HTTP API and the metrics pages.

@@ -1,4 +1,4 @@
-//! `blockctl user`: client certificates for people and programs.
+//! `blockctl user`: people and programs, with their roles and credentials.
 
 use crate::prelude::*;
 use client::discovery::{CONFIG_FILE, CREDENTIAL_FILES, Config};
@@ -9,10 +9,37 @@ use tenancy::roles::{Rights, Role};
 #[derive(clap::Subcommand, Debug)]
 pub enum Command {
     Create(Create),
-    /// List the users.
+    /// Print a link with which a new or existing user chooses a password for the dashboard.
+    #[command(after_help = examples!("user invite ann --role admin", "user invite ann --reset"))]
+    Invite {
+        /// Name of the user.
+        name: String,
+        /// The role of a new user.
+        #[arg(long, value_parser = ["admin", "operator", "viewer"])]
+        role: Option<String>,
+        /// Confine the role to the volumes of this project.
+        #[arg(long, requires = "role")]
+        project: Option<String>,
+        /// Remove the user's password and second factor, and end its sessions.
+        #[arg(long)]
+        reset: bool,
+    },
+    /// Change a user's role. Those of its tokens that exceed the new role are revoked.
+    #[command(after_help = examples!("user set ann --role viewer"))]
+    Set {
+        /// Name of the user.
+        name: String,
+        /// The new role.
+        #[arg(long, value_parser = ["admin", "operator", "viewer", "nbd", "provisioner"])]
+        role: String,
+        /// Confine the role to the volumes of this project.
+        #[arg(long)]
+        project: Option<String>,
+    },
+    /// List the users and their credentials.
     #[command(visible_alias = "ls", after_help = examples!("user list"))]
     List,
-    /// Delete a user. The certificate stops working at once.
+    /// Delete a user. Its certificate, password, tokens and sessions stop working at once.
     ///
     /// Deleting an administrator also cancels all unused join tokens.
     #[command(visible_alias = "rm", after_help = examples!("user delete ann"))]
@@ -29,12 +56,33 @@ impl Command {
             Command::List => {
                 let users = context.control()?.call(v1::ListUsersRequest {}, Rpc::list_users).await?.users;
                 let json = json::of(&v1::Users { users: users.clone() });
-                let rows = users.into_iter().map(|user| {
-                    let authority =
-                        if user.outdated { "old; needs user create --replace" } else { "current" };
-                    [user.name, describe_role(&user.role), format_date(user.expires_ms), authority.into()]
-                });
-                Ok(Output::new("user.list/2", json, table(&["NAME", "ROLE", "EXPIRES", "CA"], rows)))
+                let rows = users
+                    .iter()
+                    .map(|user| [user.name.clone(), describe_role(&user.role), user.credentials_text()]);
+                Ok(Output::new("user.list/2", json, table(&["NAME", "ROLE", "CREDENTIALS"], rows)))
+            }
+            Command::Invite { name, role, project, reset } => {
+                let role = role.map(|role| join_role(&role, project.as_deref())).transpose()?;
+                let change = context.change(&format!("invite user {name}"))?;
+                let request = v1::InviteUserRequest { name, role: role.unwrap_or_default(), reset };
+                let Some(link) = change.send(request, Rpc::invite_user).await? else {
+                    return Ok(change.preview());
+                };
+                let text = format!("To choose a password, open this link within 24 hours:\n\n    {link}");
+                Ok(Output::new("user.invite/1", json::of(&link), text))
+            }
+            Command::Set { name, role, project } => {
+                let role = join_role(&role, project.as_deref())?;
+                let effect = format!("user {name} the role {}", describe_role(&role));
+                let change = context.change(&format!("give {effect}"))?;
+                let users = change.control().call(v1::ListUsersRequest {}, Rpc::list_users).await?.users;
+                if let Some(old) = users.iter().find(|user| user.name == name) {
+                    confirm_leaving_project(context, &format!("user {name}"), &old.role, &role)?;
+                }
+                change
+                    .send(v1::SetUserRequest { name, role, request_id: request_id() }, Rpc::set_user)
+                    .await?;
+                Ok(change.done("user.set/1", format!("Gave {effect}")))
             }
             Command::Delete { name } => {
                 let change = context.destructive_change(&format!("delete user {name}"), &name)?;

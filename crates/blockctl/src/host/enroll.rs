@@ -154,6 +154,9 @@ impl Init {
         host.start_node(&control, &storage).await?;
 
         let token = create_token(&control, false).await?;
+        // A script would not show the link to anybody, and a repeated command must not bring a deleted user back.
+        let is_first = host.metad_credential.is_none() && context.format == Format::Table;
+        let login = admin::first_login::instructions(&control, is_first).await;
         let headline = if host.changed {
             format!("Created cluster {name}")
         } else {
@@ -162,7 +165,7 @@ impl Init {
         let next = format!(
             "{ADD_DRIVES}\n\nAdd the next host by running this on it within an hour:\n\n    blockctl cluster join {token}\n\n\
              Each token admits one host. For each further host, get another with: blockctl cluster token\n\n\
-             For the address of the web dashboard and how to log in, run: blockctl dashboard"
+             {login}"
         );
         let mut output = host.report("cluster.init/1", &headline, Some(&control), &next).await?;
         output.json.insert("token".into(), token.into());

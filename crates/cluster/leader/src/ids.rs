@@ -17,6 +17,8 @@ pub struct Proposal(pub u64);
 pub struct Caller {
     /// Its rights.
     pub principal: Principal,
+    /// Whether it uses a dashboard session whose login is too old for sensitive changes.
+    pub is_stale: bool,
     /// Its name, its address and its request. The time and the result are not set yet.
     pub entry: tenancy::audit::Entry,
 }

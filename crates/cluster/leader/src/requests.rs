@@ -304,6 +304,11 @@ impl Service {
         if let Some(Err(refusal)) = scope.map(|scope| scope.authorize(state, &arrival.request)) {
             return self.respond_to_admin(token, Err(refusal));
         }
+        if let Some(caller) = self.callers.get(&token)
+            && let Err(refusal) = crate::scope::check_freshness(caller, state, &arrival.request)
+        {
+            return self.respond_to_admin(token, Err(refusal));
+        }
         let Some(Arrival { request, .. }) = self.delay_while_closing(state, arrival) else { return };
         if let AdminRequest::SnapshotCreate { .. } = request {
             return self.snapshot_request(state, token, id, request);

@@ -12,6 +12,7 @@ use api::pki::{Authority, Certificate, Secret, Subject, Token};
 use api::v1::enrollment_service_server::EnrollmentService;
 use api::v1::{self, Certificates};
 use leader::AdminRequest;
+use meta::access::login::{Method, NO_KEY};
 use meta::access::{AccessOp, Applicant, Enrolled, RotationStep, User};
 use meta::{AdminRefusal, AdminResponse};
 use platform::locked;
@@ -21,6 +22,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 use tonic::{Request, Response, Status};
+use web::login::passwords::Verifier;
 
 const TOKEN_TTL_DEFAULT_MS: u64 = 60 * 60_000;
 /// The longest validity of a token or of a user's certificate: 100 years.
@@ -46,12 +48,13 @@ pub struct Issuer {
     leadership: Leadership,
     /// The validity of a daemon's certificate.
     pub lifetime: Duration,
+    pub verifier: Verifier,
     reports: Arc<Mutex<Reports>>,
 }
 
 impl Issuer {
     pub fn new(driver: Driver, leadership: Leadership, lifetime: Duration) -> Issuer {
-        Issuer { driver, leadership, lifetime, reports: Arc::default() }
+        Issuer { driver, leadership, lifetime, verifier: Verifier::default(), reports: Arc::default() }
     }
 
     /// Confirms leadership and returns the current roster.
@@ -137,7 +140,15 @@ impl Issuer {
             name: name.clone(),
             role: user.role.rights().to_string(),
             expires_ms: user.expires_ms,
-            outdated: user.issuer != newest,
+            outdated: user.key != NO_KEY && user.issuer != newest,
+            login: i32::from(match roster.logins.method(name) {
+                None => v1::LoginMethod::Unspecified,
+                Some(Method::Invitation { .. }) => v1::LoginMethod::Invited,
+                Some(Method::Password { totp: None, .. }) => v1::LoginMethod::Password,
+                Some(Method::Password { .. }) => v1::LoginMethod::PasswordAndTotp,
+                Some(Method::Provider { .. }) => v1::LoginMethod::Oidc,
+            }),
+            tokens: roster.tokens_of(name),
         });
         Ok(v1::Users { users: users.collect() })
     }

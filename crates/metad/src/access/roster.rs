@@ -5,11 +5,13 @@
 
 use api::pki::{Authority, Certificate, Identity, Key, Subject};
 use meta::MetaState;
+use meta::access::login::Logins;
 use meta::access::web::Web;
 use meta::access::{Access, StoredAuthority};
 use proto::{ClusterId, NodeId};
 use std::collections::BTreeMap;
 use std::time::SystemTime;
+use tenancy::roles::Rights;
 use tonic::Status;
 
 /// A certificate's status according to the local state.
@@ -28,6 +30,7 @@ pub enum Standing {
 pub struct Roster {
     pub access: Access,
     pub web: Web,
+    pub logins: Logins,
     /// The name and the key ID of each node.
     pub nodes: BTreeMap<NodeId, (String, u128)>,
     pub cluster: Option<ClusterId>,
@@ -55,11 +58,28 @@ impl Roster {
         Roster {
             access: access.clone(),
             web: state.web().clone(),
+            logins: state.web().logins.clone().unwrap_or_default(),
             nodes: state.nodes().iter().map(|(id, node)| (*id, (node.name.clone(), node.identity))).collect(),
             cluster: state.header().cluster.as_ref().map(|cluster| cluster.id),
             lost_nodes: state.recovery().iter().flat_map(|r| &r.lost_ids).map(|lost| lost.nodes).collect(),
             authorities: authorities.into_iter().filter_map(parse).collect(),
         }
+    }
+
+    /// Returns the name and the current rights of the user whose sessions have this stamp.
+    pub fn login(&self, stamp: &[u8]) -> Option<(&String, Rights)> {
+        let name = self.logins.stamped(stamp)?;
+        Some((name, self.access.users().get(name)?.role.rights()))
+    }
+
+    /// Returns the names of a user's API tokens.
+    pub fn tokens_of(&self, user: &str) -> Vec<String> {
+        let own = self
+            .web
+            .tokens
+            .iter()
+            .filter(|(_, token)| self.logins.owners.get(&token.hash).is_some_and(|owner| owner == user));
+        own.map(|(name, _)| name.clone()).collect()
     }
 
     pub fn standing(&self, subject: &Subject, key: u128) -> Standing {

@@ -15,6 +15,7 @@ use platform::metrics::{Page, Value};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
+use tenancy::access::login;
 use tokio::sync::oneshot;
 use web::monitor::{LocalMetad, Monitor};
 
@@ -34,6 +35,15 @@ impl LocalMetad for Members {
     fn check_token(&self, hash: &[u8]) -> Option<CheckApiTokenResponse> {
         let is_informed = self.is_voter() && self.leadership.state_age() < api::tokens::OUTAGE_GRACE;
         is_informed.then(|| settings::check_token(&self.driver.roster(), hash))
+    }
+
+    fn logins(&self) -> Option<login::Logins> {
+        let is_informed = self.is_voter() && self.leadership.state_age() < api::tokens::OUTAGE_GRACE;
+        is_informed.then(|| self.driver.roster().logins.clone())
+    }
+
+    fn site(&self) -> Option<login::Site> {
+        self.is_voter().then(|| self.driver.roster().logins.site.clone())
     }
 
     fn audit(&self, record: api::v1::AuditRecord) {
@@ -154,7 +164,11 @@ impl Web {
 /// Serves the dashboard. Never returns.
 async fn serve(site: Option<Site>, tls: api::pki::Tls, monitor: Arc<Monitor>) {
     if let Some(Site { listener, certificate }) = site {
-        let config = move || certificate.as_ref().map_or_else(|| tls.web_server(), OwnCertificate::current);
+        let shared = monitor.clone();
+        let config = move || {
+            let base = certificate.as_ref().map_or_else(|| tls.web_server(), OwnCertificate::current);
+            shared.site().server_config(base)
+        };
         let server = async {
             let listener = tokio::net::TcpListener::from_std(listener)?;
             anyhow::Ok(api::https::serve(listener, config, web::router(monitor)).await?)

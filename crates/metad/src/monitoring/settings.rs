@@ -2,47 +2,64 @@
 
 use crate::access::refuse;
 use crate::access::roster::Roster;
+use crate::rpc::convert::refused;
 use crate::rpc::members::Members;
 use crate::rpc::{dry_run, internal};
 use api::v1;
 use meta::access::AccessOp;
+use meta::access::login::{LoginOp, UserChange};
 use meta::access::web::{ApiToken, WebOp, WebhookUrl};
 use platform::locked;
 use platform::wall_ms;
 use proto::ErrorCode;
 use proto::error::Failure;
 use proto::exit;
-use tenancy::roles::{Rights, Role};
+use tenancy::roles::Rights;
 use tonic::Status;
 use web::monitor::webhook;
 
-fn convert((name, token): (&String, &ApiToken)) -> v1::ApiToken {
-    let ApiToken { ref rights, created_ms, expires_ms, .. } = *token;
-    v1::ApiToken { name: name.clone(), role: rights.to_string(), created_ms, expires_ms }
+fn convert(roster: &Roster, (name, token): (&String, &ApiToken)) -> v1::ApiToken {
+    let ApiToken { ref rights, created_ms, expires_ms, hash } = *token;
+    let user = roster.logins.owners.get(&hash).cloned().unwrap_or_default();
+    v1::ApiToken { name: name.clone(), role: rights.to_string(), created_ms, expires_ms, user }
 }
 
+/// Looks up the digest of a token, or the stamp of a login.
 pub fn check_token(roster: &Roster, hash: &[u8]) -> v1::CheckApiTokenResponse {
-    v1::CheckApiTokenResponse { token: roster.web.valid_token(hash, wall_ms()).map(convert) }
+    let token = match roster.login(hash) {
+        Some((user, rights)) => {
+            Some(v1::ApiToken { user: user.clone(), role: rights.to_string(), ..Default::default() })
+        }
+        None => roster.web.valid_token(hash, wall_ms()).map(|token| convert(roster, token)),
+    };
+    v1::CheckApiTokenResponse { token }
 }
 
 pub async fn create_token(
     members: &Members,
     request: v1::CreateApiTokenRequest,
 ) -> Result<v1::ApiToken, Status> {
-    let v1::CreateApiTokenRequest { name, role, hash, ttl_ms, replace, request_id } = request;
-    let is_for_tokens = |rights: &Rights| matches!(rights.role, Role::Admin | Role::Operator | Role::Viewer);
-    let rights = role.parse().ok().filter(is_for_tokens);
+    let v1::CreateApiTokenRequest { name, role, hash, ttl_ms, replace, request_id, user } = request;
+    let rights = role.parse().ok().filter(Rights::may_log_in);
     let rights =
         rights.ok_or_else(|| Status::invalid_argument("the role must be admin, operator or viewer"))?;
     let hash = hash.try_into().map_err(|_| Status::invalid_argument("the hash must be 32 bytes long"))?;
-    let op = WebOp::TokenCreate { name: name.clone(), hash, rights, ttl_ms, replace };
+    let op = if user.is_empty() {
+        WebOp::TokenCreate { name: name.clone(), hash, rights, ttl_ms, replace }
+    } else {
+        meta::validate::check_name(&name).map_err(|refusal| refused(&refusal))?;
+        let change = UserChange::CreateToken { name: name.clone(), hash, rights, ttl_ms, replace };
+        WebOp::Login(Box::new(LoginOp::User(user, change)))
+    };
     members.issuer.apply(&request_id, AccessOp::Web(op)).await?;
-    let created = members.driver.roster().web.tokens.get_key_value(&name).map(convert);
+    let roster = members.driver.roster();
+    let created = roster.web.tokens.get_key_value(&name).map(|token| convert(&roster, token));
     created.ok_or_else(|| Status::not_found(format!("token {name} was revoked while it was being created")))
 }
 
 pub async fn list_tokens(members: &Members) -> Result<v1::ApiTokens, Status> {
-    Ok(v1::ApiTokens { tokens: members.issuer.roster().await?.web.tokens.iter().map(convert).collect() })
+    let roster = members.issuer.roster().await?;
+    Ok(v1::ApiTokens { tokens: roster.web.tokens.iter().map(|token| convert(&roster, token)).collect() })
 }
 
 pub async fn set_webhook(members: &Members, request: v1::SetWebhookRequest) -> Result<v1::Done, Status> {

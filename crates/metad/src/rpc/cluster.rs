@@ -9,7 +9,7 @@ use super::execute::{ClusterRpc, Content};
 use super::protection::pass_to_leader;
 use super::watch::{self, Messages};
 use super::{catalog, snapshots};
-use crate::access::gate;
+use crate::access::{gate, login};
 use crate::driver::shutting_down;
 use crate::monitoring::settings;
 use crate::rpc::catalog::class;
@@ -125,6 +125,60 @@ impl ClusterService for ClusterRpc {
     async fn delete_user(&self, request: Request<v1::DeleteUserRequest>) -> RpcResult<Done> {
         let v1::DeleteUserRequest { name, request_id } = request.into_inner();
         self.perform(&request_id, AdminRequest::Access(AccessOp::UserDelete { name })).await
+    }
+
+    async fn invite_user(&self, request: Request<v1::InviteUserRequest>) -> RpcResult<v1::Invitation> {
+        login::invite(&self.members, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn set_user(&self, request: Request<v1::SetUserRequest>) -> RpcResult<Done> {
+        login::set_user(&self.members, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn show_account(&self, _: Request<v1::LoginQuery>) -> RpcResult<v1::User> {
+        login::show_account(&self.members).await.map(Response::new)
+    }
+
+    async fn set_password(&self, request: Request<v1::SetPasswordRequest>) -> RpcResult<Done> {
+        login::set_password(&self.members, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn offer_totp(&self, _: Request<v1::LoginQuery>) -> RpcResult<v1::TotpOffer> {
+        login::offer_totp(&self.members).await.map(Response::new)
+    }
+
+    async fn set_totp(&self, request: Request<v1::SetTotpRequest>) -> RpcResult<Done> {
+        login::set_totp(&self.members, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn show_login_settings(&self, _: Request<v1::LoginQuery>) -> RpcResult<v1::LoginSettings> {
+        login::show_settings(&self.members).await.map(Response::new)
+    }
+
+    async fn set_oidc(&self, request: Request<v1::SetOidcRequest>) -> RpcResult<Done> {
+        login::set_oidc(&self.members, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn set_https_certificate(
+        &self,
+        request: Request<v1::SetHttpsCertificateRequest>,
+    ) -> RpcResult<Done> {
+        login::set_certificate(&self.members, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn log_in(&self, request: Request<v1::LogInRequest>) -> RpcResult<v1::LoginStamp> {
+        login::log_in(&self.members, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn log_in_with_oidc(
+        &self,
+        request: Request<v1::LogInWithOidcRequest>,
+    ) -> RpcResult<v1::LoginStamp> {
+        login::log_in_with_oidc(&self.members, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn read_site(&self, _: Request<v1::LoginQuery>) -> RpcResult<v1::EncodedSite> {
+        login::read_site(&self.members).map(Response::new)
     }
 
     async fn rotate_ca(&self, request: Request<v1::RotateCaRequest>) -> RpcResult<v1::RotateCaResponse> {

@@ -9,6 +9,7 @@
 pub mod apply;
 pub mod doctor;
 pub mod figures;
+pub mod first_login;
 pub mod top;
 pub mod values;
 

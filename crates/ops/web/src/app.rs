@@ -1,20 +1,28 @@
 //! The state that all handlers share, and their ways to reach the leader.
 
 use crate::error::{Error, Result};
+use crate::login::passwords::Verifier;
+use crate::login::throttle::Throttle;
 use crate::monitor::{Monitor, View};
 use crate::prometheus::Targets;
-use crate::sessions::Sessions;
+use crate::sessions::{Flows, Sessions};
 use api::tokens::Authenticator;
-use api::v1::{ClusterSample, ListVolumesRequest, VolumeSummary};
+use api::v1::{ClusterSample, ListVolumesRequest, LoginQuery, VolumeSummary};
 use client::control::{Rpc, RpcResult};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tenancy::access::login::Site;
 use tokio::sync::{Mutex, Semaphore};
 
 /// All clients share one list of the volumes for this long, because the leader builds it at real-time priority.
 const SHARED_FOR: Duration = Duration::from_millis(1500);
 /// The number of event streams that one metad serves.
 pub const STREAMS_MAX: usize = 128;
+/// The number of logins in a row that one address may attempt, and the interval of further ones.
+const ATTEMPTS: u32 = 30;
+const ATTEMPT_INTERVAL: Duration = Duration::from_secs(10);
+const PROVIDER_REQUESTS_MAX: usize = 8;
 
 /// The extractor with which a handler receives the [`App`].
 pub type Shared = axum::extract::State<Arc<App>>;
@@ -24,6 +32,11 @@ pub struct App {
     pub monitor: Arc<Monitor>,
     pub authenticator: Authenticator,
     pub sessions: Sessions,
+    pub flows: Flows,
+    pub attempts: std::sync::Mutex<Throttle<Option<IpAddr>>>,
+    /// Verifies passwords while there is no leader.
+    pub verifier: Verifier,
+    pub provider_requests: Arc<Semaphore>,
     pub targets: Targets,
     /// Each event stream holds one permit.
     pub streams: Arc<Semaphore>,
@@ -36,6 +49,10 @@ impl App {
             monitor,
             authenticator: Authenticator::default(),
             sessions: Sessions::default(),
+            flows: Flows::default(),
+            attempts: std::sync::Mutex::new(Throttle::new(ATTEMPTS, ATTEMPT_INTERVAL)),
+            verifier: Verifier::default(),
+            provider_requests: Arc::new(Semaphore::new(PROVIDER_REQUESTS_MAX)),
             targets: Targets::default(),
             streams: Arc::new(Semaphore::new(STREAMS_MAX)),
             volumes: Mutex::default(),
@@ -65,6 +82,35 @@ impl App {
             return Err(Error::outage(outage));
         }
         Ok(self.monitor.control().call(request, method).await?)
+    }
+
+    /// Fetches the settings of the login from the leader.
+    pub async fn read_site(&self) -> Result<Site> {
+        let encoded = self.call(LoginQuery {}, Rpc::read_site).await?.site;
+        proto::compat::decode(&encoded).map_err(|error| tonic::Status::unknown(error.to_string()).into())
+    }
+
+    /// Keeps the monitor's copy of those settings current. Each change logs an event, so a standby asks only after one.
+    pub async fn follow_site(self: Arc<Self>) {
+        let mut views = self.monitor.view();
+        let mut asked_at = None;
+        loop {
+            let latest = self.view().sample.map(|sample| sample.last_event);
+            if let Some(site) = self.monitor.local().site() {
+                self.monitor.site().update(site);
+            } else if asked_at != latest {
+                asked_at = latest;
+                match self.read_site().await {
+                    Ok(site) => self.monitor.site().update(site),
+                    Err(error) if error.status.is_server_error() => asked_at = None,
+                    // The leader runs an older release.
+                    Err(_) => {}
+                }
+            }
+            if views.changed().await.is_err() {
+                return;
+            }
+        }
     }
 
     /// Discards the shared lists and the sample, after a request that may have changed the cluster.

@@ -2,11 +2,11 @@
 
 use crate::app::App;
 use crate::error::{Error, Result};
-use crate::sessions::SessionId;
+use crate::sessions::{Session, SessionId};
 use api::pki::Fingerprint;
 use api::tokens::{Rejection, bearer};
 use api::v1::{ApiToken, AuditRecord, CheckApiTokenRequest, CheckApiTokenResponse};
-use axum::body::Body;
+use axum::body::{Body, Bytes};
 use axum::extract::{Request, State};
 use axum::http::request::Parts;
 use axum::http::uri::Authority;
@@ -53,21 +53,27 @@ impl Credential {
         if request.headers.contains_key(header::AUTHORIZATION) {
             return bearer(&request.headers).map(Credential::Bearer);
         }
-        let lines = request.headers.get_all(header::COOKIE).into_iter().filter_map(|line| line.to_str().ok());
-        let mut cookies =
-            lines.flat_map(|line| line.split(';')).filter_map(|pair| pair.trim().split_once('='));
-        let wanted = cookie_name(request);
-        cookies.find(|(name, _)| *name == wanted).map(|(_, value)| Credential::Cookie(SessionId::of(value)))
+        cookie(request, "").map(Credential::Cookie)
     }
+}
+
+/// Returns the digest of the cookie whose name is [`cookie_name`] followed by `suffix`.
+pub fn cookie(request: &Parts, suffix: &str) -> Option<SessionId> {
+    let lines = request.headers.get_all(header::COOKIE).into_iter().filter_map(|line| line.to_str().ok());
+    let mut cookies = lines.flat_map(|line| line.split(';')).filter_map(|pair| pair.trim().split_once('='));
+    let wanted = cookie_name(request) + suffix;
+    cookies.find(|(name, _)| *name == wanted).map(|(_, value)| SessionId::of(value))
 }
 
 /// An authenticated client. Handlers of routes that are not public receive it as an extension.
 #[derive(Clone)]
 pub struct Caller {
     pub token: ApiToken,
-    /// The digest of the token's secret.
+    /// The digest of the token's secret, or the user's stamp.
     pub hash: Fingerprint,
     pub credential: Credential,
+    /// The session of the cookie.
+    pub session: Option<Session>,
     /// The client's connection. It is set once the route has admitted the caller.
     pub client: api::https::Client,
 }
@@ -95,10 +101,28 @@ fn is_same_origin(request: &Parts) -> bool {
     origin.is_some_and(|(origin, authority)| *origin == format!("https://{authority}"))
 }
 
+/// Refuses a request that one of this server's own pages has not made.
+pub fn require_same_origin(request: &Parts) -> Result<()> {
+    if is_same_origin(request) {
+        return Ok(());
+    }
+    Err(Error::new(
+        StatusCode::FORBIDDEN,
+        ErrorCode::CROSS_ORIGIN,
+        "a request from another origin was refused",
+    )
+    .cause("only the dashboard's own pages may log in, or use its cookie for changes")
+    .remedy("send a token in the Authorization header instead"))
+}
+
 fn unauthenticated(cause: &str) -> Error {
     Error::new(StatusCode::UNAUTHORIZED, ErrorCode::INVALID_API_TOKEN, "authentication is required")
         .cause(cause)
         .remedy("log in, or send a token from `blockctl token create` as `Authorization: Bearer TOKEN`")
+}
+
+fn session_ended() -> Error {
+    unauthenticated("the session has ended")
 }
 
 fn invalid_token() -> Error {
@@ -121,14 +145,20 @@ async fn look_up(app: &App, hash: Fingerprint) -> Option<CheckApiTokenResponse> 
 
 /// Returns the caller if `credential` is valid now.
 pub async fn authenticate(app: &App, credential: Credential) -> Result<Caller> {
-    let hash = match credential {
-        Credential::Bearer(hash) => hash,
+    let (hash, session) = match credential {
+        Credential::Bearer(hash) => (hash, None),
         Credential::Cookie(id) => {
-            app.sessions.token(id, Instant::now()).ok_or_else(|| unauthenticated("the session has ended"))?
+            let session = app.sessions.get(id, Instant::now()).ok_or_else(session_ended)?;
+            if session.is_provisional && app.view().outage.is_none() {
+                app.sessions.close(id);
+                return Err(session_ended());
+            }
+            (session.token, Some(session))
         }
     };
     match app.authenticator.check(hash, look_up(app, hash)).await {
-        Ok(token) => Ok(Caller { token, hash, credential, client: Default::default() }),
+        Ok(token) => Ok(Caller { token, hash, credential, session, client: Default::default() }),
+        Err(Rejection::Invalid) if session.is_some() => Err(session_ended()),
         Err(Rejection::Invalid) => Err(invalid_token()),
         Err(Rejection::Unverifiable) => Err(Error::new(
             StatusCode::SERVICE_UNAVAILABLE,
@@ -148,11 +178,11 @@ pub fn trust(request: &Parts) {
 }
 
 /// Receives the whole body.
-async fn read_body(body: Body, action: &str) -> Result<Body> {
+pub async fn read_body(body: Body, action: &str) -> Result<Bytes> {
     let limit = if action == "POST /api/v1/apply" { APPLY_BODY_MAX } else { BODY_MAX };
     let failure = |status, cause: &str| Error { status, ..Error::malformed(cause) };
     match tokio::time::timeout(BODY_TIMEOUT, axum::body::to_bytes(body, limit)).await {
-        Ok(Ok(bytes)) => Ok(bytes.into()),
+        Ok(Ok(bytes)) => Ok(bytes),
         Ok(Err(_)) => Err(failure(
             StatusCode::PAYLOAD_TOO_LARGE,
             &format!("its body is incomplete or exceeds {} KiB", limit >> 10),
@@ -175,7 +205,7 @@ pub async fn guard(
     let record = |token: Option<&ApiToken>, error: &Error| {
         if matches!(error.status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) {
             let metad = app.monitor.local();
-            let caller = token.map(|token| format!("token/{}@{}", token.name, metad.host_name()));
+            let caller = token.map(|token| format!("{}@{}", token.caller(), metad.host_name()));
             let reason = format!("{}: {}", head.uri.path(), error.cause);
             metad.audit(AuditRecord::new(caller, client.address, &permission.action, "").denied(&reason));
         }
@@ -185,20 +215,14 @@ pub async fn guard(
     let body = read_body(body, &permission.action).await?;
     authorize(&app, &caller, &permission).await.inspect_err(|error| record(Some(&caller.token), error))?;
     head.extensions.insert(Caller { client, ..caller });
-    Ok(next.run(Request::from_parts(head, body)).await)
+    Ok(next.run(Request::from_parts(head, Body::from(body))).await)
 }
 
 async fn identify(app: &App, head: &Parts) -> Result<Caller> {
     let credential =
         Credential::of(head).ok_or_else(|| unauthenticated("the request has no well-formed token"))?;
-    if matches!(credential, Credential::Cookie(_)) && !head.method.is_safe() && !is_same_origin(head) {
-        return Err(Error::new(
-            StatusCode::FORBIDDEN,
-            ErrorCode::CROSS_ORIGIN,
-            "a request from another origin was refused",
-        )
-        .cause("only the dashboard's own pages may use its cookie for changes")
-        .remedy("send a token in the Authorization header instead"));
+    if matches!(credential, Credential::Cookie(_)) && !head.method.is_safe() {
+        require_same_origin(head)?;
     }
     let caller = authenticate(app, credential).await?;
     trust(head);
@@ -206,20 +230,24 @@ async fn identify(app: &App, head: &Parts) -> Result<Caller> {
 }
 
 async fn authorize(app: &App, caller: &Caller, permission: &Permission) -> Result<()> {
-    let ApiToken { name, role, .. } = &caller.token;
+    let ApiToken { name, role, user, .. } = &caller.token;
     if !caller.token.is_among(permission.callers) {
+        let (kind, name) = if caller.token.is_login() { ("user", user) } else { ("token", name) };
         let role = caller.token.rights().map_or_else(|| role.clone(), |rights| rights.describe());
         return Err(Error::new(
             StatusCode::FORBIDDEN,
             ErrorCode::API_TOKEN_FORBIDDEN,
-            format!("token \"{name}\" may not make this request"),
+            format!("{kind} \"{name}\" may not make this request"),
         )
         .cause(format!("its role is {role}"))
-        .remedy("use a token with another role; docs/guides/roles.md lists what each may do"));
+        .remedy("ask an administrator for another role; docs/guides/roles.md lists what each may do"));
     }
     if permission.needs_leader {
         let request = CheckApiTokenRequest { hash: caller.hash.0.to_vec() };
         app.call(request, Rpc::check_api_token).await?.token.ok_or_else(invalid_token)?;
+        if caller.session.is_some_and(|session| session.is_provisional) {
+            return Err(session_ended());
+        }
     }
     Ok(())
 }

@@ -63,6 +63,7 @@ impl From<ControlError> for Error {
         match error {
             ControlError::Refused(detail) => {
                 let status = match u8::try_from(detail.exit_code).unwrap_or(exit::FAILURE) {
+                    _ if detail.error_code() == ErrorCode::TOO_MANY_LOGINS => StatusCode::TOO_MANY_REQUESTS,
                     exit::USAGE => StatusCode::BAD_REQUEST,
                     exit::NOT_FOUND => StatusCode::NOT_FOUND,
                     exit::PERMISSION => StatusCode::FORBIDDEN,
@@ -87,6 +88,12 @@ impl From<ControlError> for Error {
                 ..HealthCheck::default()
             }),
         }
+    }
+}
+
+impl From<proto::error::Failure> for Error {
+    fn from(failure: proto::error::Failure) -> Error {
+        ControlError::Refused(Box::new(failure.into())).into()
     }
 }
 

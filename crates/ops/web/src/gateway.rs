@@ -5,7 +5,7 @@ use crate::app::{App, Shared};
 use crate::auth::Caller;
 use crate::error::{Error, Result};
 use crate::v1;
-use api::tokens::{ADDRESS_HEADER, CALLER_HEADER};
+use api::tokens::{ADDRESS_HEADER, CALLER_HEADER, LOGIN_PREFIX, STALE_HEADER};
 use axum::body::Bytes;
 use axum::extract::{Path, Query, State};
 use axum::http::{HeaderMap, StatusCode, header};
@@ -16,7 +16,7 @@ use schema::calls::{Call, Route};
 use schema::json::{self, Object};
 use schema::reflect::{DynamicMessage, json_fields};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tonic::metadata::MetadataValue;
 
 /// The field that makes it safe to repeat a request.
@@ -158,12 +158,19 @@ async fn respond(
     Ok(if is_empty { StatusCode::NO_CONTENT.into_response() } else { Json(json).into_response() })
 }
 
-/// Builds a gRPC request with the name of the token for which it is made.
+/// Builds a gRPC request that names the token or the login for which it is made.
 fn attributed<R>(caller: &Caller, message: R) -> tonic::Request<R> {
     let mut request = tonic::Request::new(message);
+    let name = match caller.token.is_login() {
+        true => format!("{LOGIN_PREFIX}{}", hex::encode(caller.hash.0)),
+        false => caller.token.name.clone(),
+    };
     // Without the header, the request would have the rights of root. No token has the empty name.
-    let name = caller.token.name.parse().unwrap_or(MetadataValue::from_static(""));
+    let name = name.parse().unwrap_or(MetadataValue::from_static(""));
     request.metadata_mut().insert(CALLER_HEADER, name);
+    if caller.session.is_some_and(|session| !session.is_fresh(Instant::now())) {
+        request.metadata_mut().insert(STALE_HEADER, MetadataValue::from_static("true"));
+    }
     if let Some(address) = caller.client.address.and_then(|address| address.to_string().parse().ok()) {
         request.metadata_mut().insert(ADDRESS_HEADER, address);
     }

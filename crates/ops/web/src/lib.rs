@@ -16,6 +16,7 @@ mod assets;
 mod auth;
 mod error;
 mod gateway;
+pub mod login;
 pub mod monitor;
 mod prometheus;
 mod routes;
@@ -47,6 +48,7 @@ const SECURITY_HEADERS: [(&str, &str); 5] = [
 pub fn router(monitor: Arc<Monitor>) -> axum::Router {
     let app = Arc::new(app::App::new(monitor));
     tokio::spawn(app.targets.follow(app.monitor.view()));
+    tokio::spawn(app.clone().follow_site());
     routes::router(&app)
         .layer(map_response(async |response| with_headers(error::ensure_json(response).await)))
         .with_state(app)

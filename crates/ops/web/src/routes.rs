@@ -27,7 +27,11 @@ fn other_routes() -> impl Iterator<Item = (Permission, Handler)> {
         ("GET /api/v1/session", Callers::ANYONE, get(login::show_session)),
         // The dashboard's pages mix all projects, so its login needs a role in the whole cluster.
         ("POST /api/v1/session", Callers::CLUSTER_VIEWERS, post(login::log_in)),
-        ("DELETE /api/v1/session", Callers::CLUSTER_VIEWERS, delete(login::log_out)),
+        ("DELETE /api/v1/session", Callers::VIEWERS, delete(login::log_out)),
+        ("DELETE /api/v1/session/freshness", Callers::VIEWERS, delete(login::end_freshness)),
+        ("POST /api/v1/session/password", Callers::ANYONE, post(login::log_in_with_password)),
+        ("POST /api/v1/session/oidc", Callers::ANYONE, post(login::start_oidc)),
+        ("POST /api/v1/session/oidc/code", Callers::ANYONE, post(login::finish_oidc)),
         ("GET /api/v1/stream", Callers::CLUSTER_VIEWERS, get(stream::follow_cluster)),
     ];
     routes.into_iter().map(|(action, callers, handler)| {
@@ -117,10 +121,11 @@ mod tests {
         let (method, path) = action.split_once(' ').unwrap();
         match (method, path.trim_start_matches("/api/v1")) {
             ("GET", "/" | "/assets/{*file}" | "/healthz" | "/ca.pem" | "/session") => "anyone",
-            ("POST" | "DELETE", "/session")
+            ("POST", "/session/password" | "/session/oidc" | "/session/oidc/code") => "anyone",
+            ("POST", "/session")
             | ("GET", "/metrics" | "/prometheus/targets" | "/overview" | "/stream")
             | ("GET", "/history/io" | "/history/capacity") => "admin operator viewer",
-            ("GET", "/openapi.json" | "/search/volumes") => {
+            ("GET", "/openapi.json" | "/search/volumes") | ("DELETE", "/session" | "/session/freshness") => {
                 "admin operator viewer admin:lab operator:lab viewer:lab"
             }
             _ => panic!("this test does not know the route {action}"),
@@ -174,7 +179,7 @@ mod tests {
                 let status = status(token).await;
                 if !expected.split(' ').any(|admitted| admitted == *role) {
                     assert_eq!(status, 403, "{action} as {role}");
-                } else if is_forwarded || (method != "GET" && path != "/api/v1/session") {
+                } else if is_forwarded || (method != "GET" && !path.starts_with("/api/v1/session")) {
                     assert_eq!(status, 503, "only the leader authorizes {action} as {role}");
                 } else {
                     assert!(![401, 403].contains(&status), "{action} as {role}");

@@ -1069,4 +1069,35 @@ error_codes! {
     /// volume that it uses. Otherwise choose the copy, and check its file systems. Put the chosen volume into
     /// `/etc/pve/qemu-server/ID.conf`, and run `qm unlock`. See `docs/guides/proxmox-adoption.md`.
     ADOPTION_SWITCH_INTERRUPTED = 3022, STATE, "Move was interrupted while QEMU switched disks"
+
+    /// The name, the password or the code of the authenticator app is wrong. Each code works once, and needs clocks that
+    /// agree within 30 seconds. `blockctl user invite NAME --reset` replaces a lost password or app.
+    LOGIN_FAILED = 3120, PERMISSION, "Login failed"
+
+    /// Logins are limited for each user and for each address. Wait for the time that the message gives. Open sessions,
+    /// tokens, certificates and `blockctl` on a host are not affected.
+    TOO_MANY_LOGINS = 3121, PERMISSION, "Too many login attempts"
+
+    /// A dashboard session may change keys or users, or erase data, only for ten minutes after its login. Log in again.
+    FRESH_LOGIN_REQUIRED = 3122, PERMISSION, "Fresh login required"
+
+    /// An invitation works once, and expires after 24 hours. Create another with `blockctl user invite NAME`.
+    INVALID_INVITATION = 3123, PERMISSION, "Invalid invitation"
+
+    /// A password needs 12 to 256 characters, and at least five different ones.
+    WEAK_PASSWORD = 3124, USAGE, "Password is too weak"
+
+    /// The OpenID Connect provider is unreachable or has refused the request, or its response is not valid. If the cause
+    /// names the claim `exp`, compare the clocks. See `docs/guides/login.md`.
+    OIDC_FAILED = 3125, PRECONDITION, "Single sign-on failed"
+
+    /// The provider has identified the person, but none of the groups has a role. If the cause lists no group, make the
+    /// provider send them. `blockctl dashboard set` shows the claim and the mapping.
+    NO_MAPPED_ROLE = 3126, PERMISSION, "No group has a role"
+
+    /// A role, the settings of the provider or the dashboard's certificate cannot be used. The cause says why.
+    INVALID_LOGIN_SETTING = 3127, USAGE, "Invalid login setting"
+
+    /// The credential does not suit the user's role or way of logging in. `blockctl user list` shows both.
+    WRONG_KIND_OF_USER = 3128, PRECONDITION, "User cannot have this credential"
 }

@@ -2,6 +2,7 @@
 
 use crate::v1;
 use tenancy::access::AccessEvent;
+use tenancy::access::login::LoginEvent;
 use tenancy::access::web::WebEvent;
 use tenancy::catalog::CatalogEvent;
 use tenancy::properties::Owner;
@@ -77,6 +78,13 @@ impl From<&WebEvent> for v1::EventKind {
         match event {
             WebEvent::TokenCreated { .. } => Self::ApiTokenCreated,
             WebEvent::TokenRevoked { .. } => Self::ApiTokenRevoked,
+            WebEvent::Login(LoginEvent::Invited { .. }) => Self::UserInvited,
+            WebEvent::Login(LoginEvent::LoggedIn { .. }) => Self::UserLoggedIn,
+            WebEvent::Login(LoginEvent::PasswordSet { .. }) => Self::PasswordSet,
+            WebEvent::Login(LoginEvent::TotpSet { .. }) => Self::TotpSet,
+            WebEvent::Login(LoginEvent::RoleSet { .. }) => Self::UserRoleSet,
+            WebEvent::Login(LoginEvent::ProviderSet { .. }) => Self::OidcSet,
+            WebEvent::Login(LoginEvent::CertificateSet { .. }) => Self::HttpsCertificateSet,
             WebEvent::WebhookSet => Self::WebhookSet,
             WebEvent::WebhookRemoved => Self::WebhookRemoved,
         }

@@ -1,5 +1,6 @@
 //! `blockctl dashboard`.
 
+use crate::commands::cache::read_password;
 use crate::prelude::*;
 
 /// How long to wait for the leader's list of dashboards. The command works without it.
@@ -8,7 +9,7 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 const METAD_TIMEOUT: Duration = Duration::from_secs(2);
 
 const LOGIN: &str = "\
-To log in, create a token:      blockctl token create NAME --role admin
+To log in, invite yourself:     blockctl user invite NAME --role admin
 To trust the certificate, add the cluster's authority to your browser:
                                 blockctl dashboard --ca > blockd-ca.pem";
 
@@ -17,15 +18,103 @@ To trust the certificate, add the cluster's authority to your browser:
 /// Every metad serves the dashboard. Without a quorum, only the metad that responds to this command is listed.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!("dashboard", "dashboard --ca > blockd-ca.pem"))]
+#[command(args_conflicts_with_subcommands = true)]
 pub struct Dashboard {
+    #[command(subcommand)]
+    command: Option<Command>,
     /// Print only the certificate of the cluster's authority, in PEM encoding. Browsers and Prometheus can verify
     /// the dashboard and the metrics pages with it.
     #[arg(long)]
     ca: bool,
 }
 
+#[derive(clap::Subcommand, Debug)]
+enum Command {
+    /// Install an HTTPS certificate, or set up single sign-on with OpenID Connect. Without options, show both.
+    #[command(after_help = examples!(
+        "dashboard set --certificate fullchain.pem --key privkey.pem",
+        "dashboard set --oidc https://id.example.com --client-id blockd --group it=admin",
+    ))]
+    Set(Box<Set>),
+}
+
+#[derive(clap::Args, Debug)]
+struct Set {
+    /// Certificate and chain in PEM encoding. Every host serves it to the clients that use one of its names.
+    #[arg(long, value_name = "FILE", requires = "key")]
+    certificate: Option<PathBuf>,
+    /// The certificate's private key in PEM encoding.
+    #[arg(long, value_name = "FILE", requires = "certificate")]
+    key: Option<PathBuf>,
+    /// Remove the installed certificate.
+    #[arg(long, conflicts_with_all = ["certificate", "key"])]
+    no_certificate: bool,
+    /// Issuer URL of the provider. The options below replace the earlier ones, and its users must log in again.
+    #[arg(long, value_name = "URL", requires_all = ["client_id", "group"])]
+    oidc: Option<String>,
+    /// The cluster's client ID at the provider.
+    #[arg(long, value_name = "ID", requires = "oidc")]
+    client_id: Option<String>,
+    /// File with the client's secret, or - for standard input [default: this client's present secret, or none]
+    #[arg(long, value_name = "FILE", requires = "oidc")]
+    client_secret_file: Option<PathBuf>,
+    /// Give a group a role, such as `it=admin` or `dev=operator:lab`. Repeatable; the first match applies.
+    #[arg(long, value_name = "GROUP=ROLE", requires = "oidc")]
+    group: Vec<String>,
+    /// The claim that lists a user's groups [default: groups]
+    #[arg(long, value_name = "NAME", requires = "oidc")]
+    groups_claim: Option<String>,
+    /// Authority of the provider's certificate in PEM encoding [default: the system's authorities]
+    #[arg(long, value_name = "FILE", requires = "oidc")]
+    oidc_ca: Option<PathBuf>,
+    /// Switch single sign-on off, and delete its users.
+    #[arg(long, conflicts_with = "oidc")]
+    no_oidc: bool,
+}
+
+impl Set {
+    async fn run(self, context: &Context) -> Result<Output> {
+        let read = |file: &Option<PathBuf>| match file {
+            Some(file) => std::fs::read_to_string(file).map_err(|error| Failure::io(file.display(), &error)),
+            None => Ok(String::new()),
+        };
+        let change = context.change("change the dashboard's settings")?;
+        if self.certificate.is_some() || self.no_certificate {
+            let request = v1::SetHttpsCertificateRequest {
+                chain_pem: read(&self.certificate)?,
+                key_pem: read(&self.key)?,
+                remove: self.no_certificate,
+                request_id: request_id(),
+            };
+            change.send(request, Rpc::set_https_certificate).await?;
+        }
+        if self.oidc.is_some() || self.no_oidc {
+            let provider = Some(v1::OidcProvider {
+                issuer: self.oidc.unwrap_or_default(),
+                client_id: self.client_id.unwrap_or_default(),
+                roles: self.group,
+                groups_claim: self.groups_claim.unwrap_or_default(),
+                ca_pem: read(&self.oidc_ca)?,
+            });
+            let client_secret = self.client_secret_file.as_deref().map(read_password).transpose()?;
+            let request = v1::SetOidcRequest {
+                provider,
+                client_secret,
+                remove: self.no_oidc,
+                request_id: request_id(),
+            };
+            change.send(request, Rpc::set_oidc).await?;
+        }
+        let settings = change.control().call(v1::LoginQuery {}, Rpc::show_login_settings).await?;
+        Ok(change.report(Output::new("dashboard.set/1", json::of(&settings), settings.to_string())))
+    }
+}
+
 impl Dashboard {
     pub async fn run(self, context: &Context) -> Result<Output> {
+        if let Some(Command::Set(args)) = self.command {
+            return args.run(context).await;
+        }
         let control = context.control()?.with_attempt_timeout(METAD_TIMEOUT);
         let own = control.call(v1::MetadRequest::default(), Rpc::metad).await?;
         if self.ca {
@@ -51,7 +140,7 @@ impl Dashboard {
         });
         let note = text_if(
             !has_leader,
-            "\nNo leader responds, so other addresses may be missing, and tokens cannot be created.",
+            "\nNo leader responds, so other addresses may be missing, and users cannot be invited.",
         );
         let text = format!("{}\n{note}\n{LOGIN}", table(&["URL", "HOST", "STATE"], rows));
         Ok(Output::new("dashboard/1", json, text))

@@ -53,17 +53,20 @@ pub struct Create {
     /// or the metrics pages.
     #[arg(long, value_name = "PROJECT")]
     project: Option<String>,
+    /// The user with whom the token ends, and whose role it cannot exceed [default: none]
+    #[arg(long, value_name = "NAME")]
+    user: Option<String>,
     /// Time after which the token expires [default: never]
     #[arg(long, value_name = "DURATION", value_parser = values::duration)]
     ttl: Option<Duration>,
-    /// Revoke an existing token of this name. The new token does not inherit its role or its expiry.
+    /// Revoke an existing token of this name. The new token does not inherit its role, user or expiry.
     #[arg(long)]
     replace: bool,
 }
 
 impl Create {
     async fn run(self, context: &Context) -> Result<Output> {
-        let Create { name, role, project, ttl, replace } = self;
+        let Create { name, role, project, user, ttl, replace } = self;
         let role = join_role(&role, project.as_deref())?;
         let change = context.change(&format!("create token {name} with role {}", describe_role(&role)))?;
         if replace {
@@ -73,11 +76,16 @@ impl Create {
                 confirm_leaving_project(context, &format!("token {name}"), &old.role, &role)?;
             }
         }
+        if user.is_some() {
+            // An older leader would ignore the user, but refuses this call.
+            change.control().call(v1::LoginQuery {}, Rpc::show_login_settings).await?;
+        }
+        let user = user.unwrap_or_default();
         let secret = api::pki::generate_api_token();
         let hash = api::pki::api_token_hash(&secret).expect("a generated token is well-formed").0.to_vec();
         let ttl_ms = ttl.map(values::millis);
         let request =
-            v1::CreateApiTokenRequest { name, role, hash, ttl_ms, replace, request_id: request_id() };
+            v1::CreateApiTokenRequest { name, role, hash, ttl_ms, replace, user, request_id: request_id() };
         let Some(token) = change.send(request, Rpc::create_api_token).await? else {
             return Ok(change.preview());
         };

@@ -92,6 +92,13 @@ pub fn show_review(cx: &Context, _: v1::ListRequest) -> Result<v1::Review> {
     for name in cx.state.access().users().keys() {
         add(format!("user {name}"), "has access, even during the pause", format!("user delete {name}"));
     }
+    if let Some(provider) = cx.state.web().logins.as_ref().and_then(|logins| logins.site.provider.as_ref()) {
+        add(
+            format!("provider {}", provider.issuer),
+            "admits users, even during the pause",
+            "dashboard set --no-oidc".to_owned(),
+        );
+    }
     for name in cx.state.web().tokens.keys() {
         add(format!("token {name}"), "has access, even during the pause", format!("token revoke {name}"));
     }

@@ -139,6 +139,7 @@ fn access_object(op: &AccessOp) -> String {
         AccessOp::Web(WebOp::TokenCreate { name, .. } | WebOp::TokenRevoke { name }) => {
             format!("token/{name}")
         }
+        AccessOp::Web(WebOp::Login(op)) => op.audit_object(),
         AccessOp::Grant { volume, user, .. } | AccessOp::Revoke { volume, user } => {
             format!("{volume} user/{user}")
         }
@@ -172,6 +173,7 @@ fn access_detail(op: &AccessOp) -> String {
         }
         AccessOp::Web(WebOp::WebhookSet { url }) => flag("remove", url.is_none()),
         AccessOp::Grant { read_only, .. } => flag("read-only", *read_only),
+        AccessOp::Web(WebOp::Login(op)) => op.audit_detail(),
         AccessOp::Rotate(step) => format!("{step:?}"),
         AccessOp::Log(event) => event.to_string(),
         _ => String::new(),

@@ -13,18 +13,31 @@ use crate::admin::{AdminRequest, Object, objects};
 use crate::ids::Caller;
 use backup::Work;
 use demands::{is_provisioning, privileges, trashed_name, volume_of};
-use meta::access::AccessRefusal;
+use meta::access::web::WebOp;
+use meta::access::{AccessOp, AccessRefusal};
 use meta::catalog::Owner;
 use meta::refusal::{AdminRefusal, ObjectKind};
 use meta::{AdminResponse, MetaState};
 use proto::names::project_of;
 use proto::{JobId, RequestId};
 use schema::v1;
-use tenancy::roles::privileges::Privilege;
+use tenancy::roles::privileges::{ERASE, FORCE, Privilege};
 use tenancy::roles::{Principal, Rights, Role};
 
 /// Stands for the name of a clone or parent that the caller may not see.
 const HIDDEN: &str = "(outside the project)";
+
+/// Refuses the options that erase data or override a safeguard, unless the caller's login is fresh.
+pub(crate) fn check_freshness(
+    caller: &Caller,
+    state: &MetaState,
+    request: &AdminRequest,
+) -> Result<(), AdminRefusal> {
+    if caller.is_stale && privileges(state, request).any(|privilege| [ERASE, FORCE].contains(&privilege)) {
+        return Err(AccessRefusal::StaleLogin.into());
+    }
+    Ok(())
+}
 
 /// The objects that a user or an API token may see and change.
 pub(crate) struct Scope<'a> {
@@ -51,6 +64,9 @@ impl<'a> Scope<'a> {
 
     /// Checks the options and the names of a request.
     pub(crate) fn authorize(&self, state: &MetaState, request: &AdminRequest) -> Result<(), AdminRefusal> {
+        if matches!(request, AdminRequest::Access(AccessOp::Web(WebOp::Login(op))) if op.is_self_service()) {
+            return Ok(());
+        }
         let objects = match objects(request) {
             _ if self.rights.project.is_none() && self.rights.role != Role::Provisioner => Vec::new(),
             objects => objects.ok_or_else(|| self.forbid("administer the cluster"))?,

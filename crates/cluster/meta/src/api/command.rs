@@ -512,6 +512,7 @@ impl Op {
             Op::Inventory { branches, .. } if branches.iter().any(|branch| branch.label.key.is_some()) => {
                 FeatureLevel::PROVISIONING
             }
+            Op::Access(op) if op.concerns_logins() => FeatureLevel::PROPERTIES,
             Op::AuditAppend(_) => FeatureLevel::PROVISIONING,
             Op::Audited { op, .. } => op.level().max(FeatureLevel::PROVISIONING),
             Op::Access(

@@ -6,6 +6,7 @@
 //! A node's key ID is stored in its row of the metadata.
 
 mod changes;
+pub mod login;
 mod text;
 pub mod web;
 
@@ -89,12 +90,12 @@ impl UserRole {
     }
 }
 
-/// A person or program with a client certificate.
+/// A person or program. [`login`] has its credentials other than the certificate.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct User {
     /// The user's permissions.
     pub role: UserRole,
-    /// The key ID of the user's current certificate.
+    /// The key ID of the user's current certificate, or [`login::NO_KEY`].
     pub key: u128,
     /// The key ID of the authority that has issued it.
     pub issuer: u128,
@@ -171,6 +172,16 @@ pub enum AccessOp {
     TokensCancel,
     /// Changes the API tokens or the webhook.
     Web(web::WebOp),
+}
+
+impl AccessOp {
+    /// Returns whether the operation contains a type of [`login`], and therefore needs feature level 4.
+    pub fn concerns_logins(&self) -> bool {
+        matches!(
+            self,
+            AccessOp::Web(web::WebOp::Login(_)) | AccessOp::Log(AccessEvent::Web(web::WebEvent::Login(_)))
+        )
+    }
 }
 
 /// The cluster's authorities and the holders of its certificates. It is stored as one row.

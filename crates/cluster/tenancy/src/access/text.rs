@@ -138,6 +138,49 @@ proto::refusals! {
                 None => "ask an administrator; docs/guides/roles.md lists what each role may do".into(),
             },
         }
+        /// The refusal does not tell which part of a login is wrong.
+        BadLogin => LOGIN_FAILED {
+            message: "The login has failed",
+            cause: "the name, the password or the code is wrong, or the code has been used",
+            fix: "try again, or ask an administrator to reset your password",
+        }
+        /// No current invitation has this secret.
+        BadInvitation => INVALID_INVITATION {
+            message: "The invitation is not valid",
+            cause: "it has been used or replaced, or has expired",
+            fix: "log in with your password, or get another link with blockctl user invite",
+        }
+        /// An invitation would remove a password.
+        HasPassword { name: String } => NAME_IN_USE {
+            message: format!("User {name} already has a password"),
+            cause: "an invitation removes the password and the second factor",
+            fix: "to do that, add --reset",
+        }
+        /// The user's `rights` do not suit an invitation or a token.
+        OtherRole { name: String, rights: Rights } => WRONG_KIND_OF_USER {
+            message: format!("User {name} has the role {}", rights.describe()),
+            cause: "a login has its user's role, which must be admin, operator or viewer, and a token has at \
+                    most that role",
+            fix: format!("change the role first: blockctl user set {name} --role ROLE"),
+        }
+        /// The provider decides about this user.
+        ProviderUser { name: String } => WRONG_KIND_OF_USER {
+            message: format!("User {name} logs in with single sign-on"),
+            cause: "such a user has only the role and the credentials that the provider confirms",
+            fix: "change the groups at the provider, or create a user with another name",
+        }
+        /// A login through the provider was verified against an earlier state.
+        ProviderChanged => OIDC_FAILED {
+            message: "Single sign-on has failed",
+            cause: "the settings or the users have changed during the login",
+            fix: "log in again",
+        }
+        /// The caller's session is too old for a sensitive change.
+        StaleLogin => FRESH_LOGIN_REQUIRED {
+            message: "This request needs a fresh login",
+            cause: "it changes keys or users, or can erase data, and the login was not in the last ten minutes",
+            fix: "log in again, and repeat the request",
+        }
     }
 }
 

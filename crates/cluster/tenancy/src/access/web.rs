@@ -1,6 +1,7 @@
 //! The tokens for the dashboard and the HTTP API, and the webhook. They are stored as one row.
 
 use super::TokenHash;
+use super::login::{LoginEvent, LoginOp, Logins};
 use crate::roles::Rights;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -43,12 +44,14 @@ pub struct Web {
     pub tokens: BTreeMap<String, ApiToken>,
     /// The URL to which health changes are posted.
     pub webhook: Option<WebhookUrl>,
+    /// The users' logins. They need feature level 4.
+    pub logins: Option<Logins>,
 }
 
 impl Web {
     /// Returns whether there is nothing to store.
     pub fn is_empty(&self) -> bool {
-        self.tokens.is_empty() && self.webhook.is_none()
+        self.tokens.is_empty() && self.webhook.is_none() && self.logins.is_none()
     }
 
     /// Returns the token with this digest and its name, unless it has expired by `wall_ms`.
@@ -67,6 +70,8 @@ pub enum WebOp {
     TokenRevoke { name: String },
     /// Sets or removes the webhook.
     WebhookSet { url: Option<WebhookUrl> },
+    /// Changes a login or the settings of logins.
+    Login(Box<LoginOp>),
 }
 
 /// An event that concerns [`Web`]. Variants are stored by position, so new ones go at the end.
@@ -77,6 +82,7 @@ pub enum WebEvent {
     TokenRevoked { name: String },
     WebhookSet,
     WebhookRemoved,
+    Login(LoginEvent),
 }
 
 impl fmt::Display for WebEvent {
@@ -86,6 +92,7 @@ impl fmt::Display for WebEvent {
                 write!(f, "Created token {name} with role {}", rights.describe())
             }
             WebEvent::TokenRevoked { name } => write!(f, "Revoked token {name}"),
+            WebEvent::Login(event) => event.fmt(f),
             WebEvent::WebhookSet => f.write_str("Set the webhook"),
             WebEvent::WebhookRemoved => f.write_str("Removed the webhook"),
         }

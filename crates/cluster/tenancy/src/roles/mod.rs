@@ -66,6 +66,19 @@ impl Rights {
         Principal::Holder(self.clone()).may(privilege)
     }
 
+    /// Returns whether the role is one for the dashboard and the HTTP API.
+    #[must_use]
+    pub fn may_log_in(&self) -> bool {
+        matches!(self.role, Role::Admin | Role::Operator | Role::Viewer)
+    }
+
+    /// Returns whether these rights allow every call that `other` allows.
+    #[must_use]
+    pub fn cover(&self, other: &Rights) -> bool {
+        let is_higher = matches!((self.role, other.role), (Role::Admin, _) | (Role::Operator, Role::Viewer));
+        (is_higher || self.role == other.role) && (self.project.is_none() || self.project == other.project)
+    }
+
     /// Describes the rights for a message, as `viewer` or `viewer in project lab`.
     #[must_use]
     pub fn describe(&self) -> String {

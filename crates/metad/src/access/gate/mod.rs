@@ -11,6 +11,7 @@ use crate::audit::recorder::Recorder;
 use crate::driver::Driver;
 use crate::rpc::convert::refused;
 use api::pki::{Certificate, Subject};
+use api::tokens::{LOGIN_PREFIX, STALE_HEADER};
 use axum::extract::Request;
 use axum::response::Response;
 use leader::{AdminRequest, Caller};
@@ -52,7 +53,7 @@ pub struct PeerInfo {
 struct Origin {
     caller: Caller,
     peer: Option<Arc<Peer>>,
-    /// The digest of the API token for which the request is made.
+    /// The digest of the API token, or the stamp of the login, for which the request is made.
     token: Option<[u8; 32]>,
     /// The first objects that the handler has passed to the leader, for the record of a denial.
     object: Arc<OnceLock<String>>,
@@ -67,8 +68,9 @@ impl Origin {
     fn new(request: &Request, address: String) -> Origin {
         let (caller, action) = (tenancy::audit::ANONYMOUS.into(), calls::name(request.uri().path()).into());
         let entry = tenancy::audit::Entry { caller, address, action, ..Default::default() };
+        let is_stale = request.headers().contains_key(STALE_HEADER);
         Origin {
-            caller: Caller { principal: Principal::Anonymous, entry },
+            caller: Caller { principal: Principal::Anonymous, is_stale, entry },
             peer: None,
             token: None,
             object: Arc::default(),
@@ -77,6 +79,17 @@ impl Origin {
 
     /// Makes `account` on `host` the caller. An account that stands for a token has only the token's rights.
     fn act_for(&mut self, account: &str, host: &str, roster: &Roster) -> Result<(), Status> {
+        if let Some(text) =
+            account.strip_prefix(TOKEN_PREFIX).and_then(|name| name.strip_prefix(LOGIN_PREFIX))
+        {
+            let mut stamp = [0; 32];
+            hex::decode_to_slice(text, &mut stamp).map_err(|_| invalid_token())?;
+            let (name, rights) = roster.login(&stamp).ok_or_else(invalid_token)?;
+            self.caller.entry.caller = format!("user/{name}@{host}");
+            self.token = Some(stamp);
+            self.caller.principal = Principal::Holder(rights);
+            return Ok(());
+        }
         self.caller.entry.caller = format!("{account}@{host}");
         if let Some(name) = account.strip_prefix(TOKEN_PREFIX) {
             let token = roster.web.tokens.get(name).filter(|token| token.is_current(platform::wall_ms()));
@@ -89,8 +102,12 @@ impl Origin {
 
     /// Fails unless the schema allows the call.
     fn authorize(&self) -> Result<(), Status> {
-        let Caller { principal, entry: tenancy::audit::Entry { caller, action, .. } } = &self.caller;
+        let Caller { principal, is_stale, entry: tenancy::audit::Entry { caller, action, .. } } =
+            &self.caller;
         match principal {
+            _ if *is_stale && calls::allow(principal, action) && calls::all()[action].needs_fresh_login => {
+                Err(refused(&AccessRefusal::StaleLogin.into()))
+            }
             _ if calls::allow(principal, action) => Ok(()),
             Principal::Anonymous => Err(anonymous()),
             // This is also what a client of a later release expects from a call that is too new.
@@ -168,6 +185,19 @@ pub fn principal() -> Principal {
     caller().map_or(Principal::Anonymous, |caller| caller.principal)
 }
 
+/// Returns the digest of the token, or the stamp of the login, for which the current request is made.
+pub fn credential() -> Option<[u8; 32]> {
+    ORIGIN.try_with(|origin| origin.token).ok().flatten()
+}
+
+/// Runs `task` with the current caller's rights, but logs its changes as those of `user` at `address`.
+pub async fn attributed_to<F: Future>(user: &str, address: &str, task: F) -> F::Output {
+    let mut origin = ORIGIN.with(Origin::clone);
+    origin.caller.entry.caller = format!("user/{user}");
+    origin.caller.entry.address = address.into();
+    ORIGIN.scope(origin, task).await
+}
+
 /// Runs `task` in the background on behalf of the current request's caller.
 pub fn spawn(task: impl Future<Output = ()> + Send + 'static) {
     tokio::spawn(ORIGIN.scope(ORIGIN.with(Origin::clone), task));
@@ -198,10 +228,10 @@ pub fn check_again(roster: &Roster) -> Result<(), Status> {
         }
     }
     let Some(hash) = token else { return Ok(()) };
-    match roster.web.valid_token(&hash, platform::wall_ms()) {
-        Some((_, token)) if Principal::Holder(token.rights.clone()) == caller.principal => Ok(()),
-        _ => Err(invalid_token()),
-    }
+    let of_token =
+        || roster.web.valid_token(&hash, platform::wall_ms()).map(|(_, token)| token.rights.clone());
+    let rights = roster.login(&hash).map(|(_, rights)| rights).or_else(of_token);
+    if rights.map(Principal::Holder) == Some(caller.principal) { Ok(()) } else { Err(invalid_token()) }
 }
 
 fn invalid_token() -> Status {

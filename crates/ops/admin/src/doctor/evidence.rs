@@ -52,6 +52,8 @@ pub struct Evidence {
     pub users: Vec<User>,
     /// The API tokens, if the caller may list them.
     pub tokens: Vec<ApiToken>,
+    /// When the dashboard's installed certificate expires, in Unix milliseconds.
+    pub https_expires_ms: Option<u64>,
     /// The backup repositories.
     pub repositories: v1::Repositories,
     /// The volume `volume_name`.

@@ -87,9 +87,14 @@ async fn ask_leader(control: &Control, logs: bool, evidence: &mut Evidence) -> R
     let gaps = &mut evidence.gaps;
     evidence.examinations = or_gap(examination, "The links and drives were not tested", gaps);
     evidence.versions = or_gap(versions, "The versions were not compared", gaps);
+    let may_list_users = users.is_ok();
     evidence.users =
         or_gap(users, "The users' certificates were not checked", gaps).unwrap_or_default().users;
     evidence.tokens = or_gap(tokens, "The API tokens were not checked", gaps).unwrap_or_default().tokens;
+    // Only an administrator, who has also received the users, may ask. An older leader has no such certificate.
+    if may_list_users && let Ok(settings) = control.call(v1::LoginQuery {}, Rpc::show_login_settings).await {
+        evidence.https_expires_ms = settings.certificate_expires_ms;
+    }
 
     evidence.repositories =
         or_gap(repositories, "The metadata key was not checked", gaps).unwrap_or_default();

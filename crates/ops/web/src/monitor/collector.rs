@@ -2,6 +2,7 @@
 
 use super::history::History;
 use super::webhook::Notifier;
+use crate::login::site::SiteCache;
 use api::telemetry::REPORT_INTERVAL;
 use api::v1::{CheckApiTokenResponse, ClusterSample, Health, HealthCheck, SampleRequest};
 use client::control::{Control, ControlError, Rpc};
@@ -11,6 +12,7 @@ use proto::health_codes;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
+use tenancy::access::login::{Logins, Site};
 use tokio::sync::{Notify, watch};
 
 /// How long a poll waits for a leader, which is ample for an election.
@@ -29,6 +31,14 @@ pub trait LocalMetad: Send + Sync {
     fn webhook(&self) -> Option<String>;
     /// Looks up an API token by its digest. A standby cannot, and returns `None`.
     fn check_token(&self, hash: &[u8]) -> Option<CheckApiTokenResponse>;
+    /// Returns the users' logins, if this metad is a voter with a recent copy of the metadata.
+    fn logins(&self) -> Option<Logins> {
+        None
+    }
+    /// Returns the settings of the login. A standby does not know them.
+    fn site(&self) -> Option<Site> {
+        None
+    }
     /// Queues a record for the audit log.
     fn audit(&self, _record: api::v1::AuditRecord) {}
     /// Returns the certificates of the cluster's authorities in PEM encoding.
@@ -58,6 +68,7 @@ pub struct Monitor {
     view: watch::Sender<View>,
     history: Mutex<History>,
     refresh: Notify,
+    site: SiteCache,
 }
 
 impl Monitor {
@@ -65,7 +76,15 @@ impl Monitor {
     #[must_use]
     pub fn new(control: Control, local: Arc<dyn LocalMetad>, state_dir: PathBuf) -> Monitor {
         let history = Mutex::new(History::load(&state_dir));
-        Monitor { control, local, state_dir, view: watch::Sender::default(), history, refresh: Notify::new() }
+        Monitor {
+            control,
+            local,
+            state_dir,
+            view: watch::Sender::default(),
+            history,
+            refresh: Notify::new(),
+            site: SiteCache::default(),
+        }
     }
 
     /// Returns the client for the cluster's admin API. It has the rights of an administrator.
@@ -81,6 +100,11 @@ impl Monitor {
     /// Returns the current view. It changes after every poll.
     pub fn view(&self) -> watch::Receiver<View> {
         self.view.subscribe()
+    }
+
+    /// Returns the latest known settings of the login.
+    pub fn site(&self) -> &SiteCache {
+        &self.site
     }
 
     /// Locks the history.

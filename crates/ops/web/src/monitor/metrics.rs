@@ -46,7 +46,8 @@ impl Cluster {
         self.add_volumes(page);
         self.add_work(page);
         crate::monitor::backups::add_to(page, &self.sample, &self.volumes);
-        let users = self.users.iter().map(|user| (label("user", &user.name), Gauge(user.expires_ms / 1000)));
+        let users = self.users.iter().filter(|user| user.expires_ms != 0);
+        let users = users.map(|user| (label("user", &user.name), Gauge(user.expires_ms / 1000)));
         page.add_family(
             "blockd_user_certificate_expiry_timestamp_seconds",
             "When the certificate expires",
@@ -235,7 +236,7 @@ mod tests {
             sample,
             volumes: vec![v1::VolumeSummary { used: Some(1), ..Default::default() }],
             policies: vec![v1::Policy { volumes: vec![Default::default()], ..Default::default() }],
-            users: vec![Default::default()],
+            users: vec![v1::User { expires_ms: 1, ..Default::default() }],
             tokens: vec![v1::ApiToken { expires_ms: Some(1), ..Default::default() }],
         };
         let mut page = Page::default();

@@ -68,6 +68,9 @@ impl MetaState {
             AccessOp::Rotate(step) => self.access.rotate(step),
             AccessOp::Log(event) => Some(event.clone()),
         };
+        if self.web.follow_users(&self.access) {
+            self.mark_dirty(Key::Web);
+        }
         if let Some(event) = event {
             self.mark_dirty(Key::Access);
             self.log_event(at, EventKind::Access(event));
@@ -153,13 +156,17 @@ impl MetaState {
 
     /// Deletes the users and the API tokens of a project that is being deleted.
     pub(crate) fn revoke_project_members(&mut self, at: u64, project: &str) {
+        if self.web.forget_project(project) {
+            self.mark_dirty(Key::Web);
+        }
         let is_member = |rights: &Rights| rights.project.as_deref() == Some(project);
         let users = self.access.users().iter().filter(|(_, user)| is_member(&user.role.rights()));
         let users = users.map(|(name, _)| AccessOp::UserDelete { name: name.clone() });
         let tokens = self.web.tokens.iter().filter(|(_, token)| is_member(&token.rights));
         let tokens = tokens.map(|(name, _)| AccessOp::Web(WebOp::TokenRevoke { name: name.clone() }));
         for op in Vec::from_iter(users.chain(tokens)) {
-            self.dispatch_access(at, &op).expect("the user or token exists");
+            // This fails only for a token that has just ended with its user.
+            let _ = self.dispatch_access(at, &op);
         }
     }
 
@@ -247,6 +254,13 @@ impl MetaState {
                     ApiToken { hash, rights: rights.clone(), created_ms: at, expires_ms },
                 );
                 WebEvent::TokenCreated { name, rights }
+            }
+            WebOp::Login(op) => {
+                op.rights().into_iter().try_for_each(|rights| self.check_rights(rights))?;
+                let uptime_ms = self.uptime_ms();
+                let event = self.web.apply_login(&mut self.access, at, uptime_ms, *op)?;
+                self.mark_dirty(Key::Access);
+                event
             }
             WebOp::TokenRevoke { name } => match self.web.tokens.remove(&name) {
                 Some(_) => WebEvent::TokenRevoked { name },

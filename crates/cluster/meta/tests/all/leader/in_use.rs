@@ -184,7 +184,7 @@ fn an_operator_neither_erases_indirectly_nor_gives_data_to_a_project() {
     ];
     for (token, (request, is_allowed)) in (1 << 40..).map(Token).zip(cases) {
         let principal = Principal::Holder(Rights::cluster(Role::Operator));
-        fleet.service.set_caller(token, Caller { principal, entry: Default::default() });
+        fleet.service.set_caller(token, Caller { principal, is_stale: false, entry: Default::default() });
         fleet.event(ServiceEvent::Admin { token, id: None, request: request.clone() });
         assert_eq!(fleet.response(token, 2).is_ok(), is_allowed, "{request:?}");
     }

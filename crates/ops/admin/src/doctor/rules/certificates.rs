@@ -17,8 +17,9 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
     check_users(evidence, report);
     check_tokens(evidence, report);
     check_metadata_key(evidence, report);
+    check_https(evidence, report);
 
-    let users = evidence.users.iter().map(|user| user.expires_ms);
+    let users = evidence.users.iter().map(|user| user.expires_ms).filter(|expires_ms| *expires_ms != 0);
     let tokens = evidence.tokens.iter().filter_map(|token| token.expires_ms);
     if let Some(first) = daemons.iter().copied().chain(users).chain(tokens).min() {
         let kinds =
@@ -119,6 +120,7 @@ fn check_tokens(evidence: &Evidence, report: &mut Report) {
         // A token that was meant to last an hour needs no warning from its first minute on.
         let lifetime_ms = expires_ms.saturating_sub(token.created_ms);
         let lead_ms = LEAD_MS.min(lifetime_ms / 3);
+        let user = if token.user.is_empty() { String::new() } else { format!(" --user {}", token.user) };
         let hours = lifetime_ms.div_ceil(3_600_000).max(1);
         let ttl = if hours % 24 == 0 { format!("{}d", hours / 24) } else { format!("{hours}h") };
         report.findings.extend(expiring(evidence, &format!("API token {name}"), expires_ms, lead_ms).map(
@@ -129,10 +131,29 @@ fn check_tokens(evidence: &Evidence, report: &mut Report) {
                         format_date(expires_ms)
                     ))
                     .remedy(format!("replace it and update its clients, or run blockctl token revoke {name}"))
-                    .next(format!("blockctl token create {name} --role {} --ttl {ttl} --replace", token.role))
+                    .next(format!(
+                        "blockctl token create {name}{user} --role {} --ttl {ttl} --replace",
+                        token.role
+                    ))
             },
         ));
     }
+}
+
+fn check_https(evidence: &Evidence, report: &mut Report) {
+    // ACME clients renew a certificate only when `LEAD_MS` is left.
+    let finding = expiring(
+        evidence,
+        "The dashboard's certificate",
+        evidence.https_expires_ms.unwrap_or(0),
+        LEAD_MS / 3,
+    );
+    report.findings.extend(finding.map(|finding| {
+        finding
+            .cause("an administrator has installed it, and the cluster cannot renew it")
+            .remedy("install a new one")
+            .next("blockctl dashboard set --certificate fullchain.pem --key privkey.pem")
+    }));
 }
 
 fn check_metadata_key(evidence: &Evidence, report: &mut Report) {

@@ -322,8 +322,13 @@ fn short_lifetimes_of_daemons_and_tokens_are_not_expiries() {
     evidence.sample.nodes.iter_mut().for_each(|node| node.certificate_expires_ms = NOW_MS + 6 * DAY_MS);
     evidence.metads.values_mut().for_each(|metad| metad.info.certificate_expires_ms = NOW_MS + 5 * DAY_MS);
     let expires_ms = Some(NOW_MS + DAY_MS);
-    evidence.tokens =
-        vec![ApiToken { name: "t".into(), created_ms: NOW_MS, expires_ms, role: "admin".into() }];
+    evidence.tokens = vec![ApiToken {
+        name: "t".into(),
+        created_ms: NOW_MS,
+        expires_ms,
+        role: "admin".into(),
+        user: String::new(),
+    }];
     assert!(evidence.codes().is_empty());
 
     evidence.tokens[0].created_ms -= 90 * DAY_MS;

@@ -1,0 +1,271 @@
+//! The leader's calls for logins and their settings. [`web::login`] has the cryptography.
+
+use super::roster::Roster;
+use super::{gate, refuse};
+use crate::rpc::convert::refused;
+use crate::rpc::internal;
+use crate::rpc::members::Members;
+use api::error::refusal;
+use api::pki::Fingerprint;
+use api::v1::{self, Done};
+use platform::wall_ms;
+use proto::ErrorCode;
+use tenancy::access::login::{
+    Hidden, HttpsCertificate, INVITATION_TTL_MS, LoginOp, Method, Provider, Stamp, Totp, UserChange,
+};
+use tenancy::access::web::WebOp;
+use tenancy::access::{AccessOp, AccessRefusal};
+use tenancy::roles::Rights;
+use tonic::Status;
+use web::login::site::Installed;
+use web::login::{in_background, oidc, random, random_text, totp};
+
+/// The size limit of a provider's settings or of a certificate, in bytes. They share one row with all logins.
+const SETTINGS_MAX: usize = 32 << 10;
+
+async fn apply(members: &Members, id: &[u8], op: LoginOp) -> Result<Done, Status> {
+    members.issuer.apply(id, AccessOp::Web(WebOp::Login(Box::new(op)))).await?;
+    Ok(Done {})
+}
+
+fn invalid(cause: &str) -> Status {
+    refuse(
+        ErrorCode::INVALID_LOGIN_SETTING,
+        ["invalid setting for the login", cause, "see docs/guides/login.md"],
+    )
+}
+
+fn login_rights(role: &str) -> Result<Rights, Status> {
+    role.parse()
+        .ok()
+        .filter(Rights::may_log_in)
+        .ok_or_else(|| invalid("the role must be admin, operator or viewer"))
+}
+
+pub async fn invite(members: &Members, request: v1::InviteUserRequest) -> Result<v1::Invitation, Status> {
+    let v1::InviteUserRequest { name, role, reset } = request;
+    meta::validate::check_name(&name).map_err(|refusal| refused(&refusal))?;
+    let rights = if role.is_empty() { None } else { Some(login_rights(&role)?) };
+    if rights.is_none() && !members.issuer.roster().await?.access.users().contains_key(&name) {
+        let text = [&format!("User {name} not found"), "a new user needs a role", "add --role"];
+        return Err(refuse(ErrorCode::NOT_FOUND, text));
+    }
+    let secret = random_text();
+    // Browsers do not send a fragment, so the secret reaches no proxy's log.
+    let path = format!("/#user={name}&invitation={secret}");
+    let change =
+        UserChange::Invite { rights, hash: Fingerprint::of(secret.as_bytes()).0, stamp: random(), reset };
+    let expires_ms = wall_ms() + INVITATION_TTL_MS;
+    apply(members, &[], LoginOp::User(name, change)).await?;
+    let url =
+        if members.dashboard.is_empty() { String::new() } else { format!("{}{path}", members.dashboard) };
+    Ok(v1::Invitation { path, url, expires_ms })
+}
+
+pub async fn set_user(members: &Members, request: v1::SetUserRequest) -> Result<Done, Status> {
+    let rights = request.role.parse::<Rights>().map_err(invalid)?;
+    apply(members, &request.request_id, LoginOp::User(request.name, UserChange::SetRole { rights })).await
+}
+
+/// Commits a verified login in the name of its user.
+async fn commit_login(
+    members: &Members,
+    name: &str,
+    address: &str,
+    change: UserChange,
+    stamp: Stamp,
+) -> Result<v1::LoginStamp, Status> {
+    gate::attributed_to(name, address, apply(members, &[], LoginOp::User(name.into(), change))).await?;
+    Ok(v1::LoginStamp { stamp: stamp.to_vec() })
+}
+
+pub async fn log_in(members: &Members, request: v1::LogInRequest) -> Result<v1::LoginStamp, Status> {
+    // Anyone can get this far, and must not be able to cause Raft traffic. The command checks again.
+    members.leadership.check()?;
+    let roster = members.driver.roster();
+    let v1::LogInRequest { name, password, invitation, address, .. } = request.clone();
+    let account = roster.logins.accounts.get(&name).cloned();
+    if invitation.is_empty() {
+        let (stamp, step) = members.issuer.verifier.verify(account, request).await.map_err(refusal)?;
+        return commit_login(members, &name, &address, UserChange::LogIn { stamp, step }, stamp).await;
+    }
+    let invitation = Fingerprint::of(invitation.as_bytes()).0;
+    let account = account.filter(|_| roster.logins.invited(&invitation, wall_ms(), 0) == Some(&name));
+    let stamp = account.ok_or_else(|| refusal(AccessRefusal::BadInvitation.failure()))?.stamp;
+    let password = members.issuer.verifier.hash(password).await.map_err(refusal)?;
+    commit_login(members, &name, &address, UserChange::Accept { invitation, password }, stamp).await
+}
+
+/// Returns a valid, unused name. People can often choose their name at the provider, so it never selects an existing user.
+fn free_name(roster: &Roster, wanted: &str) -> String {
+    let safe = wanted.replace(|c: char| !c.is_ascii_alphanumeric() && !"-.".contains(c), "_");
+    let base = format!("{:.64}", safe.trim_start_matches(['-', '.']));
+    let base = if base.is_empty() { "user".to_owned() } else { base };
+    let mut names =
+        std::iter::once(base.clone()).chain((2..u32::MAX).map(|number| format!("{base}-{number}")));
+    names.find(|name| !roster.access.users().contains_key(name)).expect("there are more names than users")
+}
+
+pub async fn log_in_with_oidc(
+    members: &Members,
+    request: v1::LogInWithOidcRequest,
+) -> Result<v1::LoginStamp, Status> {
+    let v1::LogInWithOidcRequest { subject, name, groups, revision, address } = request;
+    let roster = members.issuer.roster().await?;
+    let provider = roster.logins.site.provider.as_ref().filter(|_| roster.logins.site.revision == revision);
+    let provider = provider.ok_or_else(|| refusal(AccessRefusal::ProviderChanged.failure()))?;
+    let known = roster.logins.of_subject(&subject).cloned();
+    let Some(rights) = provider.rights_of(&groups).cloned() else {
+        // The person has left the groups, so the open sessions end too.
+        if let Some(name) = known {
+            members.issuer.apply(&[], AccessOp::UserDelete { name }).await?;
+        }
+        let cause = format!(
+            "no group of {name:.64} is mapped to a role; the provider lists [{:.200}]",
+            groups.join(", ")
+        );
+        let fix = "ask an administrator to add you to a group that has a role";
+        return Err(refuse(ErrorCode::NO_MAPPED_ROLE, ["you have no role in this cluster", &cause, fix]));
+    };
+    let name = known.unwrap_or_else(|| free_name(&roster, &name));
+    // The old stamp must not return if the user is deleted before the command is applied.
+    let new = random();
+    let stamp = roster.logins.accounts.get(&name).map_or(new, |account| account.stamp);
+    commit_login(members, &name, &address, UserChange::Admit { subject, rights, revision, stamp: new }, stamp)
+        .await
+}
+
+/// Returns the name and the stamp of the caller, which must have logged in with a password.
+async fn own_account(members: &Members) -> Result<(String, Stamp), Status> {
+    let roster = members.issuer.roster().await?;
+    let own = gate::credential().and_then(|stamp| Some((roster.logins.stamped(&stamp)?.clone(), stamp)));
+    own.filter(|(name, _)| matches!(roster.logins.method(name), Some(Method::Password { .. }))).ok_or_else(
+        || {
+            let cause = "it uses a token, a certificate or single sign-on";
+            let text = [
+                "the caller has not logged in with a password",
+                cause,
+                "log in to the dashboard with a password",
+            ];
+            refuse(ErrorCode::WRONG_KIND_OF_USER, text)
+        },
+    )
+}
+
+pub async fn show_account(members: &Members) -> Result<v1::User, Status> {
+    let (name, _) = own_account(members).await?;
+    let own = members.issuer.list_users().await?.users.into_iter().find(|user| user.name == name);
+    own.ok_or_else(|| refusal(AccessRefusal::NoUser { name }.failure()))
+}
+
+pub async fn set_password(members: &Members, request: v1::SetPasswordRequest) -> Result<Done, Status> {
+    let (name, stamp) = own_account(members).await?;
+    members.issuer.verifier.count_change(&name).await.map_err(refusal)?;
+    let password = members.issuer.verifier.hash(request.password).await.map_err(refusal)?;
+    apply(members, &[], LoginOp::User(name, UserChange::SetPassword { stamp, password, next: random() }))
+        .await
+}
+
+pub async fn offer_totp(members: &Members) -> Result<v1::TotpOffer, Status> {
+    let (name, _) = own_account(members).await?;
+    in_background(move || totp::offer(&name)).await.map_err(refusal)
+}
+
+pub async fn set_totp(members: &Members, request: v1::SetTotpRequest) -> Result<Done, Status> {
+    let (name, stamp) = own_account(members).await?;
+    let totp = match totp::step_of(&request.secret, &request.code, wall_ms()) {
+        Some(last_step) => Some(Totp { secret: Hidden(request.secret), last_step }),
+        None if request.secret.is_empty() => None,
+        None => {
+            let cause =
+                "it is mistyped, or the clocks of the app and of the cluster differ by more than 30 seconds";
+            return Err(refuse(
+                ErrorCode::LOGIN_FAILED,
+                ["the code is wrong", cause, "enter the app's current code"],
+            ));
+        }
+    };
+    members.issuer.verifier.count_change(&name).await.map_err(refusal)?;
+    apply(members, &[], LoginOp::User(name, UserChange::SetTotp { stamp, totp })).await
+}
+
+fn parse_provider(
+    settings: v1::OidcProvider,
+    secret: Option<String>,
+    old: Option<&Provider>,
+) -> Result<Provider, Status> {
+    let v1::OidcProvider { issuer, client_id, roles: entries, groups_claim, ca_pem } = settings;
+    if !issuer.starts_with("https://") || client_id.is_empty() || entries.is_empty() {
+        return Err(invalid(
+            "a provider needs an issuer that starts with https://, a client ID and a group with a role",
+        ));
+    }
+    let mut roles = Vec::new();
+    for entry in &entries {
+        // The name of an LDAP group contains equal signs.
+        let parts = entry.rsplit_once('=').filter(|(group, _)| !group.is_empty());
+        let (group, role) = parts.ok_or_else(|| invalid(&format!("\"{entry:.80}\" is not GROUP=ROLE")))?;
+        roles.push((group.to_owned(), login_rights(role)?));
+    }
+    let kept = old
+        .filter(|old| old.issuer == issuer && old.client_id == client_id)
+        .map(|old| old.client_secret.clone());
+    let client_secret = secret.map(Hidden).or(kept).unwrap_or_default();
+    let groups_claim = if groups_claim.is_empty() { "groups".into() } else { groups_claim };
+    Ok(Provider { issuer, client_id, client_secret, ca_pem, groups_claim, roles })
+}
+
+fn check_size(request: &impl prost::Message) -> Result<(), Status> {
+    if request.encoded_len() > SETTINGS_MAX { Err(invalid("it is larger than 32 KiB")) } else { Ok(()) }
+}
+
+pub async fn set_oidc(members: &Members, request: v1::SetOidcRequest) -> Result<Done, Status> {
+    check_size(&request)?;
+    let v1::SetOidcRequest { provider, client_secret, remove, request_id } = request;
+    if remove {
+        return apply(members, &request_id, LoginOp::SetProvider(None)).await;
+    }
+    let roster = members.issuer.roster().await?;
+    let provider =
+        parse_provider(provider.unwrap_or_default(), client_secret, roster.logins.site.provider.as_ref())?;
+    let checked = in_background(move || oidc::check(&provider).map(|()| provider)).await.map_err(refusal)?;
+    apply(members, &request_id, LoginOp::SetProvider(Some(checked.map_err(refusal)?))).await
+}
+
+pub async fn set_certificate(
+    members: &Members,
+    request: v1::SetHttpsCertificateRequest,
+) -> Result<Done, Status> {
+    check_size(&request)?;
+    let v1::SetHttpsCertificateRequest { chain_pem, key_pem, remove, request_id } = request;
+    if remove {
+        return apply(members, &request_id, LoginOp::SetCertificate(None)).await;
+    }
+    let unusable = |cause: &str| {
+        let fix = "give a current certificate with its chain, and its unencrypted key, both in PEM encoding";
+        refuse(ErrorCode::INVALID_LOGIN_SETTING, ["cannot install the certificate", cause, fix])
+    };
+    let certificate = HttpsCertificate { chain_pem: Hidden(chain_pem), key_pem: Hidden(key_pem) };
+    if Installed::parse(&certificate).map_err(|cause| unusable(&cause))?.expires_ms <= wall_ms() {
+        return Err(unusable("it has expired"));
+    }
+    apply(members, &request_id, LoginOp::SetCertificate(Some(certificate))).await
+}
+
+pub async fn show_settings(members: &Members) -> Result<v1::LoginSettings, Status> {
+    let site = members.issuer.roster().await?.logins.site.clone();
+    let installed = site.certificate.as_ref().map(Installed::parse).transpose().map_err(internal)?;
+    Ok(v1::LoginSettings {
+        provider: site.provider.map(|Provider { issuer, client_id, ca_pem, groups_claim, roles, .. }| {
+            let roles = roles.iter().map(|(group, rights)| format!("{group}={rights}")).collect();
+            v1::OidcProvider { issuer, client_id, roles, groups_claim, ca_pem }
+        }),
+        certificate_expires_ms: installed.as_ref().map(|installed| installed.expires_ms),
+        certificate_names: installed.map(|installed| installed.names).unwrap_or_default(),
+    })
+}
+
+pub fn read_site(members: &Members) -> Result<v1::EncodedSite, Status> {
+    members.leadership.check()?;
+    Ok(v1::EncodedSite { site: postcard::to_stdvec(&members.driver.roster().logins.site).map_err(internal)? })
+}
