@@ -1,5 +1,6 @@
 // The client of the HTTP API, and what all pages know about the login and the cluster.
 
+const FRESH_LOGIN_REQUIRED = 'E3122';
 const RETRY_MS = 3000;
 /** The server sends an overview every few seconds, even without a leader. */
 const SILENCE_MS = 15000;
@@ -31,6 +32,9 @@ export function query(parameters) {
   return text && `?${text}`;
 }
 
+/** `logInAgain` resolves to whether the user has made the session fresh. */
+export const hooks = { logInAgain: async () => false };
+
 /** Sends a request. It rejects with an object that has `message`, `cause` and `remedy`. */
 export async function request(method, target, body, headers = {}) {
   let response, json;
@@ -46,7 +50,8 @@ export async function request(method, target, body, headers = {}) {
     const remedy = method === 'GET' ? '' : 'check whether the request took effect before you repeat it';
     throw { message: 'metad did not respond', remedy };
   }
-  if (response.status === 401 && state.login) notify('logout');
+  if (json?.code === FRESH_LOGIN_REQUIRED && (await hooks.logInAgain())) return request(method, target, body, headers);
+  if (response.status === 401 && state.login && !headers.authorization) notify('logout');
   if (!response.ok) throw { ...json, status: response.status };
   return json;
 }

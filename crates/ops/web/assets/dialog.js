@@ -95,4 +95,5 @@ export function openDialog({ title, text, fields, submit, confirm, run }) {
   document.body.append(dialog);
   dialog.showModal();
   dialog.querySelector('input')?.select();
+  return dialog;
 }

@@ -7,7 +7,8 @@
 //   needsLeader  true if `load` cannot work without a quorum
 //   close()      optionally releases the page's resources
 
-import { changes, follow, get, notify, request, state, unfollow } from './api.js';
+import * as account from './account.js';
+import { changes, follow, get, hooks, notify, request, state, unfollow } from './api.js';
 import { toast } from './dialog.js';
 import { h, patch } from './dom.js';
 import * as format from './format.js';
@@ -15,7 +16,7 @@ import * as backups from './pages/backups.js';
 import * as events from './pages/events.js';
 import * as guests from './pages/guests.js';
 import * as jobs from './pages/jobs.js';
-import { loginPage } from './pages/login.js';
+import { openLogin } from './pages/login.js';
 import * as nodes from './pages/nodes.js';
 import * as overview from './pages/overview.js';
 import * as projects from './pages/projects.js';
@@ -57,7 +58,7 @@ const root = document.getElementById('app');
 const prefersDark = matchMedia('(prefers-color-scheme: dark)');
 /** The open page, and the state of its loading. */
 let current = null;
-let loginError = null;
+let loginPage = () => null;
 /** The pages that the navigation offers only once they have content, and the last event at which that was checked. */
 const optionalLinks = {
   guests: { isShown: false, checkedAt: null },
@@ -117,7 +118,7 @@ function checkLink([section, link]) {
 function draw() {
   if (!current) {
     document.title = 'Log in · blockd';
-    return patch(root, loginPage(logIn, loginError));
+    return patch(root, loginPage());
   }
   const mark = state.lostMs || (state.overview && state.overview.health !== 'HEALTH_OK') ? '(!) ' : '';
   document.title = `${mark}${current.page.title} · ${state.overview?.cluster?.name ?? 'blockd'}`;
@@ -195,6 +196,10 @@ function sidebar() {
     h(
       'div.account',
       h('div', h('strong', state.login.name), h('small', state.login.role)),
+      state.login.method === 'password' && [
+        tool('lock', 'Change your password', account.changePassword),
+        tool('phone', 'Authenticator app', account.changeSecondFactor),
+      ],
       tool('theme', 'Switch between light and dark', switchTheme),
       tool('logout', 'Log out', logOut),
     ),
@@ -214,27 +219,20 @@ function switchTheme() {
 }
 
 function enter(login) {
-  [state.login, loginError] = [login, null];
+  state.login = login;
   follow();
   navigate();
 }
 
-function leave(error) {
+function leave(error, invited) {
   unfollow();
   current?.page.close?.();
-  document.querySelector('dialog')?.close();
+  document.querySelectorAll('dialog').forEach((dialog) => dialog.close());
   Object.assign(state, { login: null, overview: null, lostMs: null });
-  [current, loginError] = [null, error];
+  current = null;
+  loginPage = openLogin({ enter, draw, error, invited });
   draw();
-  root.querySelector('[type=password]').focus();
-}
-
-async function logIn(token) {
-  const invalid = { message: 'this token is not valid', cause: 'it may be mistyped, revoked or expired.' };
-  if (!/^[\w-]+$/.test(token)) return leave(invalid);
-  await request('POST', '/session', null, { authorization: `Bearer ${token}` }).then(enter, (error) =>
-    leave(error.status === 401 ? invalid : error),
-  );
+  root.querySelector('input:not([readonly])').focus();
 }
 
 async function logOut() {
@@ -249,15 +247,17 @@ async function logOut() {
   }
 }
 
-/** Logs in with a link of the form `/#token=...`, and keeps the token out of the address bar. */
+/** Follows a link with a token or an invitation, and keeps its secret out of the address bar. */
 function useLink() {
-  const token = /^#token=(.*)$/.exec(location.hash)?.[1];
-  if (token === undefined) return false;
+  if (!/^#(token|user)=/.test(location.hash)) return false;
+  const { token, ...invited } = Object.fromEntries(new URLSearchParams(location.hash.slice(1)));
   history.replaceState(null, '', '/');
-  logIn(token);
+  if (token === undefined) leave(null, invited);
+  else account.withToken(token).then(enter, leave);
   return true;
 }
 
+hooks.logInAgain = account.logInAgain;
 changes.addEventListener('change', reload);
 changes.addEventListener('logout', () =>
   leave({ message: 'your session has ended', cause: 'log in again to continue.' }),
@@ -277,4 +277,6 @@ addEventListener('keydown', (event) => {
 });
 
 applyTheme();
-if (!useLink()) get('/session').then((login) => (login.name ? enter(login) : leave(null)), leave);
+if (!useLink()) {
+  (account.returnFromProvider() ?? get('/session')).then((login) => (login.name ? enter(login) : leave(null)), leave);
+}

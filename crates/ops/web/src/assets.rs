@@ -15,6 +15,7 @@ macro_rules! files {
 }
 
 const FILES: &[(&str, &[u8])] = files![
+    "account.js",
     "actions.js",
     "api.js",
     "charts.js",

@@ -1,27 +1,86 @@
-// The login page.
+// The login page, on which an invited user also chooses a password.
 
+import * as account from '../account.js';
+import { get } from '../api.js';
 import { field, textInput } from '../dialog.js';
 import { h } from '../dom.js';
 import { failure } from '../widgets.js';
 
-export function loginPage(logIn, error) {
+/**
+ * Returns the function that describes the page. `enter` receives a successful login, and `error` is shown at first.
+ * `invited` has the `user` and the `invitation` of a link.
+ */
+export function openLogin({ enter, draw, error, invited }) {
+  let mode = invited ? 'invitation' : 'password';
+  let isBusy = false;
+  let hasProvider = false;
+  const nameField = (more) => field('Name', textInput('name', { autocomplete: 'username', ...more }));
+  const forms = {
+    password: {
+      fields: [nameField(), account.passwordFields()],
+      logIn: (values) => account.withPassword({ ...values, name: values.name.trim() }),
+      hint: ['To get a login, run this on a host of the cluster:', 'blockctl user invite NAME --role admin'],
+    },
+    token: { fields: account.tokenField(), logIn: ({ token }) => account.withToken(token) },
+    invitation: {
+      title: 'Choose your password',
+      fields: [nameField({ value: invited?.user, readonly: true }), account.newPasswordFields()],
+      logIn: ({ name, ...values }) =>
+        account.withPassword({ name, password: account.newPassword(values), invitation: invited.invitation }),
+    },
+  };
+
+  async function attempt(logIn) {
+    if (isBusy) return;
+    isBusy = true;
+    error = null;
+    draw();
+    try {
+      enter(await logIn());
+    } catch (reason) {
+      isBusy = false;
+      error = reason;
+      draw();
+    }
+  }
+
   function onsubmit(event) {
     event.preventDefault();
-    logIn(event.target.elements.token.value.trim());
+    attempt(() => forms[mode].logIn(Object.fromEntries(new FormData(event.target))));
   }
-  return h(
-    'main.login',
-    { key: 'login' },
-    h(
-      'form.card',
-      { onsubmit },
-      h('img', { src: '/assets/logo.svg', alt: '' }),
-      h('h1', 'Log in to blockd'),
-      field('Token', textInput('token', { type: 'password', autocomplete: 'current-password' })),
-      error && failure(error),
-      h('button.primary', 'Log in'),
-      h('p', 'To get a token, run this on a host of the cluster:'),
-      h('code.command', 'blockctl token create NAME --role admin'),
-    ),
-  );
+
+  function switchMode() {
+    mode = mode === 'password' ? 'token' : 'password';
+    error = null;
+    draw();
+    document.querySelector('.login input').focus();
+  }
+
+  get('/session')
+    .then(
+      ({ oidc }) => (hasProvider = oidc),
+      (reason) => (error ??= reason),
+    )
+    .then(draw);
+
+  return () => {
+    const { title, fields, hint } = forms[mode];
+    const button = (label, onclick) => h('button', { type: 'button', onclick }, label);
+    return h(
+      'main.login',
+      { key: 'login' },
+      h(
+        'form.card',
+        { key: mode, onsubmit },
+        h('img', { src: '/assets/logo.svg', alt: '' }),
+        h('h1', title ?? 'Log in to blockd'),
+        fields,
+        error && failure(error),
+        h('button.primary', { 'aria-busy': String(isBusy) }, 'Log in'),
+        hasProvider && button('Use single sign-on', () => attempt(() => account.withProvider(false))),
+        button(mode === 'password' ? 'Use a token' : 'Use an existing password', switchMode),
+        hint && [h('p', hint[0]), h('code.command', hint[1])],
+      ),
+    );
+  };
 }

@@ -30,6 +30,7 @@ fn a_browser_manages_volumes_and_follows_failures() -> Result<()> {
     browser.open(&api.url)?;
     browser.wait_for(PASSWORD)?;
     screenshot(&browser, "login")?;
+    browser.click("//button[.='Use a token']")?;
     browser.fill(PASSWORD, &format!("{}{ENTER}", api.token.as_deref().context("no token")?))?;
     browser.wait_for("//h2[.='The cluster is healthy']")?;
     browser.evaluate("window.neverReloaded = true")?;

@@ -1,0 +1,129 @@
+// The ways to log in, the dialog for a fresh login, and the user's own password and second factor.
+
+import { get, notify, request, state } from './api.js';
+import { field, openDialog, textInput, toast } from './dialog.js';
+import { h } from './dom.js';
+
+const secretInput = (name, autocomplete, more) => textInput(name, { type: 'password', autocomplete, ...more });
+const codeInput = (required) => textInput('code', { required, inputmode: 'numeric', autocomplete: 'one-time-code' });
+
+export const tokenField = () => field('Token', secretInput('token', 'off'));
+
+export const passwordFields = () => [
+  field('Password', secretInput('password', 'current-password')),
+  field('Code', codeInput(false), 'Only if you have set up an authenticator app.'),
+];
+
+export const newPasswordFields = () => [
+  field('New password', secretInput('password', 'new-password', { minlength: 12 }), 'At least 12 characters.'),
+  field('Repeat it', secretInput('repeated', 'new-password')),
+];
+
+/** Returns the password from the values of `newPasswordFields`. */
+export function newPassword({ password, repeated }) {
+  if (password !== repeated) throw { message: 'the two passwords differ' };
+  return password;
+}
+
+export const withPassword = (values) => request('POST', '/session/password', values);
+
+export async function withToken(text) {
+  const token = text.trim();
+  const invalid = { message: 'this token is not valid', cause: 'it may be mistyped, revoked or expired.' };
+  if (!/^[\w-]+$/.test(token)) throw invalid;
+  return request('POST', '/session', null, { authorization: `Bearer ${token}` }).catch((error) => {
+    throw error.status === 401 ? invalid : error;
+  });
+}
+
+/** Leaves for the provider's page. It settles only if that fails, or if the user comes back with the Back button. */
+export async function withProvider(fresh) {
+  const { url } = await request('POST', '/session/oidc', { fresh });
+  sessionStorage.setItem('return', location.hash);
+  location.assign(url);
+  await new Promise((resolve) => addEventListener('pageshow', resolve, { once: true }));
+  throw { message: 'the login was not completed' };
+}
+
+/** Returns the promise of a login if the provider has just sent the browser back, and otherwise null. */
+export function returnFromProvider() {
+  const { code, state: flow, error } = Object.fromEntries(new URLSearchParams(location.search));
+  if (!code && !error) return null;
+  history.replaceState(null, '', `/${sessionStorage.getItem('return') ?? ''}`);
+  if (code) return request('POST', '/session/oidc/code', { code, state: flow ?? '' });
+  // Anyone can make a link with this parameter, so the page shows only a keyword of it.
+  return Promise.reject({ message: 'the provider has refused the login', code: /^[a-z_]{1,40}$/.exec(error)?.[0] });
+}
+
+/** Asks for the credentials again, and resolves to whether the session is now fresh. */
+export function logInAgain() {
+  const { name, method } = state.login;
+  const { fields, logIn, note } = {
+    password: { fields: passwordFields(), logIn: (values) => withPassword({ name, ...values }) },
+    token: { fields: tokenField(), logIn: ({ token }) => withToken(token) },
+    oidc: { logIn: () => withProvider(true), note: ' Repeat it when you are back from your provider.' },
+  }[method];
+  return new Promise((resolve) => {
+    const dialog = openDialog({
+      title: 'Confirm that it is you',
+      text: ['This action needs a login from the last ten minutes.', note],
+      fields,
+      submit: 'Log in',
+      async run(values) {
+        state.login = await logIn(values);
+        resolve(true);
+        return 'Logged in';
+      },
+    });
+    dialog.addEventListener('close', () => resolve(false));
+  });
+}
+
+export function changePassword() {
+  openDialog({
+    title: 'Change your password',
+    text: 'This ends all your sessions, including this one.',
+    fields: newPasswordFields(),
+    submit: 'Change',
+    async run(values) {
+      await request('PUT', '/account/password', { password: newPassword(values) });
+      notify('logout');
+      return 'Changed your password';
+    },
+  });
+}
+
+/** Scanners need a light margin of four modules. */
+function qrCode(rows) {
+  const squares = rows.flatMap((row, y) => [...row].map((bit, x) => (bit === '1' ? `M${x} ${y}h1v1h-1z` : '')));
+  const viewBox = `-4 -4 ${rows.length + 8} ${rows.length + 8}`;
+  return h('svg.qr', { viewBox, role: 'img', 'aria-label': 'QR code of the key' }, h('path', { d: squares.join('') }));
+}
+
+function addApp({ secret, qr_rows }) {
+  openDialog({
+    title: 'Set up an authenticator app',
+    text: ['Scan the picture, or enter the key ', h('code', secret), '. Every login then needs a code from the app.'],
+    fields: [qrCode(qr_rows), field('Code from the app', codeInput(true))],
+    submit: 'Set up',
+    run: ({ code }) => request('PUT', '/account/totp', { secret, code }).then(() => 'Set up the authenticator app'),
+  });
+}
+
+function removeApp() {
+  openDialog({
+    title: 'Remove your authenticator app',
+    text: 'Your password alone is then enough to log in.',
+    submit: 'Remove',
+    run: () => request('DELETE', '/account/totp').then(() => 'Removed the authenticator app'),
+  });
+}
+
+export async function changeSecondFactor() {
+  try {
+    if ((await get('/account')).login === 'password') addApp(await request('POST', '/account/totp/offer'));
+    else removeApp();
+  } catch (error) {
+    toast(error.message, 'error');
+  }
+}
