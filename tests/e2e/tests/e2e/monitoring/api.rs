@@ -54,10 +54,10 @@ fn the_http_api_authenticates_acts_streams_and_outlasts_the_quorum() -> Result<(
 }
 
 /// An open stream of server-sent events.
-struct Stream(std::io::Lines<BufReader<ureq::BodyReader<'static>>>);
+pub struct Stream(std::io::Lines<BufReader<ureq::BodyReader<'static>>>);
 
 impl Stream {
-    fn open(client: &Https, headers: &[(&str, &str)]) -> Result<Stream> {
+    pub fn open(client: &Https, headers: &[(&str, &str)]) -> Result<Stream> {
         let response = client.open("GET", "/api/v1/stream", headers, None)?;
         ensure!(response.status() == 200, "{response:?}");
         Ok(Stream(BufReader::new(response.into_body().into_reader()).lines()))
@@ -76,12 +76,12 @@ impl Stream {
         bail!("the stream ended without a message of the kind {kind}")
     }
 
-    fn wait_for_end(mut self) -> Result<()> {
+    pub fn wait_for_end(mut self) -> Result<()> {
         self.0.try_for_each(|line| line.map(drop)).context("the stream did not end")
     }
 }
 
-fn refused(reply: Reply, status: u16, code: &str) -> Result<()> {
+pub fn refused(reply: Reply, status: u16, code: &str) -> Result<()> {
     let error = reply.expect(status)?.json()?;
     ensure!(error["code"] == code && !error.string("remedy")?.is_empty(), "expected {code}: {error}");
     Ok(())
