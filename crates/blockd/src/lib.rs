@@ -29,6 +29,7 @@ pub mod config;
 pub mod control;
 mod convert;
 pub mod monitoring;
+pub mod orders;
 pub mod shard_count;
 pub mod smart;
 pub mod startup;

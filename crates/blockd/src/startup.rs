@@ -12,6 +12,7 @@ use crate::control::metad_client::{CallError, MetadClient};
 use crate::control::search::Search;
 use crate::control::thread::{self, Setup};
 use crate::monitoring::{self, METRICS_PORT};
+use crate::orders::Orders;
 use crate::shard_count::Policy;
 use crate::state_dir::{Identity, StateDir, boot_id, format_cluster};
 use anyhow::{Context, bail};
@@ -97,16 +98,17 @@ pub fn run<C: StateMachine>(
     runtime.spawn(enrollment::keep_renewed(member.clone(), hosts));
     let (to_control, from_shards) = mpsc::unbounded_channel();
     let nbd_address = nbd_address(config, &listeners, &data_address)?;
+    let exports = NodeWide::new(state.clients()?);
     let monitoring = monitoring::Setup {
         metrics_port: bind_metrics(config, &state, &data_address)
             .context("cannot listen on metrics_address")?,
         data_address: data_listener.local_addr().context("cannot read the address of data_address")?,
         drive_health_file: config.drive_health_file.clone(),
+        orders: Orders::new(member.clone(), config, config_path.clone(), exports.clients(), owns_nbd_socket),
     };
     let (tls, encrypt) = (member.metad.tls().clone(), config.encrypt_replication);
     let handshaker = Handshaker::start(tls, encrypt, data_listener, listeners.nbd_port, shards.clone())
         .context("cannot start the handshake threads")?;
-    let exports = NodeWide::new(state.clients()?);
     runtime.spawn(member.clone().report_clients(exports.clients()));
     let launcher = Launcher { config, member: &member, handshaker, exports, to_control, new_machine };
     mount_drives(config, &state, &member)?;

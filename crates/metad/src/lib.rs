@@ -32,6 +32,7 @@ pub mod host;
 mod keys;
 mod metrics;
 mod monitoring;
+mod procedures;
 pub mod raft;
 mod rpc;
 mod server;

@@ -49,6 +49,7 @@ const ENROLLMENT_MESSAGE_MAX: usize = 16 << 10;
 pub struct Metad {
     raft: Raft,
     pub running: Running,
+    cluster: ClusterRpc,
     node: NodeRpc,
     peers: RaftRpc,
     elections: Elections,
@@ -135,8 +136,9 @@ impl Metad {
             backups: backups.clone(),
             nbd_addresses: nbd_addresses.clone(),
         };
-        let admin = admin_routes(cluster);
+        let admin = admin_routes(cluster.clone());
         Ok(Metad {
+            cluster,
             audit: tokio::spawn(crate::audit::run(members.clone(), config.clone())).abort_handle(),
             running: Running { driver: driver.clone(), members: members.clone(), backups, admin },
             node: NodeRpc { driver, leadership, nbd_addresses, observer, members },
@@ -173,6 +175,8 @@ impl Metad {
         };
         let voters = tokio::spawn(crate::voters::run(self.running.members.clone(), self.node.driver.clone()));
         let key_checks = tokio::spawn(crate::keys::run(self.running.members.clone()));
+        let procedures = tokio::spawn(crate::procedures::runner::run(self.cluster.clone()));
+        let hardware = tokio::spawn(crate::procedures::drives::follow_hardware(self.cluster));
         let server = serve_port(listener, self.running, self.node, self.peers, stop);
         let drain_timeout = async move {
             // Watch streams never end by themselves, so a graceful shutdown needs a deadline.
@@ -188,6 +192,8 @@ impl Metad {
         };
         voters.abort();
         key_checks.abort();
+        procedures.abort();
+        hardware.abort();
         self.renewal.abort();
         self.audit.abort();
         self.raft.shutdown().await.context("cannot shut down Raft")?;

@@ -69,6 +69,10 @@ impl Call {
     /// can evaluate without proposing it. The two exceptions start work on the nodes instead.
     #[must_use]
     pub fn has_dry_run(&self) -> bool {
+        // These have no request id, because a slow attempt must not be repeated.
+        if matches!(self.method.name(), "AddDevice" | "ReplaceDrive") {
+            return true;
+        }
         self.method.input().get_field_by_name("request_id").is_some()
             && !matches!(self.method.name(), "VerifyVolume" | "MeasureVolume")
     }

@@ -212,3 +212,14 @@ impl From<v1::CacheConfig> for v1::SetCacheRequest {
         }
     }
 }
+
+/// Writes the known parts, as in `Micron_7450, serial 2243AB`.
+impl std::fmt::Display for v1::DriveHardware {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match (self.model.as_str(), self.serial.as_str()) {
+            (model, "") => f.write_str(model),
+            ("", serial) => write!(f, "serial {serial}"),
+            (model, serial) => write!(f, "{model}, serial {serial}"),
+        }
+    }
+}

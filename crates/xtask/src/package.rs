@@ -18,7 +18,7 @@ const PACKAGES: &str = "-p blockd -p metad -p blockctl -p kernel-devices -p back
 const MAINTAINER: &str = "The blockd authors <blockd@users.noreply.github.com>";
 
 /// The files of `deploy/debian` that are installed unchanged, each with its destination and mode.
-const FILES: [(&str, &str, u32); 19] = [
+const FILES: [(&str, &str, u32); 21] = [
     ("preinst", "DEBIAN/preinst", 0o755),
     ("postinst", "DEBIAN/postinst", 0o755),
     ("prerm", "DEBIAN/prerm", 0o755),
@@ -27,6 +27,8 @@ const FILES: [(&str, &str, u32); 19] = [
     ("blockd.service", "lib/systemd/system/blockd.service", 0o644),
     ("blockd.socket", "lib/systemd/system/blockd.socket", 0o644),
     ("blockd-backup.service", "lib/systemd/system/blockd-backup.service", 0o644),
+    ("blockd-power.socket", "lib/systemd/system/blockd-power.socket", 0o644),
+    ("blockd-power@.service", "lib/systemd/system/blockd-power@.service", 0o644),
     ("blockd-smart.service", "lib/systemd/system/blockd-smart.service", 0o644),
     ("blockd-smart.timer", "lib/systemd/system/blockd-smart.timer", 0o644),
     ("metad.service", "lib/systemd/system/metad.service", 0o644),

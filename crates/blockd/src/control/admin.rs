@@ -83,25 +83,77 @@ fn session_kind(kind: proto::control::SessionKind) -> SessionKind {
     }
 }
 
+/// Returns the number of slices for a new drive. `requested` is 0 for the default.
+async fn choose_slices(
+    member: &Arc<Member>,
+    path: &std::path::Path,
+    requested: u32,
+) -> Result<u8, RpcStatus> {
+    let requested = u8::try_from(requested).ok().filter(|count| *count <= proto::limits::SLICES_MAX);
+    let requested = requested.ok_or_else(|| RpcStatus::invalid_argument("too many slices"))?;
+    let (path, requested) = (path.to_owned(), (requested > 0).then_some(requested));
+    blocking(member, move |member| mount::choose_slices(member, &path, requested)).await
+}
+
+/// Runs a step of a mount on a thread that may block.
+async fn blocking<T: Send + 'static>(
+    member: &Arc<Member>,
+    step: impl FnOnce(&Member) -> Result<T, MountError> + Send + 'static,
+) -> Result<T, RpcStatus> {
+    let member = member.clone();
+    let result = tokio::task::spawn_blocking(move || step(&member)).await;
+    result.map_err(|e| RpcStatus::internal(e.to_string()))?.map_err(|e| refusal(&e))
+}
+
+/// Mounts a drive, and formats it first if requested. Returns `None` if a dry run has passed.
+pub(crate) async fn add_drive(
+    member: &Arc<Member>,
+    request: AddDriveRequest,
+    is_dry_run: bool,
+) -> Result<Option<AddDriveResponse>, RpcStatus> {
+    let path = PathBuf::from(&request.path);
+    if !path.is_absolute() {
+        return Err(RpcStatus::invalid_argument("the drive path must be absolute"));
+    }
+    if !super::pools::is_valid(&request.pool) {
+        return Err(RpcStatus::invalid_argument("the name of the pool is not valid"));
+    }
+    let slices = if request.format { choose_slices(member, &path, request.slices).await? } else { 1 };
+    let options = request.format.then(|| format::FormatOptions {
+        slices,
+        tool: format::Tool::Blockctl,
+        cluster: member.cluster,
+        node: member.node,
+        size: None,
+        preallocate: false,
+        force: !request.force.is_empty(),
+    });
+    if is_dry_run {
+        blocking(member, move |member| match mount::check(member, &path, options.as_ref()) {
+            Err(error) if adoption::is_needed(member, &error) => adoption::adopt(member, &path, true),
+            result => result,
+        })
+        .await?;
+        return Ok(None);
+    }
+    let added = blocking(member, move |member| {
+        member.mounts.claims().wait_until_released(&path);
+        let add = || mount::add(member, &path, options.as_ref(), &request.force, &request.pool);
+        match add() {
+            Err(error) if adoption::is_needed(member, &error) => {
+                adoption::adopt(member, &path, false).and_then(|()| add())
+            }
+            result => result,
+        }
+    });
+    let mount::Mounted { drive, size, slices } = added.await?;
+    if !member.is_accepted(drive).await {
+        return Err(refusal(&MountError::Removed(request.path.into())));
+    }
+    Ok(Some(AddDriveResponse { drive: drive.0, capacity: size, slices: slices.into() }))
+}
+
 impl Admin {
-    /// Returns the number of slices for a new drive. `requested` is 0 for the default.
-    async fn choose_slices(&self, path: &std::path::Path, requested: u32) -> Result<u8, RpcStatus> {
-        let requested = u8::try_from(requested).ok().filter(|count| *count <= proto::limits::SLICES_MAX);
-        let requested = requested.ok_or_else(|| RpcStatus::invalid_argument("too many slices"))?;
-        let (path, requested) = (path.to_owned(), (requested > 0).then_some(requested));
-        self.blocking(move |member| mount::choose_slices(member, &path, requested)).await
-    }
-
-    /// Runs a step of a mount on a thread that may block.
-    async fn blocking<T: Send + 'static>(
-        &self,
-        step: impl FnOnce(&Member) -> Result<T, MountError> + Send + 'static,
-    ) -> Result<T, RpcStatus> {
-        let member = self.member.clone();
-        let result = tokio::task::spawn_blocking(move || step(&member)).await;
-        result.map_err(|e| RpcStatus::internal(e.to_string()))?.map_err(|e| refusal(&e))
-    }
-
     async fn shard(&self) -> Result<Status, RpcStatus> {
         self.member.shard_status().await.ok_or_else(|| RpcStatus::deadline_exceeded(SHARD_UNRESPONSIVE))
     }
@@ -163,47 +215,8 @@ impl BlockdAdmin for Admin {
 
     async fn add_drive(&self, request: Request<AddDriveRequest>) -> RpcResult<AddDriveResponse> {
         let is_dry_run = request.metadata().contains_key(api::dry_run::HEADER);
-        let request = request.into_inner();
-        let path = PathBuf::from(&request.path);
-        if !path.is_absolute() {
-            return Err(RpcStatus::invalid_argument("the drive path must be absolute"));
-        }
-        if !super::pools::is_valid(&request.pool) {
-            return Err(RpcStatus::invalid_argument("the name of the pool is not valid"));
-        }
-        let slices = if request.format { self.choose_slices(&path, request.slices).await? } else { 1 };
-        let options = request.format.then(|| format::FormatOptions {
-            slices,
-            tool: format::Tool::Blockctl,
-            cluster: self.member.cluster,
-            node: self.member.node,
-            size: None,
-            preallocate: false,
-            force: !request.force.is_empty(),
-        });
-        if is_dry_run {
-            self.blocking(move |member| match mount::check(member, &path, options.as_ref()) {
-                Err(error) if adoption::is_needed(member, &error) => adoption::adopt(member, &path, true),
-                result => result,
-            })
-            .await?;
-            return Err(api::dry_run::passed());
-        }
-        let added = self.blocking(move |member| {
-            member.mounts.claims().wait_until_released(&path);
-            let add = || mount::add(member, &path, options.as_ref(), &request.force, &request.pool);
-            match add() {
-                Err(error) if adoption::is_needed(member, &error) => {
-                    adoption::adopt(member, &path, false).and_then(|()| add())
-                }
-                result => result,
-            }
-        });
-        let mount::Mounted { drive, size, slices } = added.await?;
-        if !self.member.is_accepted(drive).await {
-            return Err(refusal(&MountError::Removed(request.path.into())));
-        }
-        Ok(Response::new(AddDriveResponse { drive: drive.0, capacity: size, slices: slices.into() }))
+        let added = add_drive(&self.member, request.into_inner(), is_dry_run).await?;
+        added.map(Response::new).ok_or_else(api::dry_run::passed)
     }
 
     async fn sessions(&self, _: Request<BlockdSessionsRequest>) -> RpcResult<BlockdSessions> {

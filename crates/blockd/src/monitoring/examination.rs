@@ -4,6 +4,7 @@
 //! if a drive, a peer or the shard hangs.
 //!
 //! The orders of `blockctl drive grow` arrive on the same stream, and are passed on to [`growth`].
+//! Orders about the host go to [`Orders`].
 
 use super::datagrams::Datagrams;
 use super::drive_probe::DriveProber;
@@ -11,6 +12,7 @@ use super::metrics;
 use super::window::Windows;
 use crate::control::member::Member;
 use crate::control::{growth, health};
+use crate::orders::Orders;
 use api::v1::{ExaminationOrder, LinkProbe, NodeExamination};
 use platform::locked;
 use proto::control::NodeSummary;
@@ -38,12 +40,18 @@ pub struct Examiner {
     windows: Arc<Mutex<Windows>>,
     datagrams: Datagrams,
     drives: DriveProber,
+    orders: Arc<Orders>,
 }
 
 impl Examiner {
-    pub fn new(member: Arc<Member>, windows: Arc<Mutex<Windows>>, data_address: SocketAddr) -> Examiner {
+    pub fn new(
+        member: Arc<Member>,
+        windows: Arc<Mutex<Windows>>,
+        data_address: SocketAddr,
+        orders: Arc<Orders>,
+    ) -> Examiner {
         let datagrams = Datagrams::new(member.node, data_address);
-        Examiner { member, windows, datagrams, drives: DriveProber::default() }
+        Examiner { member, windows, datagrams, drives: DriveProber::default(), orders }
     }
 
     /// Receives the leader's orders, executes them on `worker` and delivers the results. Never returns.
@@ -61,6 +69,10 @@ impl Examiner {
     }
 
     async fn examine(self: Arc<Self>, order: ExaminationOrder) -> NodeExamination {
+        if let Some(wanted) = order.host {
+            let host = Some(self.orders.clone().execute(wanted).await);
+            return NodeExamination { order: order.id, host, ..NodeExamination::default() };
+        }
         if let Some(wanted) = order.growth {
             let mut result = NodeExamination { order: order.id, ..NodeExamination::default() };
             match growth::grow(&self.member, wanted).await {

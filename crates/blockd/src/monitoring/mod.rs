@@ -13,6 +13,7 @@ mod report;
 mod window;
 
 use crate::control::member::Member;
+use crate::orders::Orders;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
@@ -30,6 +31,8 @@ pub struct Setup {
     pub data_address: SocketAddr,
     /// The file in which `blockd smart` stores its results.
     pub drive_health_file: PathBuf,
+    /// Carries out the leader's orders that are not examinations.
+    pub orders: Arc<Orders>,
 }
 
 /// Starts the tasks and the thread, which run until the process exits. Call it on the control thread.
@@ -50,7 +53,8 @@ pub fn start(member: &Arc<Member>, setup: Setup) -> io::Result<()> {
         worker.spawn(https::serve(listener, member.clone(), control));
     }
     let windows = Arc::<Mutex<window::Windows>>::default();
-    let examiner = examination::Examiner::new(member.clone(), windows.clone(), setup.data_address);
+    let examiner =
+        examination::Examiner::new(member.clone(), windows.clone(), setup.data_address, setup.orders);
     tokio::spawn(Arc::new(examiner).follow_orders(worker));
     tokio::spawn(report::run(member.clone(), windows, metrics_address.unwrap_or_default()));
     tokio::spawn(report::follow_drive_health(member.clone(), setup.drive_health_file));

@@ -15,7 +15,7 @@ pub struct Disks {
 impl Disks {
     /// Returns the device node of the disk behind `path`, following links, partitions and the device mapper. The result
     /// is `None` for a file, a virtual device, and a device that spans several disks.
-    pub(super) fn behind(&self, path: &Path) -> Option<PathBuf> {
+    pub(crate) fn behind(&self, path: &Path) -> Option<PathBuf> {
         let (node, dev) = (path.canonicalize().ok()?, self.dev.canonicalize().ok()?);
         let name = node.file_name().filter(|_| node.parent() == Some(&dev))?;
         let mut disks = BTreeSet::new();

@@ -3,18 +3,22 @@
 //! metad keeps them as [`Records`] in its replicated state. [`Object`] lists their kinds. The module `backups` of the
 //! crate `leader` changes the settings and starts the work, and the backup daemons store its progress and its results.
 //!
+//! The leader also stores each [`procedure`] and the [`Hardware`] of each drive as a record.
+//!
 //! Every daemon keeps a copy of the records below [`WATCHED`], so these must stay small.
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
 pub mod cache;
 pub mod guard;
+mod hardware;
 pub mod health;
 mod jobs;
 mod messages;
 mod needs;
 mod pattern;
 mod policy;
+pub mod procedure;
 mod record;
 mod repository;
 pub mod retention;
@@ -23,6 +27,7 @@ mod status;
 mod task;
 pub mod tiers;
 
+pub use hardware::Hardware;
 pub use pattern::check_pattern;
 pub use policy::{Drills, Hooks, PRESETS, Policy, PolicyStatus, Preset, is_valid_name, matches_pattern};
 pub use record::{Object, Record, Records, Stored};

@@ -2,14 +2,18 @@
 
 use crate::cache::{Secret, Settings};
 use crate::guard::{Pause, Timeline};
+use crate::hardware::Hardware;
+use crate::procedure::Procedure;
 use crate::repository::Lineage;
 use crate::tiers::{AgeReset, ColdVolume, LifecycleStatus, Rule, Standby, StandbySource, TierConfig};
 use crate::{
     Catalog, DaemonStatus, DrillResult, MetadataKey, Policy, PolicyStatus, Receipt, RepositoryConfig,
     RepositorySecret, RepositoryStatus, Task, TaskCounter, VolumeStatus,
 };
+use proto::DriveId;
 use proto::error::{ErrorCode, Failure};
 use proto::limits::JUMP_HOLD_MS;
+use schema::v1;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -86,7 +90,9 @@ kinds! {
     VolumeStatus = "backup/volume/",
     Settings = "cache/settings",
     Catalog = "catalog/",
+    Hardware = "hardware/",
     Lineage = "lineage/",
+    Procedure = "procedure/",
     Receipt = "receipt/",
     Secret = "secret/cache",
     MetadataKey = "secret/metadata-key",
@@ -260,5 +266,20 @@ impl Records {
     #[must_use]
     pub fn age_ms(&self, date_ms: u64, now_ms: u64) -> u64 {
         self.find("").unwrap_or(&Timeline::default()).age_ms(date_ms, now_ms)
+    }
+}
+
+impl Records {
+    /// Returns the disk of a whole drive. A file, for example, has none.
+    #[must_use]
+    pub fn hardware(&self, drive: DriveId) -> Option<v1::DriveHardware> {
+        let Hardware { model, serial } = self.value::<Hardware>(&drive.to_string())?;
+        Some(v1::DriveHardware { model, serial })
+    }
+
+    /// Returns a suffix for the drive's name, such as ` (Micron_7450, serial 2243AB)`, or the empty string.
+    #[must_use]
+    pub fn hardware_note(&self, drive: DriveId) -> String {
+        self.hardware(drive).map(|disk| format!(" ({disk})")).unwrap_or_default()
     }
 }

@@ -1,4 +1,4 @@
-//! Passes the orders of `blockctl doctor` and `blockctl drive grow` to the nodes, and collects the results.
+//! Passes the orders of `blockctl doctor`, `blockctl drive` and the procedures to the nodes, and collects the results.
 //!
 //! The nodes keep a stream open for the orders, because the leader may be unable to connect to them. A witness, for
 //! example, need not be on the storage network.
@@ -62,6 +62,16 @@ impl Examinations {
 
     /// Sends an order, whose id must be unique, to those of `nodes` that are connected, and waits for their results.
     pub async fn examine(&self, nodes: &[NodeId], order: ExaminationOrder) -> Examination {
+        self.examine_within(nodes, order, TIMEOUT).await
+    }
+
+    /// Like [`Examinations::examine`], for an order that needs more or less time.
+    pub async fn examine_within(
+        &self,
+        nodes: &[NodeId],
+        order: ExaminationOrder,
+        timeout: Duration,
+    ) -> Examination {
         let (sender, mut results) = mpsc::channel(nodes.len().max(1));
         let mut pending: BTreeSet<u32> = {
             let mut state = locked(&self.0);
@@ -73,7 +83,7 @@ impl Examinations {
             };
             nodes.iter().filter(is_sent).map(|node| node.0).collect()
         };
-        let (mut nodes, deadline) = (Vec::new(), Instant::now() + TIMEOUT);
+        let (mut nodes, deadline) = (Vec::new(), Instant::now() + timeout);
         while !pending.is_empty()
             && let Ok(Some(result)) = timeout_at(deadline, results.recv()).await
         {

@@ -12,6 +12,7 @@ use super::{catalog, snapshots};
 use crate::access::gate;
 use crate::driver::shutting_down;
 use crate::monitoring::settings;
+use crate::procedures::{calls, drives};
 use crate::rpc::catalog::class;
 use api::v1::cluster_service_server::ClusterService;
 use api::v1::{self, Done};
@@ -291,7 +292,8 @@ impl ClusterService for ClusterRpc {
         let nodes = Vec::from_iter(self.driver.roster().nodes.keys().copied());
         let (id, examinations) =
             (platform::random_u64().map_err(super::internal)?, &self.members.observer.examinations);
-        let order = v1::ExaminationOrder { id, request: Some(request.into_inner()), growth: None };
+        let order =
+            v1::ExaminationOrder { id, request: Some(request.into_inner()), growth: None, host: None };
         Ok(Response::new(examinations.examine(&nodes, order).await))
     }
 
@@ -419,6 +421,29 @@ impl ClusterService for ClusterRpc {
 
     async fn grow_drive(&self, request: Request<v1::GrowDriveRequest>) -> RpcResult<v1::DriveGrowth> {
         self.order_growth(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn list_devices(&self, request: Request<v1::ListDevicesRequest>) -> RpcResult<v1::HostDevices> {
+        drives::list_devices(self, request.into_inner().node).await.map(Response::new)
+    }
+
+    async fn add_device(&self, request: Request<v1::AddDeviceRequest>) -> RpcResult<v1::DeviceAdded> {
+        drives::add(self, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn replace_drive(&self, request: Request<v1::ReplaceDriveRequest>) -> RpcResult<v1::Job> {
+        drives::replace(self, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn plan_procedure(
+        &self,
+        request: Request<v1::PlanProcedureRequest>,
+    ) -> RpcResult<v1::ProcedurePlan> {
+        calls::plan(self, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn start_procedure(&self, request: Request<v1::StartProcedureRequest>) -> RpcResult<v1::Job> {
+        calls::start(self, request.into_inner()).await.map(Response::new)
     }
 
     async fn drain_drive(&self, request: Request<v1::DrainDriveRequest>) -> RpcResult<v1::DrainResponse> {
@@ -778,6 +803,9 @@ impl ClusterService for ClusterRpc {
         self.leadership.confirm().await?;
         if self.driver.read(move |state| state.backups().task(job).is_some()).await.map_err(shutting_down)? {
             return self.protect(leader::backups::Call::CancelJob(args)).await;
+        }
+        if calls::cancel(self, args.id).await? {
+            return Ok(Response::new(Done {}));
         }
         self.perform(&args.request_id, AdminRequest::JobCancel { job }).await
     }

@@ -59,7 +59,7 @@ impl ClusterRpc {
         growth: v1::GrowthOrder,
     ) -> Result<v1::DriveGrowth, Status> {
         let id = platform::random_u64().map_err(internal)?;
-        let order = v1::ExaminationOrder { id, request: None, growth: Some(growth) };
+        let order = v1::ExaminationOrder { id, request: None, growth: Some(growth), host: None };
         let mut results = self.members.observer.examinations.examine(&[NodeId(drive.node)], order).await;
         let result = results.nodes.pop().unwrap_or_default();
         if let Some(failure) = result.growth_failure {

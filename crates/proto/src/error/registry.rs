@@ -1069,4 +1069,24 @@ error_codes! {
     /// volume that it uses. Otherwise choose the copy, and check its file systems. Put the chosen volume into
     /// `/etc/pve/qemu-server/ID.conf`, and run `qm unlock`. See `docs/guides/proxmox-adoption.md`.
     ADOPTION_SWITCH_INTERRUPTED = 3022, STATE, "Move was interrupted while QEMU switched disks"
+
+    /// A reboot needs a node that `blockctl node ok-to-stop` allows to stop. A shutdown needs all volumes to be unused,
+    /// and a fire drill needs a healthy cluster. Nothing was changed.
+    PROCEDURE_REFUSED = 3150, PRECONDITION, "Nodes cannot be stopped now"
+
+    /// Only one reboot, shutdown or fire drill runs at a time, and only one replacement of each drive. Wait for the
+    /// other job, or cancel it.
+    PROCEDURE_RUNNING = 3151, CONFLICT, "Another procedure is running"
+
+    /// A reboot, a shutdown, a fire drill or a replacement has met an unexpected fault or a time limit. It stops no
+    /// further node, and has ended any maintenance that it had started.
+    PROCEDURE_STOPPED = 3152, FAILURE, "Procedure has ended early"
+
+    /// An acknowledged write was missing, or the replicas of the scratch volume differed. The cause is faulty hardware
+    /// or a bug in blockd. The volume is kept as evidence. Check your own volumes with `blockctl volume verify`.
+    FIRE_DRILL_FOUND_DAMAGE = 3153, FAILURE, "Fire drill has found wrong data"
+
+    /// From another host, blockd formats only unused devices. `--force` also allows an idle device with foreign data,
+    /// but no file, partitioned disk or blockd drive. To overwrite those, run `blockctl drive add` on their host.
+    DEVICE_NOT_AVAILABLE = 3154, PRECONDITION, "Device is not available"
 }

@@ -341,7 +341,7 @@ impl Service {
                     )
                     .describe(
                         format!("its replicas are rebuilt on other drives{when}"),
-                        "replace the drive (blockctl drive add, drain and remove)",
+                        "replace the drive (blockctl drive replace)",
                     ),
                 ))
             } else if self.is_unserved(state, *id) {
@@ -374,7 +374,7 @@ impl Service {
                 checks.push(HealthCheck {
                     health: health.into(),
                     code: code.into(),
-                    text: format!("{name} {problem}"),
+                    text: format!("{name}{} {problem}", state.backups().hardware_note(whole)),
                     since_ms,
                     action,
                 });

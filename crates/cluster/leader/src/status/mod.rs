@@ -17,6 +17,7 @@ use crate::lookup::{find_node, find_snapshot, find_volume};
 use crate::planner::capacity::Branches;
 use crate::policy::{policy_label, policy_names};
 use crate::service::Service;
+use backup::procedure::{self, Procedure};
 use meta::chunks::Chunks;
 use meta::model::{Branch, Job, JobKind, JobState, Phase, SnapshotState};
 use meta::provisioning::Publication;
@@ -176,6 +177,7 @@ impl Service {
             pool: state.pool_of(id).to_owned(),
             media: state.media_of(id).map(v1::Media::from).unwrap_or_default().into(),
             slices: Vec::new(),
+            hardware: state.backups().hardware(state.whole_drive(id)),
         }
     }
 
@@ -183,12 +185,29 @@ impl Service {
         let tasks = state.backups().values().map(|task| state.backups().job(task));
         let mut jobs =
             Vec::from_iter(state.jobs().keys().filter_map(|id| self.job_view(state, *id)).chain(tasks));
+        let procedures = state.backups().values::<Procedure>().map(|one| self.procedure_view(state, one));
+        jobs.extend(procedures.map(|job| v1::Job { result: String::new(), ..job }));
         jobs.sort_by_key(|job| (job.started_ms, job.id));
         jobs
     }
 
+    /// A replacement shows the progress of its drain.
+    fn procedure_view(&self, state: &MetaState, procedure: &Procedure) -> v1::Job {
+        let own = procedure.job();
+        let procedure::Kind::Replace(drive) = procedure.kind else { return own };
+        let kind = JobKind::DrainDrive { drive: DriveId(drive) };
+        let drain = state.jobs().iter().find(|(_, job)| job.kind == kind && job.state == JobState::Running);
+        let Some((id, drain)) = drain.filter(|_| procedure.is_running()) else { return own };
+        let v1::Job { done, total, problem, seconds_left, replicas_left, .. } =
+            self.move_view(state, *id, drain);
+        v1::Job { done, total, problem, seconds_left, replicas_left, ..own }
+    }
+
     fn job_view(&self, state: &MetaState, id: JobId) -> Option<v1::Job> {
         let Some(job) = state.jobs().get(&id) else {
+            if let Some(procedure) = state.backups().find::<Procedure>(&Procedure::record_name(id.0)) {
+                return Some(self.procedure_view(state, procedure));
+            }
             let task = state.backups().task(id)?;
             return Some(v1::Job { result: task.result.to_string(), ..state.backups().job(task) });
         };

@@ -78,6 +78,18 @@ impl SharedClients {
         views.into_iter().map(|(view, _)| view).collect()
     }
 
+    /// Returns the clients that have a connection, each with its volume.
+    #[must_use]
+    pub fn connected(&self) -> Vec<Key> {
+        let clients = self.locked();
+        clients
+            .records
+            .iter()
+            .filter(|(_, record)| record.connections > 0)
+            .map(|(key, _)| key.clone())
+            .collect()
+    }
+
     /// See [`Clients::is_idle`].
     #[must_use]
     pub fn is_idle(&self) -> bool {

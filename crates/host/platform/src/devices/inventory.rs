@@ -39,6 +39,14 @@ pub struct Device {
     pub reason: Option<String>,
 }
 
+impl Device {
+    /// Returns whether only its data keeps the device from becoming a drive.
+    #[must_use]
+    pub fn is_only_occupied(&self) -> bool {
+        self.reason.as_ref().is_some_and(|reason| reason.starts_with("contains "))
+    }
+}
+
 /// A device's write cache, as the kernel reports it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Cache {
@@ -83,6 +91,14 @@ pub fn list() -> io::Result<Vec<Device>> {
 /// # Errors
 /// Fails if the path is inaccessible or has another type.
 pub fn at(path: &Path) -> io::Result<Device> {
+    Ok(examine_all(vec![unread(path)?]).remove(0))
+}
+
+/// Like [`at`], but does not open the device. The result therefore says nothing about its contents.
+///
+/// # Errors
+/// Fails like [`at`].
+pub fn unread(path: &Path) -> io::Result<Device> {
     let meta = path.metadata()?;
     let device = if meta.file_type().is_block_device() {
         describe(&Path::new("/sys/dev/block").join(numbers(meta.rdev())), path.into())
@@ -91,7 +107,7 @@ pub fn at(path: &Path) -> io::Result<Device> {
     } else {
         return Err(io::Error::new(ErrorKind::InvalidInput, "not a block device or a regular file"));
     };
-    Ok(examine_all(vec![device]).remove(0))
+    Ok(device)
 }
 
 pub(crate) fn numbers(device: u64) -> String {

@@ -53,7 +53,7 @@ const PLAIN_CALLS: &[(&str, &str)] = &[
         ADMINS,
         "AddMetad SetMetadAddresses RemoveMetad AddNode DrainNode RemoveNode ReadmitNode RevokeNode SetMaintenance",
     ),
-    (ADMINS, "GrowDrive"),
+    (ADMINS, "GrowDrive ListDevices AddDevice ReplaceDrive PlanProcedure StartProcedure"),
     (ADMINS, "RenameNode AddDrive DrainDrive RemoveDrive Balance AssignDrives DeletePool SetDriveMedia"),
     (
         ADMINS,

@@ -7,6 +7,7 @@ use crate::state::changelog::Change;
 use crate::state::in_use::Part;
 use crate::state::records::{Activity, Commit, Hold, Record};
 use crate::state::rows::Key;
+use backup::procedure::Procedure;
 use backup::{Record as _, Task, TaskCounter};
 use proto::compat::FeatureLevel;
 use proto::{BranchId, VolumeId};
@@ -150,6 +151,7 @@ impl MetaState {
         for (key, _) in commit.writes.iter().filter(|(_, value)| value.is_some()) {
             let new = key
                 .strip_prefix(Task::PREFIX)
+                .or_else(|| key.strip_prefix(Procedure::PREFIX))
                 .filter(|_| self.record(key).is_none())
                 .and_then(|name| name.parse().ok());
             if key == TaskCounter::PREFIX || new.is_some_and(|number| number <= last) {

@@ -156,6 +156,10 @@ impl MetaState {
         for task in Vec::from_iter(self.backups().pending_tasks().cloned()) {
             self.put_record(&task.id.record_name(), &task.after_restore(at_ms));
         }
+        for mut stored in self.backups().all::<backup::procedure::Procedure>() {
+            stored.value.cancel |= stored.value.is_running();
+            self.put_record(&stored.name, &stored.value);
+        }
         // In this state, a recall keeps any local contents in a snapshot. A guest may have written them.
         for cold in self.backups().all::<ColdVolume>() {
             if !matches!(cold.value.state, ColdState::Recalled | ColdState::Conflict) {

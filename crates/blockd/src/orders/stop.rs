@@ -1,0 +1,151 @@
+//! Reboots or shuts down the host, and crashes blockd for a fire drill.
+//!
+//! blockd's sandbox hides systemd, so `blockd-power.socket` passes a single word to `systemctl`. The return from a
+//! crash never depends on the leader: systemd restarts blockd, or else blockd replaces itself with a new process image.
+
+use super::reconnection;
+use crate::config::Config;
+use api::v1::{HostAction, HostOrder, HostState};
+use proto::limits::STOP_ORDER_LIFETIME_MS;
+use shard::clients::SharedClients;
+use shard::sys;
+use std::io::{self, Write};
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
+use std::process::Command;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+/// `blockd.service` sets this variable to promise that it restarts blockd.
+const SUPERVISED: &str = "BLOCKD_SUPERVISED";
+/// The time for the other hosts to receive their orders, and for the administrator to see the job's progress.
+const POWER_DELAY: Duration = Duration::from_secs(3);
+/// The time for the reply to reach the leader.
+const CRASH_DELAY: Duration = Duration::from_millis(100);
+
+/// Carries out one order to stop at a time.
+pub struct Stopper {
+    process: u64,
+    power_socket: PathBuf,
+    config_path: PathBuf,
+    clients: SharedClients,
+    /// False if the socket is inherited. A new process image could not take it over.
+    owns_nbd_socket: bool,
+    is_stopping: AtomicBool,
+}
+
+impl Stopper {
+    pub fn new(
+        process: u64,
+        power_socket: PathBuf,
+        config_path: PathBuf,
+        clients: SharedClients,
+        owns_nbd_socket: bool,
+    ) -> Stopper {
+        Stopper {
+            process,
+            power_socket,
+            config_path,
+            clients,
+            owns_nbd_socket,
+            is_stopping: AtomicBool::new(false),
+        }
+    }
+
+    /// Returns the state without the drives and the load. This blocks.
+    pub fn state(&self) -> HostState {
+        HostState {
+            process: self.process,
+            crash_obstacle: self.crash_obstacle(),
+            has_power_control: self.power_socket.exists(),
+            is_stopping: self.is_stopping.load(Ordering::SeqCst),
+            clock_ms: sys::now().0 / 1_000_000,
+            ..HostState::default()
+        }
+    }
+
+    fn crash_obstacle(&self) -> Option<String> {
+        let is_supervised = std::env::var_os(SUPERVISED).is_some();
+        if Config::load(&self.config_path).is_err() {
+            Some(format!("blockd could not start with {} as it is now", self.config_path.display()))
+        } else if !std::env::current_exe().is_ok_and(|program| program.exists()) {
+            Some("its blockd has not been restarted since the program was replaced".into())
+        } else if !is_supervised && !self.owns_nbd_socket {
+            Some(format!("its unit does not promise a restart by setting {SUPERVISED}"))
+        } else if is_supervised && reconnection::is_backup_open() {
+            Some("a client is reading a backup through it".into())
+        } else {
+            reconnection::fragile_client(&self.clients.connected())
+        }
+    }
+
+    /// Checks an order, and carries it out in the background.
+    pub fn accept(self: &Arc<Self>, order: &HostOrder) -> Result<(), String> {
+        let now = self.state();
+        if !order.basis.as_ref().is_some_and(|basis| is_recent(basis, &now)) {
+            return Err("the order to stop has arrived too late".into());
+        }
+        if self.is_stopping.swap(true, Ordering::SeqCst) {
+            return Err("the node is already stopping".into());
+        }
+        let action = order.action();
+        tracing::warn!(%action, "stopping on the order of the metad leader; see blockctl job list");
+        let this = self.clone();
+        tokio::task::spawn_blocking(move || {
+            let result = match action {
+                HostAction::Reboot => this.ask_systemd("reboot\n"),
+                HostAction::PowerOff => this.ask_systemd("poweroff\n"),
+                _ => Err(this.crash()),
+            };
+            if let Err(error) = result {
+                tracing::error!(%action, %error, "cannot carry out the order to stop");
+                this.is_stopping.store(false, Ordering::SeqCst);
+            }
+        });
+        Ok(())
+    }
+
+    fn ask_systemd(&self, line: &str) -> io::Result<()> {
+        std::thread::sleep(POWER_DELAY);
+        let mut socket = UnixStream::connect(&self.power_socket)?;
+        socket.write_all(line.as_bytes())?;
+        // The service responds only to report a failure, because the shutdown may end it first.
+        let response = io::read_to_string(socket)?;
+        if response.is_empty() { Ok(()) } else { Err(io::Error::other(response)) }
+    }
+
+    /// Ends this process without flushing or closing anything. Returns only if there is an obstacle.
+    fn crash(&self) -> io::Error {
+        std::thread::sleep(CRASH_DELAY);
+        // A client may have connected since the probe.
+        if let Some(obstacle) = self.crash_obstacle() {
+            return io::Error::other(obstacle);
+        }
+        if std::env::var_os(SUPERVISED).is_some() {
+            sys::exit_now(1);
+        }
+        match std::env::current_exe() {
+            Ok(program) => Command::new(program).args(std::env::args_os().skip(1)).exec(),
+            Err(error) => error,
+        }
+    }
+}
+
+fn is_recent(basis: &HostState, now: &HostState) -> bool {
+    basis.process == now.process && now.clock_ms.abs_diff(basis.clock_ms) <= STOP_ORDER_LIFETIME_MS
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_order_expires_with_time_and_with_its_process() {
+        let at = |process, clock_ms| HostState { process, clock_ms, ..HostState::default() };
+        assert!(is_recent(&at(1, 5), &at(1, 900)));
+        assert!(!is_recent(&at(1, 5), &at(2, 900)));
+        assert!(!is_recent(&at(1, 5), &at(1, 6 + STOP_ORDER_LIFETIME_MS)));
+    }
+}

@@ -1,0 +1,153 @@
+//! Lists the devices of any host, adds and replaces drives, and records which disk holds each drive.
+
+use super::orders::{self, order};
+use super::store;
+use crate::access::gate;
+use crate::rpc::dry_run;
+use crate::rpc::execute::ClusterRpc;
+use api::error::refusal;
+use api::v1::{self, HostAction, HostOrder};
+use backup::procedure::{Kind, Procedure};
+use backup::{Hardware, Record};
+use leader::AdminRequest;
+use meta::pools::PoolRequest;
+use meta::records::Commit;
+use proto::compat::FeatureLevel;
+use proto::error::{ErrorCode, Failure};
+use proto::text::text_if;
+use proto::{DriveId, MountId};
+use schema::placement::DEFAULT_POOL;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+use tenancy::audit;
+use tonic::Status;
+
+const HARDWARE_INTERVAL: Duration = Duration::from_secs(5);
+/// The most characters that are stored of a model name or a serial number.
+const HARDWARE_TEXT_MAX: usize = 64;
+
+async fn find_node(rpc: &ClusterRpc, node: String) -> Result<v1::Node, Status> {
+    orders::check_support(rpc).await?;
+    Ok(rpc.ask_one::<v1::Node>(AdminRequest::NodeShow { node }).await?.into_inner())
+}
+
+/// Serves `ListDevices`.
+pub async fn list_devices(rpc: &ClusterRpc, node: String) -> Result<v1::HostDevices, Status> {
+    let node = find_node(rpc, node).await?;
+    Ok(v1::HostDevices { devices: orders::send(rpc, node.id, order(HostAction::ListDevices)).await?.devices })
+}
+
+/// Serves `AddDevice`.
+pub async fn add(rpc: &ClusterRpc, mut request: v1::AddDeviceRequest) -> Result<v1::DeviceAdded, Status> {
+    let node = find_node(rpc, request.node.clone()).await?;
+    if request.no_format && (!request.force.is_empty() || request.slices > 0) {
+        return Err(refusal(Failure::usage("force and slices apply only to formatting", "leave them out")));
+    }
+    if request.pool == DEFAULT_POOL {
+        request.pool.clear();
+    }
+    let pools: Vec<v1::Pool> = rpc.ask(AdminRequest::Pools(PoolRequest::List)).await?;
+    if !request.pool.is_empty() && pools.iter().all(|pool| pool.name != request.pool) {
+        let failure = Failure::new(ErrorCode::NOT_FOUND, format!("pool \"{:.80}\" not found", request.pool));
+        return Err(refusal(failure.fix("blockctl pool list")));
+    }
+    let for_device = |action| HostOrder { device: Some(request.clone()), ..order(action) };
+    orders::send(rpc, node.id, for_device(HostAction::CheckDevice)).await?;
+    dry_run::stop()?;
+    // The record precedes the order, because the device is formatted even if the result is lost.
+    if let Some(caller) = gate::caller() {
+        rpc.driver.recorder.record(audit::Entry {
+            object: format!("{} {}", node.name, request.path),
+            detail: text_if(!request.force.is_empty(), format!("force={}", request.force)),
+            result: audit::OK.into(),
+            ..caller.entry
+        });
+    }
+    Ok(orders::send(rpc, node.id, for_device(HostAction::AddDevice)).await?.added.unwrap_or_default())
+}
+
+/// Serves `ReplaceDrive`.
+pub async fn replace(rpc: &ClusterRpc, request: v1::ReplaceDriveRequest) -> Result<v1::Job, Status> {
+    let v1::ReplaceDriveRequest { drive, path, serial, force } = request;
+    orders::check_support(rpc).await?;
+    let old = rpc.ask_one::<v1::Drive>(AdminRequest::DriveShow { drive: DriveId(drive) }).await?.into_inner();
+    let id = DriveId(old.id);
+    let kind = Kind::Replace(old.id);
+    let note = rpc
+        .driver
+        .read(move |state| store::check_alone(state, kind).map(|()| state.backups().hardware_note(id)));
+    let subject = format!("drive {id}{} on node {}", note.await??, old.node_name);
+
+    // An earlier call may have been interrupted after it had added the device.
+    let drives: Vec<v1::Drive> = rpc.ask(AdminRequest::DriveList).await?;
+    let is_added =
+        drives.iter().filter(|new| new.id != old.id && new.state() == v1::DriveState::Up).any(|new| {
+            let has_serial =
+                serial.is_empty() || new.hardware.as_ref().is_some_and(|disk| disk.serial == serial);
+            new.node == old.node && new.pool == old.pool && new.path == path && has_serial
+        });
+    if !is_added {
+        let new = v1::AddDeviceRequest {
+            node: old.node_name,
+            pool: old.pool,
+            path,
+            serial,
+            force,
+            ..Default::default()
+        };
+        add(rpc, new).await?;
+    }
+    store::insert(rpc, Procedure::new(kind, subject, Vec::new())).await
+}
+
+/// Keeps the [`Hardware`] records current while this metad leads. Never returns.
+pub async fn follow_hardware(rpc: ClusterRpc) {
+    let mut asked = BTreeMap::new();
+    loop {
+        tokio::time::sleep(HARDWARE_INTERVAL).await;
+        if rpc.leadership.check().is_err() || record_hardware(&rpc, &mut asked).await.is_err() {
+            asked.clear();
+        }
+    }
+}
+
+/// Asks about each drive once per mount. `asked` has the mounts for which a node has replied.
+async fn record_hardware(rpc: &ClusterRpc, asked: &mut BTreeMap<DriveId, MountId>) -> Result<(), Status> {
+    let read = rpc.driver.read(|state| {
+        let is_supported = state.level() >= FeatureLevel::PROPERTIES;
+        let up = state
+            .drives()
+            .iter()
+            .filter(|(id, _)| is_supported && state.is_whole_drive(**id) && !state.drive_down(**id));
+        let up = up.filter_map(|(id, row)| {
+            Some((*id, row.node, *row.mounts.last()?, state.backups().hardware(*id)))
+        });
+        let existing = BTreeSet::from_iter(state.drives().keys().map(DriveId::to_string));
+        let removed = state.backups().named::<Hardware>().filter(|(name, _)| !existing.contains(*name));
+        let writes: BTreeMap<String, Option<String>> =
+            removed.map(|(name, _)| (Hardware::key(name), None)).collect();
+        (Vec::from_iter(up), writes)
+    });
+    let (drives, mut writes) = read.await?;
+    for (id, node, mount, known) in drives {
+        if asked.get(&id) == Some(&mount) {
+            continue;
+        }
+        let reply = orders::send(rpc, node.0, HostOrder { drive: id.0, ..order(HostAction::Identify) }).await;
+        let Ok(v1::HostReply { hardware: Some(found), .. }) = reply else { continue };
+        asked.insert(id, mount);
+        // A disk that is about to fail may no longer identify itself.
+        if found != v1::DriveHardware::default() && known.as_ref() != Some(&found) {
+            let [model, serial] = [found.model, found.serial].map(|text| {
+                String::from_iter(
+                    text.chars().filter(|character| !character.is_control()).take(HARDWARE_TEXT_MAX),
+                )
+            });
+            writes.insert(Hardware::key(&id.to_string()), Some(Hardware { model, serial }.encode()));
+        }
+    }
+    if !writes.is_empty() {
+        store::write(rpc, Commit { writes, ..Commit::default() }).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,13 @@
+//! The leader's work on the nodes' hosts. [`backup::procedure`] makes the decisions.
+//!
+//! - [`calls`] plans, starts and cancels a reboot, a shutdown or a fire drill.
+//! - [`drives`] lists devices, adds and replaces drives, and records their hardware.
+//! - [`runner`] advances the stored procedures.
+//! - `survey` observes the cluster, `orders` talks to the nodes, and `store` writes the records.
+
+pub mod calls;
+pub mod drives;
+mod orders;
+pub mod runner;
+mod store;
+mod survey;

@@ -1,0 +1,66 @@
+//! Sends orders to the nodes, over the streams of the examinations.
+
+use crate::rpc::convert::refused;
+use crate::rpc::execute::ClusterRpc;
+use crate::rpc::internal;
+use api::error::refusal;
+use api::v1::{self, HostAction, HostOrder, HostReply};
+use meta::AdminRefusal;
+use proto::NodeId;
+use proto::compat::FeatureLevel;
+use proto::error::{ErrorCode, Failure};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tonic::Status;
+
+/// Returns an order that has only its action.
+pub fn order(action: HostAction) -> HostOrder {
+    HostOrder { action: action.into(), ..HostOrder::default() }
+}
+
+fn timeout(action: HostAction) -> Duration {
+    Duration::from_secs(match action {
+        HostAction::Probe | HostAction::Identify => 3,
+        // A node waits up to a minute for a mount.
+        HostAction::AddDevice => 90,
+        HostAction::CheckDevice | HostAction::ReadBack => 25,
+        _ => 8,
+    })
+}
+
+/// Confirms the leadership, and refuses a cluster that may have daemons without orders and procedures.
+pub async fn check_support(rpc: &ClusterRpc) -> Result<(), Status> {
+    rpc.leadership.confirm().await?;
+    let level = rpc.driver.read(|state| state.level()).await?;
+    if level < FeatureLevel::PROPERTIES {
+        return Err(refused(&AdminRefusal::LevelTooLow { needed: FeatureLevel::PROPERTIES, level }));
+    }
+    Ok(())
+}
+
+/// Sends one order to several nodes, and returns the replies that arrive in time.
+pub async fn broadcast(
+    rpc: &ClusterRpc,
+    nodes: &[u32],
+    order: HostOrder,
+) -> Result<BTreeMap<u32, HostReply>, Status> {
+    let nodes = Vec::from_iter(nodes.iter().copied().map(NodeId));
+    let timeout = timeout(order.action());
+    let id = platform::random_u64().map_err(internal)?;
+    let order = v1::ExaminationOrder { id, host: Some(order), ..Default::default() };
+    let results = rpc.members.observer.examinations.examine_within(&nodes, order, timeout).await;
+    Ok(results.nodes.into_iter().filter_map(|result| Some((result.node, result.host?))).collect())
+}
+
+/// Sends an order to one node. Fails if the node refuses it or does not reply.
+pub async fn send(rpc: &ClusterRpc, node: u32, order: HostOrder) -> Result<HostReply, Status> {
+    match broadcast(rpc, &[node], order).await?.remove(&node) {
+        Some(HostReply { failure: Some(failure), .. }) => Err(refusal(failure.into())),
+        Some(reply) => Ok(reply),
+        None => {
+            let name = rpc.driver.read(move |state| state.node_name(NodeId(node))).await?;
+            let failure = Failure::new(ErrorCode::TIMEOUT, format!("node {name} has not responded"));
+            Err(refusal(failure.fix("check that its blockd runs, and run the command again")))
+        }
+    }
+}

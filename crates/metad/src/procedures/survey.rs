@@ -1,0 +1,101 @@
+//! Observes the cluster for a procedure. A plan and the last check before a stop use the same rules.
+
+use super::orders::{self, order};
+use crate::rpc::execute::ClusterRpc;
+use api::v1::cluster_service_server::ClusterService;
+use api::v1::{self, HostAction, HostOrder};
+use backup::procedure::{Facts, Kind, NodeFacts, Target};
+use leader::AdminRequest;
+use proto::NodeId;
+use proto::text::{abbreviate, count, drive_id};
+use tonic::{Request, Status};
+
+/// Returns the facts about the nodes and the cluster's health. The nodes in `probed` are asked for their state, and for
+/// their load on the volume `scratch`.
+pub async fn observe(rpc: &ClusterRpc, probed: &[u32], scratch: String) -> Result<Facts, Status> {
+    // The probe goes first, so that its time is a bound on the age of all other facts.
+    let mut replies =
+        orders::broadcast(rpc, probed, HostOrder { volume: scratch, ..order(HostAction::Probe) }).await?;
+    let nodes: Vec<v1::Node> = rpc.ask(AdminRequest::NodeList).await?;
+    let drives: Vec<v1::Drive> = rpc.ask(AdminRequest::DriveList).await?;
+    let status: v1::ClusterStatus = rpc.ask(AdminRequest::ClusterStatus).await?;
+    let mut facts = Facts { unhealthy: status.volumes_unhealthy, ..Facts::default() };
+    for node in nodes {
+        let host = replies.remove(&node.id).and_then(|reply| reply.state);
+        let fault = fault_of(&node, &drives);
+        facts.nodes.insert(
+            node.id,
+            NodeFacts { up: node.up, maintenance_ms: node.maintenance_since_ms, fault, host },
+        );
+    }
+    let fault = facts.nodes.values().find_map(|node| node.fault.clone());
+    let error =
+        status.checks.into_iter().find(|check| check.health() == v1::Health::Err).map(|check| check.text);
+    let degraded =
+        (facts.unhealthy > 0).then(|| format!("it has {}", count(facts.unhealthy, "unhealthy volume")));
+    facts.illness = fault.or(error).or(degraded);
+    Ok(facts)
+}
+
+fn fault_of(node: &v1::Node, drives: &[v1::Drive]) -> Option<String> {
+    if !node.up || node.maintenance {
+        return Some(format!("node {} is {}", node.name, if node.up { "in maintenance" } else { "down" }));
+    }
+    drives.iter().filter(|drive| drive.node == node.id).find_map(|drive| {
+        let fault = match drive.state() {
+            v1::DriveState::Up | v1::DriveState::Draining if drive.bad_blocks == 0 => return None,
+            v1::DriveState::Up | v1::DriveState::Draining => "has bad blocks".to_owned(),
+            state => format!("is {state}"),
+        };
+        Some(format!("drive {} on node {} {fault}", drive_id(drive.id), node.name))
+    })
+}
+
+/// Returns the current name of a node. Requests accept `n3` too, but another node may have that as its name.
+pub async fn name_of(rpc: &ClusterRpc, node: u32) -> Result<String, Status> {
+    Ok(rpc.driver.read(move |state| state.node_name(NodeId(node))).await?)
+}
+
+/// Returns the result of `node ok-to-stop`.
+pub async fn stop_check(rpc: &ClusterRpc, node: u32) -> Result<v1::StopCheck, Status> {
+    let request = v1::CheckStopRequest { node: name_of(rpc, node).await? };
+    Ok(rpc.check_stop(Request::new(request)).await?.into_inner())
+}
+
+/// Returns why the targets must not stop now, as a clause that can follow "because".
+pub async fn obstacle(
+    rpc: &ClusterRpc,
+    kind: Kind,
+    targets: &[Target],
+    facts: &Facts,
+) -> Result<Option<String>, Status> {
+    for Target { node, name, .. } in targets {
+        let local = match facts.host(*node) {
+            None => Some(format!("node {name} does not respond")),
+            Some(host) if host.is_stopping => Some(format!("node {name} is already stopping")),
+            Some(host) if kind == Kind::FireDrill => host.crash_obstacle.clone(),
+            Some(host) => {
+                (!host.has_power_control).then(|| format!("blockd-power.socket is not active on node {name}"))
+            }
+        };
+        if local.is_some() {
+            return Ok(local);
+        }
+        if kind == Kind::Shutdown {
+            continue;
+        }
+        let check = stop_check(rpc, *node).await?;
+        if !check.ok {
+            return Ok(Some(match check.losses.first() {
+                Some(loss) => format!("volume {} needs it ({})", loss.volume, loss.impact),
+                None => "the metadata quorum needs its metad".into(),
+            }));
+        }
+    }
+    if kind != Kind::Shutdown {
+        return Ok(None);
+    }
+    let volumes: Vec<v1::VolumeSummary> = rpc.ask(AdminRequest::VolumeList).await?;
+    let used = Vec::from_iter(volumes.into_iter().filter(|volume| volume.in_use).map(|volume| volume.name));
+    Ok((!used.is_empty()).then(|| format!("guests still use these volumes: {}", abbreviate(&used))))
+}
