@@ -142,7 +142,8 @@ impl<'lab> Host<'lab> {
         self.wait_until_off()
     }
 
-    fn wait_until_off(&mut self) -> Result<()> {
+    /// Waits until the host has stopped. A host that reboots stops too, and needs [`Host::boot`].
+    pub fn wait_until_off(&mut self) -> Result<()> {
         let mut nspawn = self.nspawn.take().context("the host is not running")?;
         wait_until("the host to stop", BOOT_TIMEOUT_SECS, || Ok(!nspawn.is_running()?))
     }

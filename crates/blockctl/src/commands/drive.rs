@@ -1,7 +1,7 @@
 //! `blockctl drive`.
 
-use super::job::DrainOptions;
-use super::pool;
+use super::job::{DrainOptions, Waiting};
+use super::{pool, procedure};
 use crate::local;
 use crate::prelude::*;
 use api::v1::blockd_admin_client::BlockdAdminClient;
@@ -9,16 +9,21 @@ use proto::limits::SLICES_MAX;
 
 /// Outlasts the leader's wait for the node, first for the checks and then for the growth.
 const GROW_TIMEOUT: Duration = Duration::from_secs(30);
+/// The same for the checks of a new device and for its mount.
+const ADD_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(clap::Subcommand, Debug)]
 pub enum Command {
-    /// List the drives of all nodes, or the devices of this host that could become drives.
-    #[command(visible_alias = "ls", after_help = examples!("drive list", "drive list --available"))]
+    /// List the drives of all nodes, or the devices of a host that could become drives.
+    #[command(visible_alias = "ls", after_help = examples!("drive list", "drive list --available --node n3"))]
     List {
         /// List the block devices of this host instead, with the reason why a device cannot be added. This needs
         /// no cluster.
         #[arg(long)]
         available: bool,
+        /// With `--available`, list the devices of this node's host instead.
+        #[arg(long, requires = "available")]
+        node: Option<String>,
     },
     /// Show a drive's state, usage and scrub progress.
     #[command(after_help = examples!("drive show 3fa8"))]
@@ -27,6 +32,7 @@ pub enum Command {
         drive: String,
     },
     Add(Add),
+    Replace(Replace),
     Media(pool::SetMedia),
     /// Use the space that was added to a drive's device.
     ///
@@ -70,10 +76,11 @@ pub enum Command {
 impl Command {
     pub async fn run(self, context: &Context) -> Result<Output> {
         match self {
-            Command::List { available: false } => Ok(format_list(&list(context).await?)),
-            Command::List { available: true } => list_available(),
+            Command::List { available: false, .. } => Ok(format_list(&list(context).await?)),
+            Command::List { available: true, node } => list_available(context, node).await,
             Command::Show { drive } => Ok(format_drive(&find(context, &drive).await?)),
             Command::Add(args) => args.run(context).await,
+            Command::Replace(args) => args.run(context).await,
             Command::Media(args) => args.run(context).await,
             Command::Grow { drive, force } => grow(context, &drive, force).await,
             Command::Drain { drive, drain } => {
@@ -107,14 +114,14 @@ impl Command {
 
 /// Format a drive and add it to a node.
 ///
-/// Run this on the node that has the drive, because it uses blockd's admin socket.
+/// The device is on this host, unless `--node` names another. `drive list --available` shows the unused devices.
 #[derive(clap::Args, Debug)]
-#[command(after_help = examples!("drive add /dev/nvme0n1", "drive add /dev/sdb --force 'old LVM disk'"))]
+#[command(after_help = examples!("drive add /dev/nvme0n1 --node n3", "drive add /dev/sdb --force 'old LVM disk'"))]
 pub struct Add {
     /// Block device or file to use as a drive.
     path: PathBuf,
-    /// Node of a development cluster to add the drive to, such as n3. Requires `--dir`.
-    #[arg(long)]
+    /// Name or ID of the node whose host has the device [default: the node whose blockd runs on this host]
+    #[arg(long, conflicts_with = "socket")]
     node: Option<String>,
     /// Path of blockd's admin socket.
     #[arg(long, value_name = "PATH", default_value = local::DEFAULT_SOCKET)]
@@ -138,11 +145,6 @@ pub struct Add {
 
 impl Add {
     async fn run(self, context: &Context) -> Result<Output> {
-        // clap's `requires` does not see a global option that precedes the subcommand.
-        if self.node.is_some() && context.dir.is_none() {
-            let fix = "run the command on the node that has the drive, without --node";
-            return Err(Failure::usage("--node only applies to a development cluster (--dir)", fix));
-        }
         // The default socket belongs to this machine's own blockd, which is not part of a development cluster.
         if self.node.is_none() && context.dir.is_some() && self.socket.as_os_str() == local::DEFAULT_SOCKET {
             let fix = "name the node that gets the drive, such as --node n1";
@@ -155,18 +157,13 @@ impl Add {
         if let Some(name) = &self.pool {
             pool::find(context, name).await?;
         }
+        let place = self.node.as_ref().map_or(path.clone(), |node| format!("{path} on node {node}"));
         let preview = match self.no_format {
-            true => context.preview(&format!("add drive {path}")),
-            false => context.confirm(&format!("format {path} and add it as a drive"), &path)?,
+            true => context.preview(&format!("add drive {place}")),
+            false => context.confirm(&format!("format {place} and add it as a drive"), &path)?,
         };
-
-        let socket = local::socket_of(context, self.node.as_deref(), &self.socket)?;
-        let mut blockd = BlockdAdminClient::new(local::connect_socket(&socket).await?);
-        let (force, pool) = (self.force.unwrap_or_default(), self.pool.clone().unwrap_or_default());
         let slices = self.slices.map_or(0, u32::from);
-        let request =
-            v1::AddDriveRequest { path: path.clone(), format: !self.no_format, force, slices, pool };
-        let Some(added) = local::outcome(blockd.add_drive(local::request(context, request)).await)? else {
+        let Some(added) = self.send(context, path.clone(), slices).await? else {
             return Ok(preview.unwrap_or_default());
         };
         let id = drive_id(added.drive);
@@ -185,6 +182,70 @@ impl Add {
             json!({"id": id, "path": path, "capacity_bytes": added.capacity, "slices": added.slices.max(1)}),
             text,
         ))
+    }
+
+    /// Asks the leader for another host, and otherwise the admin socket. Returns `None` if a dry run has passed.
+    async fn send(
+        &self,
+        context: &Context,
+        path: String,
+        slices: u32,
+    ) -> Result<Option<v1::AddDriveResponse>> {
+        let force = self.force.clone().unwrap_or_default();
+        let pool = self.pool.clone().unwrap_or_default();
+        let no_format = self.no_format;
+        // All nodes of a development cluster are on this host.
+        if let Some(node) = self.node.clone().filter(|_| context.dir.is_none()) {
+            let request =
+                v1::AddDeviceRequest { node, path, serial: String::new(), force, pool, slices, no_format };
+            let added =
+                context.change("add a drive")?.patient(ADD_TIMEOUT).send(request, Rpc::add_device).await?;
+            return Ok(added.map(|v1::DeviceAdded { drive, capacity, slices }| v1::AddDriveResponse {
+                drive,
+                capacity,
+                slices,
+            }));
+        }
+        let socket = local::socket_of(context, self.node.as_deref(), &self.socket)?;
+        let mut blockd = BlockdAdminClient::new(local::connect_socket(&socket).await?);
+        let request = v1::AddDriveRequest { path, format: !no_format, force, slices, pool };
+        local::outcome(blockd.add_drive(local::request(context, request)).await)
+    }
+}
+
+/// Replace a working, failed or missing drive with another device of its host.
+///
+/// The command formats the device and adds it to the old drive's pool. A job then drains and removes the old drive,
+/// while volumes stay online. `drive list --available --node NODE` shows the unused devices.
+#[derive(clap::Args, Debug)]
+#[command(after_help = examples!("drive replace 3fa8 /dev/nvme1n1"))]
+pub struct Replace {
+    /// The old drive's ID, a unique prefix of the ID, or its path if only one node has that path.
+    drive: String,
+    /// Absolute path of the new device on the old drive's host.
+    path: String,
+    /// Format the device even if it holds a file system or other known data. The reason is logged.
+    #[arg(long, value_name = "REASON")]
+    force: Option<String>,
+    #[command(flatten)]
+    waiting: Waiting,
+}
+
+impl Replace {
+    async fn run(self, context: &Context) -> Result<Output> {
+        let Replace { drive, path, force, waiting } = self;
+        let old = find(context, &drive).await?;
+        let disk = old.hardware.map(|disk| format!(" ({disk})")).unwrap_or_default();
+        let action = format!(
+            "format {path} on node {}, and replace drive {}{disk} with it",
+            old.node_name,
+            drive_id(old.id)
+        );
+        let change = context.destructive_change(&action, &path)?.patient(ADD_TIMEOUT);
+        let force = force.unwrap_or_default();
+        let request = v1::ReplaceDriveRequest { drive: old.id, path, serial: String::new(), force };
+        let Some(job) = change.send(request, Rpc::replace_drive).await? else { return Ok(change.preview()) };
+        procedure::follow(context, "drive.replace/1", job, waiting).await
     }
 }
 
@@ -209,24 +270,39 @@ pub(super) async fn list(context: &Context) -> Result<Vec<v1::Drive>> {
     Ok(context.control()?.call(v1::ListDrivesRequest {}, Rpc::list_drives).await?.drives)
 }
 
-fn list_available() -> Result<Output> {
+fn local_devices() -> Result<v1::HostDevices> {
     let devices =
         platform::devices::inventory::list().map_err(|error| Failure::io("the block devices", &error))?;
-    let json = Value::from_iter(devices.iter().map(|device| {
-        json!({
-            "path": device.path.display().to_string(), "model": device.model, "serial": device.serial,
-            "size_bytes": device.size, "signature": device.signature, "available": device.reason.is_none(),
-            "reason": device.reason,
-        })
-    }));
-    let text = columns!(for device in devices => {
-        "PATH" => device.path.display(),
+    let devices = devices.into_iter().map(|device| v1::HostDevice {
+        path: device.path.display().to_string(),
+        model: device.model,
+        serial: device.serial,
+        size: device.size,
+        signature: device.signature.map(String::from),
+        available: device.reason.is_none(),
+        reason: device.reason,
+    });
+    Ok(v1::HostDevices { devices: devices.collect() })
+}
+
+async fn list_available(context: &Context, node: Option<String>) -> Result<Output> {
+    let listed = match node {
+        Some(node) => {
+            // The node waits for a device that hangs, so the attempt must not be repeated.
+            let control = context.control()?.patient(client::control::DEFAULT_TIMEOUT);
+            control.call(v1::ListDevicesRequest { node }, Rpc::list_devices).await?
+        }
+        None => local_devices()?,
+    };
+    let json = json::of(&listed);
+    let text = columns!(for device in listed.devices => {
+        "PATH" => device.path,
         "MODEL" => device.model.unwrap_or_default(),
         "SERIAL" => device.serial.unwrap_or_default(),
         "SIZE" => format_size(device.size),
         "AVAILABLE" => device.reason.map_or("yes".into(), |reason| format!("no: {reason}")),
     });
-    Ok(Output::new("drive.available/1", json!({"devices": json}), text))
+    Ok(Output::new("drive.available/1", json, text))
 }
 
 /// Finds the only drive whose ID, or that of one of its slices, starts with `query`, or whose path equals it.
@@ -248,8 +324,13 @@ pub(super) async fn find(context: &Context, query: &str) -> Result<v1::Drive> {
     }
 }
 
+fn disk_of(drive: &v1::Drive) -> String {
+    drive.hardware.as_ref().map(ToString::to_string).unwrap_or_default()
+}
+
 fn format_list(drives: &[v1::Drive]) -> Output {
     let has_pools = drives.iter().any(|drive| drive.pool != pool::DEFAULT_POOL);
+    let has_disks = drives.iter().any(|drive| drive.hardware.is_some());
     let unused = |bytes: u64| text_if(bytes > 0, format!(" (+{} unused)", format_size(bytes)));
     let text = columns!(for drive in drives => {
         "ID" => drive_id(drive.id),
@@ -262,6 +343,7 @@ fn format_list(drives: &[v1::Drive]) -> Output {
         "CAPACITY" => format_size(drive.capacity) + &unused(drive.grown_by),
         "POOL" if has_pools => drive.pool,
         "MEDIA" if has_pools => text_if(drive.media != 0, drive.media().to_string()),
+        "DISK" if has_disks => disk_of(drive),
     });
     Output::new("drive.list/1", json::of(&v1::Drives { drives: drives.to_vec() }), text)
 }
@@ -271,6 +353,7 @@ fn format_drive(drive: &v1::Drive) -> Output {
         ("Drive", drive_id(drive.id)),
         ("Node", drive.node_name.clone()),
         ("Path", drive.path.clone()),
+        ("Disk", disk_of(drive)),
         ("Pool", drive.pool.clone()),
         ("Media", text_if(drive.media != 0, drive.media().to_string())),
         ("State", format!("{}{}", drive.state(), lasting(drive.down_since_ms))),

@@ -190,7 +190,7 @@ fn add_result(output: &mut Output, job: &v1::Job) {
 }
 
 /// Says that a job continues if the wait for it is interrupted.
-struct Reminder(Option<u64>);
+pub struct Reminder(pub Option<u64>);
 
 impl Drop for Reminder {
     fn drop(&mut self) {
@@ -278,7 +278,8 @@ fn progress_text(job: &v1::Job) -> String {
     text_if(job.total > 0, text)
 }
 
-fn summary(job: &v1::Job) -> String {
+/// Describes a job in one line.
+pub fn summary(job: &v1::Job) -> String {
     let progress = text_if(job.total > 0, format!(", {}", progress_text(job)));
     let reason = text_if(!job.problem.is_empty(), format!("; {}", job.problem));
     let node =

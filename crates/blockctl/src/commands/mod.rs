@@ -23,6 +23,7 @@ mod monitoring;
 mod node;
 pub mod policy;
 mod pool;
+mod procedure;
 mod proxmox;
 mod retention;
 pub mod snapshot;

@@ -1,6 +1,7 @@
 //! `blockctl node`.
 
-use super::job::DrainOptions;
+use super::job::{DrainOptions, Waiting};
+use super::procedure;
 use crate::local;
 use crate::prelude::*;
 
@@ -53,6 +54,17 @@ pub enum Command {
         state: Switch,
         /// Name or ID of the node [default: the node whose blockd runs on this host]
         node: Option<String>,
+    },
+    /// Reboot a node's host, if the cluster can do without it, and wait until it is resynced.
+    ///
+    /// The node is in maintenance meanwhile. The host stops its guests as for any other reboot, so migrate them first.
+    /// The job continues without this command, which may therefore run on the host itself.
+    #[command(after_help = examples!("node reboot n3", "node reboot n3 --dry-run"))]
+    Reboot {
+        /// Name or ID of the node.
+        node: String,
+        #[command(flatten)]
+        waiting: Waiting,
     },
     /// Start a job that moves all replicas off a node.
     ///
@@ -121,6 +133,9 @@ impl Command {
             Command::Preflight(args) => args.run(context).await,
             Command::OkToStop { node } => ok_to_stop(context, node).await,
             Command::Maintenance { state, node } => maintenance(context, node, state == Switch::On).await,
+            Command::Reboot { node, waiting } => {
+                procedure::run(context, v1::JobKind::Reboot, node, waiting).await
+            }
             Command::Drain { node, drain } => {
                 let target = format!("node {node}");
                 let request = v1::DrainNodeRequest { node, drain: !drain.undo, request_id: request_id() };

@@ -8,6 +8,7 @@
 mod ansible;
 mod guest;
 mod package;
+mod procedures;
 mod proxmox_setup;
 mod samples;
 

@@ -9,7 +9,7 @@ mod versions;
 
 pub use events::Events;
 
-use super::job;
+use super::{job, procedure};
 use crate::host::enroll;
 use crate::prelude::*;
 
@@ -70,6 +70,20 @@ pub enum Command {
     /// the setting `auto_balance` is off.
     #[command(after_help = examples!("cluster balance"))]
     Balance,
+    /// Run a fire drill: crash blockd on one node after another, and verify that no write is lost.
+    ///
+    /// The drill needs a healthy cluster, and writes only to scratch volumes. Guests notice short pauses. It skips
+    /// nodes that the cluster cannot do without, and nodes with a client that is not known to reconnect.
+    #[command(after_help = examples!("cluster drill --dry-run", "cluster drill"))]
+    Drill {
+        #[command(flatten)]
+        waiting: job::Waiting,
+    },
+    /// Power off the hosts of all nodes.
+    ///
+    /// Shut down the guests first. When the hosts are switched on again, in any order, the cluster resumes by itself.
+    #[command(after_help = examples!("cluster shutdown"))]
+    Shutdown,
     /// List replicas that belong to no volume, and volumes that metad does not know.
     ///
     /// TO ERASE counts replicas of deleted volumes and moved chunks whose node has not yet confirmed erasing
@@ -120,6 +134,12 @@ impl Command {
                 let change = context.change("balance replicas over the drives")?;
                 let job = change.send(v1::BalanceRequest { request_id: request_id() }, Rpc::balance).await?;
                 Ok(job.map_or_else(|| change.preview(), |job| job::started("cluster.balance/2", &job)))
+            }
+            Command::Drill { waiting } => {
+                procedure::run(context, v1::JobKind::FireDrill, String::new(), waiting).await
+            }
+            Command::Shutdown => {
+                procedure::run(context, v1::JobKind::Shutdown, String::new(), job::Waiting::default()).await
             }
             Command::Orphans => orphans::list(context).await,
             Command::Backup(args) => args.run(context).await,

@@ -15,6 +15,7 @@ mod installation;
 mod just_stopped;
 mod pools;
 mod preflight;
+mod procedures;
 mod released;
 mod restart;
 mod shards;
