@@ -1101,6 +1101,26 @@ error_codes! {
     /// The credential does not suit the user's role or way of logging in. `blockctl user list` shows both.
     WRONG_KIND_OF_USER = 3128, PRECONDITION, "User cannot have this credential"
 
+    /// A reboot needs a node that `blockctl node ok-to-stop` allows to stop. A shutdown needs all volumes to be unused,
+    /// and a fire drill needs a healthy cluster. Nothing was changed.
+    PROCEDURE_REFUSED = 3150, PRECONDITION, "Nodes cannot be stopped now"
+
+    /// Only one reboot, shutdown or fire drill runs at a time, and only one replacement of each drive. Wait for the
+    /// other job, or cancel it.
+    PROCEDURE_RUNNING = 3151, CONFLICT, "Another procedure is running"
+
+    /// A reboot, a shutdown, a fire drill or a replacement has met an unexpected fault or a time limit. It stops no
+    /// further node, and has ended any maintenance that it had started.
+    PROCEDURE_STOPPED = 3152, FAILURE, "Procedure has ended early"
+
+    /// An acknowledged write was missing, or the replicas of the scratch volume differed. The cause is faulty hardware
+    /// or a bug in blockd. The volume is kept as evidence. Check your own volumes with `blockctl volume verify`.
+    FIRE_DRILL_FOUND_DAMAGE = 3153, FAILURE, "Fire drill has found wrong data"
+
+    /// From another host, blockd formats only unused devices. `--force` also allows an idle device with foreign data,
+    /// but no file, partitioned disk or blockd drive. To overwrite those, run `blockctl drive add` on their host.
+    DEVICE_NOT_AVAILABLE = 3154, PRECONDITION, "Device is not available"
+
     /// E-mail needs a sender and a recipient, and sends a password only over TLS. The URL for ntfy ends with the topic.
     /// Gotify needs the token of an application. See `docs/guides/alerts.md`.
     INVALID_ALERT_TARGET = 3180, USAGE, "Invalid alert target"
