@@ -4,7 +4,7 @@ use crate::rpc::convert::{refused, stored_keys, stored_labels};
 use api::v1;
 use leader::AdminRequest;
 use meta::catalog::{CatalogRequest, Config, Edits, Owner, Property, Value, WriteMode, property};
-use meta::{AdminRefusal, Class};
+use meta::{AdminRefusal, Class, ClassChange};
 use std::collections::BTreeMap;
 use tonic::Status;
 
@@ -75,4 +75,49 @@ pub fn class(args: &v1::CreateVolumeRequest) -> Result<Class, Status> {
     class.write_through = args.write_through();
     class.wait_when_degraded = !args.fail_when_degraded();
     Ok(class)
+}
+
+/// Converts a chunk size in bytes to its base-2 logarithm. Zero selects the default.
+pub fn chunk_shift(bytes: u64) -> Result<Option<u8>, Status> {
+    if bytes == 0 {
+        return Ok(None);
+    }
+    if !bytes.is_power_of_two() {
+        let (low, high) = (1 << proto::limits::CHUNK_SHIFT_MIN, 1 << proto::limits::CHUNK_SHIFT_MAX);
+        return Err(refused(&AdminRefusal::BadChunkSize { low, high }));
+    }
+    Ok(Some(u8::try_from(bytes.trailing_zeros()).expect("a u64 has at most 64 trailing zeros")))
+}
+
+/// Narrows the numbers of a `SetVolume` request. The state machine checks their ranges.
+pub fn class_change(args: &v1::SetVolumeRequest) -> Result<ClassChange, Status> {
+    let max = proto::limits::COPIES_MAX;
+    let copies = |n| u8::try_from(n).map_err(|_| refused(&AdminRefusal::BadCopies { copies: n, max }));
+    let minimum =
+        |n| u8::try_from(n).map_err(|_| refused(&AdminRefusal::BadMinInSync { min_in_sync: n, copies: max }));
+    Ok(ClassChange {
+        copies: args.copies.map(copies).transpose()?,
+        min_in_sync: args.min_in_sync.map(minimum).transpose()?,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proto::ErrorCode;
+
+    fn code(args: &v1::CreateVolumeRequest) -> Option<ErrorCode> {
+        class(args).err().map(|s| api::error::detail(&s).expect("the status has an ErrorDetail").error_code())
+    }
+
+    #[test]
+    fn copy_counts_above_255_are_rejected_not_truncated() {
+        let request =
+            |copies, min_in_sync| v1::CreateVolumeRequest { copies, min_in_sync, ..Default::default() };
+        assert_eq!(code(&request(300, 0)), Some(ErrorCode::INVALID_COPIES));
+        assert_eq!(code(&request(3, 256)), Some(ErrorCode::INVALID_MIN_IN_SYNC));
+        assert_eq!(code(&request(3, 2)), None);
+        let error = class(&request(300, 0)).unwrap_err();
+        assert_eq!(error.message(), "Invalid number of copies: 300");
+    }
 }

@@ -13,7 +13,7 @@ use crate::access::{gate, login};
 use crate::driver::shutting_down;
 use crate::monitoring::{alerts, settings};
 use crate::procedures::{calls, drives};
-use crate::rpc::catalog::class;
+use crate::rpc::catalog::{chunk_shift, class, class_change};
 use api::v1::cluster_service_server::ClusterService;
 use api::v1::{self, Done};
 use leader::AdminRequest;
@@ -22,7 +22,7 @@ use meta::access::AccessOp;
 use meta::access::web::WebOp;
 use meta::catalog::{CatalogRequest, Owner};
 use meta::provisioning::Action;
-use meta::{AdminRefusal, AdminResponse, ClassChange};
+use meta::{AdminRefusal, AdminResponse};
 use platform::wall_ms;
 use proto::error::{ErrorCode, Failure};
 use proto::{BranchId, ChunkIndex, DriveId, JobId, NodeId, VolumeId};
@@ -969,49 +969,5 @@ impl ClusterService for ClusterRpc {
         let remove = convert::stored_keys(&args.remove, args.unmark.as_ref())?;
         let name = snapshots::name(args.name)?;
         self.perform(&args.request_id, AdminRequest::SnapshotLabel { name, set, remove }).await
-    }
-}
-
-/// Converts a chunk size in bytes to its base-2 logarithm. Zero selects the default.
-fn chunk_shift(bytes: u64) -> Result<Option<u8>, Status> {
-    if bytes == 0 {
-        return Ok(None);
-    }
-    if !bytes.is_power_of_two() {
-        let (low, high) = (1 << proto::limits::CHUNK_SHIFT_MIN, 1 << proto::limits::CHUNK_SHIFT_MAX);
-        return Err(refused(&AdminRefusal::BadChunkSize { low, high }));
-    }
-    Ok(Some(u8::try_from(bytes.trailing_zeros()).expect("a u64 has at most 64 trailing zeros")))
-}
-
-/// Narrows the numbers of a `SetVolume` request. The state machine checks their ranges.
-fn class_change(args: &v1::SetVolumeRequest) -> Result<ClassChange, Status> {
-    let max = proto::limits::COPIES_MAX;
-    let copies = |n| u8::try_from(n).map_err(|_| refused(&AdminRefusal::BadCopies { copies: n, max }));
-    let minimum =
-        |n| u8::try_from(n).map_err(|_| refused(&AdminRefusal::BadMinInSync { min_in_sync: n, copies: max }));
-    Ok(ClassChange {
-        copies: args.copies.map(copies).transpose()?,
-        min_in_sync: args.min_in_sync.map(minimum).transpose()?,
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn code(args: &v1::CreateVolumeRequest) -> Option<ErrorCode> {
-        class(args).err().map(|s| api::error::detail(&s).expect("the status has an ErrorDetail").error_code())
-    }
-
-    #[test]
-    fn copy_counts_above_255_are_rejected_not_truncated() {
-        let request =
-            |copies, min_in_sync| v1::CreateVolumeRequest { copies, min_in_sync, ..Default::default() };
-        assert_eq!(code(&request(300, 0)), Some(ErrorCode::INVALID_COPIES));
-        assert_eq!(code(&request(3, 256)), Some(ErrorCode::INVALID_MIN_IN_SYNC));
-        assert_eq!(code(&request(3, 2)), None);
-        let error = class(&request(300, 0)).unwrap_err();
-        assert_eq!(error.message(), "Invalid number of copies: 300");
     }
 }
