@@ -2,6 +2,10 @@
 
 const FRESH_LOGIN_REQUIRED = 'E3122';
 const RETRY_MS = 3000;
+const POLL_MS = 2000;
+const READ_TIMEOUT_MS = 60000;
+/** A little more than the time that the server allows for a slow change, such as formatting a drive. */
+const CHANGE_TIMEOUT_MS = 130000;
 /** The server sends an overview every few seconds, even without a leader. */
 const SILENCE_MS = 15000;
 
@@ -14,7 +18,28 @@ export const state = {
   lostMs: null,
   /** How far the cluster's clock is ahead of the browser's. */
   clockOffsetMs: 0,
+  /** The number of changes that this tab has requested. */
+  changeCount: 0,
 };
+
+// The roles only decide what the pages offer. The server checks every request.
+export const isAdmin = () => state.login?.role === 'admin';
+/** Returns the project to which the user is confined, or undefined. */
+export const ownProject = () => state.login?.role.split(':')[1];
+export const isProjectAdmin = () => state.login.role.startsWith('admin:');
+
+/** Returns a value that changes when rarely changing data should be fetched again. */
+const revision = () => [state.overview?.cluster?.last_event, state.changeCount, Math.floor(Date.now() / 20000)].join();
+
+/** Wraps a function that loads rarely changing data, so that it runs once for each revision. */
+export function onRevision(load) {
+  let loaded;
+  return async () => {
+    const wanted = revision();
+    if (wanted !== loaded) await load();
+    loaded = wanted;
+  };
+}
 
 /** Dispatches `change` when `state` has changed or the user has changed the cluster, and `logout`. */
 export const changes = new EventTarget();
@@ -43,13 +68,14 @@ export async function request(method, target, body, headers = {}) {
       method,
       headers: body ? { ...headers, 'content-type': 'application/json' } : headers,
       body: body && JSON.stringify(body),
-      signal: AbortSignal.timeout(60000),
+      signal: AbortSignal.timeout(method === 'GET' ? READ_TIMEOUT_MS : CHANGE_TIMEOUT_MS),
     });
     json = response.status === 204 ? null : await response.json();
   } catch {
     const remedy = method === 'GET' ? '' : 'check whether the request took effect before you repeat it';
     throw { message: 'metad did not respond', remedy };
   }
+  if (method !== 'GET') state.changeCount++;
   if (json?.code === FRESH_LOGIN_REQUIRED && (await hooks.logInAgain())) return request(method, target, body, headers);
   if (response.status === 401 && state.login && !headers.authorization) notify('logout');
   if (!response.ok) throw { ...json, status: response.status };
@@ -58,11 +84,24 @@ export async function request(method, target, body, headers = {}) {
 
 export const get = (target) => request('GET', target);
 
+/** Fetches several routes at once, and merges their responses. */
+export const getAll = async (...targets) => Object.assign({}, ...(await Promise.all(targets.map(get))));
+
+/** Rejects as the change would, and changes nothing. */
+export const dryRun = (method, target, body) =>
+  request(method, `${target}${target.includes('?') ? '&' : '?'}dry_run=true`, body);
+
+export const hex = (bytes) => Array.from(new Uint8Array(bytes), (byte) => byte.toString(16).padStart(2, '0')).join('');
+export const randomHex = (length) => hex(crypto.getRandomValues(new Uint8Array(length)));
+
 let stream, timer;
+/** Tells a poll that is in flight that its result is no longer wanted. */
+let round = 0;
 
 /** Follows the event stream until `unfollow` is called, and reconnects when it breaks. */
 export function follow() {
   unfollow();
+  if (ownProject()) return pollProject();
   stream = new EventSource('/api/v1/stream');
   timer = setTimeout(recover, SILENCE_MS);
   stream.onerror = recover;
@@ -73,7 +112,34 @@ export function follow() {
   });
 }
 
+/** The stream mixes all projects. A member's overview comes from the routes that the leader filters instead. */
+async function pollProject() {
+  // A dialog may replace the session with a fresh one. A request with the old cookie would then look like a logout.
+  if (document.querySelector('dialog[open]')) {
+    timer = setTimeout(pollProject, POLL_MS);
+    return;
+  }
+  const started = round;
+  const { error, status } = await getAll('/status', '/jobs').then(
+    (status) => ({ status }),
+    (error) => ({ error }),
+  );
+  if (started !== round) return;
+  if (status) {
+    const cluster = { ...status, time_ms: status.metad.wall_ms };
+    state.clockOffsetMs = cluster.time_ms - Date.now();
+    state.overview = { health: status.health, cluster };
+  } else if (error.status) {
+    const outage = { text: error.message, action: 'tell an administrator of the cluster' };
+    state.overview = { ...state.overview, health: 'HEALTH_ERR', outage };
+  }
+  state.lostMs = error && !error.status ? (state.lostMs ?? now()) : null;
+  timer = setTimeout(pollProject, POLL_MS);
+  notify();
+}
+
 export function unfollow() {
+  round++;
   stream?.close();
   clearTimeout(timer);
 }

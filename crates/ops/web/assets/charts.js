@@ -1,6 +1,6 @@
 // Charts of the history, drawn by uPlot.
 
-import { get, query } from './api.js';
+import { get, path, query } from './api.js';
 import { h, patch } from './dom.js';
 import * as format from './format.js';
 import { segments } from './widgets.js';
@@ -183,6 +183,9 @@ export class IoCharts {
   }
 
   load() {
+    const { volume } = this.#subject;
+    // A project's members may use only this route.
+    if (volume) return this.#history.load(path`/volumes/${volume}/history?range=${ioRange}`);
     return this.#history.load(`/history/io${query({ ...this.#subject, range: ioRange })}`);
   }
 

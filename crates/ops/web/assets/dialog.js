@@ -1,10 +1,13 @@
 // Modal forms and brief confirmations. They are outside the page, so live updates never touch them.
 
-import { notify } from './api.js';
+import { notify, state } from './api.js';
 import { h, patch } from './dom.js';
 import { failure, icon } from './widgets.js';
 
 const TOAST_MS = 6000;
+/** A preview waits for a pause in the typing. */
+const PREVIEW_DELAY_MS = 400;
+const WATCH_MS = 1000;
 
 export function toast(text, symbol = 'ok') {
   const element = document.createElement('div');
@@ -13,7 +16,60 @@ export function toast(text, symbol = 'ok') {
   setTimeout(() => element.remove(), TOAST_MS);
 }
 
-export const field = (label, control, hint) => h('label.field', h('span', label), control, hint && h('small', hint));
+/** The key keeps typed text in its field when other fields appear or disappear. */
+export function field(label, control, hint) {
+  return h(
+    'label.field',
+    { key: control.attributes.name ?? label },
+    h('span', label),
+    control,
+    hint && h('small', hint),
+  );
+}
+
+export const textField = (label, name, attributes, hint) => field(label, textInput(name, attributes), hint);
+export const optionalField = (label, name, value, hint) => textField(label, name, { required: false, value }, hint);
+
+/** A secret of another system. The browser must not fill in the user's own password. */
+export const secretField = (label, name, required, hint) =>
+  textField(label, name, { type: 'password', autocomplete: 'new-password', required }, hint);
+
+export const textArea = (label, name, { value, ...attributes }, hint) =>
+  field(label, h('textarea', { name, rows: 4, spellcheck: 'false', autocomplete: 'off', ...attributes }, value), hint);
+
+/** A checkbox, or with the attribute `type`, a radio button. */
+export function checkbox(label, name, attributes, hint) {
+  const input = h('input', { type: 'checkbox', name, ...attributes });
+  return h('label.field', { key: `${name} ${attributes?.value}` }, h('span', input, label), hint && h('small', hint));
+}
+
+/** Content that is hidden at first. It must have no required field, because the browser could not point to it. */
+export const folded = (title, ...content) =>
+  h('details', { key: title }, h('summary', title), h('div.fields', content));
+
+/** Returns the options of a `select` for objects with a name. */
+export const byName = (objects) => objects.map(({ name }) => [name, name]);
+
+/** Splits a list that is separated by commas or spaces. */
+export const words = (text) => text.split(/[\s,]+/).filter(Boolean);
+
+export function download(name, text) {
+  const href = URL.createObjectURL(new Blob([text]));
+  Object.assign(document.createElement('a'), { href, download: name }).click();
+  URL.revokeObjectURL(href);
+}
+
+/** Shows a command or a secret with a button that copies it, and one that saves it if there is a `fileName`. */
+export function copyable(text, fileName) {
+  const button = (label, onclick) => h('button.small', { type: 'button', onclick }, label);
+  const copy = ({ target }) => {
+    // The selection confirms the click, and lets the user copy by hand if the browser denies the clipboard.
+    getSelection().selectAllChildren(target.parentNode.firstChild);
+    navigator.clipboard?.writeText(text).catch(() => {});
+  };
+  const save = fileName && button('Download', () => download(fileName, `${text}\n`));
+  return h('div.copyable', h('code.snippet', text), button('Copy', copy), save);
+}
 
 export function textInput(name, attributes) {
   return h('input', {
@@ -36,64 +92,136 @@ export function select(name, options, selected, attributes) {
 }
 
 /**
- * Opens a form. `run` receives the values of the fields, and resolves to the text that reports its success. If it
- * fails, the form stays open and shows the error. A destructive action sets `confirm` to the name that must be typed.
+ * Opens a form. `fields`, `confirm` and `submit` may be functions of the current values.
+ *
+ * - `run(values, show)` resolves to the text that reports its success, or to the description of the next dialog. It can
+ *   `show` its progress. If it fails, the form stays open with the error. Without `run`, the dialog only informs.
+ * - `confirm` is the word that must be typed for a destructive action.
+ * - `preview(values)` resolves to content that is renewed after each input, and `watch()` to content that is renewed
+ *   every second.
  */
-export function openDialog({ title, text, fields, submit, confirm, run }) {
+export function openDialog({ title, text, fields, submit, confirm, run, preview, watch }) {
   const dialog = document.createElement('dialog');
-  let [isBusy, isConfirmed, error] = [false, !confirm, null];
+  let values = {};
+  let isBusy = false;
+  let error, progress, live, timer;
+  const current = (option) => (typeof option === 'function' ? option(values) : option);
+  const isConfirmed = () => !current(confirm) || values.confirm?.trim() === current(confirm);
+
+  function show(content) {
+    progress = content;
+    draw();
+  }
 
   async function onsubmit(event) {
     event.preventDefault();
-    if (isBusy || !isConfirmed) return;
-    [isBusy, error] = [true, null];
+    read();
+    if (isBusy || !run || !isConfirmed()) return;
+    isBusy = true;
+    error = null;
     draw();
     try {
-      toast(await run(Object.fromEntries(new FormData(event.target))));
+      const result = await run(values, show);
       dialog.close();
+      if (typeof result === 'string') toast(result);
+      else if (state.login) openDialog(result);
     } catch (reason) {
+      if (reason instanceof Error) reportError(reason);
       error = reason;
       if (!dialog.open) toast(`${title} failed: ${reason.message}`, 'error');
     }
     isBusy = false;
-    draw();
+    show(null);
+    if (error) dialog.querySelector('footer').scrollIntoView({ block: 'nearest' });
   }
 
-  function oninput(event) {
-    isConfirmed = event.target.value.trim() === confirm;
-    draw();
+  /** A choice can reveal further fields, whose initial values the second pass finds. */
+  function read() {
+    for (let pass = 0; pass < 2; pass++) {
+      values = Object.fromEntries(new FormData(dialog.firstChild));
+      draw();
+    }
+  }
+
+  function renewAfter(delayMs) {
+    clearTimeout(timer);
+    const own = setTimeout(async () => {
+      const content = await (preview ?? watch)(values).catch(failure);
+      if (own !== timer || !dialog.open) return;
+      live = content;
+      draw();
+      if (watch) renewAfter(WATCH_MS);
+    }, delayMs);
+    timer = own;
+  }
+
+  function oninput() {
+    read();
+    if (preview) renewAfter(PREVIEW_DELAY_MS);
   }
 
   function draw() {
-    const confirmation =
-      confirm && field(['Type ', h('code', confirm), ' to confirm'], textInput('confirm', { oninput }));
+    const word = current(confirm);
     const buttons = [
-      h('button', { type: 'button', onclick: () => dialog.close() }, 'Cancel'),
-      h('button.primary', { class: confirm && 'danger', disabled: !isConfirmed, 'aria-busy': String(isBusy) }, submit),
+      // Closing the dialog does not take back a request that has been sent.
+      h('button', { type: 'button', onclick: () => dialog.close() }, run && !isBusy ? 'Cancel' : 'Close'),
+      run &&
+        h(
+          'button.primary',
+          { class: word && 'danger', disabled: !isConfirmed(), 'aria-busy': String(isBusy) },
+          current(submit),
+        ),
     ];
     patch(
       dialog,
       h(
         'form',
-        { onsubmit },
+        { onsubmit, oninput, onchange: oninput },
         h('h2', title),
         h('p', text),
-        fields,
-        confirmation,
+        current(fields),
+        h('div.fields', { key: 'live', role: 'status' }, live, progress),
+        word && field(['Type ', h('code', word), ' to confirm'], textInput('confirm')),
         error && failure(error),
-        h('footer', buttons),
+        h('footer', { key: 'buttons' }, buttons),
       ),
     );
   }
 
   draw();
+  read();
+  if (preview || watch) renewAfter(0);
   dialog.ariaLabel = title;
   dialog.onclose = () => {
+    clearTimeout(timer);
     dialog.remove();
     notify();
   };
   document.body.append(dialog);
   dialog.showModal();
-  dialog.querySelector('input')?.select();
+  dialog.querySelector('input:focus')?.select();
   return dialog;
+}
+
+let latestTask = 0;
+
+/**
+ * Returns a function that opens the dialog to which `describe` resolves. `describe` fetches the facts that the dialog
+ * shows, and may try the change as a dry run. If that fails, the user sees the reason instead of the form.
+ */
+export function task(describe) {
+  return async (...parameters) => {
+    const own = ++latestTask;
+    document.body.classList.add('waiting');
+    let description;
+    try {
+      description = await describe(...parameters);
+    } catch (error) {
+      if (error instanceof Error) reportError(error);
+      description = { title: 'This is not possible now', fields: failure(error) };
+    }
+    if (own !== latestTask) return;
+    document.body.classList.remove('waiting');
+    if (state.login && !document.querySelector('dialog[open]')) openDialog(description);
+  };
 }

@@ -77,3 +77,10 @@ export function meanLatency(io) {
 
 /** Formats properties or labels as `blockctl` takes them. */
 export const pairs = (object) => Array.from(Object.entries(object), (pair) => pair.join('=')).join(' ');
+
+/** Lists the first few names, and counts the others. */
+export const names = (all, max = 8) =>
+  all.slice(0, max).join(', ') + (all.length > max ? ` and ${all.length - max} more` : '');
+
+/** Identifies a disk in the way that its label does. */
+export const hardware = (disk) => [disk?.model, disk?.serial && `serial ${disk.serial}`].filter(Boolean).join(', ');

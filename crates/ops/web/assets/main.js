@@ -8,18 +8,22 @@
 //   close()      optionally releases the page's resources
 
 import * as account from './account.js';
-import { changes, follow, get, hooks, notify, request, state, unfollow } from './api.js';
+import { changes, follow, get, hooks, notify, ownProject, request, state, unfollow } from './api.js';
 import { toast } from './dialog.js';
 import { h, patch } from './dom.js';
 import * as format from './format.js';
 import * as backups from './pages/backups.js';
+import * as doctor from './pages/doctor.js';
 import * as events from './pages/events.js';
 import * as guests from './pages/guests.js';
 import * as jobs from './pages/jobs.js';
 import { openLogin } from './pages/login.js';
 import * as nodes from './pages/nodes.js';
 import * as overview from './pages/overview.js';
+import * as project from './pages/project.js';
 import * as projects from './pages/projects.js';
+import * as schedules from './pages/schedules.js';
+import * as settings from './pages/settings.js';
 import * as trash from './pages/trash.js';
 import * as volume from './pages/volume.js';
 import * as volumes from './pages/volumes.js';
@@ -30,16 +34,21 @@ const SECTIONS = {
   guests: 'Guests',
   volumes: 'Volumes',
   backups: 'Backups',
-  projects: 'Projects',
+  schedules: 'Schedules',
+  projects: ['Projects', h('span.wide', ' and pools')],
   nodes: ['Nodes', h('span.wide', ' and drives')],
   jobs: 'Jobs',
   events: 'Events',
   trash: 'Trash',
+  doctor: 'Doctor',
+  settings: 'Settings',
 };
+/** The sections for the members of a project. The others describe the whole cluster. */
+const PROJECT_SECTIONS = ['overview', 'guests', 'volumes', 'backups', 'schedules', 'jobs', 'trash'];
+const isOffered = (section) => !ownProject() || PROJECT_SECTIONS.includes(section);
 /** The module for each address. A final slash stands for a name. */
 const PAGES = new Map(
   Object.entries({
-    overview,
     guests,
     volumes,
     'volumes/': volume,
@@ -51,6 +60,11 @@ const PAGES = new Map(
     jobs,
     events,
     trash,
+    schedules,
+    doctor,
+    'doctor/': doctor,
+    settings,
+    'settings/': settings,
   }),
 );
 
@@ -62,7 +76,6 @@ let loginPage = () => null;
 /** The pages that the navigation offers only once they have content, and the last event at which that was checked. */
 const optionalLinks = {
   guests: { isShown: false, checkedAt: null },
-  projects: { isShown: false, checkedAt: null },
 };
 
 /** Returns the part of the URL that selects the page. */
@@ -70,8 +83,9 @@ const address = () => location.hash.split('?')[0];
 
 function navigate() {
   const [, kind, name, search] = /^#\/([^/?]*)\/?([^?]*)\??(.*)$/.exec(location.hash) ?? [];
-  const module = PAGES.get(name ? `${kind}/` : kind) ?? overview;
-  const section = module === overview ? 'overview' : module === nodes ? 'nodes' : kind;
+  const found = kind !== 'overview' && isOffered(kind) && PAGES.get(name ? `${kind}/` : kind);
+  const module = found || (ownProject() ? project : overview);
+  const section = !found ? 'overview' : module === nodes ? 'nodes' : kind;
   current?.page.close?.();
   // The slash after a project is the only character of a name that needs escaping.
   const page = module.open({ kind, name: name?.replace(/%2F/i, '/'), parameters: new URLSearchParams(search), reload });
@@ -105,8 +119,10 @@ async function reload() {
 
 function checkLink([section, link]) {
   const { outage, cluster } = state.overview;
-  if (link.isShown || outage || link.checkedAt === cluster.last_event) return;
-  link.checkedAt = cluster.last_event;
+  // A project's members see no events.
+  const version = cluster.last_event ?? cluster.volumes;
+  if (link.isShown || outage || link.checkedAt === version) return;
+  link.checkedAt = version;
   const module = PAGES.get(section);
   // The page does not wait for the result, which the next update draws.
   module.isRelevant().then(
@@ -131,7 +147,7 @@ function draw() {
 function content(warning) {
   const { page, isLoaded, error } = current;
   const problem = !warning && error && failure(error);
-  if (isLoaded && state.overview.cluster) return [problem, page.view()];
+  if (isLoaded && state.overview?.cluster) return [problem, page.view()];
   const unavailable =
     warning &&
     h('div.card', empty('warn', 'Not available now', 'This page loads by itself when the cluster responds again.'));
@@ -175,6 +191,7 @@ function sidebar() {
     jobs: counter(cluster.jobs.filter((job) => job.state === 'running').length, 'busy'),
   };
   const link = ([section, label]) =>
+    isOffered(section) &&
     (optionalLinks[section]?.isShown ?? true) &&
     h(
       'a',
@@ -220,6 +237,9 @@ function switchTheme() {
 
 function enter(login) {
   state.login = login;
+  Object.values(optionalLinks).forEach((link) => Object.assign(link, { isShown: false, checkedAt: null }));
+  // A link can replace the login with one whose overview has another form.
+  state.overview = null;
   follow();
   navigate();
 }

@@ -1,6 +1,6 @@
 // The building blocks that several pages use.
 
-import { path, state } from './api.js';
+import { isAdmin, ownProject, path, state } from './api.js';
 import { h } from './dom.js';
 import * as format from './format.js';
 
@@ -15,6 +15,9 @@ const ICONS = {
   jobs: 'M21 12a9 9 0 1 1-18 0 9 9 0 0 1 18 0M12 7v5l3 2',
   events: 'M4 6h1M4 12h1M4 18h1M9 6h11M9 12h11M9 18h7',
   trash: 'M4 7h16M9 7V4h6v3M6 7l1 13h10l1-13M10 11v5M14 11v5',
+  schedules: 'M4 6h16v14H4zM4 10.5h16M8 3.5v4M16 3.5v4',
+  doctor: 'M9 4h6v5h5v6h-5v5H9v-5H4V9h5z',
+  settings: 'M4 7h16M4 12h16M4 17h16M9 5v4M16 10v4M8 15v4',
   snapshot: 'M3 8h4l2-3h6l2 3h4v11H3zM15 13a3 3 0 1 1-6 0 3 3 0 0 1 6 0',
   ok: 'M5 12.5l4.5 4.5L19 7.5',
   warn: 'M12 4L2.5 20h19zM12 10v4.5M12 17.2v.1',
@@ -32,7 +35,7 @@ export const icon = (name) =>
 
 /** The colour of each state. All others are neutral. */
 const TONES = {
-  ok: ['HEALTH_OK', 'healthy', 'up', 'done', 'in sync', 'current', 'passed'],
+  ok: ['HEALTH_OK', 'healthy', 'up', 'done', 'in sync', 'current', 'passed', 'protected', 'ok'],
   busy: ['creating', 'growing', 'draining', 'running', 'restoring', 'updating', 'promoting'],
   warn: [
     'HEALTH_WARN',
@@ -45,6 +48,10 @@ const TONES = {
     'stale',
     'overdue',
     'lagging',
+    'warning',
+    'unprotected',
+    'behind',
+    'expired',
   ],
   error: ['HEALTH_ERR', 'error', 'down', 'failed', 'failing', 'rolled-back', 'damaged'],
 };
@@ -54,7 +61,7 @@ export const badge = (status) => h('span.badge', { class: tone(status) }, format
 export const lock = () => h('span.lock', { role: 'img', 'aria-label': 'Encrypted', title: 'Encrypted' }, icon('lock'));
 export const muted = (...content) => h('span.muted', content);
 export const time = (ms) => h('time', { title: format.timestamp(ms) }, format.ago(ms));
-export const nodeLink = (name) => h('a', { href: path`#/nodes/${name}` }, name);
+export const nodeLink = (name) => (ownProject() ? name : h('a', { href: path`#/nodes/${name}` }, name));
 /** Links to a volume. For `VOLUME@SNAPSHOT`, it links to the snapshot's volume. */
 export const volumeLink = (name) => h('a.name', { href: path`#/volumes/${name.split('@')[0]}`, title: name }, name);
 
@@ -80,6 +87,16 @@ export function action(label, onclick, style = '') {
   const disabled = Boolean(state.lostMs || state.overview?.outage);
   return state.login.may_change && h('button', { class: style, type: 'button', disabled, onclick }, label);
 }
+
+/** An `action` for the administrators of the cluster. */
+export const adminAction = (...parameters) => isAdmin() && action(...parameters);
+
+/** A list of the consequences of a change. Entries that are false are skipped. */
+export const effects = (...lines) =>
+  h(
+    'ul.effects',
+    lines.filter(Boolean).map((line) => h('li', line)),
+  );
 
 /** A row of buttons of which one is selected. `options` has pairs of a value and a label. */
 export function segments(label, options, selected, select) {
@@ -145,11 +162,22 @@ export function table(columns, rows, key) {
       { key: key(item) },
       columns.map((column) => h('td', { class: column.class }, column.cell(item))),
     );
-  return h('div.table', h('table', h('thead', h('tr', head)), h('tbody', rows.map(row))));
+  // A table that is too wide scrolls, which must be possible with the keyboard.
+  return h('div.table', { tabindex: 0 }, h('table', h('thead', h('tr', head)), h('tbody', rows.map(row))));
+}
+
+/** A card with a table of named objects, or with `hint` if there are none. */
+export function listCard(title, controls, columns, rows, hint) {
+  const content = rows.length ? table(columns, rows, (row) => row.name ?? row.id) : h('p.note', hint);
+  return card(title, h('div.controls', controls), content);
 }
 
 /** The last column of a table, with the buttons that `cell` returns. */
-export const actionColumn = (cell) => ({ title: h('span.unseen', 'Actions'), class: 'actions', cell });
+export const actionColumn = (cell) => ({
+  title: h('span.unseen', 'Actions'),
+  class: 'actions',
+  cell: (row) => h('div.controls', cell(row)),
+});
 
 /** Formats a measurement of I/O, or shows a dash if there is none. */
 export const measured = (value, formatter) => (value ? formatter(value) : muted(format.NONE));

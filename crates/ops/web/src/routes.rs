@@ -25,8 +25,7 @@ fn other_routes() -> impl Iterator<Item = (Permission, Handler)> {
         ("GET /prometheus/targets", READ_METRICS.callers, get(prometheus::list_targets)),
         ("GET /api/v1/openapi.json", Callers::VIEWERS, get(show_description)),
         ("GET /api/v1/session", Callers::ANYONE, get(login::show_session)),
-        // The dashboard's pages mix all projects, so its login needs a role in the whole cluster.
-        ("POST /api/v1/session", Callers::CLUSTER_VIEWERS, post(login::log_in)),
+        ("POST /api/v1/session", Callers::VIEWERS, post(login::log_in)),
         ("DELETE /api/v1/session", Callers::VIEWERS, delete(login::log_out)),
         ("DELETE /api/v1/session/freshness", Callers::VIEWERS, delete(login::end_freshness)),
         ("POST /api/v1/session/password", Callers::ANYONE, post(login::log_in_with_password)),
@@ -118,10 +117,10 @@ mod tests {
         match (method, path.trim_start_matches("/api/v1")) {
             ("GET", "/" | "/assets/{*file}" | "/healthz" | "/ca.pem" | "/session") => "anyone",
             ("POST", "/session/password" | "/session/oidc" | "/session/oidc/code") => "anyone",
-            ("POST", "/session")
-            | ("GET", "/metrics" | "/prometheus/targets" | "/overview" | "/stream")
+            ("GET", "/metrics" | "/prometheus/targets" | "/overview" | "/stream")
             | ("GET", "/history/io" | "/history/capacity") => "admin operator viewer",
             ("GET", "/openapi.json" | "/search/volumes")
+            | ("POST", "/session")
             | ("DELETE", "/session" | "/session/freshness")
             | ("GET", "/forms" | "/schedule-preview" | "/volumes/{name}/history") => {
                 "admin operator viewer admin:lab operator:lab viewer:lab"

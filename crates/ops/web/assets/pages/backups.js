@@ -1,12 +1,23 @@
-// Backups, restore drills, standbys and tiers, and the work of the backup daemons.
+// The protection of the volumes, their backups, restore drills, standbys and tiers, and the work of the backup daemons.
 
-import * as actions from '../actions.js';
-import { get, now } from '../api.js';
+import { get, getAll, now, ownProject, state } from '../api.js';
 import { h } from '../dom.js';
 import * as format from '../format.js';
 import {
+  addRepository,
+  backUp,
+  editRepository,
+  releaseFromBackups,
+  removeRepository,
+  restoreBackup,
+  testRepository,
+} from '../tasks/backups.js';
+import { cancelJob } from '../tasks/jobs.js';
+import { scheduleBackups } from '../tasks/schedules.js';
+import {
   action,
   actionColumn,
+  adminAction,
   badge,
   bar,
   card,
@@ -25,7 +36,7 @@ const SHOWN_MAX = 50;
 const FAILURES_MAX = 3;
 const FAILURE_SHOWN_MS = 86400000;
 /** The states that need attention, which are listed first. */
-const PROBLEMS = ['failed', 'damaged', 'overdue', 'lagging'];
+const PROBLEMS = ['failed', 'damaged', 'overdue', 'lagging', 'behind'];
 
 const none = () => muted(format.NONE);
 const hasEnded = (task) => task.ended_ms > 0;
@@ -72,28 +83,20 @@ const TASKS = [
   { title: 'Progress', class: 'fill', cell: progress },
   { title: 'Node', class: 'wide', cell: ({ node }) => node ?? none() },
   { title: 'Started', class: 'wide', cell: (task) => time(task.started_ms) },
-  actionColumn(
-    (task) =>
-      !hasEnded(task) &&
-      !task.cancel_requested &&
-      actions.canBackUp() &&
-      action('Cancel', () => actions.cancelTask(task), 'small'),
-  ),
+  actionColumn((task) => !hasEnded(task) && !task.cancel_requested && action('Cancel', () => cancelJob(task), 'small')),
 ];
 const BACKUPS = [
   { title: 'Volume', cell: subject },
   stateColumn(backupState),
   { title: 'Data from', cell: ({ backup }) => (backup ? time(backup.taken_ms) : none()) },
-  { title: 'Policy', class: 'wide', cell: ({ backup }) => backup?.policy ?? none() },
+  { title: 'Schedule', class: 'wide', cell: ({ backup }) => backup?.policy ?? none() },
   {
     title: 'Uploaded',
     class: 'number wide',
     cell: ({ backup }) => (backup ? format.bytes(backup.uploaded_bytes) : none()),
   },
   { title: 'Took', class: 'number wide', cell: (row) => (row.backup ? format.elapsed(row.duration_ms) : none()) },
-  actionColumn(
-    (row) => row.backup && actions.canBackUp() && action('Restore', () => actions.restoreBackup(row), 'small'),
-  ),
+  actionColumn((row) => row.backup && action('Restore', () => restoreBackup(row), 'small')),
 ];
 const DRILLS = [
   { title: 'Volume', cell: subject },
@@ -121,32 +124,46 @@ const STANDBYS = [
   },
 ];
 
-function nextRun({ next_run_ms: next, overdue, drill_overdue: drillOverdue }) {
-  if (overdue || drillOverdue) return [badge('overdue'), !overdue && h('small', 'Drills')];
-  if (next === null) return none();
-  const text = next > now() ? `in ${format.duration((next - now()) / 1000)}` : 'Due';
-  return h('time', { title: format.timestamp(next) }, text);
-}
+const NEWEST = {
+  title: 'Newest backup',
+  cell: ({ backup, repository }) => (backup ? [time(backup.taken_ms), h('small', repository)] : muted('None')),
+};
+const VOLUME = { title: 'Volume', class: 'fill', cell: ({ volume }) => volumeLink(volume) };
+const restoreButton = (row) => row.backup && action('Restore', () => restoreBackup(row), 'small');
+const isWarnedAbout = () => state.overview.cluster.checks.some(({ code }) => code === 'BACKUP_UNCOVERED');
 
-const retention = (keep) => format.pairs(Object.fromEntries(Object.entries(keep).filter(([, count]) => count > 0)));
-
-const POLICIES = [
-  { title: 'Name', cell: ({ name, repository }) => [h('strong.name', name), h('small', repository)] },
+const UNPROTECTED = [
+  VOLUME,
+  NEWEST,
+  actionColumn((row) => [
+    adminAction('Schedule', () => scheduleBackups({ volumes: [row.volume] }), 'small'),
+    action('Back up', () => backUp(row), 'small'),
+    restoreButton(row),
+    isWarnedAbout() && adminAction('Stop warning', () => releaseFromBackups(row.volume), 'small'),
+  ]),
+];
+const SCHEDULED = [VOLUME, { title: 'State', cell: (row) => badge(row.state) }, NEWEST, actionColumn(restoreButton)];
+const DELETED = [
   {
-    title: 'Selects',
+    title: 'Volume',
     class: 'fill',
-    cell: ({ volumes, selector, selected: { length: count }, last_run_ms: lastRun }) => [
-      [...volumes, selector].filter(Boolean).join(' '),
-      h('small', lastRun ? format.count(count, 'volume') : 'Has not run yet'),
+    cell: ({ volume, backup }) => [
+      h('strong.name', volume),
+      h('small', `${format.bytes(backup.size)}, from cluster ${backup.cluster}`),
     ],
   },
-  { title: 'Schedule', class: 'wide', cell: ({ schedule }) => schedule },
-  { title: 'Keeps', class: 'wide', cell: ({ keep }) => retention(keep) || 'All' },
-  { title: 'Drills', class: 'wide', cell: (policy) => policy.drill_schedule ?? none() },
-  { title: 'Next run', cell: nextRun },
+  NEWEST,
+  actionColumn(restoreButton),
 ];
 
-function upkeep({ damaged, metadata_failure: failure, metadata_ms: metadata }) {
+function upkeep({ damaged, metadata_failure: failure, metadata_ms: metadata, node_failures: nodes }) {
+  if (nodes.length > 0)
+    return h(
+      'span',
+      { title: nodes.join('\n') },
+      badge('failing'),
+      h('small', `On ${format.count(nodes.length, 'node')}`),
+    );
   if (damaged.length > 0) return [badge('damaged'), h('small', format.count(damaged.length, 'backup'))];
   if (failure) return h('span', { title: failure }, badge('failed'), h('small', 'Metadata backup'));
   return metadata ? ['Metadata saved', h('small', time(metadata))] : none();
@@ -154,8 +171,17 @@ function upkeep({ damaged, metadata_failure: failure, metadata_ms: metadata }) {
 
 const REPOSITORIES = [
   { title: 'Name', class: 'fill', cell: ({ name, url }) => [h('strong.name', name), h('small', url)] },
-  { title: 'Verified', class: 'wide', cell: ({ verified_ms: verified }) => (verified ? time(verified) : muted('Never')) },
+  {
+    title: 'Verified',
+    class: 'wide',
+    cell: ({ verified_ms: verified }) => (verified ? time(verified) : muted('Never')),
+  },
   { title: 'State', cell: upkeep },
+  actionColumn((repository) => [
+    adminAction('Test', () => testRepository(repository.name), 'small'),
+    adminAction('Edit', () => editRepository(repository.name), 'small'),
+    adminAction('Remove', () => removeRepository(repository), 'small danger'),
+  ]),
 ];
 const TIERS = [
   {
@@ -175,16 +201,17 @@ function notableTasks(tasks) {
   return [...withState('running'), ...withState('queued'), ...failures.slice(-FAILURES_MAX).reverse()];
 }
 
-const keyOf = (row) => row.job ?? row.name ?? row.tier ?? `${row.repository} ${row.volume}`;
+const keyOf = (row) => row.job ?? row.name ?? row.tier ?? `${row.repository} ${row.volume} ${row.backup?.lineage}`;
 
-function section(title, command, columns, rows) {
-  const more = rows.length > SHOWN_MAX && h('footer', muted(`The first ${SHOWN_MAX} of ${format.integer(rows.length)}`));
-  const hint = muted(h('code', `blockctl ${command}`));
-  return rows.length > 0 && card(title, hint, table(columns, rows.slice(0, SHOWN_MAX), keyOf), more);
+function section(title, hint, columns, rows) {
+  const more =
+    rows.length > SHOWN_MAX && h('footer', muted(`The first ${SHOWN_MAX} of ${format.integer(rows.length)}`));
+  return rows.length > 0 && card(title, muted(hint), table(columns, rows.slice(0, SHOWN_MAX), keyOf), more);
 }
 
 export function open({ reload }) {
-  let [data, search] = [null, ''];
+  let data, coverage;
+  let search = '';
 
   /** Returns the rows that match the search, with the problems first. */
   function matching(rows, state) {
@@ -193,32 +220,55 @@ export function open({ reload }) {
     return found.sort((a, b) => hasProblem(b) - hasProblem(a));
   }
 
+  const covered = (...states) =>
+    matching(
+      coverage.filter((row) => states.includes(row.state)),
+      (row) => row.state,
+    );
+
+  const clusterSections = () => [
+    section('Latest backups', null, BACKUPS, matching(data.volumes, backupState)),
+    section('Waiting for a first backup', null, SCHEDULED, covered('waiting')),
+    section(
+      'Standbys',
+      null,
+      STANDBYS,
+      matching(data.standbys, (row) => row.state),
+    ),
+    section('Restore drills', null, DRILLS, matching(data.drills, drillState)),
+    section('Repositories', null, REPOSITORIES, data.repositories),
+    section('Tiers', null, TIERS, data.tiers),
+  ];
+
+  function onsearch(text) {
+    search = text.toLowerCase();
+    reload();
+  }
+
   function view() {
-    if (data.repositories.length + data.tiers.length === 0) {
-      const advice = ['To keep copies outside this cluster, run ', h('code', 'blockctl repository add'), '.'];
-      return [heading({ title: 'Backups' }), h('section.card', empty('backups', 'No backup repository', advice))];
-    }
-    const onsearch = (text) => {
-      search = text.toLowerCase();
-      reload();
-    };
-    const settings = [
-      section('Repositories', 'repository', REPOSITORIES, data.repositories),
-      section('Tiers', 'tier', TIERS, data.tiers),
-    ];
+    const isEmpty = ownProject() ? !coverage.length : !data.repositories.length;
+    const advice = ownProject()
+      ? ['No volumes yet', 'The backups of your volumes will appear here.']
+      : ['No backup repository', 'A repository keeps copies outside this cluster, on a NAS or an S3 server.'];
     return [
-      heading({ title: 'Backups' }, searchBox('Search volumes', '', onsearch)),
-      section('Jobs', 'job', TASKS, notableTasks(data.jobs.filter((job) => job.attempts > 0 || job.state === 'queued'))),
-      section('Latest backups', 'backup', BACKUPS, matching(data.volumes, backupState)),
-      section(
-        'Standbys',
-        'standby',
-        STANDBYS,
-        matching(data.standbys, ({ state }) => state),
+      heading(
+        { title: 'Backups' },
+        searchBox('Search volumes', '', onsearch),
+        !isEmpty && adminAction('Schedule backups', () => scheduleBackups(), 'primary'),
+        adminAction('Add repository', addRepository, isEmpty ? 'primary' : ''),
       ),
-      section('Restore drills', 'backup drill', DRILLS, matching(data.drills, drillState)),
-      section('Policies', 'backup policy', POLICIES, data.policies),
-      h('div.columns', { class: settings.every(Boolean) && 'two' }, settings),
+      isEmpty && h('section.card', empty('backups', ...advice)),
+      section('Jobs', null, TASKS, notableTasks(data.jobs.filter((job) => job.attempts > 0 || job.state === 'queued'))),
+      section('Unprotected volumes', 'No schedule backs them up', UNPROTECTED, covered('unprotected')),
+      section(
+        'Deleted volumes',
+        h('a', { href: '#/trash' }, 'The trash may have newer data'),
+        DELETED,
+        covered('absent'),
+      ),
+      ownProject()
+        ? section('Latest backups', null, SCHEDULED, covered('protected', 'waiting', 'behind', 'exempt'))
+        : clusterSections(),
     ];
   }
 
@@ -226,8 +276,8 @@ export function open({ reload }) {
     title: 'Backups',
     needsLeader: true,
     async load() {
-      const routes = ['/repositories', '/backups', '/backup-policies', '/drills', '/standbys', '/tiers', '/jobs'];
-      data = Object.assign(...(await Promise.all(routes.map(get))));
+      const routes = ownProject() ? [] : ['/repositories', '/backups', '/drills', '/standbys', '/tiers'];
+      [data, { volumes: coverage }] = await Promise.all([getAll('/jobs', ...routes), get('/backup-coverage')]);
     },
     view,
   };

@@ -1,10 +1,9 @@
 // The guests of Proxmox VE, each with its disks.
 
-import { canBackUp } from '../actions.js';
-import { get, query } from '../api.js';
+import { get, ownProject, query } from '../api.js';
 import { h } from '../dom.js';
 import * as format from '../format.js';
-import { backUpGuest, groupByGuest, rewindGuest, snapshotGuest } from '../guests.js';
+import { backUpGuest, groupByGuest, rewindGuest, snapshotGuest } from '../tasks/guests.js';
 import { action, badge, empty, heading, muted, nodeLink, searchBox, table, volumeLink } from '../widgets.js';
 
 const SHOWN_MAX = 100;
@@ -33,7 +32,7 @@ export function open({ reload }) {
     ].filter(Boolean);
     const actions = [
       action('Snapshot', () => snapshotGuest(guest), 'small'),
-      canBackUp() && repositories.length > 0 && action('Back up', () => backUpGuest(guest, repositories), 'small'),
+      (ownProject() || repositories.length > 0) && action('Back up', () => backUpGuest(guest), 'small'),
       action('Rewind', () => rewindGuest(guest), 'small'),
     ];
     return h(
@@ -61,6 +60,7 @@ export function open({ reload }) {
         disks.push(...page.volumes);
       } while (disks.length < page.total);
       guests = groupByGuest(disks);
+      if (ownProject()) return;
       // During an upgrade, the leader may be too old to list the repositories.
       ({ repositories } = await get('/repositories').catch(() => ({ repositories: [] })));
     },

@@ -1,24 +1,23 @@
 // Background jobs and their progress.
 
-import { cancelJob } from '../actions.js';
 import { state } from '../api.js';
 import { h } from '../dom.js';
 import * as format from '../format.js';
+import { cancelJob, isRunning, jobName, showJob } from '../tasks/jobs.js';
 import { action, actionColumn, badge, bar, empty, heading, muted, table, time } from '../widgets.js';
-
-const isRunning = (job) => ['queued', 'running'].includes(job.state);
 
 function progress(job) {
   if (!isRunning(job))
     return [
       muted(`Ran for ${format.duration((job.ended_ms - job.started_ms) / 1000)}`),
-      h('small', format.sentence(job.reason)),
+      h('small', format.sentence(job.reason || job.message)),
     ];
   const ratio = job.done_bytes / job.total_bytes || 0;
   const notes = [
     job.total_bytes > 0 && `${format.bytes(job.done_bytes)} of ${format.bytes(job.total_bytes)}`,
     job.left_replicas > 0 && `${format.count(job.left_replicas, 'replica')} to move`,
     job.left_seconds !== null && `about ${format.duration(job.left_seconds)} left`,
+    job.message,
     job.reason,
   ];
   return [
@@ -28,7 +27,7 @@ function progress(job) {
 }
 
 const COLUMNS = [
-  { title: 'Job', cell: (job) => [h('strong', format.sentence(job.kind)), h('small', `${job.job} · ${job.target}`)] },
+  { title: 'Job', cell: (job) => [h('strong', jobName(job)), h('small.clipped', `${job.job} · ${job.target}`)] },
   { title: 'State', class: 'wide', cell: (job) => badge(isRunning(job) && job.reason ? 'stalled' : job.state) },
   {
     title: 'Progress',
@@ -36,7 +35,10 @@ const COLUMNS = [
     cell: (job) => [!isRunning(job) && h('span.narrow', badge(job.state), ' '), progress(job)],
   },
   { title: 'Started', class: 'wide', cell: (job) => time(job.started_ms) },
-  actionColumn((job) => isRunning(job) && action('Cancel', () => cancelJob(job), 'small')),
+  actionColumn((job) => [
+    h('button.small', { onclick: () => showJob(job) }, 'Details'),
+    isRunning(job) && action('Cancel', () => cancelJob(job), 'small'),
+  ]),
 ];
 
 export function open() {

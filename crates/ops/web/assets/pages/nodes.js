@@ -1,13 +1,27 @@
 // All nodes with their drives and links, or one node or drive with its charts.
 
-import { drain, undrain } from '../actions.js';
 import { IDLE, fullSample, path, state } from '../api.js';
 import { IoCharts } from '../charts.js';
 import { h } from '../dom.js';
 import * as format from '../format.js';
 import {
-  action,
+  addDrives,
+  addHost,
+  balance,
+  drain,
+  endMaintenance,
+  growDrive,
+  reboot,
+  removeDrive,
+  removeHost,
+  replaceDrive,
+  shutDown,
+  startMaintenance,
+  undrain,
+} from '../tasks/hosts.js';
+import {
   actionColumn,
+  adminAction,
   badge,
   card,
   empty,
@@ -34,7 +48,12 @@ export function open({ kind, name, reload }) {
     const names = new Map(sample.nodes.map((node) => [node.id, node.name]));
     const named = (link) => ({ ...link, peer: names.get(link.peer) ?? `n${link.peer}` });
     nodes = sample.nodes.map((node) => ({ ...node, io: node.io ?? IDLE, links: node.links.map(named) }));
-    drives = sample.drives;
+    // A failed drive reports nothing, but the metadata remembers its disk.
+    drives = sample.drives.map((drive) => ({
+      ...drive,
+      model: drive.model || drive.hardware?.model,
+      serial: drive.serial || drive.hardware?.serial,
+    }));
     subject = noun === 'drive' ? drives.find((drive) => drive.id === name) : nodes.find((node) => node.name === name);
     if (name && !subject) throw { status: 404, message: `${noun} "${name}" not found` };
   }
@@ -44,14 +63,24 @@ export function open({ kind, name, reload }) {
     charts.view(io),
   ];
 
+  const removeWitness = (metad) =>
+    !nodes.some((node) => node.name === metad.name) &&
+    adminAction('Remove', () => removeHost(metad.name), 'small danger');
+
   const allView = () => [
-    heading({ title: PARENT[1] }),
+    heading(
+      { title: PARENT[1] },
+      adminAction('Add drives', () => addDrives(), 'primary'),
+      adminAction('Add host', addHost),
+      adminAction('Balance', balance),
+      adminAction('Shut down', shutDown, 'danger'),
+    ),
     card(
       'Nodes',
       null,
       nodes.length
         ? table(NODE_COLUMNS, nodes, (node) => node.id)
-        : empty('nodes', 'No nodes yet', 'Add a host with blockctl cluster join.'),
+        : empty('nodes', 'No nodes yet', 'A host appears here when it has joined.'),
     ),
     driveCard(drives),
     h(
@@ -60,13 +89,22 @@ export function open({ kind, name, reload }) {
       card(
         'Metadata',
         muted(`This page is from ${state.overview.host}`),
-        table(METAD_COLUMNS, state.overview.cluster.metads, (metad) => metad.id),
+        table([...METAD_COLUMNS, actionColumn(removeWitness)], state.overview.cluster.metads, (metad) => metad.id),
       ),
     ),
   ];
 
   const nodeView = (node) => [
-    heading({ title: name, parent: PARENT, status: nodeState(node) }, drainButton('node', name, node.draining)),
+    heading(
+      { title: name, parent: PARENT, status: nodeState(node) },
+      adminAction('Add drives', () => addDrives(name), 'primary'),
+      node.maintenance
+        ? adminAction('End maintenance', () => endMaintenance(name))
+        : adminAction('Maintenance', () => startMaintenance(name)),
+      adminAction('Reboot', () => reboot(name)),
+      drainButton('node', name, node.draining),
+      adminAction('Remove', () => removeHost(name), 'danger'),
+    ),
     h(
       'section.card.properties',
       facts(
@@ -91,13 +129,17 @@ export function open({ kind, name, reload }) {
   const driveView = (drive) => [
     heading(
       { title: name, parent: PARENT, status: driveState(drive) },
+      adminAction('Replace', () => replaceDrive(name)),
+      adminAction('Grow', () => growDrive(name)),
       drainButton('drive', name, drive.state === 'draining'),
+      adminAction('Remove', () => removeDrive(name), 'danger'),
     ),
     h(
       'section.card.properties',
       facts(
         ['Node', nodeLink(drive.node)],
         ['Path', drive.path],
+        ['Pool', drive.pool],
         ['Space', usage(drive.used_bytes, drive.capacity_bytes)],
         ['Replicas', format.integer(drive.replicas), muted(` from ${format.count(drive.volumes, 'volume')}`)],
         ['Bad blocks', format.integer(drive.bad_blocks)],
@@ -117,7 +159,9 @@ export function open({ kind, name, reload }) {
 }
 
 function drainButton(kind, id, isDraining, style) {
-  return isDraining ? action('Undrain', () => undrain(kind, id), style) : action('Drain', () => drain(kind, id), style);
+  return isDraining
+    ? adminAction('Undrain', () => undrain(kind, id), style)
+    : adminAction('Drain', () => drain(kind, id), style);
 }
 
 const downFor = ({ down_since_ms: since }) => since && h('small', `for ${format.since(since)}`);
@@ -177,6 +221,7 @@ const DRIVE_COLUMNS = [
     cell: (drive) => [
       h('a.name.mono', { href: path`#/drives/${drive.id}` }, drive.id),
       h('small.clipped', { title: drive.path }, `${drive.node} · ${drive.path}`),
+      h('small.clipped', { title: format.hardware(drive) }, format.hardware(drive)),
     ],
   },
   { title: 'State', cell: driveState },
@@ -187,7 +232,7 @@ const DRIVE_COLUMNS = [
   { title: 'Wear', class: 'number wide', cell: wear },
   { title: 'Errors', class: 'number wide', cell: errors },
   {
-    ...actionColumn((drive) => drainButton('drive', drive.id, drive.state === 'draining', 'small')),
+    ...actionColumn((drive) => adminAction('Replace', () => replaceDrive(drive.id), 'small')),
     class: 'actions wide',
   },
 ];
@@ -215,7 +260,7 @@ function driveCard(drives) {
     return card(
       'Drives',
       null,
-      empty('nodes', 'No drives yet', ['Add one with ', h('code', 'blockctl drive add DEVICE'), '.']),
+      empty('nodes', 'No drives yet', 'A drive is an empty disk, partition or logical volume.'),
     );
   return card(
     'Drives',

@@ -1,12 +1,16 @@
 // The overview: health, I/O, capacity, the busiest volumes and the latest events.
 
-import { createVolume } from '../actions.js';
 import { get, state } from '../api.js';
 import { Chart, History, IoCharts, RANGE_LABELS } from '../charts.js';
 import { h } from '../dom.js';
 import * as format from '../format.js';
+import { findingsOf, problemList } from '../problems.js';
+import { guidedStart } from '../start.js';
+import { addDrives } from '../tasks/hosts.js';
+import { createVolume } from '../tasks/volumes.js';
 import {
   action,
+  adminAction,
   bar,
   card,
   empty,
@@ -32,9 +36,9 @@ const CAPACITY_RANGES = ['hour', 'day', 'month', 'year'];
 /** The capacity chart starts with the longest range that has this many points. */
 const POINTS_MIN = 24;
 const EVENTS_SHOWN = 6;
-const EFFECTS_SHOWN = 5;
 
 export function open({ reload }) {
+  const start = guidedStart(reload);
   const charts = new IoCharts();
   const capacityHistory = new History();
   const capacityChart = new Chart({
@@ -78,6 +82,7 @@ export function open({ reload }) {
     );
     return [
       heading({ title: 'Overview' }, charts.rangePicker(reload)),
+      !outage && start.view(),
       !outage && health(state.overview),
       charts.view(cluster.io),
       h(
@@ -91,7 +96,7 @@ export function open({ reload }) {
 
   return {
     title: 'Overview',
-    load: () => Promise.all([charts.load(), loadCapacity(), loadEvents()]),
+    load: () => Promise.all([charts.load(), loadCapacity(), loadEvents(), start.load()]),
     view,
     close: () => [charts, capacityChart].forEach((chart) => chart.close()),
   };
@@ -132,41 +137,7 @@ function health({ health: level, cluster }) {
         tally('Metadata voters', 'nodes', voters.filter((metad) => metad.up).length, voters.length, 'up'),
       ),
     ),
-    cluster.checks.length > 0 && h('ul.checks', causes(cluster).map(problem)),
-  );
-}
-
-/** Returns the root causes, each with its `effects`. A leader of release 0.1.0 sends only the checks. */
-function causes({ checks, problems }) {
-  const all = checks.map((check, index) => ({ ...check, remedy: check.action, ...problems[index] }));
-  const effectsOf = ({ key }) => all.filter((other) => key && other.caused_by === key);
-  return all.filter((one) => !one.caused_by).map((cause) => ({ ...cause, effects: effectsOf(cause) }));
-}
-
-function problem({ key, code, text, cause, effects, plan, remedy, since_ms: since, ...rest }) {
-  const isError = (one) => one.health === 'HEALTH_ERR';
-  const level = effects.some(isError) ? 'HEALTH_ERR' : rest.health;
-  const shown = effects.slice(0, EFFECTS_SHOWN).map((one) => (isError(one) ? `${one.text} (${one.remedy})` : one.text));
-  if (effects.length > shown.length) shown.push(`${effects.length - shown.length} more`);
-  const line = (label, content) => content && h('p', `${label}: `, content);
-  return h(
-    'li',
-    { key, class: tone(level) },
-    icon(tone(level)),
-    h(
-      'div',
-      h('strong', format.sentence(text)),
-      line('Cause', cause),
-      line('Effects', shown.join('; ')),
-      line('Plan', plan),
-      line('Fix', remedy),
-      line('Next', rest.next_command && [h('code', rest.next_command), rest.next_host && ` on ${rest.next_host}`]),
-    ),
-    h(
-      'div.meta',
-      since && h('span', `for ${format.since(since)}`),
-      h('code.code', { title: `blockctl explain ${code}` }, code),
-    ),
+    cluster.checks.length > 0 && problemList(findingsOf(cluster)),
   );
 }
 
@@ -200,7 +171,12 @@ function nodeLossText({ free_after_node_loss_bytes: free }) {
 
 function capacity(space, chart) {
   if (!space.raw_bytes)
-    return empty('nodes', 'No drives yet', ['Add one on each host with ', h('code', 'blockctl drive add DEVICE'), '.']);
+    return empty(
+      'nodes',
+      'No drives yet',
+      'Each host needs an empty disk.',
+      adminAction('Add drives', () => addDrives()),
+    );
   const ratio = space.stored_bytes / space.usable_bytes || 0;
   const copies = space.copies === 1 ? '1 copy' : `${space.copies} copies`;
   return [

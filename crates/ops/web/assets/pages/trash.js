@@ -1,9 +1,9 @@
 // The deleted volumes that can still be restored.
 
-import { restoreVolume } from '../actions.js';
-import { get, now } from '../api.js';
+import { get, isAdmin, isProjectAdmin, now } from '../api.js';
 import { h } from '../dom.js';
 import * as format from '../format.js';
+import { eraseVolume, restoreVolume } from '../tasks/volumes.js';
 import { action, actionColumn, empty, heading, muted, searchBox, table, time } from '../widgets.js';
 
 const SHOWN_MAX = 100;
@@ -26,7 +26,10 @@ const COLUMNS = [
   { title: 'Snapshots', class: 'number wide', cell: (volume) => volume.snapshots },
   { title: 'Deleted', class: 'wide', cell: (volume) => time(volume.trashed_ms) },
   { title: 'Erased', cell: expiry },
-  actionColumn((volume) => action('Restore', () => restoreVolume(volume), 'small')),
+  actionColumn((volume) => [
+    action('Restore', () => restoreVolume(volume), 'small'),
+    (isAdmin() || isProjectAdmin()) && action('Erase', () => eraseVolume(volume), 'small danger'),
+  ]),
 ];
 
 export function open({ reload }) {

@@ -1,10 +1,24 @@
 // One volume: its I/O, its attachment, its replicas, and the tree of its snapshots and clones.
 
-import * as actions from '../actions.js';
-import { IDLE, fullSample, get, now, path, state } from '../api.js';
+import { IDLE, fullSample, get, getAll, now, ownProject, path, state } from '../api.js';
+import { attachCard } from '../attach.js';
 import { IoCharts } from '../charts.js';
 import { h } from '../dom.js';
 import * as format from '../format.js';
+import { backUp } from '../tasks/backups.js';
+import { editVolume, moveVolume } from '../tasks/catalog.js';
+import { rewindVolume } from '../tasks/rewind.js';
+import {
+  cloneVolume,
+  createSnapshot,
+  deleteSnapshot,
+  deleteVolume,
+  flattenVolume,
+  growVolume,
+  renameVolume,
+  rollBack,
+  verifyVolume,
+} from '../tasks/volumes.js';
 import {
   action,
   badge,
@@ -62,28 +76,35 @@ async function fetchTree(root) {
   return tree;
 }
 
+/** Returns the parts of a sample that the page needs. A project's members see no drives. */
+async function fetchSample(name) {
+  if (!ownProject()) return fullSample();
+  return { drives: [], volumes: (await get(path`/search/volumes?search=${name}`)).volumes };
+}
+
 export function open({ name, reload }) {
   const charts = new IoCharts({ volume: name });
   const expanded = new Set();
-  let volume, sample, settings, tree, treeVersion, backups;
+  let volume, sample, settings, tree, treeVersion, backups, nodes;
 
   async function load() {
-    [volume, sample] = await Promise.all([get(path`/volumes/${name}`), fullSample()]);
+    [volume, sample] = await Promise.all([get(path`/volumes/${name}`), fetchSample(name)]);
     const version = [
       volume.snapshots,
       state.overview?.cluster.last_event,
+      state.changeCount,
       Math.floor(Date.now() / TREE_INTERVAL_MS),
     ].join();
     const loadTree = async () => {
-      settings = (await get(path`/volumes/${name}/properties`)).properties;
+      ({ properties: settings, nodes } = await getAll(path`/volumes/${name}/properties`, '/storage'));
       tree = await fetchTree(name);
       treeVersion = version;
     };
     const loadBackups = async () => {
       const routes = ['/repositories', path`/backups?volume=${name}`, path`/drills?volume=${name}`];
       // During an upgrade, the leader may be too old to have backups. The rest of the page works without them.
-      const none = [{ repositories: [], volumes: [], drills: [] }];
-      backups = Object.assign(...(await Promise.all(routes.map(get)).catch(() => none)));
+      const none = { repositories: [], volumes: [], drills: [] };
+      backups = ownProject() ? none : await getAll(...routes).catch(() => none);
     };
     await Promise.all([charts.load(), loadBackups(), version !== treeVersion && loadTree()]);
   }
@@ -113,18 +134,22 @@ export function open({ name, reload }) {
   function view() {
     const snapshots = snapshotsOf(name, [name]);
     const status = [volume.encrypted && lock(), badge(volume.state), volume.hold && badge(volume.hold.kind)];
-    const canBackUp = actions.canBackUp() && !volume.hold && backups.repositories.length > 0;
+    const canBackUp = !volume.hold && (ownProject() || backups.repositories.length > 0);
     return [
       heading(
         { title: name, parent: ['#/volumes', 'Volumes'], status },
-        !volume.hold && action('Snapshot', () => actions.createSnapshot(volume), 'primary'),
-        canBackUp && action('Back up', () => actions.backUp(volume, backups.repositories)),
-        !volume.hold && action('Clone', () => actions.cloneVolume({ volume: name })),
-        action('Grow', () => actions.growVolume(volume)),
-        action('Delete', () => actions.deleteVolume(volume), 'danger'),
+        !volume.hold && action('Snapshot', () => createSnapshot(volume), 'primary'),
+        canBackUp && action('Back up', () => backUp({ volume: name })),
+        !volume.hold && action('Clone', () => cloneVolume({ volume: name })),
+        !volume.hold && action('Rewind', () => rewindVolume(volume)),
+        action('Grow', () => growVolume(volume)),
+        action('Edit', () => editVolume(name)),
+        action('Rename', () => renameVolume(volume)),
+        action('Delete', () => deleteVolume(volume), 'danger'),
       ),
       h('div.problems', problems(volume)),
       h('section.card.properties', properties(volume, settings, backups)),
+      !volume.hold && attachCard(volume, nodes, reload),
       h('div.subheading', h('h2', 'Guest I/O'), charts.rangePicker(reload)),
       charts.view(sample.volumes.find((active) => active.name === name)?.io ?? IDLE),
       h(
@@ -144,6 +169,16 @@ export function open({ name, reload }) {
           'Replicas',
           muted(`${format.count(volume.chunk_count, 'chunk')} of ${format.bytes(volume.chunk_bytes)}`),
           replicas(volume, sample.drives),
+          h(
+            'footer',
+            h(
+              'div.controls',
+              action('Verify', () => verifyVolume(name, false), 'small'),
+              action('Move', () => moveVolume(volume), 'small'),
+              volume.parent && action('Flatten', () => flattenVolume(volume), 'small'),
+            ),
+            doctorLink(name, 'Test its path'),
+          ),
         ),
       ),
     ];
@@ -152,7 +187,10 @@ export function open({ name, reload }) {
   return { title: name, needsLeader: true, load, view, close: () => charts.close() };
 }
 
-function problems({ name, hold, session, faults, resync, inherits_plaintext: inheritsPlaintext }) {
+const doctorLink = (name, label) => !ownProject() && h('a', { href: path`#/doctor/${name}` }, label);
+
+function problems(volume) {
+  const { name, hold, session, faults, resync, inherits_plaintext: inheritsPlaintext } = volume;
   const fault = ({ node, reason, action: remedy }) =>
     `${node ? `${node}: ${reason}` : format.sentence(reason)}; ${remedy}.`;
   const progress =
@@ -160,18 +198,15 @@ function problems({ name, hold, session, faults, resync, inherits_plaintext: inh
   return [
     hold && notice('warn', 'Guests cannot open this volume', `It is ${hold.reason}`),
     Boolean(session?.waiting) &&
-      notice('error', `I/O is blocked: ${session.waiting}`, [
-        'To find the cause, run ',
-        h('code', `blockctl doctor ${name}`),
-        '.',
-      ]),
+      notice('error', `I/O is blocked: ${session.waiting}`, doctorLink(name, 'Find the cause')),
     faults.length > 0 && notice('warn', 'Some replicas are not in sync', ...faults.map(fault), progress),
     inheritsPlaintext &&
-      notice('warn', 'The data that this clone inherits is not encrypted', [
-        'To encrypt it, run ',
-        h('code', `blockctl volume flatten ${name}`),
-        '. The source keeps its unencrypted data until you delete it.',
-      ]),
+      notice(
+        'warn',
+        'The data that this clone inherits is not encrypted',
+        'Flattening encrypts it. The source keeps its unencrypted data until you delete it.',
+        action('Flatten', () => flattenVolume(volume), 'small'),
+      ),
   ];
 }
 
@@ -208,7 +243,7 @@ function properties(volume, settings, backups) {
     ['Created', time(volume.created_ms)],
     // A parent with a space in its name is in the trash, or is a state from before a rollback.
     parent && ['Based on', parent.includes(' ') ? parent : volumeLink(parent)],
-    policies.length > 0 && ['Snapshot policies', policies.join(', ')],
+    policies.length > 0 && ['Snapshot schedules', policies.join(', ')],
     ...(volume.hold ? [] : backupFacts(backups)),
     hosts.length > 0 && ['Published to', hosts.join(', ')],
     ...Object.entries(SETTINGS).map(setting),
@@ -227,7 +262,10 @@ function replicas({ placement, faults }, drives) {
     { title: 'Node', cell: ({ node }) => nodeLink(node) },
     {
       title: 'Drive',
-      cell: ({ drive }) => h('a.mono', { href: path`#/drives/${drive}`, title: find(drive)?.path }, drive),
+      cell: ({ drive }) =>
+        ownProject()
+          ? h('span.mono', drive)
+          : h('a.mono', { href: path`#/drives/${drive}`, title: find(drive)?.path }, drive),
     },
     { title: 'Chunks', class: 'number wide', cell: ({ chunks }) => format.integer(chunks) },
     { title: 'State', cell: (share) => badge(status(share)) },
@@ -253,9 +291,9 @@ function snapshotRow(snapshot) {
     h('div', h('strong', snapshot.snapshot), tags, h('small', notes)),
     h(
       'div.actions',
-      action('Clone', () => actions.cloneVolume(snapshot), 'small'),
-      action('Roll back', () => actions.rollBack(snapshot), 'small'),
-      action('Delete', () => actions.deleteSnapshot(snapshot), 'small danger'),
+      action('Clone', () => cloneVolume(snapshot), 'small'),
+      action('Roll back', () => rollBack(snapshot), 'small'),
+      action('Delete', () => deleteSnapshot(snapshot), 'small danger'),
     ),
   );
 }

@@ -1,9 +1,9 @@
 // The list of volumes. The server searches, sorts and pages it, so its cost does not depend on their number.
 
-import { createVolume } from '../actions.js';
 import { get, query } from '../api.js';
 import { h } from '../dom.js';
 import * as format from '../format.js';
+import { createVolume } from '../tasks/volumes.js';
 import {
   action,
   badge,
@@ -47,7 +47,12 @@ const COLUMNS = [
   {
     title: 'State',
     sort: 'state',
-    cell: (volume) => badge(volume.oldest_request_ms > STALLED_MS ? 'stalled' : (volume.state === 'healthy' && volume.hold?.kind) || volume.state),
+    cell: (volume) =>
+      badge(
+        volume.oldest_request_ms > STALLED_MS
+          ? 'stalled'
+          : (volume.state === 'healthy' && volume.hold?.kind) || volume.state,
+      ),
   },
   { title: 'Attached to', class: 'wide', cell: ({ attached }) => (attached ? nodeLink(attached) : muted(format.NONE)) },
   { title: 'Copies', class: 'number wide', cell: ({ copies }) => copies },

@@ -1,11 +1,15 @@
-// The dialogs that change the cluster.
+// The dialogs for volumes and their snapshots.
 
-import { get, now, path, request, state } from './api.js';
-import { field, openDialog, select, textInput, toast } from './dialog.js';
-import { h } from './dom.js';
-import * as format from './format.js';
+import { dryRun, get, now, ownProject, path, randomHex, request } from '../api.js';
+import { field, openDialog, select, task, textInput } from '../dialog.js';
+import { h } from '../dom.js';
+import * as format from '../format.js';
+import { effects } from '../widgets.js';
+import { jobDialog, pause } from './jobs.js';
 
 const UNITS = { MiB: 2 ** 20, GiB: 2 ** 30, TiB: 2 ** 40 };
+/** A verification that reports nothing for this many seconds has not found a node. */
+const VERIFY_START_POLLS = 60;
 
 const NAME = '[A-Za-z0-9_][A-Za-z0-9_.\\-]*';
 
@@ -20,7 +24,7 @@ export function snapshotNameField(volume) {
   return field('Snapshot name', input, `Letters, digits, hyphens, underscores and dots.${note}`);
 }
 
-function volumeNameField(label, value) {
+export function volumeNameField(label, value) {
   const input = textInput('name', { value, maxlength: 128, pattern: `(${NAME}\\/)?${NAME}` });
   return field(label, input, 'Letters, digits, hyphens, underscores and dots. In a project, use PROJECT/NAME.');
 }
@@ -40,7 +44,7 @@ function sizeField(label, bytes) {
 /** Rounds up to whole mebibytes, because a fraction such as 1.1 GiB is not a multiple of the block size. */
 const sizeOf = ({ size, unit }) => Math.ceil((size * UNITS[unit]) / UNITS.MiB) * UNITS.MiB;
 
-function showVolume(name) {
+export function showVolume(name) {
   location.hash = path`#/volumes/${name}`;
 }
 
@@ -62,7 +66,7 @@ export async function createVolume() {
     title: 'Create volume',
     text: 'A volume takes space only for the data that is written to it.',
     fields: [
-      volumeNameField('Name'),
+      volumeNameField('Name', ownProject() && `${ownProject()}/`),
       sizeField('Size', 32 * UNITS.GiB),
       field('Copies', select('copies', copies, '')),
       field('Class', select('class', names, '')),
@@ -151,25 +155,31 @@ export function deleteSnapshot({ name, volume, snapshot }) {
   });
 }
 
-export function deleteVolume({ name, snapshots }) {
-  const subject = snapshots.length
-    ? `The volume and its ${format.count(snapshots.length, 'snapshot')} go`
-    : 'The volume goes';
-  openDialog({
+export const deleteVolume = task(async ({ name, snapshots, used_bytes: used }) => {
+  const target = path`/volumes/${name}?with_snapshots=${snapshots.length > 0}`;
+  // During an upgrade, the leader may be too old to describe the backups.
+  const coverage = get('/backup-coverage').catch(() => ({ volumes: [] }));
+  const [{ settings }, { volumes }] = await Promise.all([get('/settings'), coverage, dryRun('DELETE', target)]);
+  const row = volumes.find(({ volume, state }) => volume === name && state !== 'absent');
+  const early = settings.trash_gives_way === 'on' ? ', or less if the drives fill up' : '';
+  return {
     title: `Delete ${name}`,
-    text: `${subject} to the trash. If the cluster's trash is switched off, the data is erased at once.`,
+    fields: effects(
+      `The volume has ${format.count(snapshots.length, 'snapshot')}${used === null ? '' : ` and uses ${format.bytes(used)}`}.`,
+      parseFloat(settings.trash) > 0
+        ? `The trash keeps it for ${settings.trash}${early}.`
+        : 'The trash is switched off, so the data is erased at once.',
+      row && (row.backup ? `Its newest backup was taken ${format.ago(row.backup.taken_ms)}.` : 'It has no backup.'),
+    ),
     confirm: name,
     submit: 'Delete volume',
     async run() {
-      const { retained_until_ms: until } = await request(
-        'DELETE',
-        path`/volumes/${name}?with_snapshots=${snapshots.length > 0}`,
-      );
+      const { retained_until_ms: until } = await request('DELETE', target);
       location.hash = '#/volumes';
       return until ? `Moved volume ${name} to the trash until ${format.timestamp(until)}` : `Erased volume ${name}`;
     },
-  });
-}
+  };
+});
 
 export function restoreVolume(volume) {
   openDialog({
@@ -185,89 +195,70 @@ export function restoreVolume(volume) {
   });
 }
 
-/** `kind` is `node` or `drive`, and `id` is the node's name or the drive's id. */
-export function drain(kind, id) {
-  openDialog({
-    title: `Drain ${kind} ${id}`,
-    text: `A background job moves all replicas off the ${kind}, which receives no new ones. The volumes stay available.`,
-    submit: 'Drain',
-    async run() {
-      await request('POST', path`/${kind}s/${id}/drain`);
-      return `Draining ${kind} ${id}. The Jobs page shows the progress.`;
-    },
-  });
-}
+export const eraseVolume = task(async ({ id, name, snapshots, trashed_ms: trashed }) => {
+  const target = path`/trash/@${id}`;
+  await dryRun('DELETE', target);
+  return {
+    title: `Erase ${name}`,
+    text: `The volume was deleted ${format.ago(trashed)}. Its data and its ${format.count(snapshots, 'snapshot')} are erased. Only a backup can then bring it back.`,
+    confirm: name,
+    submit: 'Erase',
+    run: () => request('DELETE', target).then(() => `Erased volume ${name}`),
+  };
+});
 
-export function undrain(kind, id) {
-  openDialog({
-    title: `Return ${kind} ${id} to service`,
-    text: `A running drain stops, and the ${kind} accepts replicas again.`,
-    submit: 'Return to service',
-    async run() {
-      await request('POST', path`/${kind}s/${id}/undrain`);
-      return `Returned ${kind} ${id} to service`;
-    },
-  });
-}
+export const renameVolume = task(({ name }) => ({
+  title: `Rename ${name}`,
+  text: 'Guests and backup schedules that use the old name no longer find the volume.',
+  fields: volumeNameField('New name', name),
+  submit: 'Rename',
+  async run({ name: to }) {
+    await request('POST', path`/volumes/${name}/rename`, { to });
+    showVolume(to);
+    return `Renamed volume ${name} to ${to}`;
+  },
+}));
 
-export function cancelJob({ job, kind, target }) {
-  openDialog({
-    title: `Cancel job ${job}`,
-    text: `The ${kind} of ${target} stops. The work that is done is not reversed.`,
-    submit: 'Cancel job',
-    async run() {
-      await request('POST', path`/jobs/${job}/cancel`);
-      return `Cancelled job ${job}`;
-    },
-  });
-}
+export const flattenVolume = task(({ name, parent }) => ({
+  title: `Flatten ${name}`,
+  text: `A job copies the data that the clone shares with ${parent}. The clone then takes more space, and no longer needs its source.`,
+  submit: 'Flatten',
+  run: () => request('POST', path`/volumes/${name}/flatten`).then(jobDialog),
+}));
 
-/** Operators and administrators can start backups and restores. */
-export const canBackUp = () => ['admin', 'operator'].includes(state.login.role);
+/** Compares the replicas, and with `repair`, resyncs those that differ. */
+export const verifyVolume = task((name, repair) => ({
+  title: `${repair ? 'Repair' : 'Verify'} ${name}`,
+  text: [
+    'All replicas are read and compared while the guest keeps running.',
+    repair && ' Replicas that differ from the newest one are overwritten with its data.',
+  ],
+  submit: repair ? 'Repair' : 'Verify',
+  async run(values, show) {
+    // With the same id, the call returns the progress.
+    const body = { request_id: randomHex(16), repair };
+    for (let silent = 0; silent < VERIFY_START_POLLS; silent++) {
+      const result = await request('POST', path`/volumes/${name}/verify`, body);
+      if (result.error)
+        throw { message: 'the verification has ended early', cause: result.error, remedy: 'start it again' };
+      if (result.finished && !result.faulty.length) return `All replicas of ${name} are intact and equal`;
+      if (result.finished) return faultsDialog(name, result.faulty, repair);
+      if (result.started) silent = 0;
+      show(h('p', `Verified ${format.bytes(result.checked_bytes)} of ${format.bytes(result.total_bytes)}`));
+      await pause();
+    }
+    throw { message: `no node has started to verify ${name}`, remedy: 'look for problems on the overview' };
+  },
+}));
 
-export function backUp({ name }, repositories) {
-  const names = repositories.map((repository) => [repository.name, repository.name]);
-  openDialog({
-    title: `Back up ${name}`,
-    text: 'The backup is crash-consistent, and is kept until you delete it.',
-    fields: [field('Repository', select('repository', names, names[0][0]))],
-    submit: 'Back up',
-    async run({ repository }) {
-      await request('POST', '/backups', { repository, volumes: [name] });
-      return `Backing up ${name}. The Backups page shows the progress.`;
-    },
-  });
-}
-
-export async function restoreBackup({ repository, volume }) {
-  const { backups, message } = await get(path`/backups/${repository}/${volume}`).catch((error) => error);
-  if (!backups?.length) return toast(`Cannot restore ${volume}: ${message ?? 'it has no backups'}`, 'error');
-  const choices = backups
-    .toReversed()
-    .map(({ id, taken_ms: taken, damaged }) => [id, `${format.timestamp(taken)}${damaged ? ' (damaged)' : ''}`]);
-  openDialog({
-    title: `Restore ${volume}`,
-    text: `The backup is copied from ${repository} into a new volume. No existing volume changes.`,
-    fields: [
-      volumeNameField('Name of the new volume', `${volume}-restored`),
-      field('Backup', select('backup', choices, choices[0][0])),
-    ],
-    submit: 'Restore',
-    async run({ name, backup }) {
-      await request('POST', '/restores', { repository, backup, name });
-      return `Restoring ${volume} as ${name}`;
-    },
-  });
-}
-
-export function cancelTask({ job, kind, target }) {
-  openDialog({
-    title: `Cancel job ${job}`,
-    text: `The ${kind} of ${target} stops. ${kind === 'restore' ? 'The incomplete volume is erased.' : ''}`,
-    submit: 'Cancel job',
-    async run() {
-      await request('POST', path`/jobs/${job}/cancel`);
-      return `Cancelling job ${job}`;
-    },
-  });
+function faultsDialog(name, faulty, repair) {
+  const describe = ({ drive, node, differing_extents: differing, corrupt_extents: corrupt }) =>
+    `Drive ${drive} on ${node}: ${format.count(differing, 'differing extent')}, and ${corrupt} with bad blocks`;
+  return {
+    title: `Faults in ${name}`,
+    text: repair
+      ? 'When the volume is healthy, verify it again.'
+      : 'An administrator finds the remedy on the overview.',
+    fields: effects(...faulty.map(describe)),
+  };
 }

@@ -1,12 +1,14 @@
 // The guests of Proxmox VE, which its plugin describes in the labels of their volumes, and the dialogs that act on all
 // disks of one guest.
 
-import { snapshotName, snapshotNameField } from './actions.js';
-import { get, path, request } from './api.js';
-import { field, openDialog, select, textInput, toast } from './dialog.js';
-import { h } from './dom.js';
-import * as format from './format.js';
-import { notice } from './widgets.js';
+import { get, path, request } from '../api.js';
+import { openDialog, toast } from '../dialog.js';
+import { h } from '../dom.js';
+import * as format from '../format.js';
+import { notice } from '../widgets.js';
+import { repositoryField } from './backups.js';
+import { chosenMinute, hasMinute, minuteOf, timeline } from './rewind.js';
+import { snapshotName, snapshotNameField } from './volumes.js';
 
 const NO_REWIND = {
   hibernated: 'it is hibernated, and its saved memory would not match the disks. Resume it and shut it down first',
@@ -65,7 +67,7 @@ async function openGuestDialog(verb, listed, describe) {
     openDialog({
       ...dialog,
       title: `${verb} guest ${guest.title}`,
-      fields: [warnings(guest), dialog.fields],
+      fields: (values) => [warnings(guest), dialog.fields(values)],
       async run(values) {
         const latest = await fetchGuest(guest);
         if (idsOf(latest.disks) !== idsOf(guest.disks) || latest.elsewhere !== guest.elsewhere)
@@ -80,9 +82,10 @@ async function openGuestDialog(verb, listed, describe) {
 }
 
 export function snapshotGuest(listed) {
+  const nameField = snapshotNameField(listed.disks[0]);
   openGuestDialog('Snapshot', listed, ({ title, disks }) => ({
     text: `These disks are captured at one instant, without the guest's memory: ${namesOf(disks).join(', ')}.`,
-    fields: snapshotNameField(disks[0]),
+    fields: () => nameField,
     submit: 'Take snapshot',
     async run({ name }) {
       const snapshot = snapshotName(disks[0], name);
@@ -92,21 +95,21 @@ export function snapshotGuest(listed) {
   }));
 }
 
-export function backUpGuest(listed, repositories) {
-  const choices = repositories.map(({ name }) => [name, name]);
-  openGuestDialog('Back up', listed, ({ title, disks }) => ({
-    text: `These disks are captured at one instant, without the guest's configuration: ${namesOf(disks).join(', ')}.`,
-    fields: field('Repository', select('repository', choices, choices[0][0])),
-    submit: 'Back up',
-    async run({ repository }) {
-      await request('POST', '/backups', { repository, volumes: namesOf(disks), group: true });
-      return `Backing up guest ${title}. The Backups page shows the progress.`;
-    },
-  }));
+export function backUpGuest(listed) {
+  openGuestDialog('Back up', listed, async ({ title, disks }) => {
+    const choice = await repositoryField();
+    return {
+      text: `These disks are captured at one instant, without the guest's configuration: ${namesOf(disks).join(', ')}.`,
+      fields: () => choice,
+      submit: 'Back up',
+      async run({ repository }) {
+        await request('POST', '/backups', { repository: repository || null, volumes: namesOf(disks), group: true });
+        return `Backing up guest ${title}. The Backups page shows the progress.`;
+      },
+    };
+  });
 }
 
-/** Minutes are in UTC, because daylight saving time makes some local ones ambiguous. */
-const minuteOf = (ms) => new Date(ms).toISOString().slice(0, 16);
 const rangesOf = ({ rewind }) => rewind?.ranges ?? [];
 
 function leaveOutField(disk) {
@@ -133,10 +136,10 @@ async function rewind(guest, disks, values) {
   // metad checks only the disks that it rewinds.
   if (guest.disks.some((disk) => disk.in_use))
     throw { message: `the disks of guest ${guest.title} are in use`, remedy: 'stop the guest in Proxmox VE' };
-  const ms = Date.parse(`${values.minute}Z`);
+  const ms = chosenMinute(values);
   const chosen = disks.filter(({ name }) => !values[`omit:${name}`]);
   if (!chosen.length) throw { message: 'all disks are left out', remedy: 'include at least one disk' };
-  const lacking = chosen.filter((disk) => !rangesOf(disk).some((range) => range.first_ms <= ms && ms <= range.last_ms));
+  const lacking = chosen.filter((disk) => !hasMinute(rangesOf(disk), ms));
   if (lacking.length)
     throw {
       message: `there is no state of ${minuteOf(ms)}Z for ${namesOf(lacking).join(', ')}`,
@@ -150,12 +153,11 @@ export function rewindGuest(listed) {
   openGuestDialog('Rewind', listed, async (guest) => {
     checkState(guest);
     const disks = await Promise.all(guest.disks.map(({ name }) => get(path`/volumes/${name}`)));
-    const ends = disks.flatMap(rangesOf).map((range) => range.last_ms);
-    if (!ends.length) throw { message: 'its disks have no history. To record one, set their property rewind' };
-    const minute = textInput('minute', { type: 'datetime-local', value: minuteOf(Math.max(...ends)) });
+    const ranges = disks.flatMap(rangesOf);
+    if (!ranges.length) throw { message: 'its disks have no history. To record one, set their property rewind' };
     return {
       text: 'The guest must be stopped. Its disks return to one instant, and their present contents are kept in snapshots.',
-      fields: [field('Minute (UTC)', minute), disks.map(leaveOutField)],
+      fields: (values) => [timeline(ranges, values), disks.map(leaveOutField)],
       confirm: guest.id,
       submit: 'Rewind',
       run: (values, latest) => rewind(latest, disks, values),

@@ -1,0 +1,73 @@
+// The instructions for attaching a volume.
+
+import { h } from './dom.js';
+import * as format from './format.js';
+import { card, segments } from './widgets.js';
+
+const SOCKET = '/run/blockd/nbd.sock';
+
+/** For each kind of client: its label, and a function that returns an explanation and the text to copy. */
+const CLIENTS = {
+  device: [
+    'Linux',
+    ({ name }) => [
+      'Run this as root on a node. It prints the path of the block device.',
+      `blockctl volume map ${name}`,
+    ],
+  ],
+  qemu: [
+    'QEMU',
+    ({ name, id }) => [
+      'Add these options on a node. They name the default socket.',
+      `-blockdev driver=nbd,node-name=blockd${id},server.type=unix,server.path=${SOCKET},export=${name},reconnect-delay=120,discard=unmap -device virtio-blk-pci,drive=blockd${id}`,
+    ],
+  ],
+  libvirt: [
+    'libvirt',
+    ({ name }) => [
+      "Add this disk on a node with libvirt 9.2 or later. QEMU's user must be in the group blockd.",
+      `<disk type='network' device='disk'>
+  <driver name='qemu' type='raw' cache='none' discard='unmap'/>
+  <source protocol='nbd' name='${name}'>
+    <host transport='unix' socket='${SOCKET}'/>
+    <reconnect delay='120'/>
+  </source>
+  <target dev='vdb' bus='virtio'/>
+</disk>`,
+    ],
+  ],
+  remote: [
+    'Another host',
+    ({ name, grants }, nodes) => {
+      const address = nodes.find((node) => node.up && node.nbd_address)?.nbd_address;
+      if (!address) return ['No node serves NBD over TCP. An administrator enables it with nbd_tcp in blockd.toml.'];
+      const users = format.names(grants.map(({ user }) => user)) || 'none';
+      return [
+        `DIRECTORY holds the certificate of a user with a grant, or of an operator of the volume's project. Grants: ${users}.`,
+        `nbds://${address}/${name}?tls-certificates=DIRECTORY`,
+      ];
+    },
+  ],
+};
+
+/** The kind that the user has chosen last. It carries over to other volumes. */
+let client = 'device';
+
+/** `nodes` comes from `/storage`. */
+export function attachCard(volume, nodes, reload) {
+  const title = 'How to attach it';
+  const manager = volume.labels['pve.owner'] ? 'Proxmox VE' : volume.publication && 'Kubernetes';
+  if (manager)
+    return card(
+      title,
+      null,
+      h('p.note', `${manager} attaches this volume by itself. To look at its data, attach a clone.`),
+    );
+  const options = Object.entries(CLIENTS).map(([key, [label]]) => [key, label]);
+  const picker = segments('Client', options, client, (choice) => {
+    client = choice;
+    reload();
+  });
+  const [text, snippet] = CLIENTS[client][1](volume, nodes);
+  return card(title, picker, h('p.note', text, snippet && h('code.snippet', snippet)));
+}

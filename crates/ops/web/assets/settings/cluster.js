@@ -1,0 +1,49 @@
+// The settings of the cluster.
+
+import { get, onRevision, path, request } from '../api.js';
+import { field, select, task, textInput } from '../dialog.js';
+import { h } from '../dom.js';
+import { actionColumn, adminAction, muted, table } from '../widgets.js';
+
+const edit = task(({ key, value, description, values, choices, default_value: initial }) => ({
+  title: `Change ${key}`,
+  text: description,
+  fields: field(
+    'Value',
+    choices.length
+      ? select(
+          'value',
+          choices.map((choice) => [choice, choice]),
+          value,
+        )
+      : textInput('value', { value }),
+    `Allowed: ${values}. The default is ${initial}.`,
+  ),
+  submit: 'Save',
+  async run(form) {
+    const { settings } = await request('PUT', path`/settings/${key}`, { value: form.value.trim() });
+    return `Set ${key} to ${settings[key]}`;
+  },
+}));
+
+const COLUMNS = [
+  { title: 'Setting', class: 'fill', cell: ({ key, description }) => [h('strong', key), h('small', description)] },
+  { title: 'Value', cell: ({ value }) => value },
+  { title: 'Default', class: 'wide', cell: (setting) => muted(setting.default_value) },
+  actionColumn((setting) => adminAction('Change', () => edit(setting), 'small')),
+];
+
+export function open() {
+  let rows;
+  return {
+    load: onRevision(async () => {
+      const [forms, { settings }] = await Promise.all([get('/forms'), get('/settings')]);
+      rows = forms.settings.filter(({ key }) => key in settings).map((row) => ({ ...row, value: settings[row.key] }));
+    }),
+    view: () =>
+      h(
+        'section.card',
+        table(COLUMNS, rows, ({ key }) => key),
+      ),
+  };
+}

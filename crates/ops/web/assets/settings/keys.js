@@ -1,0 +1,109 @@
+// The keys of encrypted volumes and of backups.
+
+import { dryRun, getAll, now, onRevision, path, request } from '../api.js';
+import { download, task, textField } from '../dialog.js';
+import { h } from '../dom.js';
+import * as format from '../format.js';
+import { exportMetadataKey, showRepositoryKey } from '../tasks/backups.js';
+import { action, actionColumn, badge, card, effects, listCard, muted, table } from '../widgets.js';
+
+const exportKeys = task(() => ({
+  title: 'Export the data keys',
+  text: 'The keys in the file are wrapped. Store it outside the cluster and apart from the wrapping key, and export again after each new encrypted volume.',
+  submit: 'Download',
+  async run() {
+    const { text, keys } = await request('POST', '/keys/export');
+    download(`blockd-keys-${format.timestamp(now()).slice(0, 10)}.json`, text);
+    return `Exported ${format.count(keys, 'data key')}`;
+  },
+}));
+
+const importKeys = task(() => ({
+  title: 'Import data keys',
+  text: 'The metads must have the wrapping key that was in use at the time of the export.',
+  fields: textField('Exported file', 'file', { type: 'file' }),
+  submit: 'Import',
+  async run({ file }) {
+    const { keys, added } = await request('POST', '/keys/import', { text: await file.text() });
+    return `Added ${added} of ${format.count(keys, 'data key')}`;
+  },
+}));
+
+const rotateKeys = task(() => ({
+  title: 'Rotate the keys',
+  fields: effects(
+    'All data keys are wrapped with the newest wrapping key. A key service first creates a new version of its key.',
+    'No data is rewritten, and guests keep running.',
+    'Earlier exports and backups of the metadata still need the old wrapping key. Export the keys again afterwards.',
+  ),
+  submit: 'Rotate',
+  async run() {
+    const { rewrapped, wrapping_key: key } = await request('POST', '/keys/rotate');
+    return `Wrapped ${format.count(rewrapped, 'data key')} with ${key}`;
+  },
+}));
+
+const eraseKey = task(async ({ id }) => {
+  await dryRun('DELETE', path`/keys/${id}`);
+  return {
+    title: `Erase key ${id}`,
+    text: 'No volume needs this key. Data that was encrypted with it becomes unreadable, unless an export has the key.',
+    confirm: id,
+    submit: 'Erase',
+    run: () => request('DELETE', path`/keys/${id}`).then(() => `Erased key ${id}`),
+  };
+});
+
+const DATA_KEYS = [
+  {
+    title: 'Key',
+    cell: ({ id, wrapping_key: key }) => [
+      h('span.mono', id),
+      key ? h('small.clipped', key) : h('small.short', 'Missing'),
+    ],
+  },
+  { title: 'Needed by', class: 'fill', cell: (key) => format.names(key.needed_by) || muted('No volume') },
+  actionColumn((key) => !key.needed_by.length && action('Erase', () => eraseKey(key), 'small danger')),
+];
+const METADS = [
+  { title: 'Host', cell: ({ name }) => h('strong', name) },
+  {
+    title: 'Keys',
+    class: 'fill',
+    cell: ({ responded, wrapping_keys: keys, error }) =>
+      responded ? [keys.join(', ') || muted('None'), error && h('small.short', error)] : badge('down'),
+  },
+];
+const REPOSITORIES = [
+  { title: 'Repository', class: 'fill', cell: ({ name }) => h('strong', name) },
+  actionColumn(({ name }) => action('Show key', () => showRepositoryKey(name), 'small')),
+];
+
+function view({ keys, metads, repositories, metadata_key_exported: isExported }) {
+  const controls = [
+    keys.length > 0 && [action('Export', exportKeys), action('Rotate', rotateKeys)],
+    action('Import', importKeys),
+  ];
+  const metadataKey =
+    isExported !== null && action('Export the metadata key', exportMetadataKey, isExported ? '' : 'primary');
+  return [
+    listCard('Keys of backups', metadataKey, REPOSITORIES, repositories, 'The cluster has no repository.'),
+    card(
+      'Wrapping keys',
+      null,
+      h(
+        'p.note',
+        'A wrapping key protects the data keys, so it never passes through the cluster. To add one, run ',
+        h('code', 'blockctl key generate'),
+        ' on a host, and copy its key file to the others.',
+      ),
+      table(METADS, metads, ({ name }) => name),
+    ),
+    listCard('Data keys', controls, DATA_KEYS, keys, 'No volume is encrypted.'),
+  ];
+}
+
+export function open() {
+  let data;
+  return { load: onRevision(async () => (data = await getAll('/keys', '/repositories'))), view: () => view(data) };
+}

@@ -1,0 +1,83 @@
+// The guided start. It appears in a cluster without volumes, and stays in this browser until it is done or hidden.
+
+import { getAll, isAdmin, state } from './api.js';
+import { h } from './dom.js';
+import { setAlertTarget } from './settings/alerts.js';
+import { addRepository } from './tasks/backups.js';
+import { addDrives, addHost } from './tasks/hosts.js';
+import { scheduleBackups } from './tasks/schedules.js';
+import { createVolume } from './tasks/volumes.js';
+import { action, badge, card } from './widgets.js';
+
+function steps(cluster, { repositories, policies, targets, nodes }) {
+  const step = (isDone, title, text, label, onclick) => ({ isDone, title, text, label, onclick });
+  const equipped = nodes.filter(({ drives }) => drives.length > 0).length;
+  return [
+    step(
+      cluster.metads.length >= 3,
+      'Hosts',
+      'With three hosts, the cluster survives the loss of one.',
+      'Add host',
+      addHost,
+    ),
+    step(
+      equipped > 0 && equipped >= Math.min(nodes.length, 3),
+      'Drives',
+      'Give each host an empty disk.',
+      'Add drives',
+      () => addDrives(),
+    ),
+    step(
+      cluster.volumes > 0,
+      'A volume',
+      'Proxmox VE and Kubernetes also create their own.',
+      'Create volume',
+      createVolume,
+    ),
+    repositories.length
+      ? step(policies.length > 0, 'Backups', 'Choose when the volumes are backed up.', 'Schedule backups', () =>
+          scheduleBackups(),
+        )
+      : step(false, 'Backups', 'Keep copies on a NAS or an S3 server.', 'Add repository', addRepository),
+    step(targets.length > 0, 'Alerts', 'Get a message when a drive or a host fails.', 'Set up alerts', () =>
+      setAlertTarget(),
+    ),
+  ];
+}
+
+/** Returns the `load` and the `view` of the guide's card. */
+export function guidedStart(reload) {
+  let data;
+  const storageKey = () => `start ${state.overview.cluster.cluster}`;
+  const isShown = () => isAdmin() && localStorage.getItem(storageKey()) === 'shown';
+  const hide = () => localStorage.setItem(storageKey(), 'hidden');
+
+  async function load() {
+    const { cluster, outage } = state.overview;
+    if (!cluster.volumes && !localStorage.getItem(storageKey())) localStorage.setItem(storageKey(), 'shown');
+    if (outage || !isShown()) return;
+    // The overview must load even while the leader cannot answer these calls.
+    data = await getAll('/repositories', '/backup-policies', '/alert-targets', '/nodes').catch(() => data);
+    if (data && state.overview && steps(cluster, data).every(({ isDone }) => isDone)) hide();
+  }
+
+  function view() {
+    if (!data || !isShown()) return null;
+    const all = steps(state.overview.cluster, data);
+    const next = all.findIndex(({ isDone }) => !isDone);
+    const item = ({ isDone, title, text, label, onclick }, index) =>
+      h(
+        'li',
+        h('strong', `${index + 1}. ${title}`),
+        h('small', text),
+        isDone ? badge('done') : action(label, onclick, index === next ? 'small primary' : 'small'),
+      );
+    const onclick = () => {
+      hide();
+      reload();
+    };
+    return card('Get started', h('button.small', { onclick }, 'Hide'), h('ol.steps', all.map(item)));
+  }
+
+  return { load, view };
+}

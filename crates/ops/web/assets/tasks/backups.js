@@ -1,0 +1,240 @@
+// The dialogs for repositories, backups and restores.
+
+import { dryRun, get, ownProject, path, randomHex, request } from '../api.js';
+import {
+  byName,
+  checkbox,
+  copyable,
+  field,
+  folded,
+  optionalField,
+  secretField,
+  select,
+  task,
+  textArea,
+  textField,
+} from '../dialog.js';
+import { h } from '../dom.js';
+import * as format from '../format.js';
+import { effects, notice } from '../widgets.js';
+import { finish, jobDialog } from './jobs.js';
+import { volumeNameField } from './volumes.js';
+
+const MEGABYTE = 1e6;
+
+const isS3 = (url) => url?.trim().startsWith('s3://');
+const storedBox = () => checkbox('I have stored the key outside this cluster', 'stored', { required: true });
+
+/** `old` is the repository that is being edited, if any. */
+function locationFields(values, old) {
+  const keeps = old && 'Leave it empty to keep the stored one.';
+  const limit = {
+    type: 'number',
+    min: 0,
+    step: 'any',
+    required: false,
+    value: old?.bwlimit ? old.bwlimit / MEGABYTE : null,
+  };
+  return [
+    textField(
+      'Location',
+      'url',
+      { value: old?.url },
+      's3://BUCKET/PREFIX, or a directory that all hosts mount, such as /mnt/nas/blockd.',
+    ),
+    isS3(values.url) && [
+      optionalField('S3 server', 'endpoint', old?.s3_endpoint, 'Such as https://s3.example.com. Empty for Amazon.'),
+      values.endpoint?.startsWith('http://') && checkbox('Connect without TLS', 'insecure', { required: true }),
+      optionalField('Region', 'region', old?.s3_region),
+      textField('Access key ID', 'access', { required: !old || Boolean(values.secret) }, keeps),
+      secretField('Secret access key', 'secret', !old || Boolean(values.access)),
+      folded('Private certificate authority', textArea('Certificate (PEM)', 'ca', {}, keeps)),
+    ],
+    textField('Bandwidth limit in MB/s', 'limit', limit, 'Empty for none.'),
+  ];
+}
+
+const credentialsOf = ({ access, secret }) =>
+  access ? { access_key_id: access.trim(), secret_access_key: secret } : null;
+
+/** Reports a success, unless some nodes cannot use the repository. */
+async function checkNodes(name, success) {
+  const { repositories } = await get('/repositories');
+  const failures = repositories.find((other) => other.name === name)?.node_failures ?? [];
+  if (!failures.length) return success;
+  return { title: success, fields: notice('warn', 'The latest check of some nodes has failed', ...failures) };
+}
+
+export const addRepository = task(() => {
+  // The key is shown before it is used, so that a lost response cannot leave a repository with an unknown key.
+  const key = `blockd-key-${randomHex(32)}`;
+  const modes = [
+    ['create', 'Create a new repository'],
+    ['connect', 'Connect one that exists'],
+  ];
+  return {
+    title: 'Add a repository',
+    text: 'A repository keeps encrypted backups outside the cluster. It is added only if a node can open it.',
+    fields: (values) => [
+      textField('Name', 'name'),
+      locationFields(values),
+      field('Contents', select('mode', modes, 'create')),
+      values.mode === 'connect'
+        ? secretField('Its key or passphrase', 'key', true)
+        : [
+            h('p', 'This is its key. If the cluster is lost, no backup can be read without it.'),
+            copyable(key, `${values.name || 'repository'}.key`),
+            storedBox(),
+          ],
+    ],
+    submit: 'Test and add',
+    async run(values, show) {
+      const accepted = await request('POST', '/repositories', {
+        name: values.name,
+        url: values.url.trim(),
+        create: values.mode === 'create',
+        key: values.key ?? key,
+        s3_endpoint: values.endpoint || null,
+        s3_region: values.region || null,
+        ca_pem: values.ca || null,
+        allow_http: Boolean(values.insecure),
+        credentials: credentialsOf(values),
+        bwlimit: Math.round(values.limit * MEGABYTE) || null,
+      });
+      await finish(accepted, show);
+      return checkNodes(values.name, `Added repository ${values.name}`);
+    },
+  };
+});
+
+export const editRepository = task(async (name) => {
+  const old = (await get('/repositories')).repositories.find((other) => other.name === name);
+  if (!old) throw { message: `repository ${name} does not exist` };
+  const changed = (value, before) => (value === (before ?? '') ? null : (value ?? null));
+  return {
+    title: `Edit repository ${name}`,
+    text: 'No data is moved. A new location counts only once a node has found the same repository there, with all its backups.',
+    fields: (values) => locationFields(values, old),
+    submit: 'Test and save',
+    async run(values, show) {
+      const endpoint = changed(values.endpoint, old.s3_endpoint);
+      const accepted = await request('PATCH', path`/repositories/${name}`, {
+        url: changed(values.url.trim(), old.url),
+        s3_endpoint: endpoint,
+        s3_region: changed(values.region, old.s3_region),
+        ca_pem: values.ca || null,
+        allow_http: endpoint === null ? null : Boolean(values.insecure),
+        credentials: credentialsOf(values),
+        bwlimit: Math.round(values.limit * MEGABYTE),
+      });
+      await finish(accepted, show);
+      return `Changed repository ${name}`;
+    },
+  };
+});
+
+export const testRepository = task((name) => ({
+  title: `Test repository ${name}`,
+  text: 'A node opens the repository and lists its backups.',
+  fields: checkbox('Also read and verify all data', 'verify', {}, 'This downloads every backup.'),
+  submit: 'Test',
+  async run({ verify }, show) {
+    await finish(await request('POST', path`/repositories/${name}/scan`), show);
+    if (!verify) return checkNodes(name, `Repository ${name} is readable`);
+    const { jobs } = await request('POST', '/backups/verify', { repository: name });
+    return jobDialog(await get(path`/jobs/${jobs[0]}`));
+  },
+}));
+
+export const removeRepository = task(async ({ name, url, backups, volumes }) => {
+  const target = path`/repositories/${name}`;
+  await dryRun('DELETE', target);
+  const { key } = await request('POST', '/repository-access', { repository: name });
+  return {
+    title: `Remove repository ${name}`,
+    text: `It has ${format.count(backups, 'backup')} of ${format.count(volumes, 'volume')}, which stay at ${url}. The cluster forgets the key, without which they cannot be read.`,
+    fields: [folded('Show the key', copyable(key, `${name}.key`)), storedBox()],
+    confirm: name,
+    submit: 'Remove',
+    run: () => request('DELETE', target).then(() => `Removed repository ${name}`),
+  };
+});
+
+export const showRepositoryKey = task(async (name) => ({
+  title: `The key of repository ${name}`,
+  text: 'It decrypts all backups of volumes in the repository. Store it outside the cluster.',
+  fields: copyable((await request('POST', '/repository-access', { repository: name })).key, `${name}.key`),
+}));
+
+export const exportMetadataKey = task(async () => ({
+  title: 'Export the metadata key',
+  text: "If all metads are lost, you need this key and a repository's key to restore the cluster's metadata.",
+  fields: [copyable((await request('POST', '/metadata-key')).key, 'metadata.key'), storedBox()],
+  submit: 'Done',
+  run: () => request('POST', '/metadata-key/confirm').then(() => 'Exported the metadata key'),
+}));
+
+/** Returns the field `repository`. A project's members may not list the repositories, so they type the name. */
+export async function repositoryField(selected) {
+  if (ownProject())
+    return optionalField('Repository', 'repository', selected, 'Needed only if the cluster has several.');
+  const { repositories } = await get('/repositories');
+  if (!repositories.length) throw { message: 'the cluster has no repository', remedy: 'add one on the Backups page' };
+  return field('Repository', select('repository', byName(repositories), selected));
+}
+
+/** Backs up a volume, or the metadata if `volume` is empty. */
+export const backUp = task(async ({ volume, repository: proposed }) => ({
+  title: `Back up ${volume || 'the metadata'}`,
+  text: volume && 'The backup is crash-consistent, and is kept until you delete it.',
+  fields: await repositoryField(proposed),
+  submit: 'Back up',
+  async run({ repository }) {
+    await request('POST', '/backups', {
+      repository: repository || null,
+      volumes: volume ? [volume] : [],
+      metadata: !volume,
+    });
+    return `Backing up ${volume || 'the metadata'}. The Backups page shows the progress.`;
+  },
+}));
+
+/** Takes a row of `/backups` or `/backup-coverage`. */
+export const restoreBackup = task(async ({ repository, volume, backup: newest, state }) => {
+  // Several volumes may have had the name. The lineage tells their backups apart.
+  const { backups } = await get(path`/backups/${repository}/${volume}`);
+  const others = backups.filter(
+    ({ id, lineage }) => id !== newest.id && (!newest.lineage || lineage === newest.lineage),
+  );
+  const choices = [newest, ...others.toReversed()].map(({ id, taken_ms: taken, damaged }) => [
+    id,
+    `${format.timestamp(taken)}${damaged ? ' (damaged)' : ''}`,
+  ]);
+  return {
+    title: `Restore ${volume}`,
+    text: `The backup is copied from ${repository} into a new volume. No existing volume changes.`,
+    fields: [
+      volumeNameField('Name of the new volume', state === 'absent' ? volume : `${volume}-restored`),
+      field('Backup', select('backup', choices, newest.id)),
+    ],
+    submit: 'Restore',
+    run: ({ name, backup }) =>
+      request('POST', '/restores', { repository, backup, name }).then(() => `Restoring ${volume} as ${name}`),
+  };
+});
+
+export const releaseFromBackups = task((name) => ({
+  title: `Leave ${name} unprotected`,
+  text: 'The cluster stops warning that no schedule selects this volume any more. Its backups are kept.',
+  submit: 'Stop warning',
+  run: () => request('POST', path`/volumes/${name}/release-from-backups`).then(() => `Volume ${name} needs no backups`),
+}));
+
+export const reviewDeletions = task(async () => ({
+  title: 'Resume automatic deletions',
+  text: 'The restored metadata may contain rules that you have changed since. These take effect again:',
+  fields: effects(...(await get('/review')).items.map(({ object, effect }) => `${format.sentence(object)}: ${effect}`)),
+  confirm: 'resume',
+  submit: 'Resume',
+  run: () => request('POST', '/resume').then(() => 'Resumed automatic deletions'),
+}));

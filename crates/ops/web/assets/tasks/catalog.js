@@ -1,0 +1,195 @@
+// The dialogs for properties, projects, classes and pools. The server describes the properties.
+
+import { dryRun, get, getAll, path, request } from '../api.js';
+import { byName, checkbox, field, folded, select, task, textField } from '../dialog.js';
+import * as format from '../format.js';
+import { effects } from '../widgets.js';
+import { jobDialog } from './jobs.js';
+
+/** The properties that a form shows at once, together with those that are set. */
+const COMMON = ['quota', 'class', 'copies', 'iops', 'throughput', 'rewind'];
+/** The ways in which a change of a property can cost data. */
+const RISKS = {
+  copies: 'With fewer copies, replicas are deleted.',
+  min_in_sync: 'With a lower minimum, fewer drives hold each new write.',
+  expires_after: 'A volume is deleted when this time has passed.',
+  rewind: 'With a shorter history, the older minutes are deleted.',
+  class: 'The limits and the length of the rewind history follow the class.',
+};
+const ROUTES = { project: '/projects', class: '/classes' };
+
+/** The part of a form that edits the properties `own`. `inherited` describes the value of a property that is not set. */
+async function propertyForm(owner, own, inherited) {
+  const { properties, classes, pools, policies } = await getAll('/forms', '/classes', '/pools', '/policies');
+  const objects = { class: classes, pool: pools, snapshot_policy: policies };
+  const editable = properties.filter(
+    ({ owners, instead }) => owners.includes(owner) && !(owner === 'volume' && instead),
+  );
+  const isShown = ({ key }) => COMMON.includes(key) || key in own;
+
+  function input(property) {
+    const { key, description, values } = property;
+    const label = key === 'iops' ? 'IOPS' : format.sentence(key.replaceAll('_', ' '));
+    const placeholder = inherited(property) ?? 'none';
+    const choices = objects[key]?.map(({ name }) => name) ?? property.choices;
+    if (!choices.length)
+      return textField(
+        label,
+        key,
+        { required: false, value: own[key], placeholder },
+        `${description} Enter ${values}.`,
+      );
+    const options = Array.from(new Set(['', ...choices, own[key] ?? '']), (value) => [
+      value,
+      value || `Default: ${placeholder}`,
+    ]);
+    return field(label, select(key, options, own[key] ?? ''), description);
+  }
+
+  const changed = (values) =>
+    editable.map(({ key }) => key).filter((key) => key in values && values[key].trim() !== (own[key] ?? ''));
+  return {
+    inputs: [
+      editable.filter(isShown).map(input),
+      folded('More properties', editable.filter((one) => !isShown(one)).map(input)),
+    ],
+    changed,
+    changes: (values) => Object.fromEntries(changed(values).map((key) => [key, values[key].trim() || 'inherit'])),
+    summary: (values, risks) =>
+      effects(
+        ...changed(values).map(
+          (key) => `${key}: ${own[key] ?? 'default'} → ${values[key] || 'default'}. ${risks[key] ?? ''}`,
+        ),
+      ),
+  };
+}
+
+function editDialog({ kind, name, target, form, risks, text }) {
+  return {
+    title: `Edit ${kind} ${name}`,
+    text,
+    fields: (values) => [form.inputs, form.summary(values, risks)],
+    confirm: (values) => form.changed(values).some((key) => risks[key]) && name,
+    submit: 'Save',
+    async run(values) {
+      if (!form.changed(values).length) return 'Nothing has changed';
+      await request('PATCH', target, { properties: form.changes(values) });
+      return `Changed ${kind} ${name}`;
+    },
+  };
+}
+
+export const editVolume = task(async (name) => {
+  const { properties } = await get(path`/volumes/${name}/properties`);
+  const local = Object.entries(properties).filter(([, { source }]) => source === 'local');
+  const own = Object.fromEntries(local.map(([key, { value }]) => [key, value]));
+  const inherited = ({ key }) =>
+    key in own ? 'inherited' : properties[key === 'expires_after' ? 'expires' : key]?.value;
+  const form = await propertyForm('volume', own, inherited);
+  const text = 'An empty field takes its value from the class or the project.';
+  return editDialog({ kind: 'volume', name, target: path`/volumes/${name}`, form, risks: RISKS, text });
+});
+
+const defaultOf = (property) => property.default_value;
+
+/** `kind` is `project` or `class`. */
+export const createDefinition = task(async (kind) => {
+  const form = await propertyForm(kind, {}, defaultOf);
+  return {
+    title: `Create a ${kind}`,
+    text:
+      kind === 'project'
+        ? 'A project has the volumes named PROJECT/NAME, its own limits and its own members.'
+        : 'A class is a named set of properties for volumes.',
+    fields: [textField('Name', 'name'), form.inputs],
+    submit: 'Create',
+    run: (values) =>
+      request('POST', ROUTES[kind], { name: values.name, properties: form.changes(values) }).then(
+        () => `Created ${kind} ${values.name}`,
+      ),
+  };
+});
+
+export const editDefinition = task(async (kind, { name, properties, volumes }) =>
+  editDialog({
+    kind,
+    name,
+    target: ROUTES[kind] + path`/${name}`,
+    form: await propertyForm(kind, properties, defaultOf),
+    risks: { rewind: RISKS.rewind, expires_after: RISKS.expires_after },
+    text: `It has ${format.count(volumes, 'volume')}. Limits, growth and the rewind history change at once. The other properties apply to new volumes.`,
+  }),
+);
+
+/** `kind` is `project`, `class` or `pool`. */
+export const deleteDefinition = task(async (kind, name) => {
+  const target = (ROUTES[kind] ?? '/pools') + path`/${name}`;
+  await dryRun('DELETE', target);
+  return {
+    title: `Delete ${kind} ${name}`,
+    text: [
+      'No volume is deleted.',
+      kind === 'class' && ' A preset returns to its original properties, which also affects its volumes.',
+    ],
+    confirm: name,
+    submit: 'Delete',
+    run: () => request('DELETE', target).then(() => `Deleted ${kind} ${name}`),
+  };
+});
+
+/** Moves drives into the pool `name`, or into a new pool if that is undefined. */
+export const assignDrives = task(async (name) => {
+  const drives = (await get('/drives')).drives.filter(({ pool }) => pool !== name).sort(format.byNode);
+  const choice = (drive) =>
+    checkbox(
+      `${drive.path} on ${drive.node}`,
+      `drive:${drive.id}`,
+      {},
+      [
+        format.bytes(drive.capacity_bytes),
+        drive.media,
+        `${format.count(drive.replicas, 'replica')} in pool ${drive.pool}`,
+      ]
+        .filter(Boolean)
+        .join(', '),
+    );
+  const modes = [
+    ['', 'Move them to the other drives of their pool'],
+    ['keep', 'Keep them on these drives'],
+  ];
+  return {
+    title: name ? `Move drives into pool ${name}` : 'Create a pool',
+    text: 'A pool is a set of drives, such as all fast ones. Each volume lies in one pool.',
+    fields: [
+      !name && textField('Name', 'name'),
+      drives.map(choice),
+      field(
+        'Existing replicas',
+        select('keep', modes, ''),
+        'If you keep them, the volumes that lie entirely in the pool join it.',
+      ),
+    ],
+    submit: name ? 'Move drives' : 'Create',
+    async run(values) {
+      const pool = name ?? values.name;
+      const ids = drives.map(({ id }) => id).filter((id) => values[`drive:${id}`]);
+      const { job } = await request('POST', path`/pools/${pool}/drives`, {
+        drives: ids,
+        create: !name,
+        keep_data: Boolean(values.keep),
+      });
+      return job ? jobDialog(job) : `${name ? 'Changed' : 'Created'} pool ${pool}`;
+    },
+  };
+});
+
+export const moveVolume = task(async ({ name, pool: placement }) => ({
+  title: `Move ${name}`,
+  text: 'A job moves the replicas that are not in the pool. The guest keeps running.',
+  fields: field('Pool', select('pool', byName((await get('/pools')).pools), placement?.name)),
+  submit: 'Move',
+  async run({ pool }) {
+    const { job } = await request('POST', path`/volumes/${name}/move`, { pool });
+    return job ? jobDialog(job) : `Volume ${name} is in pool ${pool}`;
+  },
+}));

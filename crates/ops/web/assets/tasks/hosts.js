@@ -1,0 +1,275 @@
+// The dialogs for hosts and drives.
+
+import { dryRun, get, getAll, now, path, request, state } from '../api.js';
+import { byName, checkbox, copyable, field, folded, select, task } from '../dialog.js';
+import { h } from '../dom.js';
+import * as format from '../format.js';
+import { effects, notice } from '../widgets.js';
+import { jobDialog } from './jobs.js';
+
+export const addHost = task(async () => {
+  const hosts = () => getAll('/nodes', '/metads');
+  const before = await hosts();
+  const known = new Set([...before.nodes, ...before.metads].map(({ name }) => name));
+  const { token, expires_ms: expires } = await request('POST', '/join-tokens');
+  return {
+    title: 'Add a host',
+    text: `Install the package blockd on the new host, and run this there as root. The command admits one host, until ${format.timestamp(expires)}.`,
+    fields: copyable(`blockctl cluster join ${token}`),
+    async watch() {
+      const { nodes, metads } = await hosts();
+      const node = nodes.find(({ name, up }) => up && !known.has(name));
+      if (node) return notice('ok', `${node.name} has joined`, 'Next, add its drives.');
+      const metad = metads.find(({ name }) => !known.has(name));
+      if (metad)
+        return h('p', `The metad of ${metad.name} is enrolled. Unless the host is a witness, its node follows.`);
+      return h('p', now() > expires ? 'The command has expired. Open this dialog again.' : 'Waiting for the host…');
+    },
+  };
+});
+
+/** Returns the unused devices of some nodes, and the content that explains why there are no others. */
+async function findDevices(names) {
+  const problems = [];
+  const list = (node) =>
+    get(path`/nodes/${node}/devices`).then(
+      ({ devices }) => devices.map((device) => ({ ...device, node, label: `${device.path} on ${node}` })),
+      (error) => {
+        problems.push(
+          notice('warn', `Cannot list the devices of ${node}`, format.sentence(error.message), error.remedy),
+        );
+        return [];
+      },
+    );
+  const devices = (await Promise.all(names.map(list))).flat();
+  const unused = devices.filter((device) => device.available);
+  const others = devices.filter((device) => !device.available).map(({ label, reason }) => `${label}: ${reason}`);
+  const notes = [
+    problems,
+    !unused.length && notice('warn', 'There is no unused device', 'Connect an empty disk, and open this dialog again.'),
+    others.length > 0 && folded(`${format.count(others.length, 'device')} cannot be used`, effects(...others)),
+  ];
+  return { unused, notes };
+}
+
+const deviceHint = (device) => [format.bytes(device.size_bytes), format.hardware(device)].filter(Boolean).join(', ');
+/** With the serial number, the node refuses if the path names another disk by now. */
+const deviceRequest = (device) => ({ path: device.path, serial: device.serial });
+const driveText = (drive) =>
+  `${drive.path} on ${drive.node} (${format.hardware(drive.hardware) || format.bytes(drive.capacity_bytes)})`;
+
+/** Offers the devices of one node, or of all nodes if `node` is empty. */
+export const addDrives = task(async (node) => {
+  const { nodes, pools } = await getAll('/nodes', '/pools');
+  const { unused, notes } = await findDevices(node ? [node] : nodes.filter(({ up }) => up).map(({ name }) => name));
+  if (!unused.length) return { title: 'Add drives', fields: notes };
+  const added = new Set();
+  const choice = (device) =>
+    checkbox(
+      device.label,
+      device.label,
+      { disabled: added.has(device) },
+      added.has(device) ? 'Added' : deviceHint(device),
+    );
+  return {
+    title: 'Add drives',
+    text: 'The devices that you select are formatted. Any data on them is lost.',
+    fields: () => [
+      unused.map(choice),
+      notes,
+      pools.length > 1 && field('Pool', select('pool', byName(pools), 'default')),
+    ],
+    confirm: 'format',
+    submit: 'Add drives',
+    async run(values, show) {
+      const chosen = unused.filter(({ label }) => values[label]);
+      if (!chosen.length) throw { message: 'no device is selected' };
+      const pool = values.pool === 'default' ? null : values.pool;
+      for (const device of chosen) {
+        show(h('p', `Formatting ${device.label}…`));
+        await request('POST', path`/nodes/${device.node}/devices`, { ...deviceRequest(device), pool });
+        added.add(device);
+      }
+      return `Added ${format.count(added.size, 'drive')}`;
+    },
+  };
+});
+
+export const replaceDrive = task(async (id) => {
+  const drive = await get(path`/drives/${id}`);
+  const { unused, notes } = await findDevices([drive.node]);
+  const dialog = { title: `Replace drive ${id}`, text: `The old drive is ${driveText(drive)}.`, fields: notes };
+  if (!unused.length) return dialog;
+  const choice = (device, value) =>
+    checkbox(device.label, 'device', { type: 'radio', required: true, value }, deviceHint(device));
+  return {
+    ...dialog,
+    fields: [
+      unused.map(choice),
+      notes,
+      effects(
+        `The device that you select is formatted, and joins the pool ${drive.pool}. Any data on it is lost.`,
+        `A job moves or rebuilds ${format.count(drive.replicas, 'replica')} of ${format.count(drive.volumes, 'volume')}, and then removes the old drive.`,
+      ),
+    ],
+    confirm: 'format',
+    submit: 'Replace',
+    run: ({ device }) => request('POST', path`/drives/${id}/replace`, deviceRequest(unused[device])).then(jobDialog),
+  };
+});
+
+export const growDrive = task(async (id) => {
+  const drive = await get(path`/drives/${id}`);
+  return {
+    title: `Grow drive ${id}`,
+    text: `The drive is ${driveText(drive)}.`,
+    fields: effects(
+      drive.unused_bytes > 0
+        ? `The drive takes the ${format.bytes(drive.unused_bytes)} that were added to its device, and keeps serving.`
+        : 'The node has reported no added space. First enlarge the logical volume, the partition or the virtual disk.',
+      'A drive cannot shrink again.',
+    ),
+    submit: 'Grow',
+    run: () => request('POST', path`/drives/${id}/grow`).then(() => `Drive ${id} uses its whole device`),
+  };
+});
+
+/** `kind` is `node` or `drive`, and `id` is the node's name or the drive's id. */
+const drainDialog = (kind, id) => ({
+  title: `Drain ${kind} ${id}`,
+  text: `A background job moves all replicas off the ${kind}, which receives no new ones. The volumes stay available.`,
+  submit: 'Drain',
+  run: () =>
+    request('POST', path`/${kind}s/${id}/drain`).then(
+      () => `Draining ${kind} ${id}. The Jobs page shows the progress.`,
+    ),
+});
+
+export const drain = task(drainDialog);
+
+export const undrain = task((kind, id) => ({
+  title: `Return ${kind} ${id} to service`,
+  text: `A running drain stops, and the ${kind} accepts replicas again.`,
+  submit: 'Return to service',
+  run: () => request('POST', path`/${kind}s/${id}/undrain`).then(() => `Returned ${kind} ${id} to service`),
+}));
+
+const drainFirst = (kind, id, replicas) => ({
+  ...drainDialog(kind, id),
+  fields: notice(
+    'warn',
+    `The ${kind} still holds ${format.count(replicas, 'replica')}`,
+    'Drain it now, and remove it when the job has ended.',
+  ),
+});
+
+export const removeDrive = task(async (id) => {
+  const target = path`/drives/${id}`;
+  const drive = await get(target);
+  if (drive.replicas > 0) return drainFirst('drive', id, drive.replicas);
+  return {
+    title: `Remove drive ${id}`,
+    text: `${driveText(drive)} holds no replicas. The cluster loses ${format.bytes(drive.capacity_bytes)} of raw capacity, and the disk must be formatted to be used again.`,
+    confirm: 'remove',
+    submit: 'Remove',
+    async run() {
+      // Even an empty drive must first stop accepting replicas.
+      await request('POST', `${target}/drain`);
+      await request('DELETE', target);
+      location.hash = '#/nodes';
+      return `Removed drive ${id}`;
+    },
+  };
+});
+
+/** Removes a host's node and its metad. A witness has no node, and neither has a host whose removal was interrupted. */
+export const removeHost = task(async (name) => {
+  const { nodes, metads } = await getAll('/nodes', '/metads');
+  const [node, metad] = [nodes, metads].map((all) => all.find((one) => one.name === name));
+  if (node?.replicas > 0) return drainFirst('node', name, node.replicas);
+  if (node?.up) throw { message: `node ${name} is still running`, remedy: 'switch its host off, and then remove it' };
+  if (node) await dryRun('DELETE', path`/nodes/${name}`);
+  const targets = [node && path`/nodes/${name}`, metad && path`/metads/${metad.id}`].filter(Boolean);
+  return {
+    title: `Remove ${name}`,
+    fields: effects(
+      node &&
+        `The cluster forgets the node and its ${format.count(node.drives.length, 'drive')}, which hold no replicas.`,
+      metad?.voter &&
+        `Its metad is one of ${format.count(metads.filter(({ voter }) => voter).length, 'voter')}. The cluster needs three to survive the loss of one.`,
+      ['Before the host can join again, it needs ', h('code', 'blockctl node reset'), '.'],
+    ),
+    confirm: name,
+    submit: 'Remove',
+    async run() {
+      // A second attempt continues with the part that has failed.
+      for (; targets.length > 0; targets.shift()) await request('DELETE', targets[0]);
+      location.hash = '#/nodes';
+      return `Removed ${name}`;
+    },
+  };
+});
+
+export const startMaintenance = task(async (node) => {
+  const check = await get(path`/nodes/${node}/ok-to-stop`);
+  return {
+    title: `Start the maintenance of ${node}`,
+    text: 'Nothing is stopped. Until you end the maintenance, the replicas of the node are not rebuilt elsewhere, however long it is down.',
+    fields: [
+      notice(
+        check.ok ? 'ok' : 'error',
+        check.ok ? 'The volumes stay available without this node' : 'Do not stop this host now',
+      ),
+      effects(
+        check.losses.length > 0 && format.names(check.losses.map(({ volume, reason }) => `${volume} (${reason})`)),
+        check.metads.length > 0 && 'The metads would lose their quorum.',
+        check.attached.length > 0 && `First move or stop the guests that use ${format.names(check.attached)}.`,
+        check.single_copy.length > 0 && `These volumes would have a single copy: ${format.names(check.single_copy)}.`,
+      ),
+    ],
+    submit: 'Start maintenance',
+    run: () =>
+      request('PUT', path`/nodes/${node}/maintenance`, { on: true }).then(() => `Node ${node} is in maintenance`),
+  };
+});
+
+export const endMaintenance = task((node) => ({
+  title: `End the maintenance of ${node}`,
+  text: 'If the node stays down, its replicas are rebuilt on other nodes.',
+  submit: 'End maintenance',
+  run: () =>
+    request('PUT', path`/nodes/${node}/maintenance`, { on: false }).then(() => `Ended the maintenance of ${node}`),
+}));
+
+export const balance = task(() => ({
+  title: 'Balance the drives',
+  text: 'A background job spreads the replicas evenly over the drives. The volumes stay available.',
+  submit: 'Balance',
+  run: () => request('POST', '/balance').then(jobDialog),
+}));
+
+/** The leader describes a procedure's effects on the route that also starts it. */
+const procedure = task(async (target, dialog) => ({
+  ...dialog,
+  fields: effects(...(await get(target)).effects),
+  run: () => request('POST', target).then(jobDialog),
+}));
+
+export const reboot = (node) =>
+  procedure(path`/nodes/${node}/reboot`, {
+    title: `Reboot ${node}`,
+    text: node === state.overview.host && 'This host serves the page, so you must log in again afterwards.',
+    confirm: node,
+    submit: 'Reboot',
+  });
+
+export const shutDown = () =>
+  procedure('/shutdown', {
+    title: 'Shut the cluster down',
+    text: 'The dashboard stops too, and cannot switch the hosts on again.',
+    confirm: 'shut down',
+    submit: 'Shut down',
+  });
+
+export const fireDrill = () =>
+  procedure('/fire-drill', { title: 'Run a fire drill', confirm: 'drill', submit: 'Start the drill' });

@@ -1,0 +1,65 @@
+// Follows and cancels jobs.
+
+import { get, path, request } from '../api.js';
+import { task } from '../dialog.js';
+import { h } from '../dom.js';
+import * as format from '../format.js';
+import { badge, bar, effects, failure } from '../widgets.js';
+
+export const isRunning = (job) => ['queued', 'running'].includes(job.state);
+export const jobName = ({ kind }) => format.sentence((kind ?? 'job').replace('-', ' '));
+export const pause = () => new Promise((resolve) => setTimeout(resolve, 1000));
+
+function errorOf({ job, state, reason, failure: detail }) {
+  if (!detail) return { message: `job ${job} has ended: ${reason || state}` };
+  return { message: detail.message, cause: detail.cause, remedy: detail.fix, code: `E${detail.code}` };
+}
+
+function describe(job) {
+  const report = job.result?.report ?? [];
+  return [
+    h('p', badge(job.state), ' ', !report.includes(job.message) && format.sentence(job.message)),
+    isRunning(job) && job.total_bytes > 0 && bar(job.done_bytes / job.total_bytes),
+    effects(...report),
+    job.state === 'failed' ? failure(errorOf(job)) : job.reason && h('p', format.sentence(job.reason)),
+  ];
+}
+
+/** Describes a dialog that shows a job's progress and its report. */
+export function jobDialog(job) {
+  let latest;
+  return {
+    title: `${jobName(job)}: ${job.target}`,
+    text: isRunning(job) && `Job ${job.job} continues if you close this dialog. The Jobs page keeps its result.`,
+    async watch() {
+      if (!latest || isRunning(latest)) latest = await get(path`/jobs/${job.job}`);
+      return describe(latest);
+    },
+  };
+}
+
+export const showJob = task(jobDialog);
+
+/** Waits for the jobs of an `Accepted` response, and rejects unless all succeed. */
+export async function finish({ jobs }, show) {
+  for (const id of jobs) {
+    let job;
+    while (isRunning((job = await get(path`/jobs/${id}`)))) {
+      show(describe(job));
+      await pause();
+    }
+    if (job.state !== 'done') throw errorOf(job);
+  }
+}
+
+const AFTER_CANCELLING = {
+  restore: 'The incomplete volume is erased.',
+  replace: 'The cluster keeps both drives.',
+};
+
+export const cancelJob = task(({ job, kind, target }) => ({
+  title: `Cancel job ${job}`,
+  text: `The ${kind} of ${target} stops. ${AFTER_CANCELLING[kind] ?? 'The work that is done is not reversed.'}`,
+  submit: 'Cancel job',
+  run: () => request('POST', path`/jobs/${job}/cancel`).then(() => `Cancelling job ${job}`),
+}));
