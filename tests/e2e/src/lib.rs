@@ -57,6 +57,7 @@ pub mod qemu;
 pub mod restart;
 pub mod vhost_user;
 mod wait;
+pub mod webdriver;
 
 pub use cluster::{Cluster, ClusterBuilder};
 pub use command::{Outcome, Process, Run, send_signal};

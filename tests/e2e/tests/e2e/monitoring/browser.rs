@@ -4,19 +4,31 @@
 //! narrow, light and dark.
 
 use super::http::Https;
-use super::webdriver::{Browser, ENTER};
 use crate::safety::site;
 use anyhow::{Context, Result, ensure};
 use backup::tiers::Standby;
 use client::nbd_client::{Client, Settings};
 use client::records::Commit;
+use e2e::webdriver::{Browser, ENTER};
 use e2e::{Cluster, Host, Json, Run, eventually, prerequisites};
 use serde_json::json;
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
 const MARKUP: &str = "<img src=x onerror=window.injected=1><b>bold</b>";
-const SECTIONS: [&str; 7] = ["overview", "volumes", "backups", "nodes", "jobs", "events", "trash"];
+const SECTIONS: [&str; 11] = [
+    "overview",
+    "volumes",
+    "backups",
+    "schedules",
+    "projects",
+    "nodes",
+    "jobs",
+    "events",
+    "trash",
+    "doctor",
+    "settings",
+];
 const GUEST_DISKS: [&str; 3] = ["vm-100-disk-0", "vm-100-disk-1", "vm-100-disk-2"];
 const PASSWORD: &str = "//input[@type='password']";
 
@@ -66,7 +78,7 @@ fn a_browser_backs_up_and_restores_a_volume() -> Result<()> {
     browser.set_screen(1440, 900, "light")?;
     browser.open(&format!("{}/#token={}", api.url, api.token.as_deref().context("no token")?))?;
     browser.wait_for("//nav")?;
-    visit(&browser, "volumes/web")?;
+    browser.visit("volumes/web")?;
     browser.click("//main//header//button[.='Back up']")?;
     browser.click("//dialog//button[.='Back up']")?;
     browser.wait_for("//div[dt='Last backup']//span[.='Current']")?;
@@ -74,7 +86,7 @@ fn a_browser_backs_up_and_restores_a_volume() -> Result<()> {
     cluster.ctl("backup drill web")?;
     cluster.ctl("backup policy create vms --volumes web --preset vm-30d --freeze missing")?;
     cluster.refused("backup policy run vms", "E2830")?;
-    visit(&browser, "backups")?;
+    browser.visit("backups")?;
     browser.wait_for("//section[header/h2='Latest backups']//td[contains(., 'the hook missing')]")?;
     browser.wait_for("//section[header/h2='Restore drills']//span[.='Passed']")?;
     browser.click("//button[.='Restore']")?;
@@ -134,7 +146,7 @@ fn a_browser_snapshots_backs_up_and_rewinds_a_guest() -> Result<()> {
     browser.click("//dialog//button[.='Back up']")?;
     browser.wait_for("//*[@id='toasts'][contains(., 'Backing up guest')]")?;
     for disk in GUEST_DISKS {
-        visit(&browser, &format!("volumes/{disk}"))?;
+        browser.visit(&format!("volumes/{disk}"))?;
         browser.wait_for("//div[dt='Last backup']//span[.='Current']")?;
     }
     cluster.ctl("job wait")?;
@@ -230,21 +242,10 @@ fn screenshot(browser: &Browser, name: &str) -> Result<()> {
     browser.screenshot(&Path::new(&dir).join(format!("{name}.png")))
 }
 
-/// Opens a page without a reload, and waits for its content.
-fn visit(browser: &Browser, page: &str) -> Result<()> {
-    browser.evaluate(&format!(
-        "location.hash === '#/{page}' || new Promise((done) => {{
-            addEventListener('hashchange', () => done(), {{ once: true }});
-            location.hash = '#/{page}';
-        }})"
-    ))?;
-    browser.wait_for("//main//section")
-}
-
 /// Checks that each page loads, and that it fits a desktop and a phone.
 fn tour(browser: &Browser, label: &str, pages: &[&str]) -> Result<()> {
     for page in pages {
-        visit(browser, page)?;
+        browser.visit(page)?;
         for (width, height, scheme) in
             [(390, 844, "light"), (390, 844, "dark"), (1440, 900, "dark"), (1440, 900, "light")]
         {
@@ -299,13 +300,13 @@ fn manage_a_volume(cluster: &Cluster, browser: &Browser) -> Result<()> {
     tour(browser, "busy", &["trash"])?;
     browser.click("//tr[.//strong='copy']//button[.='Restore']")?;
     submit(browser, "name", "staging", "Restored volume staging")?;
-    visit(browser, "volumes/web")?;
+    browser.visit("volumes/web")?;
     browser.wait_for("//li[.//strong='monday']//li//a[.='staging']")
 }
 
 fn follow_a_failure(cluster: &Cluster, browser: &Browser) -> Result<()> {
     let guest = cluster.start_load("n1", "web", "web.log", "--span 16MiB --depth 1")?;
-    visit(browser, "volumes")?;
+    browser.visit("volumes")?;
     browser.wait_for("//tbody/tr[1][td[1]='web'][td[7] != '–']")?;
     browser.fill("//input[@type='search']", "stag")?;
     browser.wait_for("//tbody[count(tr)=1]/tr[td[1]='staging']")?;
@@ -322,7 +323,7 @@ fn follow_a_failure(cluster: &Cluster, browser: &Browser) -> Result<()> {
     cluster.start(&victim)?;
     browser.wait_for("//h2[.='The cluster is healthy']")?;
 
-    visit(browser, &format!("nodes/{victim}"))?;
+    browser.visit(&format!("nodes/{victim}"))?;
     browser.click("//main//header//button[.='Drain']")?;
     browser.click("//dialog//button[.='Drain']")?;
     browser.wait_for("//main//header//button[.='Undrain']")?;
@@ -332,7 +333,7 @@ fn follow_a_failure(cluster: &Cluster, browser: &Browser) -> Result<()> {
 
 fn use_a_project(cluster: &Cluster, browser: &Browser) -> Result<()> {
     let links = browser.evaluate("document.querySelectorAll('nav a').length")?;
-    ensure!(links == SECTIONS.len(), "a cluster without projects has {links} pages");
+    ensure!(links == SECTIONS.len(), "a cluster without guests has {links} pages");
     cluster.ctl("project create lab quota=2TiB class=standard")?;
     cluster.ctl("pool create fast")?;
     browser.click("//nav/a[contains(., 'Projects')]")?;
@@ -362,7 +363,7 @@ fn use_a_read_only_link(cluster: &Cluster, api: &Https, browser: &Browser) -> Re
     browser.open(&format!("{}/#token={}", api.url, created.string("token")?))?;
     browser.wait_for("//aside//strong[.='viewer']")?;
     ensure!(browser.evaluate("location.hash")? == "");
-    visit(browser, "volumes/web")?;
+    browser.visit("volumes/web")?;
     let buttons = browser.evaluate("document.querySelectorAll('main button:not([aria-pressed])').length")?;
     ensure!(buttons == 0, "a read-only token sees {buttons} actions");
     Ok(())

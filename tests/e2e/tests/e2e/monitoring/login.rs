@@ -2,8 +2,8 @@
 
 use super::api::{Stream, refused};
 use super::http::{Https, Reply};
-use super::webdriver::{Browser, ENTER};
 use anyhow::{Context, Result, ensure};
+use e2e::webdriver::{Browser, ENTER};
 use e2e::{Cluster, Host, Json, Run, eventually, prerequisites};
 use serde_json::{Value, json};
 

@@ -15,4 +15,3 @@ mod prometheus;
 mod rules;
 pub mod status;
 mod terminal;
-mod webdriver;

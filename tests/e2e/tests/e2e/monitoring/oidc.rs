@@ -3,8 +3,8 @@
 use super::api::refused;
 use super::http::{Https, Reply};
 use super::login::{Page, create_certificate};
-use super::webdriver::{Browser, ENTER};
 use anyhow::{Context, Result, bail, ensure};
+use e2e::webdriver::{Browser, ENTER};
 use e2e::{Cluster, Host, Json, Process, Run, binaries, eventually, prerequisites};
 use serde_json::{Value, json};
 

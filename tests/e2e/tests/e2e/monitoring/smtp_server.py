@@ -1,6 +1,7 @@
 """Runs aiosmtpd in the current directory, with STARTTLS, with TLS and without TLS.
 
 The first two require a login. The file `ports` gets the three ports, and `mails` one line of JSON per message.
+The optional argument is the address on which to listen.
 """
 
 import asyncio
@@ -9,6 +10,7 @@ import email.policy
 import json
 import pathlib
 import ssl
+import sys
 
 from aiosmtpd.smtp import SMTP, AuthResult
 
@@ -28,10 +30,11 @@ def authenticate(server, session, envelope, mechanism, data):
 async def main():
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain("smtp.pem", "smtp.key")
+    address = sys.argv[1] if len(sys.argv) > 1 else "127.0.0.1"
     loop = asyncio.get_running_loop()
 
     async def listen(wrapper, **options):
-        server = await loop.create_server(lambda: SMTP(Inbox(), hostname="mail", **options), "127.0.0.1", 0, ssl=wrapper)
+        server = await loop.create_server(lambda: SMTP(Inbox(), hostname="mail", **options), address, 0, ssl=wrapper)
         return server.sockets[0].getsockname()[1]
 
     login = {"authenticator": authenticate, "auth_required": True}

@@ -1,9 +1,9 @@
 //! Drives a headless Chromium through the W3C WebDriver protocol.
 
+use crate::{Cluster, Json, Process, Run, eventually, prerequisites};
 use anyhow::{Context, Result, ensure};
-use e2e::{Cluster, Json, Process, Run, eventually};
 use serde_json::{Value, json};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// How long to wait for a page to change, in seconds.
@@ -15,7 +15,10 @@ pub const ENTER: &str = "\u{e007}";
 
 /// A browser with one tab. It is closed when dropped. Elements are given as XPath expressions.
 pub struct Browser {
-    agent: ureq::Agent,
+    /// The program and the arguments that run curl in the driver's network namespace.
+    curl: Command,
+    /// Holds the body of a request, which can be too long for an argument.
+    body_file: PathBuf,
     /// The URL of the WebDriver session.
     session: String,
     _driver: Process,
@@ -24,21 +27,24 @@ pub struct Browser {
 impl Browser {
     /// Starts a browser that accepts any certificate.
     pub fn start(cluster: &Cluster) -> Result<Browser> {
+        Browser::start_with(cluster.program("chromedriver"), Command::new("curl"), &cluster.path(""))
+    }
+
+    /// Like [`Browser::start`], with commands that run chromedriver and curl in one network namespace, and with a
+    /// directory for temporary files.
+    pub fn start_with(mut chromedriver: Command, curl: Command, dir: &Path) -> Result<Browser> {
+        prerequisites::require(&["curl"])?;
         // Port 0 makes the driver choose a port, which it reveals only in its output and its log.
-        let log = cluster.path("chromedriver.log");
-        let driver = cluster
-            .program("chromedriver")
-            .arg("--port=0")
-            .arg(format!("--log-path={}", log.display()))
-            .start()?;
+        let log = dir.join("chromedriver.log");
+        let driver = chromedriver.arg("--port=0").arg(format!("--log-path={}", log.display())).start()?;
         let port: u16 = eventually(TIMEOUT_SECS, || {
             let log = std::fs::read_to_string(&log)?;
             let (_, rest) = log.split_once("started successfully on port ").context("no port in the log")?;
             Ok(rest.split_once('\n').context("the line is incomplete")?.0.parse()?)
         })?;
-        let agent = ureq::Agent::config_builder().proxy(None).http_status_as_error(false).build().new_agent();
+        let body_file = dir.join("webdriver.json");
         let mut browser =
-            Browser { agent, session: format!("http://127.0.0.1:{port}/session"), _driver: driver };
+            Browser { curl, body_file, session: format!("http://127.0.0.1:{port}/session"), _driver: driver };
         // With a pipe instead of a port, the browser exits when the driver dies.
         let args = [
             "--headless",
@@ -50,17 +56,28 @@ impl Browser {
         ];
         let capabilities = json!({
             "acceptInsecureCerts": true, "goog:chromeOptions": {"args": args}, "goog:loggingPrefs": {"browser": "ALL"},
+            "timeouts": {"script": TIMEOUT_SECS * 1000},
         });
         let created = browser.command("", json!({"capabilities": {"alwaysMatch": capabilities}}))?;
         browser.session += &format!("/{}", created.string("sessionId")?);
         Ok(browser)
     }
 
+    fn request(&self, method: &str, path: &str) -> Command {
+        let mut curl = Command::new(self.curl.get_program());
+        curl.args(self.curl.get_args()).words("--silent --show-error --noproxy * --request").arg(method);
+        curl.arg(format!("{}{path}", self.session));
+        curl
+    }
+
     fn command(&self, path: &str, parameters: Value) -> Result<Value> {
-        let request = self.agent.post(format!("{}{path}", self.session)).content_type("application/json");
-        let mut response = request.send(parameters.to_string())?;
-        let value = serde_json::from_str::<Value>(&response.body_mut().read_to_string()?)?["value"].take();
-        ensure!(response.status() == 200, "{path} {parameters} failed: {}", value["message"]);
+        let body = parameters.to_string();
+        std::fs::write(&self.body_file, &body)?;
+        let mut request = self.request("POST", path);
+        request.words("--header Content-Type:application/json --header Expect: --data-binary");
+        let response = request.arg(format!("@{}", self.body_file.display())).run()?;
+        let value = serde_json::from_str::<Value>(&response)?["value"].take();
+        ensure!(value["error"].is_null(), "{path} {body:.500} failed: {}", value["message"]);
         Ok(value)
     }
 
@@ -77,6 +94,24 @@ impl Browser {
     /// Returns the value of a JavaScript expression, after waiting for it if it is a promise.
     pub fn evaluate(&self, expression: &str) -> Result<Value> {
         self.command("/execute/sync", json!({"script": format!("return {expression}"), "args": []}))
+    }
+
+    /// Runs a script in the page, whatever its content security policy says.
+    pub fn inject(&self, script: &str) -> Result<()> {
+        let result = self.devtools("Runtime.evaluate", json!({"expression": script}))?;
+        ensure!(result["exceptionDetails"].is_null(), "the script has failed: {result}");
+        Ok(())
+    }
+
+    /// Opens a page of the dashboard without a reload, and waits for its content.
+    pub fn visit(&self, page: &str) -> Result<()> {
+        self.evaluate(&format!(
+            "location.hash === '#/{page}' || new Promise((done) => {{
+                addEventListener('hashchange', () => done(), {{ once: true }});
+                location.hash = '#/{page}';
+            }})"
+        ))?;
+        self.wait_for("//main//section")
     }
 
     /// Retries `action` on an element until it succeeds. A failure includes the text of the page.
@@ -131,6 +166,6 @@ impl Browser {
 
 impl Drop for Browser {
     fn drop(&mut self) {
-        let _ = self.agent.delete(&self.session).call();
+        let _ = self.request("DELETE", "").run();
     }
 }
