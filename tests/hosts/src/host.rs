@@ -34,6 +34,8 @@ pub struct Host<'lab> {
     lab: &'lab Lab,
     number: u8,
     drives: Vec<LoopDevice>,
+    /// The options of systemd-nspawn for the shared directories.
+    shares: Vec<String>,
     nspawn: Option<Process>,
     /// The id of the host's systemd in the lab's process namespace.
     init: String,
@@ -41,7 +43,8 @@ pub struct Host<'lab> {
 
 impl<'lab> Host<'lab> {
     pub(crate) fn new(lab: &'lab Lab, number: u8, release: Release) -> Result<Host<'lab>> {
-        let host = Host { lab, number, drives: Vec::new(), nspawn: None, init: String::new() };
+        let host =
+            Host { lab, number, drives: Vec::new(), shares: Vec::new(), nspawn: None, init: String::new() };
         fs::create_dir(host.dir())?;
         let script = r#"
             cd "$1"
@@ -87,6 +90,11 @@ impl<'lab> Host<'lab> {
         Ok(path)
     }
 
+    /// Mounts a directory of this machine at `mount_point` from the next boot on, like a network file system.
+    pub fn share(&mut self, dir: &Path, mount_point: &str) {
+        self.shares.push(format!("--bind={}:{mount_point}", dir.display()));
+    }
+
     /// Returns the paths of the drives.
     pub fn drives(&self) -> Vec<&str> {
         self.drives.iter().map(|drive| drive.path.as_str()).collect()
@@ -108,6 +116,7 @@ impl<'lab> Host<'lab> {
         nspawn.words("--capability=CAP_IPC_LOCK --network-bridge=lab --machine").arg(self.name());
         nspawn.arg("--directory").arg(self.dir().join("root"));
         nspawn.args(self.drives.iter().map(|drive| format!("--bind={}", drive.path)));
+        nspawn.args(&self.shares);
         self.nspawn = Some(nspawn.start()?);
 
         let booted = eventually(BOOT_TIMEOUT_SECS, || {

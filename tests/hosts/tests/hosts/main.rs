@@ -6,6 +6,7 @@
 //! ```
 
 mod ansible;
+mod dashboard;
 mod guest;
 mod package;
 mod procedures;
