@@ -117,7 +117,7 @@ fn the_command_reference_is_current() {
 
 #[test]
 fn the_error_reference_is_current() {
-    let sections = |entries: &[Explanation]| -> String {
+    let sections = |entries: Vec<&Explanation>| -> String {
         entries
             .iter()
             .map(|entry| format!("\n### {}\n\n**{}.** {}\n", entry.code, entry.title, entry.text()))
@@ -129,8 +129,8 @@ fn the_error_reference_is_current() {
          `blockctl cluster status` reports problems as [health codes](#health-codes). \
          `blockctl explain CODE` prints the entry for either kind of code.\n\n\
          ## Exit codes\n\n{EXIT_CODES}\n## Error codes\n{}\n## Health codes\n{}",
-        sections(ErrorCode::EXPLANATIONS),
-        sections(proto::health_codes::EXPLANATIONS)
+        sections(ErrorCode::explanations().collect()),
+        sections(proto::health_codes::EXPLANATIONS.iter().collect())
     );
     assert_page_is_current("errors.md", &page);
 }

@@ -8,7 +8,7 @@ use proto::{ErrorCode, health_codes};
 pub fn explain(input: &str) -> Result<Output> {
     let code = input.to_uppercase();
     let matches = |entry: &&Explanation| entry.code == code || entry.code == format!("E{code}");
-    let Some(entry) = ErrorCode::EXPLANATIONS.iter().chain(health_codes::EXPLANATIONS).find(matches) else {
+    let Some(entry) = ErrorCode::explanations().chain(health_codes::EXPLANATIONS).find(matches) else {
         return Err(Failure::new(ErrorCode::UNKNOWN_CODE, format!("unknown code \"{input}\""))
             .fix("give an error code such as E1203, or a health code such as NODE_DOWN"));
     };

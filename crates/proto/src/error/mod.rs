@@ -184,7 +184,9 @@ mod tests {
 
     #[test]
     fn explanations_are_sorted_unique_and_not_empty() {
-        for entries in [ErrorCode::EXPLANATIONS, crate::health_codes::EXPLANATIONS] {
+        for entries in
+            [Vec::from_iter(ErrorCode::explanations()), Vec::from_iter(crate::health_codes::EXPLANATIONS)]
+        {
             assert!(entries.is_sorted_by(|a, b| a.code < b.code));
             assert!(entries.iter().all(|entry| entry.title.len() > 8 && entry.text().len() > 20));
         }
