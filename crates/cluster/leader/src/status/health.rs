@@ -8,6 +8,7 @@ use crate::planner::capacity::{Branches, Capacity};
 use crate::pools::misplaced_check;
 use crate::service::Service;
 use crate::status::overcommit::{RawSizes, capacity_check};
+use backup::procedure::{Claim, Procedure};
 use meta::abbreviate;
 use meta::model::{DownCause, Fill};
 use meta::pools::rules::Placements;
@@ -411,11 +412,20 @@ fn maintenance_checks(state: &MetaState) -> impl Iterator<Item = HealthCheck> {
             if node.down.is_some() { "down and " } else { "" }
         ),
         since_ms: node.maintenance_ms,
-        action: format!(
-            "its replicas are not rebuilt until you run blockctl node maintenance off {}",
-            node.name
-        ),
+        action: match node.maintenance_ms.and_then(|since| maintaining_job(state, since)) {
+            Some(job) => format!("job j{job} ends the maintenance by itself"),
+            None => format!(
+                "its replicas are not rebuilt until you run blockctl node maintenance off {}",
+                node.name
+            ),
+        },
     })
+}
+
+/// Returns the running procedure that has started a maintenance at `since_ms`.
+fn maintaining_job(state: &MetaState, since_ms: u64) -> Option<u64> {
+    let mut running = state.backups().values::<Procedure>().filter(|job| job.is_running());
+    running.find(|job| job.targets.iter().any(|node| node.claim == Claim::Since(since_ms))).map(|job| job.id)
 }
 
 /// Warns of volumes that have one copy for lack of nodes. An administrator who chose one copy needs no warning.

@@ -22,8 +22,14 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
             match &*finding.code {
                 health_codes::NODE_DOWN => explain_down(evidence, finding, node),
                 health_codes::NODE_FLAPPING => show_log(evidence, finding, &node.name),
-                _ => Finding { rank: if node.up { Rank::Independent } else { Rank::Node }, ..finding }
-                    .next(format!("blockctl node maintenance off {}", node.name)),
+                _ => {
+                    let next = match finding.remedy.starts_with("job ") {
+                        true => "blockctl job list".to_owned(),
+                        false => format!("blockctl node maintenance off {}", node.name),
+                    };
+                    Finding { rank: if node.up { Rank::Independent } else { Rank::Node }, ..finding }
+                        .next(next)
+                }
             }
         },
     );

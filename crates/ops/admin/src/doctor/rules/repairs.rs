@@ -54,6 +54,7 @@ fn kind(finding: &Finding) -> RepairKind {
             Scope::Drive(_),
         ) => RepairKind::ReplaceDrive,
         (codes::METAD_FEW, _) => RepairKind::AddHost,
+        (codes::NODE_MAINTENANCE, _) if finding.next_command == "blockctl job list" => RepairKind::ShowJobs,
         (codes::NODE_MAINTENANCE, Scope::Node(_)) => RepairKind::EndMaintenance,
         (codes::NODE_CHECK_FAILED, Scope::Repository(_)) => RepairKind::EditRepository,
         (codes::BACKUP_FAILED, Scope::Repository(_)) => RepairKind::BackUp,
