@@ -64,7 +64,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Cluster {{ $labels.cluster }} reports the error {{ $labels.code }}
-          description: Run `blockctl cluster status` and `blockctl explain {{ $labels.code }}`.
+          description: Run `blockctl status` and `blockctl explain {{ $labels.code }}`.
           runbook_url: docs/guides/runbook.md#blockdhealtherror
 
       # The excluded codes have alerts of their own, or are consequences of a node that is down.
@@ -78,7 +78,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Cluster {{ $labels.cluster }} reports the warning {{ $labels.code }}
-          description: Run `blockctl cluster status` and `blockctl explain {{ $labels.code }}`.
+          description: Run `blockctl status` and `blockctl explain {{ $labels.code }}`.
           runbook_url: docs/guides/runbook.md#blockdhealthwarning
 
       - alert: BlockdJobStalled
@@ -156,7 +156,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Snapshots of policy {{ $labels.policy }} are overdue
-          description: The number of affected volumes is {{ $value }}. `blockctl policy show {{ $labels.policy }}` gives the reason.
+          description: The number of affected volumes is {{ $value }}. `blockctl snapshot policy show {{ $labels.policy }}` gives the reason.
           runbook_url: docs/guides/runbook.md#blockdpolicylate
 
   - name: blockd-backups
@@ -170,7 +170,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Backups to repository {{ $labels.repository }} have failed
-          description: The number of failed backups is {{ $value }}. `blockctl cluster status` gives a reason.
+          description: The number of failed backups is {{ $value }}. `blockctl status` gives a reason.
           runbook_url: docs/guides/runbook.md#blockdbackupfailed
 
       - alert: BlockdBackupOverdue
@@ -206,7 +206,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The restore drill of volume {{ $labels.volume }} has failed
-          description: Its newest backup in {{ $labels.repository }} may be unusable. `blockctl cluster status` gives the reason.
+          description: Its newest backup in {{ $labels.repository }} may be unusable. `blockctl status` gives the reason.
           runbook_url: docs/guides/runbook.md#blockddrillfailed
 
       - alert: BlockdDrillOverdue

@@ -4,8 +4,9 @@ use crate::prelude::*;
 use crate::runtime::block_on;
 use admin::apply::{self, Input, Plan};
 
-/// Create and change pools, policies, classes, projects, volumes, tiers and rules as a YAML file describes them.
+/// Create and change the objects that a YAML file describes.
 ///
+/// These are pools, policies, classes, projects, volumes, tiers and rules.
 /// Objects that the file does not mention stay as they are, and nothing is ever deleted or shrunk. With `--dry-run`,
 /// the command shows the difference between the cluster and the file. Lowering a volume's redundancy, detaching a
 /// policy and letting an existing volume expire need confirmation. `config export` shows the format.
@@ -26,6 +27,8 @@ pub struct Apply {
 
 #[derive(clap::Subcommand, Debug)]
 pub enum ConfigCommand {
+    #[command(flatten)]
+    Settings(crate::commands::cluster::Config),
     /// Print the pools, policies, classes, projects and volumes as a file for `apply`.
     ///
     /// The file has no data and no snapshots, so it is not a backup.
@@ -35,6 +38,9 @@ pub enum ConfigCommand {
 
 impl ConfigCommand {
     pub async fn run(self, context: &Context) -> Result<Output> {
+        if let ConfigCommand::Settings(command) = self {
+            return command.run(context).await;
+        }
         let exported = apply::export(&context.control()?).await?;
         let mut json = json::of(&exported);
         Ok(match context.format {

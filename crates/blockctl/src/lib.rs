@@ -55,14 +55,12 @@ mod local;
 mod output;
 mod prelude;
 mod progress;
-#[cfg(test)]
-mod reference;
 mod runtime;
 mod transfer;
 mod values;
 mod watch;
 
-use clap::Parser;
+use clap::{CommandFactory, FromArgMatches, Parser};
 use commands::Cli;
 use error::Failure;
 use output::Format;
@@ -75,10 +73,12 @@ pub fn main() -> ExitCode {
     if let Some(exit) = platform::manual::write_if_requested::<Cli>() {
         return exit;
     }
-    let Cli { context, command } = match Cli::try_parse() {
+    let args: Vec<String> = std::env::args_os().map(|arg| arg.to_string_lossy().into()).collect();
+    let definition = commands::help::arrange(Cli::command(), args.iter().any(|arg| arg == "--help-all"));
+    let parsed = definition.try_get_matches().and_then(|matches| Cli::from_arg_matches(&matches));
+    let Cli { context, command } = match parsed {
         Ok(cli) => cli,
         Err(error) => {
-            let args: Vec<String> = std::env::args_os().map(|arg| arg.to_string_lossy().into()).collect();
             let format = Format::requested_by(&args);
             if format == Format::Table || !error.use_stderr() {
                 error.exit();

@@ -104,3 +104,20 @@ fn errors_and_usage_errors_are_json_if_requested() {
     }
     assert!(blockctl(dir.path(), &["--format", "json", "--help"]).status.success());
 }
+
+#[test]
+fn the_first_screen_of_help_has_at_most_twenty_commands() {
+    let listed = |args: &[&str]| {
+        let text = output_text(&Command::new(env!("CARGO_BIN_EXE_blockctl")).args(args).output().unwrap());
+        let rows = text.split_once("Options:").unwrap().0.lines().filter_map(|line| line.strip_prefix("  "));
+        Vec::from_iter(rows.map(|row| row.split(' ').next().unwrap().to_owned()))
+    };
+    let all = listed(&["--help-all"]);
+    for args in [&["--help"][..], &["-h"], &["help"], &[]] {
+        let first = listed(args);
+        assert!(first.len() <= 20 && first[0] == "status", "{args:?}: {first:?}");
+        for name in ["dev", "load", "recovery"].map(String::from) {
+            assert!(!first.contains(&name) && all.contains(&name), "{name}");
+        }
+    }
+}

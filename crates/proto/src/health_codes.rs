@@ -1,4 +1,4 @@
-//! The health codes that `blockctl cluster status` and `blockctl doctor` report, in alphabetical order.
+//! The health codes that `blockctl status` and `blockctl doctor` report, in alphabetical order.
 
 use crate::error::Explanation;
 
@@ -74,13 +74,13 @@ health_codes! {
     CLUSTER_OVERCOMMITTED "Volumes are much larger than the drives"
 
     /// The daemons have run different releases for more than an hour, so an upgrade is probably unfinished.
-    /// That is safe, but the new release's features stay off. `blockctl cluster versions` lists the daemons.
+    /// That is safe, but the new release's features stay off. `blockctl node list --versions` lists the daemons.
     CLUSTER_VERSIONS_MIXED "Daemons run different releases"
 
     /// The metadata was restored, so its rules, policies and trash may be outdated. Until you resume the cluster,
     /// nothing expires, no lifecycle rule is applied, and no standby is updated. Guests and scheduled backups
-    /// continue. `blockctl cluster review` lists what would delete or overwrite data. Correct it, and then run
-    /// `blockctl cluster resume`.
+    /// continue. `blockctl recovery review` lists what would delete or overwrite data. Correct it, and then run
+    /// `blockctl recovery resume`.
     DELETIONS_PAUSED "Automatic deletions wait for a review"
 
     /// A backup could not be restored, or the drill's command has rejected the restored volume. Assume that the backup
@@ -182,7 +182,7 @@ health_codes! {
     LINK_ONE_WAY "One-way partition between two nodes"
 
     /// The backups of the metadata in a repository have their own key, which is lost with the metads. Run
-    /// `blockctl repository export-metadata-key FILE`, and keep the file outside the cluster. Only `blockctl doctor`
+    /// `blockctl key export --metadata FILE`, and keep the file outside the cluster. Only `blockctl doctor`
     /// reports this.
     METADATA_KEY_NOT_EXPORTED "The metadata key exists only in the cluster"
 
@@ -190,12 +190,12 @@ health_codes! {
     /// count as able to take over from the leader.
     METAD_BEHIND "metad is lagging"
 
-    /// Start the metad. If it is permanently gone, remove it with `blockctl cluster leave`, or its whole
+    /// Start the metad. If it is permanently gone, remove it with `blockctl cluster remove-metad`, or its whole
     /// host with `blockctl node remove`. A standby, or the next host to join, then becomes a voter.
     METAD_DOWN "metad is not responding"
 
     /// With fewer than three voters, losing one leaves the cluster without a leader. Add hosts with
-    /// `blockctl cluster join`. With `--witness`, a small machine without drives is enough. If `cluster status`
+    /// `blockctl cluster join`. With `--witness`, a small machine without drives is enough. If `status`
     /// lists a standby, the leader cannot connect to it, or the setting `auto_voters` is off.
     METAD_FEW "Too few metads"
 
@@ -256,7 +256,7 @@ health_codes! {
     /// `blockctl backup policy create --replace`, or with `blockctl standby remove` and `standby add`.
     PATTERN_FOR_FILES "A pattern seems to be meant for files"
 
-    /// A policy's snapshot has been due for ten minutes. `blockctl policy show POLICY` gives the
+    /// A policy's snapshot has been due for ten minutes. `blockctl snapshot policy show POLICY` gives the
     /// reason. For example, policies skip a volume that has a replica on a full drive, because
     /// overwrites after a snapshot need new space. Once the cause is resolved, the most recent missed
     /// run takes place.
@@ -317,13 +317,13 @@ health_codes! {
     STATE_DIR_NEARLY_FULL "System disk is nearly full"
 
     /// After a loss of metadata, a cold volume was not on hold, and a guest has opened it. That guest does not see the
-    /// volume's data, which is still in the repository. Detach the volume, and run `blockctl tier recall VOLUME`. See
-    /// `docs/guides/lifecycle.md`.
+    /// volume's data, which is still in the repository. Detach the volume, and run
+    /// `blockctl volume move --recall VOLUME`. See `docs/guides/lifecycle.md`.
     TIER_CONFLICT "A cold volume has been used"
 
     /// The volumes of the tier have grown beyond its maximum size, or were created in its pool. Guests are not
-    /// affected, but no volume is moved into the tier. Move volumes with `blockctl tier move`, or raise the maximum with
-    /// `blockctl tier set`.
+    /// affected, but no volume is moved into the tier. Move volumes with `blockctl volume move --tier`, or raise the
+    /// maximum with `blockctl tier set`.
     TIER_FULL "A tier exceeds its maximum size"
 
     /// A drive is above `warn_percent`, and holds volumes that are in the trash. When a guest's write finds the drive
@@ -341,8 +341,8 @@ health_codes! {
     VOLUME_DEGRADED "Volumes have reduced redundancy"
 
     /// After a restore from an older backup or a recovery from the drives, the drives reported volumes
-    /// that metad does not know. List them with `blockctl cluster orphans`. Keep each one with
-    /// `blockctl cluster adopt`, or erase it with `blockctl cluster discard`.
+    /// that metad does not know. List them with `blockctl drive list --orphans`. Keep each one with
+    /// `blockctl recovery adopt`, or erase it with `blockctl recovery discard`.
     VOLUME_FOUND "Drives hold unknown volumes"
 
     /// The metadata was restored, and metad cannot yet confirm that its record of these volumes is
@@ -363,7 +363,7 @@ health_codes! {
 
     /// The class or project of these volumes asks for NVMe drives or SSDs, but their pool has hard disks. Move
     /// them to a fast pool, take the hard disks out of theirs, or give them another class. Virtual disks often claim
-    /// to be hard disks; `blockctl drive media` corrects that.
+    /// to be hard disks; `blockctl drive set --media` corrects that.
     VOLUME_ON_SLOW_MEDIA "Volumes that ask for fast media are on hard disks"
 
     /// Some chunks of these volumes have only one in-sync replica on a running node, and writes
@@ -384,7 +384,7 @@ health_codes! {
     VOLUME_STALLED "A guest's I/O is stalled"
 
     /// Some chunks have no in-sync replica on a running node, so reads and writes to them block. Start
-    /// the nodes that are down. If their drives are lost for good, `blockctl volume accept-stale VOLUME
+    /// the nodes that are down. If their drives are lost for good, `blockctl recovery accept-stale VOLUME
     /// --dry-run` shows whether outdated replicas exist, and what they lack.
     VOLUME_UNAVAILABLE "Data is unavailable"
 }

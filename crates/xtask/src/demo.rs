@@ -94,7 +94,7 @@ The cluster is still running. Open its dashboard, and accept the browser's warni
 Or try these commands in another terminal:
 
     alias blockctl='{blockctl} --dir {dir}'
-    blockctl cluster status
+    blockctl status
     blockctl top
     blockctl volume show demo
     qemu-img info '{volume}'

@@ -17,7 +17,7 @@ tests:
           - exp_labels: {severity: warning, cluster: a, repository: r}
             exp_annotations:
               summary: Backups to repository r have failed
-              description: The number of failed backups is 2. `blockctl cluster status` gives a reason.
+              description: The number of failed backups is 2. `blockctl status` gives a reason.
               runbook_url: docs/guides/runbook.md#blockdbackupfailed
       - {alertname: BlockdBackupFailed, eval_time: 12m, exp_alerts: []}
 
@@ -82,7 +82,7 @@ tests:
           - exp_labels: {severity: warning, cluster: a, repository: r, volume: v}
             exp_annotations:
               summary: The restore drill of volume v has failed
-              description: Its newest backup in r may be unusable. `blockctl cluster status` gives the reason.
+              description: Its newest backup in r may be unusable. `blockctl status` gives the reason.
               runbook_url: docs/guides/runbook.md#blockddrillfailed
       - {alertname: BlockdDrillFailed, eval_time: 12m, exp_alerts: []}
 

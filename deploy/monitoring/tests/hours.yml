@@ -18,7 +18,7 @@ tests:
           - exp_labels: {severity: warning, cluster: a, code: METAD_FEW}
             exp_annotations:
               summary: Cluster a reports the warning METAD_FEW
-              description: Run `blockctl cluster status` and `blockctl explain METAD_FEW`.
+              description: Run `blockctl status` and `blockctl explain METAD_FEW`.
               runbook_url: docs/guides/runbook.md#blockdhealthwarning
 
   - name: a job stays blocked

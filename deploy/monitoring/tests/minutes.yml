@@ -99,7 +99,7 @@ tests:
           - exp_labels: {severity: critical, cluster: a, code: REPLICA_DIFFERS}
             exp_annotations:
               summary: Cluster a reports the error REPLICA_DIFFERS
-              description: Run `blockctl cluster status` and `blockctl explain REPLICA_DIFFERS`.
+              description: Run `blockctl status` and `blockctl explain REPLICA_DIFFERS`.
               runbook_url: docs/guides/runbook.md#blockdhealtherror
 
   - name: the keys of encrypted volumes are unavailable or missing
@@ -114,12 +114,12 @@ tests:
           - exp_labels: {severity: critical, cluster: a, code: KEYS_UNAVAILABLE}
             exp_annotations:
               summary: Cluster a reports the error KEYS_UNAVAILABLE
-              description: Run `blockctl cluster status` and `blockctl explain KEYS_UNAVAILABLE`.
+              description: Run `blockctl status` and `blockctl explain KEYS_UNAVAILABLE`.
               runbook_url: docs/guides/runbook.md#blockdhealtherror
           - exp_labels: {severity: critical, cluster: b, code: KEY_MISSING}
             exp_annotations:
               summary: Cluster b reports the error KEY_MISSING
-              description: Run `blockctl cluster status` and `blockctl explain KEY_MISSING`.
+              description: Run `blockctl status` and `blockctl explain KEY_MISSING`.
               runbook_url: docs/guides/runbook.md#blockdhealtherror
 
   - name: data is unavailable, not merely degraded
@@ -230,7 +230,7 @@ tests:
           - exp_labels: {severity: warning, cluster: a, policy: nightly}
             exp_annotations:
               summary: Snapshots of policy nightly are overdue
-              description: The number of affected volumes is 2. `blockctl policy show nightly` gives the reason.
+              description: The number of affected volumes is 2. `blockctl snapshot policy show nightly` gives the reason.
               runbook_url: docs/guides/runbook.md#blockdpolicylate
 
   - name: clusters are 79 %, 85 % and 91 % full, and one has no drives

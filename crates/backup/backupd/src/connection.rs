@@ -53,7 +53,7 @@ impl Connection {
         let failed = |cause: String| {
             Error::new(ErrorCode::TRANSFER_FAILED, format!("cannot open {name} on node {}", daemon.node))
                 .cause(cause.replace(export, name))
-                .fix("blockctl cluster status")
+                .fix("blockctl status")
                 .outage()
         };
         std::thread::Builder::new()

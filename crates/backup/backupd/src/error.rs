@@ -184,9 +184,7 @@ impl From<ControlError> for Error {
         let kind = if client::records::is_conflict(&error) { Kind::Conflict } else { Kind::Permanent };
         match error {
             ControlError::Refused(detail) => Error { kind, failure: Box::new(Failure::from(*detail)) },
-            other => {
-                Error::new(ErrorCode::NO_LEADER, other.to_string()).fix("blockctl cluster status").outage()
-            }
+            other => Error::new(ErrorCode::NO_LEADER, other.to_string()).fix("blockctl status").outage(),
         }
     }
 }

@@ -31,7 +31,7 @@ pub async fn allocated(connection: &Connection, volume: &str) -> Result<u64> {
         let ranges = ranges.map_err(|error| {
             Error::new(ErrorCode::TRANSFER_FAILED, format!("cannot read the block status of volume {volume}"))
                 .cause(error.to_string())
-                .fix("blockctl cluster status")
+                .fix("blockctl status")
                 .temporary()
         })?;
         let mut counted_to = 0;

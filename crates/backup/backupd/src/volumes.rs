@@ -319,7 +319,7 @@ pub async fn wait_until_ready(daemon: &Daemon, name: &str) -> Result<()> {
         return Ok(());
     }
     let error = Error::new(ErrorCode::UNUSABLE_RESTORE_TARGET, format!("volume {name} did not become ready"));
-    Err(error.fix("blockctl cluster status").outage())
+    Err(error.fix("blockctl status").outage())
 }
 
 /// Gives the session time to close cleanly. If it does not, the next change of the hold ends it.

@@ -26,7 +26,7 @@ const EXPIRES_AFTER: &str = "2m";
 const FILL_PERCENT_MAX: u64 = 90;
 const DETACH_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Measure the speed of a scratch volume, and check it against the promises of the classes.
+/// Measure the speed of a scratch volume, and check the promises of the classes.
 ///
 /// The command creates a volume, runs seven tests on it from this node, and deletes it. It shows the results beside
 /// the latency of the drives and the network. It touches no other volume, but competes with running guests for about

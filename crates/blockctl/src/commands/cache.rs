@@ -9,8 +9,8 @@ pub enum Command {
     ///
     /// Each node caches blocks of snapshots that it reads from other nodes, and each backup daemon caches chunks of
     /// instant restores. The counters start with the process, and may be a few seconds old.
-    #[command(after_help = examples!("cache stats", "cache stats --format json"))]
-    Stats,
+    #[command(alias = "stats", after_help = examples!("cache show", "cache show --format json"))]
+    Show,
     /// Empty all caches, and stop using the entries that are in Redis.
     ///
     /// This is never needed for correctness. The nodes do it within about two seconds.
@@ -63,7 +63,7 @@ pub struct Set {
 impl Command {
     pub async fn run(self, context: &Context) -> Result<Output> {
         match self {
-            Command::Stats => stats(&context.control()?).await,
+            Command::Show => stats(&context.control()?).await,
             Command::Clear => {
                 let change = context.change("clear the read caches")?;
                 let request = v1::ActionRequest { request_id: request_id() };

@@ -27,7 +27,7 @@ pub enum Command {
         /// Number of slices of each drive in a new cluster. Each needs 256 MiB [default: 1]
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=i64::from(proto::limits::SLICES_MAX)))]
         slices: Option<u8>,
-        /// Cluster setting to apply, as with `cluster config set`. Repeat for each one.
+        /// Cluster setting to apply, as with `config set`. Repeat for each one.
         #[arg(long, value_name = "KEY=VALUE", value_parser = values::key_value)]
         set: Vec<(String, String)>,
         /// Also run a backup daemon for each node, from now on. Their hooks directory is DIR/hooks.

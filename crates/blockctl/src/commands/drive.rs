@@ -1,7 +1,7 @@
 //! `blockctl drive`.
 
 use super::job::{DrainOptions, Waiting};
-use super::{pool, procedure};
+use super::{cluster, pool, procedure, recovery};
 use crate::local;
 use crate::prelude::*;
 use api::v1::blockd_admin_client::BlockdAdminClient;
@@ -24,6 +24,12 @@ pub enum Command {
         /// With `--available`, list the devices of this node's host instead.
         #[arg(long, requires = "available")]
         node: Option<String>,
+        /// List the replicas that belong to no volume instead, and the volumes that a metadata recovery has found.
+        ///
+        /// TO ERASE counts replicas of deleted volumes and moved chunks whose node has not yet confirmed erasing
+        /// them. UNKNOWN counts replicas that this cluster has no record of; they are left untouched.
+        #[arg(long, conflicts_with_all = ["available", "node"])]
+        orphans: bool,
     },
     /// Show a drive's state, usage and scrub progress.
     #[command(after_help = examples!("drive show 3fa8"))]
@@ -33,6 +39,9 @@ pub enum Command {
     },
     Add(Add),
     Replace(Replace),
+    Set(pool::SetDrives),
+    /// The old name of `drive set --media`.
+    #[command(hide = true)]
     Media(pool::SetMedia),
     /// Use the space that was added to a drive's device.
     ///
@@ -46,7 +55,7 @@ pub enum Command {
         #[arg(long, value_name = "REASON")]
         force: Option<String>,
     },
-    /// Start a job that moves all replicas off a drive.
+    /// Move all replicas off a drive.
     ///
     /// Volumes stay online and fully replicated. The drive receives no new replicas until the drain is
     /// undone.
@@ -57,14 +66,9 @@ pub enum Command {
         #[command(flatten)]
         drain: DrainOptions,
     },
-    /// Declare a drive permanently lost, so that metadata recovery stops waiting for it.
-    ///
-    /// This gives up any data that only this drive held.
-    #[command(after_help = examples!("drive lost 3fa81c07d95be246"))]
-    Lost {
-        /// The drive's full ID (16 hexadecimal digits).
-        drive: String,
-    },
+    /// The old name of `recovery lose-drive`.
+    #[command(hide = true)]
+    Lost(recovery::LoseDrive),
     /// Remove a drained drive from the cluster.
     #[command(visible_alias = "rm", after_help = examples!("drive remove 3fa8"))]
     Remove {
@@ -76,11 +80,13 @@ pub enum Command {
 impl Command {
     pub async fn run(self, context: &Context) -> Result<Output> {
         match self {
+            Command::List { orphans: true, .. } => cluster::orphans::list(context).await,
             Command::List { available: false, .. } => Ok(format_list(&list(context).await?)),
-            Command::List { available: true, node } => list_available(context, node).await,
+            Command::List { available: true, node, .. } => list_available(context, node).await,
             Command::Show { drive } => Ok(format_drive(&find(context, &drive).await?)),
             Command::Add(args) => args.run(context).await,
             Command::Replace(args) => args.run(context).await,
+            Command::Set(args) => args.run(context).await,
             Command::Media(args) => args.run(context).await,
             Command::Grow { drive, force } => grow(context, &drive, force).await,
             Command::Drain { drive, drain } => {
@@ -90,17 +96,7 @@ impl Command {
                 let target = format!("drive {}", drive_id(id));
                 drain.run(context, "drive.drain/2", &target, request, Rpc::drain_drive).await
             }
-            Command::Lost { drive } => {
-                // The ID is not looked up, because a restored metad may have no record of the drive.
-                let id = u64::from_str_radix(&drive, 16).map_err(|_| {
-                    Failure::usage(format!("\"{drive}\" is not a drive ID"), "give all 16 hexadecimal digits")
-                })?;
-                let action = format!("give up any data that only drive {drive} holds");
-                let change = context.destructive_change(&action, &drive)?;
-                let request = v1::LoseDriveRequest { drive: id, request_id: request_id() };
-                change.send(request, Rpc::lose_drive).await?;
-                Ok(change.done("drive.lost/1", format!("Marked drive {drive} as lost")))
-            }
+            Command::Lost(args) => args.run(context).await,
             Command::Remove { drive } => {
                 let id = find(context, &drive).await?.id;
                 let change = context.destructive_change(&format!("remove drive {}", drive_id(id)), &drive)?;
@@ -176,7 +172,9 @@ impl Add {
             Some(wanted) => find(context, &id).await.ok().filter(|drive| drive.pool != wanted),
             None => None,
         };
-        text.extend(known.map(|drive| format!(". It stays in pool {}; see blockctl pool add", drive.pool)));
+        text.extend(
+            known.map(|drive| format!(". It stays in pool {}; see blockctl drive set --pool", drive.pool)),
+        );
         Ok(Output::new(
             "drive.add/1",
             json!({"id": id, "path": path, "capacity_bytes": added.capacity, "slices": added.slices.max(1)}),

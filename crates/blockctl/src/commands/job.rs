@@ -7,6 +7,8 @@ use crate::progress::Progress;
 use crate::watch;
 use client::control::RpcResult;
 use client::follow::Follower;
+use rustix::process::{getpgrp, getpid};
+use std::io::IsTerminal;
 
 #[derive(clap::Subcommand, Debug)]
 pub enum Command {
@@ -74,21 +76,44 @@ impl Command {
     }
 }
 
+/// The options of the commands that did not wait for their jobs in release 0.1.0. Scripts rely on that, so these
+/// commands wait by default only if a person has typed them.
+#[derive(clap::Args, Debug)]
+pub struct OptionalWait {
+    /// Wait for the job even in a script, for at most this long [default if no value is given: 1d]
+    #[arg(long, value_name = "DURATION", num_args = 0..=1, default_missing_value = "1d")]
+    #[arg(value_parser = values::duration, conflicts_with = "no_wait")]
+    wait: Option<Duration>,
+    #[command(flatten)]
+    pub waiting: Waiting,
+}
+
+impl OptionalWait {
+    /// Waits for job `id`, or else returns the output `started`.
+    pub async fn finish(&self, control: &Control, id: u64, started: Output) -> Result<Output> {
+        // An interactive shell gives each command its own process group, and a script does not.
+        let is_typed = std::io::stdout().is_terminal() && getpgrp() == getpid();
+        let default = (is_typed && !self.waiting.no_wait).then_some(Duration::MAX);
+        let Some(timeout) = self.wait.or(default) else { return Ok(started) };
+        let mut reminder = Reminder(Some(id));
+        let output = wait(control, id, timeout).await;
+        reminder.0 = None;
+        output
+    }
+}
+
 /// The options of `node drain` and `drive drain`.
 #[derive(clap::Args, Debug)]
 pub struct DrainOptions {
     /// Stop draining and accept new replicas again.
-    #[arg(long)]
+    #[arg(long, conflicts_with_all = ["wait", "no_wait"])]
     pub undo: bool,
-    /// Wait for the job to end, for at most this long [default if no value is given: 1d]
-    #[arg(long, value_name = "DURATION", num_args = 0..=1, default_missing_value = "1d")]
-    #[arg(value_parser = values::duration, conflicts_with = "undo")]
-    wait: Option<Duration>,
+    #[command(flatten)]
+    wait: OptionalWait,
 }
 
 impl DrainOptions {
-    /// Sends a drain request for `target` (such as `node n3`) with `method`, and waits for the job if
-    /// requested.
+    /// Sends a drain request for `target` (such as `node n3`) with `method`.
     pub async fn run<R: Clone>(
         &self,
         context: &Context,
@@ -101,10 +126,9 @@ impl DrainOptions {
             if self.undo { format!("return {target} to service") } else { format!("drain {target}") };
         let change = context.change(&action)?;
         let Some(drained) = change.send(request, method).await? else { return Ok(change.preview()) };
-        match (drained.job, self.wait) {
-            (Some(job), Some(timeout)) => wait(change.control(), job.id, timeout).await,
-            (Some(job), None) => Ok(started(schema, &job)),
-            (None, _) => Ok(Output::message(schema, format!("Returned {target} to service"))),
+        match drained.job {
+            Some(job) => self.wait.finish(change.control(), job.id, started(schema, &job)).await,
+            None => Ok(Output::message(schema, format!("Returned {target} to service"))),
         }
     }
 }

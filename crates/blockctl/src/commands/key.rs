@@ -1,5 +1,6 @@
-//! `blockctl key`: manages the keys of encrypted volumes. Only `generate` handles a secret, and it needs no cluster.
+//! `blockctl key`: manages the keys of encrypted volumes. Only `generate` and `export --metadata` handle secrets.
 
+use super::job;
 use crate::prelude::*;
 use platform::keys::WrappingKeys;
 use proto::keys::DataKeyId;
@@ -45,10 +46,14 @@ pub enum Command {
     /// Write the wrapped data keys to a file, for a recovery after the loss of the metadata.
     ///
     /// The file is useless without the wrapping key. It lacks the keys of volumes that are created later.
-    #[command(after_help = examples!("key export keys-monday.json"))]
+    #[command(after_help = examples!("key export keys-monday.json", "key export --metadata metadata.key"))]
     Export {
         /// File to create, or - for standard output. It must not exist.
         file: PathBuf,
+        /// Write the key of the backups of the cluster's metadata instead, which is a secret and needs a file. Restoring
+        /// `.metadata` from any repository needs it in addition to the repository's key.
+        #[arg(long)]
+        metadata: bool,
     },
     /// Add the data keys of an export to the cluster.
     ///
@@ -76,7 +81,8 @@ impl Command {
             Command::Status => Ok(status(&fetch(context).await?)),
             Command::List => Ok(list_keys(&fetch(context).await?)),
             Command::Rotate { rewrap_only } => rotate(context, rewrap_only).await,
-            Command::Export { file } => export(context, &file).await,
+            Command::Export { file, metadata: false } => export(context, &file).await,
+            Command::Export { file, metadata: true } => export_metadata_key(context, &file).await,
             Command::Import { file } => import(context, &file).await,
             Command::Erase { id } => erase(context, &id.to_string()).await,
         }
@@ -210,6 +216,21 @@ async fn rotate(context: &Context, rewrap_only: bool) -> Result<Output> {
         format!("No data key had another wrapping key than {wrapping_key}{hint}")
     };
     Ok(Output::new("key.rotate/1", json::of(&rotated), text))
+}
+
+pub async fn export_metadata_key(context: &Context, file: &Path) -> Result<Output> {
+    if file.as_os_str() == "-" {
+        return Err(Failure::usage("the metadata key is not written to standard output", "name a new file"));
+    }
+    let failed = |error: std::io::Error| Failure::io(file.display(), &error);
+    check_creatable(file).map_err(failed)?;
+    let change = context.change(&format!("export the metadata key to {}", file.display()))?;
+    let key = change.control().call(v1::ListRequest {}, Rpc::show_metadata_key).await?.key;
+    if !context.dry_run {
+        write_new(file, format!("{key}\n").as_bytes()).map_err(failed)?;
+    }
+    let request = v1::ActionRequest { request_id: request_id() };
+    job::run(&change, "repository.export-metadata-key/1", request, Rpc::confirm_metadata_key).await
 }
 
 async fn export(context: &Context, path: &Path) -> Result<Output> {

@@ -2,7 +2,7 @@
 //!
 //! Doc comments on commands and arguments become `--help` text and `docs/reference/cli.md`. The first
 //! paragraph is the summary that `-h` shows. Every command also needs `examples!`, which the tests below
-//! parse.
+//! parse. The names follow `docs/reference/conventions.md`, and a hidden command is an old name from that page.
 //!
 //! A handler that changes the cluster sends its requests through [`Context::change`] or
 //! [`Context::destructive_change`], which implement `--dry-run`. A handler that changes anything else makes
@@ -11,11 +11,12 @@
 mod audit;
 pub mod backup;
 pub mod cache;
-mod cluster;
+pub mod cluster;
 mod definition;
 mod dev;
 mod drive;
 mod explain;
+pub mod help;
 mod job;
 pub mod key;
 mod load;
@@ -25,6 +26,7 @@ pub mod policy;
 mod pool;
 mod procedure;
 mod proxmox;
+mod recovery;
 mod retention;
 pub mod snapshot;
 pub mod tiers;
@@ -65,13 +67,13 @@ pub enum Command {
         #[arg(long)]
         watch: bool,
     },
-    /// Set up, inspect, configure and recover the cluster.
-    #[command(subcommand, after_help = examples!("cluster status"))]
+    /// Create, join, test and shut down the cluster.
+    #[command(subcommand, after_help = examples!("cluster init"))]
     Cluster(cluster::Command),
-    /// List, add, drain and remove nodes.
+    /// List, add, reboot and remove nodes.
     #[command(subcommand, after_help = examples!("node list"))]
     Node(node::Command),
-    /// List, add, drain and remove drives.
+    /// List, add, replace and remove drives.
     #[command(subcommand, after_help = examples!("drive list"))]
     Drive(drive::Command),
     /// Group drives into pools, such as one for NVMe and one for hard disks.
@@ -80,11 +82,11 @@ pub enum Command {
     /// Create, inspect, resize, clone and delete volumes.
     #[command(subcommand, after_help = examples!("volume create web --size 20GiB"))]
     Volume(volume::Command),
-    /// Create, inspect, export and delete snapshots.
+    /// Create, schedule, export and delete snapshots.
     #[command(subcommand, after_help = examples!("snapshot create web@monday"))]
     Snapshot(snapshot::Command),
-    /// Manage policies that create and expire snapshots on a schedule.
-    #[command(subcommand, after_help = examples!("policy list"))]
+    /// The old name of `snapshot policy`.
+    #[command(subcommand, hide = true)]
     Policy(policy::Command),
     /// Back up volumes to a repository, and restore them.
     #[command(subcommand, after_help = examples!("backup create web", "backup restore web --as web-restored"))]
@@ -95,13 +97,15 @@ pub enum Command {
     /// Keep copies of another cluster's volumes current, and fail over to them.
     #[command(subcommand, after_help = examples!("standby list"))]
     Standby(tiers::standby::Command),
-    /// Set up the hot, warm and cold tiers, and move volumes between them.
+    /// Set up the hot, warm and cold tiers.
     #[command(subcommand, after_help = examples!("tier list"))]
     Tier(tiers::Command),
     /// Manage the rules that move unused volumes to cheaper tiers or to the trash.
     #[command(subcommand, after_help = examples!("lifecycle run --dry-run"))]
     Lifecycle(tiers::lifecycle::Command),
-    Cost(tiers::Cost),
+    /// The old name of `df --cost`.
+    #[command(hide = true)]
+    Cost,
     /// Manage projects, which group volumes under quotas and defaults.
     #[command(subcommand, after_help = examples!("project list"))]
     Project(definition::ProjectCommand),
@@ -111,21 +115,19 @@ pub enum Command {
     /// Set up, rotate, export and erase the keys of encrypted volumes.
     #[command(subcommand, after_help = examples!("key status"))]
     Key(key::Command),
-    /// Show, clear and configure the caches for templates on other nodes and for instant restores.
-    #[command(subcommand, after_help = examples!("cache stats"))]
+    /// Manage the caches for templates on other nodes and for instant restores.
+    #[command(subcommand, after_help = examples!("cache show"))]
     Cache(cache::Command),
     Apply(crate::apply::Apply),
-    /// Export the pools, policies, classes, projects and volumes as a file for `apply`.
-    ///
-    /// The cluster's settings are under `cluster config`.
-    #[command(subcommand, after_help = examples!("config export"))]
+    /// Show and change the cluster's settings, or export its objects for `apply`.
+    #[command(subcommand, after_help = examples!("config get", "config export"))]
     Config(crate::apply::ConfigCommand),
     /// Manage users, which have a role, and a password, a certificate or tokens.
     #[command(subcommand, after_help = examples!("user create ann --output ann"))]
     User(user::Command),
-    /// Create, list and revoke the tokens for the dashboard, the HTTP API and the metrics pages.
+    /// Manage the tokens for the dashboard, the HTTP API and the metrics pages.
     ///
-    /// These API tokens cannot add a host to the cluster. `cluster token` creates the join tokens for that.
+    /// These API tokens cannot add a host to the cluster. `node add` creates the join tokens for that.
     #[command(subcommand, after_help = examples!("token create ann --role admin"))]
     Token(monitoring::token::Command),
     /// Set up blockd on a Proxmox VE cluster.
@@ -149,12 +151,15 @@ pub enum Command {
     /// List, follow and cancel background jobs.
     #[command(subcommand, after_help = examples!("job list"))]
     Job(job::Command),
+    /// Recover from the loss of the metadata, or of a volume's current replicas.
+    #[command(subcommand, after_help = examples!("recovery restore-metadata metadata.backup"))]
+    Recovery(recovery::Command),
     Load(load::Load),
     /// Run a development cluster on this machine.
     ///
     /// The cluster consists of real daemons on the loopback interface. All of its files are in the directory
     /// that `--dir` names. Pass the same `--dir` to other commands to use the cluster.
-    #[command(subcommand, after_help = examples!("--dir /tmp/dev dev up", "--dir /tmp/dev cluster status"))]
+    #[command(subcommand, after_help = examples!("--dir /tmp/dev dev up", "--dir /tmp/dev status"))]
     Dev(dev::Command),
     /// Print a shell completion script.
     #[command(after_help = examples!("completion bash > /etc/bash_completion.d/blockctl"))]
@@ -165,7 +170,7 @@ pub enum Command {
     /// Explain an error code or a health code.
     #[command(after_help = examples!("explain E1203", "explain NODE_DOWN"))]
     Explain {
-        /// Code from an error message or from `cluster status`.
+        /// Code from an error message or from `status`.
         code: String,
     },
 }
@@ -186,6 +191,7 @@ impl Command {
             | Command::Cluster(cluster::Command::Status { watch })
             | Command::Job(job::Command::List { watch }) => *watch,
             Command::Volume(volume::Command::Metrics(args)) => args.watch,
+            Command::Volume(volume::Command::Show(args)) => args.watch,
             Command::Events(args) => args.watch,
             Command::Audit(audit::Command::List(args)) => args.watch,
             Command::Top(args) => args.is_live(context),
@@ -206,7 +212,7 @@ impl Command {
             Command::Standby(command) => block_on(command.run(context)),
             Command::Tier(command) => block_on(command.run(context)),
             Command::Lifecycle(command) => block_on(command.run(context)),
-            Command::Cost(args) => block_on(args.run(context)),
+            Command::Cost => block_on(tiers::cost(context)),
             Command::Backup(command) => block_on(command.run(context)),
             Command::Repository(command) => block_on(command.run(context)),
             Command::Project(command) => block_on(command.run(context)),
@@ -228,6 +234,7 @@ impl Command {
             Command::Events(args) => block_on(args.run(context)),
             Command::Audit(command) => block_on(command.run(context)),
             Command::Job(command) => block_on(command.run(context)),
+            Command::Recovery(command) => command.run(context),
             Command::Load(args) => args.run(context),
             Command::Dev(command) => block_on(command.run(context)),
             Command::Explain { code } => explain::explain(&code),

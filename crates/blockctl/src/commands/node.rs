@@ -1,38 +1,42 @@
 //! `blockctl node`.
 
+use super::cluster::{access, versions};
 use super::job::{DrainOptions, Waiting};
 use super::procedure;
 use crate::local;
 use crate::prelude::*;
+use std::io::IsTerminal;
 
 #[derive(clap::Subcommand, Debug)]
 pub enum Command {
     /// List the nodes.
     #[command(visible_alias = "ls", after_help = examples!("node list"))]
-    List,
+    List {
+        /// List the metads instead: the voters, which hold the metadata, and the standbys.
+        #[arg(long)]
+        metads: bool,
+        /// List the release of every daemon instead, and the cluster's feature level.
+        #[arg(long, conflicts_with = "metads")]
+        versions: bool,
+    },
     /// Show a node's state, usage, drives and shards.
-    #[command(after_help = examples!("node show n3"))]
+    #[command(after_help = examples!("node show n3", "node show --local"))]
     Show {
         /// Name or ID of the node.
-        node: String,
-    },
-    /// Show the state of this host's blockd, and the volumes that its clients have open.
-    ///
-    /// The command asks blockd directly, and so also works while the cluster has no metadata quorum. It exits with
-    /// 0 whenever blockd responds, even if blockd reports problems.
-    #[command(after_help = examples!("node status"))]
-    Status(local::LocalNode),
-    /// Register a node in advance, and print the settings for its blockd.toml.
-    ///
-    /// `cluster join` does not need this. The node still needs a join token to obtain its certificate.
-    #[command(after_help = examples!("node add storage4 --zone rack2"))]
-    Add {
-        /// Name of the new node.
-        name: String,
-        /// Failure domain that contains the node, such as a rack [default: none]
+        #[arg(value_name = "NODE", required_unless_present = "local")]
+        #[arg(conflicts_with_all = ["local", "node", "socket"])]
+        name: Option<String>,
+        /// Ask this host's blockd for its state and its open volumes. This needs no metadata quorum, and exits with 0
+        /// even if blockd reports problems.
         #[arg(long)]
-        zone: Option<String>,
+        local: bool,
+        #[command(flatten)]
+        blockd: local::LocalNode,
     },
+    /// The old name of `node show --local`.
+    #[command(hide = true)]
+    Status(local::LocalNode),
+    Add(Add),
     Preflight(crate::host::preflight::Preflight),
     /// Check whether a node can be stopped without making data unavailable.
     ///
@@ -66,7 +70,7 @@ pub enum Command {
         #[command(flatten)]
         waiting: Waiting,
     },
-    /// Start a job that moves all replicas off a node.
+    /// Move all replicas off a node.
     ///
     /// Volumes stay online and fully replicated. The node receives no new replicas until the drain is undone.
     #[command(after_help = examples!("node drain n3 --wait", "node drain n3 --undo"))]
@@ -126,10 +130,12 @@ pub enum Switch {
 impl Command {
     pub async fn run(self, context: &Context) -> Result<Output> {
         match self {
-            Command::List => list_nodes(context).await,
-            Command::Show { node } => show(context, node).await,
-            Command::Status(local) => status(context, &local).await,
-            Command::Add { name, zone } => add(context, name, zone.unwrap_or_default()).await,
+            Command::List { metads: true, .. } => access::metads(context).await,
+            Command::List { versions: true, .. } => versions::run(context).await,
+            Command::List { .. } => list_nodes(context).await,
+            Command::Show { name, local: false, .. } => show(context, name.unwrap_or_default()).await,
+            Command::Show { blockd, .. } | Command::Status(blockd) => status(context, &blockd).await,
+            Command::Add(args) => args.run(context).await,
             Command::Preflight(args) => args.run(context).await,
             Command::OkToStop { node } => ok_to_stop(context, node).await,
             Command::Maintenance { state, node } => maintenance(context, node, state == Switch::On).await,
@@ -354,7 +360,7 @@ async fn revoke(context: &Context, node: String) -> Result<Output> {
     // The metad goes first, because it could create new tokens.
     if let Some(id) = metad {
         remove_metad(&change, id).await?;
-        text += "\nIts metad had access to the CA's key. Check `cluster metads`, `node list` and `user list`, \
+        text += "\nIts metad had access to the CA's key. Check `node list --metads`, `node list` and `user list`, \
                  and then run: blockctl cluster rotate-ca";
     }
     match has_node {
@@ -382,7 +388,46 @@ async fn readmit(context: &Context, node: String) -> Result<Output> {
     Ok(change.done("node.readmit/1", text))
 }
 
-async fn add(context: &Context, name: String, zone: String) -> Result<Output> {
+/// Add a host: print the command that makes it join the cluster.
+///
+/// The command's token works once. Until then, keep it as secret as a root password: unless it is `--node-only`, the
+/// host that uses it can administer the cluster. A pipe or a file receives only the token.
+#[derive(clap::Args, Debug)]
+#[command(after_help = examples!("node add", "node add --node-only --ttl 10m", "node add --cancel-all"))]
+pub struct Add {
+    #[command(flatten)]
+    token: access::Token,
+    /// Only register a node in advance, and print the settings for a blockd.toml that you write yourself.
+    #[arg(long, value_name = "NAME", group = "named", conflicts_with = "Token")]
+    register: Option<String>,
+    /// The old form of `--register`.
+    #[arg(hide = true, group = "named", conflicts_with = "Token")]
+    name: Option<String>,
+    /// With `--register`, the failure domain that contains the node, such as a rack [default: none]
+    #[arg(long, requires = "named", conflicts_with = "Token")]
+    zone: Option<String>,
+}
+
+impl Add {
+    async fn run(self, context: &Context) -> Result<Output> {
+        let on_terminal = std::io::stdout().is_terminal();
+        if self.name.is_some() && on_terminal {
+            eprintln!("This only registers a name. To add a host, run blockctl node add without a name.");
+        }
+        if let Some(name) = self.register.or(self.name) {
+            return register(context, name, self.zone.unwrap_or_default()).await;
+        }
+        let mut output = self.token.run(context).await?;
+        if on_terminal && output.json.contains_key("token") {
+            output
+                .text
+                .insert_str(0, "Install blockd on the new host, and run there:\n\n  blockctl cluster join ");
+        }
+        Ok(output)
+    }
+}
+
+async fn register(context: &Context, name: String, zone: String) -> Result<Output> {
     let change = context.change(&format!("add node {name}"))?;
     // The address is a placeholder. blockd reports the real one when it registers.
     let request =

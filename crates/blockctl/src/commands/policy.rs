@@ -1,4 +1,4 @@
-//! `blockctl policy`: scheduled snapshots and their retention.
+//! `blockctl snapshot policy`: scheduled snapshots and their retention.
 
 use super::retention::{Keep, describe_retention};
 use crate::prelude::*;
@@ -8,27 +8,27 @@ use admin::values::parse_jitter;
 pub enum Command {
     Create(Create),
     /// List the policies.
-    #[command(visible_alias = "ls", after_help = examples!("policy list"))]
+    #[command(visible_alias = "ls", after_help = examples!("snapshot policy list"))]
     List,
     /// Show a policy, with the last and next run for each of its volumes.
-    #[command(after_help = examples!("policy show nightly"))]
+    #[command(after_help = examples!("snapshot policy show nightly"))]
     Show {
         /// Name of the policy.
         policy: String,
     },
     /// Delete a policy that is not attached to any volume. Its snapshots are kept.
-    #[command(visible_alias = "rm", after_help = examples!("policy delete nightly"))]
+    #[command(visible_alias = "rm", after_help = examples!("snapshot policy delete nightly"))]
     Delete {
         /// Name of the policy.
         policy: String,
     },
     /// Start taking snapshots of volumes according to a policy.
-    #[command(after_help = examples!("policy attach nightly web db"))]
+    #[command(after_help = examples!("snapshot policy attach nightly web db"))]
     Attach(Attachment),
     /// Stop applying a policy to volumes.
     ///
     /// The snapshots that the policy created are kept, and count as manual snapshots from then on.
-    #[command(after_help = examples!("policy detach nightly web"))]
+    #[command(after_help = examples!("snapshot policy detach nightly web"))]
     Detach(Attachment),
 }
 
@@ -60,8 +60,8 @@ impl Command {
 /// The policy deletes only snapshots that it created, and never one that is protected or has clones.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!(
-    "policy create frequent --schedule hourly --jitter 10m --keep-last 24",
-    "policy create nightly --schedule '30 2 * * *' --keep-daily 7 --keep-weekly 4",
+    "snapshot policy create frequent --schedule hourly --jitter 10m --keep-last 24",
+    "snapshot policy create nightly --schedule '30 2 * * *' --keep-daily 7 --keep-weekly 4",
 ))]
 #[command(group = clap::ArgGroup::new("retention").required(true).multiple(true)
     .args(["keep_last", "keep_hourly", "keep_daily", "keep_weekly", "keep_monthly", "keep_yearly"]))]
@@ -92,7 +92,8 @@ impl Create {
             request_id: request_id(),
         };
         change.send(request, Rpc::create_policy).await?;
-        let message = format!("Created policy {name}. To use it, run: blockctl policy attach {name} VOLUME");
+        let message =
+            format!("Created policy {name}. To use it, run: blockctl snapshot policy attach {name} VOLUME");
         Ok(change.done("policy.create/1", message))
     }
 }

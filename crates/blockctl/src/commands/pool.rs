@@ -1,9 +1,10 @@
 //! `blockctl pool`, and the commands of `drive` and `volume` that concern pools.
 
-use super::{drive, job};
+use super::{drive, job, tiers};
 use crate::prelude::*;
 
 pub const DEFAULT_POOL: &str = "default";
+const MEDIA: [&str; 4] = ["nvme", "ssd", "hdd", "auto"];
 
 #[derive(clap::Subcommand, Debug)]
 pub enum Command {
@@ -26,11 +27,8 @@ pub enum Command {
         /// Name of the pool.
         pool: String,
     },
-    /// Move drives from their current pool into this one.
-    ///
-    /// A job moves the replicas on the drives to the remaining drives of their own pool. The command is refused if
-    /// they would not fit there.
-    #[command(after_help = examples!("pool add fast 3fa8 --wait"))]
+    /// The old name of `drive set --pool`.
+    #[command(hide = true)]
     Add {
         /// Name of the pool.
         pool: String,
@@ -40,11 +38,8 @@ pub enum Command {
         #[command(flatten)]
         options: AssignOptions,
     },
-    /// Return drives from a pool to the default pool.
-    ///
-    /// A job moves the replicas on the drives to the pool's remaining drives. The command is refused if they would not
-    /// fit there.
-    #[command(after_help = examples!("pool remove fast 3fa8 --wait"))]
+    /// The old name of `drive set --pool default`.
+    #[command(hide = true)]
     Remove {
         /// Name of the pool.
         pool: String,
@@ -55,7 +50,7 @@ pub enum Command {
         options: AssignOptions,
     },
     /// Delete a pool that has no drives and no volumes.
-    #[command(after_help = examples!("pool delete fast"))]
+    #[command(visible_alias = "rm", after_help = examples!("pool delete fast"))]
     Delete {
         /// Name of the pool.
         pool: String,
@@ -69,36 +64,20 @@ pub struct AssignOptions {
     #[arg(long)]
     keep_data: bool,
     #[command(flatten)]
-    wait: Wait,
+    wait: job::OptionalWait,
 }
 
-/// The option to wait for the job that a command may start.
-#[derive(clap::Args, Debug)]
-struct Wait {
-    /// Wait for the replicas to move, for at most this long [default if no value is given: 1d]
-    #[arg(long, value_name = "DURATION", num_args = 0..=1, default_missing_value = "1d")]
-    #[arg(value_parser = values::duration)]
-    wait: Option<Duration>,
-}
-
-impl Wait {
-    /// Reports a change with the text `done`, or with `pending` and the job that it has started.
-    async fn finish(
-        &self,
-        control: &Control,
-        schema: &str,
-        job: Option<v1::Job>,
-        [done, pending]: [String; 2],
-    ) -> Result<Output> {
-        match (job, self.wait) {
-            (Some(job), Some(timeout)) => job::wait(control, job.id, timeout).await,
-            (Some(job), None) => {
-                let text = format!("{pending}\nTo follow the job, run: blockctl job wait j{}", job.id);
-                Ok(Output::new(schema, json::of(&v1::DrainResponse { job: Some(job) }), text))
-            }
-            (None, _) => Ok(Output::new(schema, json::of(&v1::DrainResponse { job: None }), done)),
-        }
-    }
+/// Reports a change with the text `done`, or with `pending` and the job that it has started.
+async fn finish(
+    wait: &job::OptionalWait,
+    control: &Control,
+    schema: &str,
+    response: &v1::DrainResponse,
+    [done, pending]: [String; 2],
+) -> Result<Output> {
+    let Some(job) = &response.job else { return Ok(Output::new(schema, json::of(response), done)) };
+    let text = format!("{pending}\nTo follow the job, run: blockctl job wait j{}", job.id);
+    wait.finish(control, job.id, Output::new(schema, json::of(response), text)).await
 }
 
 impl Command {
@@ -153,7 +132,7 @@ impl AssignOptions {
         };
         let texts =
             [format!("{past} {object}"), format!("{past} {object}. Replicas of other pools are moving off")];
-        self.wait.finish(change.control(), &format!("pool.{verb}/2"), response.job, texts).await
+        finish(&self.wait, change.control(), &format!("pool.{verb}/2"), &response, texts).await
     }
 }
 
@@ -211,16 +190,46 @@ async fn show(context: &Context, name: &str) -> Result<Output> {
     Ok(Output::new("pool.show/1", json::of(&pool), text))
 }
 
-/// Override the media type that was detected for a drive.
+/// Move drives into another pool, or correct a drive's media type.
 ///
-/// Virtual disks and RAID controllers often report the wrong type.
+/// If drives leave a pool, a job moves their replicas to its remaining drives. The command is refused if they would not
+/// fit there.
 #[derive(clap::Args, Debug)]
-#[command(after_help = examples!("drive media 3fa8 ssd", "drive media 3fa8 auto"))]
+#[command(after_help = examples!("drive set 3fa8 77c1 --pool fast", "drive set 3fa8 --media ssd"))]
+pub struct SetDrives {
+    /// The drives, each by its ID, a unique prefix of the ID, or its path if only one node has that path.
+    #[arg(required = true)]
+    drives: Vec<String>,
+    /// The new pool, which may be `default`.
+    #[arg(long, required_unless_present = "media")]
+    pool: Option<String>,
+    /// The media type, or `auto` for the detected one. Virtual disks and RAID controllers often report the wrong type.
+    #[arg(long, value_parser = MEDIA, conflicts_with_all = ["pool", "keep_data", "wait", "no_wait"])]
+    media: Option<String>,
+    #[command(flatten)]
+    options: AssignOptions,
+}
+
+impl SetDrives {
+    pub async fn run(self, context: &Context) -> Result<Output> {
+        let SetDrives { mut drives, pool, media, options } = self;
+        match media {
+            Some(media) if drives.len() == 1 => {
+                SetMedia { drive: drives.remove(0), media }.run(context).await
+            }
+            Some(_) => Err(Failure::usage("--media takes one drive", "run the command once for each drive")),
+            None => Command::Add { pool: pool.unwrap_or_default(), drives, options }.run(context).await,
+        }
+    }
+}
+
+/// The arguments of `drive set --media`.
+#[derive(clap::Args, Debug)]
 pub struct SetMedia {
     /// The drive's ID, a unique prefix of the ID, or its path if only one node has that path.
     drive: String,
     /// The media type, or `auto` for the detected one.
-    #[arg(value_parser = ["nvme", "ssd", "hdd", "auto"])]
+    #[arg(value_parser = MEDIA)]
     media: String,
 }
 
@@ -237,15 +246,21 @@ impl SetMedia {
     }
 }
 
-/// Start a job that moves a volume and its snapshots to another pool or to other zones.
+/// The options of `volume move` that do not apply to tiers.
+const PLACING: [&str; 5] = ["pool", "failure_domain", "zones", "all_zones", "wait"];
+
+/// Move a volume and its snapshots to another pool, tier or zone.
 ///
 /// The volume stays online and fully replicated. Data that a clone reads from its parent stays with the parent. Without
 /// options, the command moves the replicas that violate the volume's current placement.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!(
     "volume move db --pool fast --wait",
-    "volume move db --failure-domain zone --zones a,b,c"
+    "volume move db --failure-domain zone --zones a,b,c",
+    "volume move survey-2019 --tier cold",
+    "volume move survey-2019 --recall",
 ))]
+#[command(group = clap::ArgGroup::new("tiering").args(["tier", "recall"]).conflicts_with_all(PLACING))]
 pub struct Move {
     /// Name of the volume.
     volume: String,
@@ -261,12 +276,34 @@ pub struct Move {
     /// Lift the restriction to certain zones.
     #[arg(long, conflicts_with = "zones")]
     all_zones: bool,
+    /// The tier to move to: hot, warm or cold. To go cold, the volume must be detached, and have no clones and no
+    /// protected snapshots. Its snapshots and contents are backed up and verified, and only then freed.
+    #[arg(long)]
+    tier: Option<backup::tiers::Tier>,
+    /// Bring a cold volume back into the pool that it has left.
+    #[arg(long)]
+    recall: bool,
     #[command(flatten)]
-    wait: Wait,
+    losses: tiers::Losses,
+    #[command(flatten)]
+    wait: job::OptionalWait,
 }
 
 impl Move {
     pub async fn run(self, context: &Context) -> Result<Output> {
+        let waiting = self.wait.waiting;
+        if self.recall {
+            return tiers::recall(context, self.volume, self.losses, waiting).await;
+        }
+        if self.losses.abandon || self.losses.skip_damaged {
+            return Err(Failure::usage(
+                "--abandon and --skip-damaged apply only to a recall",
+                "add --recall",
+            ));
+        }
+        if let Some(tier) = self.tier {
+            return tiers::move_volume(context, self.volume, tier, waiting).await;
+        }
         let name = &self.volume;
         let change = context.change(&format!("move volume {name}"))?;
         let request = v1::MoveVolumeRequest {
@@ -296,7 +333,7 @@ impl Move {
         let target = target_text(&placement);
         let texts =
             [format!("Volume {name} is in pool {target}"), format!("Moving volume {name} to pool {target}")];
-        self.wait.finish(change.control(), "volume.move/2", response.job, texts).await
+        finish(&self.wait, change.control(), "volume.move/2", &response, texts).await
     }
 }
 

@@ -60,7 +60,7 @@ pub async fn follow(context: &Context, schema: &str, mut job: v1::Job, waiting: 
             break verdict.map_or_else(|| job::summary(&job), String::from);
         }
         if job.kind() == v1::JobKind::Shutdown && result["stage"] == "away" {
-            break format!("The hosts were told to power off. Job j{} ends when they are back", job.id);
+            break format!("The hosts were ordered to power off. Job j{} ends when they are back", job.id);
         }
         progress.report(job.done, job.total, || job::summary(&job));
         job =

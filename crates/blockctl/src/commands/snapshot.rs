@@ -113,6 +113,9 @@ pub enum Command {
         #[command(flatten)]
         socket: NbdSocket,
     },
+    /// Manage policies that create and expire snapshots on a schedule.
+    #[command(subcommand, after_help = examples!("snapshot policy list"))]
+    Policy(super::policy::Command),
 }
 
 impl Command {
@@ -126,6 +129,7 @@ impl Command {
             Command::Protect { name, until, force } => block_on(protect(context, &name, until, force)),
             Command::Label { name, labels } => block_on(label(context, &name, &labels)),
             Command::Diff { from, to, socket } => transfer::diff(context, &socket.nbd, &from, &to),
+            Command::Policy(command) => block_on(command.run(context)),
             Command::Export(args) => args.run(context),
             Command::Import { file, volume, copies, encrypt, socket } => {
                 transfer::import(context, &socket.nbd, &file, &volume, copies.unwrap_or(0), encrypt)
@@ -301,7 +305,7 @@ pub struct NbdSocket {
 
 #[derive(clap::Args, Debug)]
 pub struct SpaceOptions {
-    /// Also measure the space that each snapshot uses, as `volume space` does. This can take several seconds.
+    /// Also measure the space that each snapshot uses, as `volume show --space` does. This can take several seconds.
     #[arg(long)]
     space: bool,
     /// Maximum time to wait for the measurement of each volume.

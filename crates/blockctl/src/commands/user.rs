@@ -178,10 +178,8 @@ impl Create {
             texts.push(Config { endpoints, certificates: ".".into() }.to_toml());
         }
         if ![Role::Nbd, Role::Provisioner].map(Role::as_str).contains(&role) {
-            text += &format!(
-                "\nTo use it, run: blockctl --config {} cluster status",
-                output.join(CONFIG_FILE).display()
-            );
+            text +=
+                &format!("\nTo use it, run: blockctl --config {} status", output.join(CONFIG_FILE).display());
         }
         for (file, contents) in names().zip(&texts) {
             let mode = if file == CREDENTIAL_FILES[0] { 0o600 } else { 0o644 };

@@ -59,7 +59,7 @@ pub struct Init {
     "cluster join $TOKEN --witness",
 ))]
 pub struct Join {
-    /// Join token from `cluster init` or `cluster token`, or - to read it from standard input.
+    /// Join token from `cluster init` or `node add`, or - to read it from standard input.
     token: String,
     /// IP address or name at which the other hosts reach this one. The default port is 7400 [default: the address
     /// from which this host reaches the cluster]
@@ -104,7 +104,7 @@ fn name(text: &str) -> Result<String, String> {
 fn already_a_member(cause: impl AsRef<str>) -> Failure {
     Failure::new(ErrorCode::HOST_HAS_CLUSTER, "this host already belongs to a cluster")
         .cause(cause)
-        .fix("check blockctl cluster status; to start over, remove the node and run blockctl node reset")
+        .fix("check blockctl status; to start over, remove the node and run blockctl node reset")
 }
 
 impl Init {
@@ -164,7 +164,7 @@ impl Init {
         };
         let next = format!(
             "{ADD_DRIVES}\n\nAdd the next host by running this on it within an hour:\n\n    blockctl cluster join {token}\n\n\
-             Each token admits one host. For each further host, get another with: blockctl cluster token\n\n\
+             Each token admits one host. For each further host, get another with: blockctl node add\n\n\
              {login}"
         );
         let mut output = host.report("cluster.init/1", &headline, Some(&control), &next).await?;
@@ -188,7 +188,7 @@ impl Join {
             return Ok(Output::new("cluster.join/1", json, format!("Joined the cluster as metad {id}")));
         }
         if witness && token.node_only {
-            return Err(Failure::usage("a node-only token cannot add a witness", "blockctl cluster token"));
+            return Err(Failure::usage("a node-only token cannot add a witness", "blockctl node add"));
         }
         let mut host = Host::examine(node)?;
         // A member that has missed a rotation or a recovery also has another authority, but cannot reach its cluster.
@@ -228,14 +228,14 @@ impl Join {
             let storage = host.find_storage_address(&control, &address, route).await?;
             host.start_node(&control, &storage).await?;
         }
-        let next = if witness { "Check the cluster with: blockctl cluster status" } else { ADD_DRIVES };
+        let next = if witness { "Check the cluster with: blockctl status" } else { ADD_DRIVES };
         host.report("cluster.join/1", host.join_headline(), Some(&control), next).await
     }
 }
 
 fn read_token(argument: &str) -> Result<Token> {
     let text = if argument == "-" { read_line("standard input")? } else { argument.to_owned() };
-    let fix = "copy the whole output of blockctl cluster token from a host of the cluster";
+    let fix = "copy the whole output of blockctl node add from a host of the cluster";
     text.parse().map_err(|error: api::pki::Error| {
         Failure::new(ErrorCode::INVALID_JOIN_TOKEN, error.to_string()).with_exit(exit::USAGE).fix(fix)
     })

@@ -12,11 +12,11 @@ use std::io;
 /// Run this on a host after `node remove`. It stops metad and blockd, and deletes their configuration files, keys and
 /// state. It does not read or write any drive.
 #[derive(clap::Args, Debug)]
-#[command(after_help = examples!("node reset", "node reset --force"))]
+#[command(after_help = examples!("node reset", "node reset --abandon"))]
 pub struct Reset {
     /// Reset the host even if it is still a member, or if the cluster cannot be asked. If it can, the host's metad
     /// leaves it first, so that the others keep their quorum. On the last voter, this destroys the cluster's metadata.
-    #[arg(long)]
+    #[arg(long = "abandon", alias = "force")]
     force: bool,
     #[command(flatten)]
     installation: Installation,
@@ -67,7 +67,7 @@ impl Reset {
 /// Fails unless the cluster can do without this host's state.
 async fn check_removed(metad: &Daemon, blockd: &Daemon) -> Result<()> {
     let refuse = |message: &str, fix: &str| Err(Failure::new(ErrorCode::HOST_NOT_REMOVED, message).fix(fix));
-    let remove = "run blockctl node remove on another host first, or add --force";
+    let remove = "run blockctl node remove on another host first, or add --abandon";
     if metad.credential()?.is_none() {
         // A node can only be removed while it is down.
         let in_service = blockd.credential()?.is_some() && blockd.is_running();
@@ -77,7 +77,7 @@ async fn check_removed(metad: &Daemon, blockd: &Daemon) -> Result<()> {
     match control.call(v1::ListMetadsRequest {}, Rpc::list_metads).await {
         Err(error) if error.is(ErrorCode::CERTIFICATE_REVOKED) => Ok(()),
         Ok(_) => refuse("this host is still a member of its cluster", remove),
-        Err(error) => refuse("cannot verify that this host was removed", "start metad, or add --force")
+        Err(error) => refuse("cannot verify that this host was removed", "start metad, or add --abandon")
             .map_err(|refusal| refusal.cause(error.to_string())),
     }
 }

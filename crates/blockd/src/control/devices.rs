@@ -75,7 +75,7 @@ impl Devices {
             }
             _ => {
                 let message = format!("cannot look up {kind} {name}: blockd cannot reach a metad leader");
-                Err(error(ErrorCode::NO_LEADER, message, "blockctl cluster status"))
+                Err(error(ErrorCode::NO_LEADER, message, "blockctl status"))
             }
         }
     }

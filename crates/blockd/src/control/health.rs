@@ -192,7 +192,7 @@ pub fn problems(member: &Member, status: &Status) -> Vec<String> {
     let stalled = snapshot.stalls.iter().map(|stall| {
         let age = format_age(Duration::from_nanos(stall.waited.0));
         format!(
-            "I/O on volume {} has been stalled for {age}; blockctl cluster status gives the cause",
+            "I/O on volume {} has been stalled for {age}; blockctl status gives the cause",
             volume_name(&stall.volume)
         )
     });

@@ -56,7 +56,7 @@ pub enum MountError {
     SliceFailed { path: PathBuf, source: Failure },
     #[error(
         "{0}: a drive with several slices needs feature level {level}, which metad has not reported. Finish the \
-         upgrade (see blockctl cluster versions), or use --slices 1", level = FeatureLevel::SHARDS
+         upgrade (see blockctl node list --versions), or use --slices 1", level = FeatureLevel::SHARDS
     )]
     /// The cluster may still have daemons that do not support slices.
     SlicesUnsupported(PathBuf),
@@ -85,9 +85,7 @@ pub enum MountError {
     #[error("{}", .0.message())]
     AdoptionRefused(Box<tonic::Status>),
     /// metad has not decided whether this node may adopt the drive.
-    #[error(
-        "{path}: cannot adopt the drive: {source}. Check blockctl cluster status, and run the command again"
-    )]
+    #[error("{path}: cannot adopt the drive: {source}. Check blockctl status, and run the command again")]
     AdoptionUndecided { path: PathBuf, source: CallError },
 }
 

@@ -173,11 +173,13 @@ impl Sockets {
         let mut all = self.by_volume.lock().await;
         let Some(socket) = all.get(&volume) else {
             let message = format!("volume {volume} has no vhost-user socket on this node");
-            return Err(error(ErrorCode::NOT_FOUND, message, "blockctl volume attach --list"));
+            let fix = "for a block device, add --device; blockctl volume attach --list shows the sockets";
+            return Err(error(ErrorCode::NOT_FOUND, message, fix));
         };
         if !force && !becomes_idle(&socket.activity).await {
             let message = format!("a hypervisor is connected to the vhost-user socket of volume {volume}");
-            let fix = "stop the guest or remove its disk; with --force, the guest's requests hang instead";
+            let fix =
+                "stop the guest or remove its disk; with --disconnect, the guest's requests hang instead";
             return Err(error(ErrorCode::SOCKET_IN_USE, message, fix));
         }
         if is_dry_run {

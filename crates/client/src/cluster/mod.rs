@@ -131,7 +131,7 @@ impl Cluster {
         Ok(self.control.volume(name).await?)
     }
 
-    /// Returns the effective properties of a volume by key, as `blockctl volume get` does.
+    /// Returns the effective properties of a volume by key, as `blockctl volume show --properties` does.
     ///
     /// # Errors
     ///

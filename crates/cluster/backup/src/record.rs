@@ -204,7 +204,7 @@ impl Records {
         )
         .with_exit(proto::exit::STATE)
         .cause("a later release or another program has written it")
-        .fix(format!("upgrade all hosts, or run: blockctl backup discard-record {key}")))
+        .fix(format!("upgrade all hosts, or run: blockctl recovery discard-record {key}")))
     }
 
     /// Returns the value of the record of kind `T` with this name.

@@ -345,7 +345,7 @@ impl Task {
             "the job was stopped, because the metadata was restored",
         )
         .cause("it may have ended after the metadata was backed up, and guests may have written since")
-        .fix("blockctl cluster review")
+        .fix("blockctl recovery review")
     }
 
     /// Returns a pending task as it must be after a restore of the metadata at `now_ms`.

@@ -27,7 +27,7 @@ impl Service {
             let message = format!("The device is an outdated copy of drive {drive}");
             let failure = Failure::new(ErrorCode::DRIVE_ON_OTHER_NODE, message)
                 .cause("the drive was mounted again after the copy was made")
-                .fix("add the original drive, or read the copy with blockctl volume salvage");
+                .fix("add the original drive, or read the copy with blockctl recovery salvage");
             return Err(failure.into());
         }
         if node == to {

@@ -1,4 +1,4 @@
-//! The leader's side of `volume accept-stale`. The replicated side is `state/stale/accept.rs`.
+//! The leader's side of `recovery accept-stale`. The replicated side is `state/stale/accept.rs`.
 //!
 //! A drive that is marked down may still be running, for example behind a failed control network. Its replicas could
 //! then keep serving an old session, which the accepted replica cannot fence. The leader therefore also requires that

@@ -200,7 +200,7 @@ pub fn describe_refusal(refusal: &MetaRefusal) -> String {
         }
         MetaRefusal::Frozen => {
             "metad was restored from a backup and is waiting for drives to report on the volume; \
-                                see `blockctl cluster status`"
+                                see `blockctl status`"
                 .into()
         }
         MetaRefusal::RolledBack => "the drive was restored from an image or copied".into(),

@@ -6,8 +6,8 @@ use std::process::ExitCode;
 
 /// Keep one kernel block device connected to blockd
 ///
-/// `blockctl volume map` starts this program, normally as the service blockd-map@NAME, and `blockctl volume unmap` ends
-/// it. You do not need to run it yourself.
+/// `blockctl volume attach --device` starts this program, normally as the service blockd-map@NAME, and
+/// `blockctl volume detach --device` ends it. You do not need to run it yourself.
 ///
 /// On SIGTERM, it removes its device only if nothing uses it. When it is started again, it takes over the device or
 /// creates a new one.

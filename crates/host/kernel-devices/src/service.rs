@@ -60,7 +60,7 @@ async fn serve(directory: &Directory) -> Result<()> {
     platform::notify_ready();
     let Some(record) = record else {
         tracing::info!(
-            "nothing to do: the volume has a mapper already, or `blockctl volume map` has not asked for one"
+            "nothing to do: the volume has a mapper already, or `blockctl volume attach --device` has not asked for one"
         );
         return Ok(());
     };

@@ -222,7 +222,7 @@ impl EnrollmentService for Issuer {
             if let Some(ours) = roster.cluster.filter(|ours| *ours != theirs) {
                 let message = format!("this host belongs to cluster {:032x}", theirs.0);
                 let cause = format!("the join token is for cluster {:032x}", ours.0);
-                let fix = "check the token, or the ID that was given to `cluster recover-from-drives`";
+                let fix = "check the token, or the ID that was given to `recovery rebuild-metadata`";
                 return Err(super::refuse(ErrorCode::WRONG_CLUSTER, [&message, &cause, fix]));
             }
         }

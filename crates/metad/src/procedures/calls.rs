@@ -152,7 +152,7 @@ async fn shutdown(rpc: &ClusterRpc, nodes: &[v1::Node], facts: &Facts) -> Result
 
 async fn drill(rpc: &ClusterRpc, nodes: &[v1::Node], facts: &Facts) -> Result<Draft, Status> {
     if let Some(cause) = &facts.illness {
-        return Err(not_now("a fire drill needs a healthy cluster", cause, "blockctl cluster status"));
+        return Err(not_now("a fire drill needs a healthy cluster", cause, "blockctl status"));
     }
     let mut procedure = Procedure::new(Kind::FireDrill, "cluster".into(), Vec::new());
     let mut guests = Vec::new();

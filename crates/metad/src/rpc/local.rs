@@ -115,7 +115,7 @@ impl LocalRpc {
                 || members.raft.is_initialized().await.map_err(internal)?)
         {
             let cause = "the command requires a metad with an empty state_dir";
-            let text = ["this metad already belongs to a cluster", cause, "blockctl cluster status"];
+            let text = ["this metad already belongs to a cluster", cause, "blockctl status"];
             return Err(refuse(code, text));
         }
         Ok(guard)
@@ -209,7 +209,7 @@ impl LocalService for LocalRpc {
     async fn join(&self, request: Request<v1::JoinRequest>) -> RpcResult<v1::JoinResponse> {
         let v1::JoinRequest { token, name } = request.into_inner();
         let token = token.parse::<Token>().map_err(|error| {
-            let fix = "copy the whole output of: blockctl cluster token";
+            let fix = "copy the whole output of: blockctl node add";
             refuse(ErrorCode::INVALID_JOIN_TOKEN, ["Invalid join token", &error.to_string(), fix])
         })?;
         let (this, name, run) = (self.clone(), name_or_default(name)?, dry_run::current().map(|run| run.0));

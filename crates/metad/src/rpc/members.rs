@@ -57,7 +57,7 @@ pub struct Members {
 
 fn not_a_member(id: MetadId) -> Status {
     let (text, cause) = (format!("metad {id} not found"), "it is not a member of the Raft group");
-    refuse(ErrorCode::NOT_A_MEMBER, [&text, cause, "blockctl cluster status"])
+    refuse(ErrorCode::NOT_A_MEMBER, [&text, cause, "blockctl status"])
 }
 
 fn not_enrolled(id: MetadId) -> Status {
@@ -392,14 +392,14 @@ impl Members {
         let (text, cause) = if info.id != id {
             (
                 format!("the metad at {address} has id {}, not {id}", info.id),
-                "`blockctl cluster metads` lists the ids",
+                "`blockctl node list --metads` lists the ids",
             )
         } else if !info.cluster.is_empty() && info.cluster != cluster_bytes(&self.transport.cluster) {
             (format!("metad {id} belongs to another cluster"), "its state_dir is not empty")
         } else {
             return Ok(info);
         };
-        Err(refuse(ErrorCode::WRONG_METAD, [&text, cause, "blockctl cluster status"]))
+        Err(refuse(ErrorCode::WRONG_METAD, [&text, cause, "blockctl status"]))
     }
 
     /// Removes a member, unless the remaining voters would lack a responsive majority.
@@ -418,7 +418,7 @@ impl Members {
                     [
                         &text,
                         "a cluster needs at least one metad",
-                        "add another host first; to give the cluster up, run blockctl node reset --force",
+                        "add another host first; to give the cluster up, run blockctl node reset --abandon",
                     ],
                 ));
             }

@@ -36,7 +36,7 @@ impl Peer {
                 let ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
                 let action = format!(
                     "start it; if its address has changed, run blockctl cluster set-address {id}=HOST:PORT; if it \
-                     is permanently lost, run blockctl cluster leave --id {id}, and a standby or the next host to \
+                     is permanently lost, run blockctl cluster remove-metad {id}, and a standby or the next host to \
                      join takes its place"
                 );
                 let text = format!("metad {id} at {address} is not responding");
@@ -73,7 +73,7 @@ pub fn assess(
         let text = format!(
             "the cluster has only {n} of the {MIN_FAULT_TOLERANT} metads needed to survive the loss of one"
         );
-        let action = "add hosts or a witness: blockctl cluster token, then blockctl cluster join on each";
+        let action = "add hosts or a witness: blockctl node add, then blockctl cluster join on each";
         checks.push(v1::HealthCheck::warning(health_codes::METAD_FEW, text, action));
     }
     let survives = |config: &BTreeSet<MetadId>| {

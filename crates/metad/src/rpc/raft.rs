@@ -78,7 +78,7 @@ impl RaftRpc {
         if !self.loss_logged.swap(true, Ordering::Relaxed) {
             tracing::error!(
                 "metad {id} is a cluster member but its database is empty, so it will not vote or \
-                 replicate. Run `blockctl cluster leave --id {id}`, empty its state_dir, and join again"
+                 replicate. Run `blockctl cluster remove-metad {id}`, empty its state_dir, and join again"
             );
         }
         Err(Status::failed_precondition(format!("metad {id} has lost its state_dir")))

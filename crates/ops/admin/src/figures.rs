@@ -61,7 +61,7 @@ pub fn usage_text(used: u64, total: u64) -> String {
     format!("{used} of {total} used{share}, {free} free")
 }
 
-/// Describes the usable capacity. `cluster status` and `top` show the same text.
+/// Describes the usable capacity. `status` and `top` show the same text.
 pub fn usable_text(capacity: &CapacitySummary) -> String {
     let copies = if capacity.copies == 1 { "1 copy".into() } else { format!("{} copies", capacity.copies) };
     text_if(capacity.raw > 0, format!("{} with {copies}", usage_text(capacity.stored, capacity.usable)))

@@ -180,13 +180,13 @@ impl Cluster {
 pub fn nbd_error(export: &str) -> impl Fn(Error) -> Failure + Copy {
     move |error| {
         Failure::new(ErrorCode::NBD_FAILED, format!("cannot access {export} over NBD: {error}"))
-            .fix("check the --nbd socket, and blockctl cluster status")
+            .fix("check the --nbd socket, and blockctl status")
     }
 }
 
 /// Like [`nbd_error`], for the commands that have no `--nbd` option.
 pub fn local_nbd_error(export: &str) -> impl Fn(Error) -> Failure + Copy {
-    move |error| nbd_error(export)(error).fix("check blockctl cluster status, and run the command again")
+    move |error| nbd_error(export)(error).fix("check blockctl status, and run the command again")
 }
 
 /// Checks that `older` precedes `newer` in the history of one volume. A rollback starts a higher branch.

@@ -669,7 +669,7 @@ pub struct SnapshotInfo {
     pub levels: Vec<Level>,
     /// The keys of the branch and of its parents, or `None` if none of them is encrypted.
     pub keys: Option<BranchKeys>,
-    /// The snapshot's ID, from feature level 4 on. It changes when `volume accept-stale` changes the contents.
+    /// The snapshot's ID, from feature level 4 on. It changes when `recovery accept-stale` changes the contents.
     pub id: Option<u128>,
 }
 
@@ -957,7 +957,7 @@ pub enum WatchUpdate {
         /// Whether to resync the replicas that differ.
         repair: bool,
     },
-    /// Orders the node to count the space that replicas use, for `blockctl volume space`.
+    /// Orders the node to count the space that replicas use, for `blockctl volume show --space`.
     Measure(MeasureRequest),
     /// Sets the pace of the scrub.
     Scrub {

@@ -58,8 +58,8 @@ error_codes! {
     /// the certificate authority is replaced.
     JOIN_UNREACHABLE = 2103, UNREACHABLE, "Cannot reach the cluster to join"
 
-    /// `blockctl cluster metads` lists the enrolled metads. If the host was reinstalled, remove its old metad with
-    /// `blockctl cluster leave`, and join again. Otherwise, choose another name with `--node-name`.
+    /// `blockctl node list --metads` lists the enrolled metads. If the host was reinstalled, remove its old metad with
+    /// `blockctl cluster remove-metad`, and join again. Otherwise, choose another name with `--node-name`.
     METAD_ENROLLED = 2104, CONFLICT, "Metad is already enrolled"
 
     /// `blockctl` looks for the socket of a local metad, then at `BLOCKD_ENDPOINT`, and then for a configuration
@@ -69,7 +69,7 @@ error_codes! {
 
     /// Every daemon must learn of the new authority before the old one is retired. Meanwhile the daemons keep
     /// working, but users whose certificates are from the old authority may be locked out: see `blockctl user list`.
-    /// A daemon that is down during `blockctl cluster rotate-ca --force` cannot connect afterwards:
+    /// A daemon that is down during `blockctl cluster rotate-ca --skip-down` cannot connect afterwards:
     /// run `blockctl cluster join` with a new token on its host.
     ROTATION_WAITING = 2106, STATE, "Rotation is waiting for daemons"
 
@@ -92,7 +92,7 @@ error_codes! {
     HOSTS_UNREACHABLE = 2302, UNREACHABLE, "Cannot reach the other hosts"
 
     /// `blockctl node reset` deletes the host's keys and its copy of the metadata, so the cluster must have
-    /// removed the host first. If the cluster no longer exists, or is to be given up, add `--force`.
+    /// removed the host first. If the cluster no longer exists, or is to be given up, add `--abandon`.
     HOST_NOT_REMOVED = 2303, PRECONDITION, "Host has not been removed"
 
     /// systemd is not running, or lacks `metad.service` and `blockd.service`. With `--no-systemd`, the command
@@ -107,8 +107,8 @@ error_codes! {
     /// `blockctl volume show` names that node.
     DEVICE_NOT_OPENED = 2400, STATE, "Cannot open the volume for a kernel device"
 
-    /// `blockctl volume map --list` shows the devices of this host. `blockctl volume show` tells on which node a
-    /// volume is attached.
+    /// `blockctl volume attach --device --list` shows the devices of this host. `blockctl volume show` tells on which
+    /// node a volume is attached.
     NOT_MAPPED = 2401, NOT_FOUND, "Volume is not mapped"
 
     /// The cause gives the reason for each method that was tried. Mapping needs root, and one of the kernel modules
@@ -122,7 +122,7 @@ error_codes! {
     DEVICE_FAILED = 2403, STATE, "Device is fenced or has failed"
 
     /// The device or one of its partitions is mounted, is open in a process, or is part of another device, such as a
-    /// logical volume. The cause names the user. With `--force`, that user gets I/O errors.
+    /// logical volume. The cause names the user. With `--disconnect`, that user gets I/O errors.
     DEVICE_IN_USE = 2404, STATE, "Device is in use"
 
     /// Before Linux 6.16, a ublk device keeps the size with which it was created. The volume was not changed. Unmap
@@ -130,7 +130,8 @@ error_codes! {
     DEVICE_NOT_RESIZED = 2405, PRECONDITION, "Device cannot be resized"
 
     /// The device is still mapped. Its flush failed, or waits for blockd or for a blocked volume. Check
-    /// `blockctl volume map --list` and `blockctl volume show`. `--force` removes the device without a flush.
+    /// `blockctl volume attach --device --list` and `blockctl volume show`. `--disconnect` removes the device without a
+    /// flush.
     DEVICE_NOT_FLUSHED = 2406, STATE, "Cannot flush the device"
 
     /// The cause says what `blockd-map` is waiting for, which is usually blockd or a blocked volume. A new mapping is
@@ -141,8 +142,8 @@ error_codes! {
     /// `/etc/blockd/map`. It is not available for a development cluster or without systemd.
     MAPPING_NOT_SAVED = 2408, PRECONDITION, "Cannot change the persistent mapping"
 
-    /// `volume map` does not change a device that exists, because programs may be using it. `volume map --list`
-    /// shows its method and its mode. Unmap it first.
+    /// `volume attach --device` does not change a device that exists, because programs may be using it.
+    /// `volume attach --device --list` shows its method and its mode. Unmap it first.
     DEVICE_EXISTS = 2409, CONFLICT, "Device exists with other options"
 
     /// blockd needs read and write access to the device's `/dev/ublkcN`. Check that its unit has no
@@ -153,7 +154,7 @@ error_codes! {
     /// Stop the guest, run `blockctl volume detach`, and attach the volume again.
     SOCKET_EXISTS = 2411, CONFLICT, "vhost-user socket exists with other options"
 
-    /// Stop the guest, or remove the disk from it. With `--force`, blockd disconnects the hypervisor, which then
+    /// Stop the guest, or remove the disk from it. With `--disconnect`, blockd disconnects the hypervisor, which then
     /// keeps trying to reconnect. The guest continues if you attach the volume again and no other guest has
     /// used it meanwhile.
     SOCKET_IN_USE = 2412, STATE, "vhost-user socket is in use"
@@ -179,7 +180,7 @@ error_codes! {
 
     /// Kubernetes has attached the volume to a host, and detaches it when its pods there have stopped. If that
     /// host is dead, give its node the taint `node.kubernetes.io/out-of-service`. If the Kubernetes cluster no
-    /// longer exists, run `blockctl volume unpublish`.
+    /// longer exists, run `blockctl volume detach --kubernetes`.
     PUBLISHED = 2500, STATE, "Volume is published"
 
     /// A Kubernetes host tried to open a volume that is not attached to it, typically after the host was
@@ -200,7 +201,7 @@ error_codes! {
     WEBHOOK_FAILED = 2601, FAILURE, "Webhook test failed"
 
     /// A metad serves the dashboard once it belongs to a cluster, unless its `metad.toml` has `web_address = "off"`
-    /// or another program uses the port. `blockctl cluster versions` shows metads that are too old to have one.
+    /// or another program uses the port. `blockctl node list --versions` shows metads that are too old to have one.
     NO_DASHBOARD = 2602, PRECONDITION, "Dashboard is not available"
 
     /// The HTTP API and the metrics pages need the header `Authorization: Bearer TOKEN`. Create a token with
@@ -243,15 +244,16 @@ error_codes! {
     INVALID_PROPERTY = 2701, USAGE, "Invalid value for a property"
 
     /// A volume takes its pool, failure domain, zones and snapshot policy from its class or project only when it is
-    /// created. Change them with `blockctl volume move`, `blockctl policy attach` and `blockctl policy detach`.
-    /// To encrypt a volume, clone it with `--encrypt` and flatten the clone.
+    /// created. Change them with `blockctl volume move`, `blockctl snapshot policy attach` and
+    /// `blockctl snapshot policy detach`. To encrypt a volume, clone it with `--encrypt` and flatten the clone.
     FIXED_PROPERTY = 2702, USAGE, "Property cannot be changed with volume set"
 
     /// A project must have no volumes, and a class no volumes or projects, not even in the trash. A policy must not be
     /// the `snapshot_policy` of a class or project. The four preset classes cannot be deleted.
     DEFINITION_IN_USE = 2703, STATE, "Project, class or policy is in use"
 
-    /// The volume's class or project sets `max_volume_size`. `blockctl volume get` shows the limit and its source.
+    /// The volume's class or project sets `max_volume_size`. `blockctl volume show --properties` shows the limit and
+    /// its source.
     VOLUME_TOO_LARGE = 2704, FULL, "Volume would be too large"
 
     /// The sizes of a project's volumes must not add up to more than its `quota`, however little of them is in use.
@@ -263,7 +265,7 @@ error_codes! {
     OVERCOMMITTED = 2706, FULL, "Pool would be overcommitted"
 
     /// The volume's class or project sets `max_snapshots`. Each attached policy counts with the number of snapshots
-    /// that it retains in the long run, which `blockctl policy show` gives.
+    /// that it retains in the long run, which `blockctl snapshot policy show` gives.
     SNAPSHOT_LIMIT = 2707, FULL, "Volume would have too many snapshots"
 
     /// A cluster can have 1,000 projects and 1,000 classes.
@@ -289,7 +291,7 @@ error_codes! {
     /// and no class or project names it. The pool `default` always exists.
     POOL_IN_USE = 2731, STATE, "Pool is in use"
 
-    /// `pool remove` takes only drives of the named pool. `blockctl drive list` shows each drive's pool.
+    /// Only the drives of a pool can be removed from it. `blockctl drive list` shows each drive's pool.
     DRIVE_IN_OTHER_POOL = 2732, STATE, "Drive is in another pool"
 
     /// All drives are in named pools, so a volume cannot go to the default pool. Create it with
@@ -314,7 +316,7 @@ error_codes! {
 
     /// The volume, its class or its project asks for NVMe drives or SSDs, but its pool would have hard disks. Give
     /// the fast drives a pool of their own, or create the volume with `--set media=none`. Virtual disks often claim
-    /// to be hard disks; `blockctl drive media` corrects that.
+    /// to be hard disks; `blockctl drive set --media` corrects that.
     SLOW_MEDIA = 2742, PRECONDITION, "Volume would be stored on hard disks"
 
     /// Jobs may fill a drive only to five percent below `full_percent`, so that guests can still write. This job needs
@@ -374,7 +376,7 @@ error_codes! {
     UNUSABLE_REPOSITORY = 2821, NOT_FOUND, "No usable repository at this location"
 
     /// The key or passphrase is not the one with which the repository was created. On a cluster that still uses the
-    /// repository, `blockctl repository key NAME` prints it. Without the key, no backup can be read.
+    /// repository, `blockctl repository show --print-key NAME` prints it. Without the key, no backup can be read.
     WRONG_REPOSITORY_KEY = 2822, PERMISSION, "Wrong repository key"
 
     /// The S3 server or the directory is unreachable or full, or refuses the credentials. Jobs wait while it is
@@ -402,7 +404,7 @@ error_codes! {
     NOT_BACKUP_OWNER = 2828, CONFLICT, "Another cluster owns the volume's backups"
 
     /// The backup daemon could not read the snapshot or write the volume through its node's NBD socket, or a file
-    /// could not be written. Check `blockctl cluster status` and the free space.
+    /// could not be written. Check `blockctl status` and the free space.
     TRANSFER_FAILED = 2829, FAILURE, "Backup or restore cannot transfer data"
 
     /// A hook is an executable in `/etc/blockd/hooks`, on every node. The file and the directory must belong to root,
@@ -465,7 +467,7 @@ error_codes! {
     NOT_COLD = 2856, STATE, "Volume is not cold"
 
     /// The repository lacks the pin that describes the volume's cold copy. If the metadata was restored from before a
-    /// recall, the volume has its data, and `blockctl tier recall --abandon` releases it. Otherwise restore its
+    /// recall, the volume has its data, and `blockctl volume move --recall --abandon` releases it. Otherwise restore its
     /// backups with `blockctl backup restore`. See `docs/guides/lifecycle.md`.
     COLD_COPY_MISSING = 2857, NOT_FOUND, "Cold copy is missing"
 
@@ -478,7 +480,7 @@ error_codes! {
     INVALID_CACHE_SETTINGS = 2880, USAGE, "Invalid cache settings"
 
     /// A drive can have several slices once all daemons support them, which is from feature level 3 on. The node must
-    /// also have reached metad since it started. `blockctl cluster versions` shows the level.
+    /// also have reached metad since it started. `blockctl node list --versions` shows the level.
     SLICES_UNAVAILABLE = 2910, PRECONDITION, "Slices are not available yet"
 
     /// Each slice needs at least 256 MiB. Use a lower number with `--slices`. The drive was not changed.

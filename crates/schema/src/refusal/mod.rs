@@ -77,37 +77,37 @@ proto::refusals! {
         ClusterExists { name: String } => CLUSTER_EXISTS {
             message: format!("Cluster {name} already exists"),
             cause: "a cluster can be initialized only once",
-            fix: "blockctl cluster status",
+            fix: "blockctl status",
         }
         /// The join token is unknown, has expired or was used by another daemon.
         BadToken => INVALID_JOIN_TOKEN {
             message: "Invalid join token",
             cause: "the token has expired or has already been used",
-            fix: "create another on a host of the cluster: blockctl cluster token",
+            fix: "create another on a host of the cluster: blockctl node add",
         }
         /// No setting has this key. `known` lists the valid keys.
         UnknownSetting { key: String, known: Vec<String> } => UNKNOWN_SETTING {
             message: format!("Unknown setting \"{key}\""),
             cause: format!("valid settings are {}", known.join(", ")),
-            fix: "blockctl cluster config get",
+            fix: "blockctl config get",
         }
         /// The value is malformed, or outside `low..=high`.
         BadSetting { key: String, value: String, low: String, high: String } => INVALID_SETTING {
             message: format!("Invalid value \"{value}\" for {key}"),
             cause: format!("the value must be between {low} and {high}"),
-            fix: format!("blockctl cluster config set {key}={}", shell_word(low)),
+            fix: format!("blockctl config set {key}={}", shell_word(low)),
         }
         /// The value is none of the words that the setting accepts, such as `on` and `off`.
         BadSwitch { key: String, value: String } => INVALID_SETTING {
             message: format!("Invalid value \"{value}\" for {key}"),
             cause: format!("the value must be {}", choices(key).0),
-            fix: format!("blockctl cluster config set {key}={}", choices(key).1),
+            fix: format!("blockctl config set {key}={}", choices(key).1),
         }
         /// The change would put `warn_percent` above `full_percent`.
         WarnAboveFull { warn: u64, full: u64 } => WARN_ABOVE_FULL {
             message: format!("warn_percent ({warn}) would be above full_percent ({full})"),
             cause: "writes would fail before the cluster warns",
-            fix: format!("raise full_percent first, or: blockctl cluster config set warn_percent={full}"),
+            fix: format!("raise full_percent first, or: blockctl config set warn_percent={full}"),
         }
         // Invalid arguments.
         /// The name violates the naming rules.
@@ -151,7 +151,7 @@ proto::refusals! {
             cause: "the name is misspelled, or the object was removed",
             fix: match noun {
                 ObjectKind::Trashed => "blockctl volume list --trash".into(),
-                ObjectKind::Found => "blockctl cluster orphans".into(),
+                ObjectKind::Found => "blockctl drive list --orphans".into(),
                 _ => format!("blockctl {} list", noun.as_str()),
             },
         }
@@ -166,7 +166,7 @@ proto::refusals! {
         HoldsReplicas { noun: ObjectKind, name: String, replicas: u64 } => HOLDS_REPLICAS {
             message: format!("Cannot remove {} {name}: it holds {}", noun.as_str(), counted(replicas, "replica")),
             cause: "removing it would reduce redundancy; a volume's last in-sync replicas can only be given up \
-                    with blockctl volume accept-stale",
+                    with blockctl recovery accept-stale",
             fix: format!("blockctl {} drain {name}", noun.as_str()),
         }
         /// The drive must be drained before it is removed.
@@ -225,7 +225,7 @@ proto::refusals! {
             message: format!("Refusing to shrink volume {name} from {size} to {to} bytes"),
             cause: "data beyond the new size would be lost",
             fix: format!(
-                "if no data is beyond the new size: blockctl volume resize {name} --size {to} --force"
+                "if no data is beyond the new size: blockctl volume resize {name} --size {to} --shrink"
             ),
         }
         /// The volume changed between the preparation of the command and its commit.
@@ -441,7 +441,7 @@ proto::refusals! {
             message: format!("Volume {name} has no data loss to accept"),
             cause: "no chunk is blocked waiting for an offline replica after a power failure",
             fix: format!(
-                "blockctl volume show {name}; if all in-sync replicas are lost, see volume accept-stale"
+                "blockctl volume show {name}; if all in-sync replicas are lost, see recovery accept-stale"
             ),
         }
         /// The volume has no migration permit to withdraw.
@@ -463,7 +463,7 @@ proto::refusals! {
             },
             fix: match parent {
                 None => format!("blockctl volume show {name}"),
-                Some(parent) => format!("blockctl volume accept-stale {parent} --dry-run"),
+                Some(parent) => format!("blockctl recovery accept-stale {parent} --dry-run"),
             },
         }
         /// A drive with an in-sync replica is marked down, but may be running.
@@ -487,7 +487,7 @@ proto::refusals! {
             fix: match stale_on {
                 Some(node) => format!("start node {node}"),
                 None => {
-                    "copy the remaining data with blockctl volume salvage, then delete the volume".into()
+                    "copy the remaining data with blockctl recovery salvage, then delete the volume".into()
                 }
             },
         }
@@ -541,25 +541,25 @@ proto::refusals! {
         PolicyInUse { name: String, volumes: Vec<String> } => POLICY_ATTACHED {
             message: format!("Policy {name} is attached to volumes"),
             cause: format!("the policy is still attached to {}", volumes.join(", ")),
-            fix: format!("blockctl policy detach {name} {}", first_volume(volumes)),
+            fix: format!("blockctl snapshot policy detach {name} {}", first_volume(volumes)),
         }
         /// The policy is not attached to the volume.
         PolicyNotAttached { policy: String, name: String } => POLICY_NOT_ATTACHED {
             message: format!("Policy {policy} is not attached to volume {name}"),
             cause: "it was never attached, or has been detached",
-            fix: format!("blockctl policy show {policy}"),
+            fix: format!("blockctl snapshot policy show {policy}"),
         }
         /// The policy definition is invalid.
         BadPolicy { name: String, reason: String } => INVALID_POLICY {
             message: format!("Cannot create policy {name}"),
             cause: reason,
-            fix: format!("for example: blockctl policy create {name} --schedule daily --keep-daily 7"),
+            fix: format!("for example: blockctl snapshot policy create {name} --schedule daily --keep-daily 7"),
         }
         /// The volume cannot be restored because another volume has the name.
         RestoreNameTaken { name: String, volume: VolumeId } => TRASHED_NAME_IN_USE {
             message: format!("Cannot restore the volume: the name {name} is in use"),
             cause: "another volume took the name after the deletion",
-            fix: format!("blockctl volume restore {volume} --as {name}-restored"),
+            fix: format!("blockctl volume undelete {volume} --as {name}-restored"),
         }
         /// `word` is the name of one volume in the trash, and the ID of the volume named `other`.
         AmbiguousTrashed { word: String, other: String } => AMBIGUOUS_IN_TRASH {
@@ -575,13 +575,13 @@ proto::refusals! {
                 if build.levels.max < *level { "old" } else { "new" }
             ),
             cause: format!("it supports feature levels {}, and the cluster is at level {level}", build.levels),
-            fix: "install the release that the other hosts run; blockctl cluster versions shows it",
+            fix: "install the release that the other hosts run; blockctl node list --versions shows it",
         }
         /// The request needs a higher feature level than the cluster has.
         LevelTooLow { needed: FeatureLevel, level: FeatureLevel } => FEATURE_LEVEL_TOO_LOW {
             message: format!("The request needs feature level {needed}"),
             cause: format!("the cluster is at level {level}"),
-            fix: "finish the upgrade; see blockctl cluster versions",
+            fix: "finish the upgrade; see blockctl node list --versions",
         }
         /// A guest is attached. Unlike `Attached`, this cannot be overridden with force.
         InUse { name: String, node: NodeId, node_name: String, epoch: Epoch } => VOLUME_ATTACHED {
@@ -607,13 +607,13 @@ proto::refusals! {
         Frozen { name: String, reason: String } => VOLUME_FROZEN {
             message: format!("Volume {name} is frozen"),
             cause: format!("metadata was restored: {reason}"),
-            fix: "start the nodes that are down; if a drive is permanently lost: blockctl drive lost DRIVE",
+            fix: "start the nodes that are down; if a drive is permanently lost: blockctl recovery lose-drive DRIVE",
         }
         /// The found branch depends on this other found branch, which must be adopted first.
         ParentNotAdopted { name: String, branch: BranchId } => PARENT_NOT_ADOPTED {
             message: format!("Parent volume {name} ({branch}) has not been adopted"),
             cause: "metadata was restored, and contains neither the clone nor its parent",
-            fix: format!("blockctl cluster adopt {branch}"),
+            fix: format!("blockctl recovery adopt {branch}"),
         }
         /// Like `HasClones`, for a volume in the trash.
         TrashedHasClones { name: String, clones: Vec<String> } => HAS_CLONES {
@@ -671,7 +671,7 @@ fn first_volume(names: &[String]) -> &str {
 fn adoption_advice(clones: &[String]) -> Option<&'static str> {
     clones.iter().any(|clone| clone.contains("not adopted")).then_some(
         "a volume that is not adopted may be the only copy of newer data: look at it first with blockctl \
-         cluster orphans, and adopt it with blockctl cluster adopt BRANCH --as NAME",
+         drive list --orphans, and adopt it with blockctl recovery adopt BRANCH --as NAME",
     )
 }
 

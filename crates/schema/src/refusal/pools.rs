@@ -17,7 +17,7 @@ proto::refusals! {
         PoolExists { pool: String } => NAME_IN_USE {
             message: format!("A pool named {pool} already exists"),
             cause: "names must be unique",
-            fix: "to add drives to it: blockctl pool add",
+            fix: "to add drives to it: blockctl drive set --pool",
         }
         /// The cluster has reached the limit on pools.
         TooManyPools { max: u64 } => TOO_MANY_POOLS {
@@ -29,7 +29,7 @@ proto::refusals! {
         PoolInUse { pool: String, users: Vec<String> } => POOL_IN_USE {
             message: format!("Pool {pool} is in use"),
             cause: format!("it is used by {}", abbreviate(users)),
-            fix: format!("move or purge its volumes, then: blockctl pool remove {pool} DRIVE..."),
+            fix: format!("move or purge its volumes, then: blockctl drive set --pool default DRIVE..."),
         }
         /// The default pool cannot be deleted.
         DefaultPool => POOL_IN_USE {
@@ -64,7 +64,7 @@ proto::refusals! {
                     ""
                 }
             ),
-            fix: format!("ask for fewer copies, or: blockctl pool add {} DRIVE...", placement.pool),
+            fix: format!("ask for fewer copies, or: blockctl drive set --pool {} DRIVE...", placement.pool),
         }
         /// Without the drives, the placement of volume `name` would have fewer than `need` failure domains.
         DrivesNeeded { name: String, placement: Placement, need: u8 } => DRIVES_NEEDED {
@@ -83,7 +83,7 @@ proto::refusals! {
                 format_size(*need),
                 format_size(*free)
             ),
-            fix: format!("free space there, or: blockctl pool add {} DRIVE...", placement.pool),
+            fix: format!("free space there, or: blockctl drive set --pool {} DRIVE...", placement.pool),
         }
         /// No node is in this zone.
         NoSuchZone { zone: String } => NOT_FOUND {

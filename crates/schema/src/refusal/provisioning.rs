@@ -11,7 +11,7 @@ proto::refusals! {
             ),
             cause: "a volume can be used by one host that writes, or by several that read",
             fix: format!(
-                "stop its pods on that host; if Kubernetes no longer knows it, run blockctl volume unpublish \
+                "stop its pods on that host; if Kubernetes no longer knows it, run blockctl volume detach --kubernetes \
                  {name}"
             ),
         }

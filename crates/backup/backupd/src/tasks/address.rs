@@ -76,5 +76,5 @@ async fn check_complete(job: &Job, name: &str, found: &Repository) -> Result<()>
     let message = format!("the copy of repository {name} at {} is incomplete", found.url());
     Err(Error::new(ErrorCode::WRONG_REPOSITORY, message)
         .cause(format!("it lacks data of {}: {}", count(missing.len(), "backup"), abbreviate(&missing)))
-        .fix("copy the repository again, or add --force to do without these backups"))
+        .fix("copy the repository again, or add --allow-missing to do without these backups"))
 }

@@ -1,4 +1,4 @@
-//! Backs up the cluster's metadata, in the file format that `blockctl cluster restore` reads.
+//! Backs up the cluster's metadata, in the file format that `blockctl recovery restore-metadata` reads.
 
 use super::upkeep::apply_retention;
 use crate::{Daemon, Error, Job, Outcome, Result, repositories};

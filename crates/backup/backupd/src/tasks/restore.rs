@@ -58,7 +58,7 @@ pub async fn find_and_pin(job: &Job, repo: &Repo, name: &str) -> Result<Manifest
             format!("backup {} holds a cluster's metadata", manifest.id),
         )
         .with_exit(exit::USAGE)
-        .fix("restore it with --to-file, and pass that file to `blockctl cluster restore`"));
+        .fix("restore it with --to-file, and pass that file to `blockctl recovery restore-metadata`"));
     }
     job.note(SOURCE, &manifest.volume);
     job.remember(BACKUP, &manifest.id).await?;
@@ -108,7 +108,7 @@ async fn remove_marker(job: &Job, volume: &str) -> Result<()> {
 async fn had_completed(job: &Job, name: &str) -> Result<bool> {
     let volume = volumes::created_volume(job, name).await?.filter(|volume| volume.hold.is_some());
     let Some(volume) = volume else { return Ok(false) };
-    let reason = "left over from a restore that may be incomplete; see: blockctl cluster review";
+    let reason = "left over from a restore that may be incomplete; see: blockctl recovery review";
     // This is refused until the drives have reported the volume, and with it the snapshots that it really has.
     match volumes::hold(job, Commit::new(), (volume.id, name), v1::HoldKind::Restoring, reason).await {
         Err(error) if error.failure().code == ErrorCode::VOLUME_FROZEN && job.task().cancel => {

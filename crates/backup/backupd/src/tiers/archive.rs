@@ -103,7 +103,7 @@ async fn begin(daemon: &Daemon, volume: &v1::VolumeSummary, old: Option<&ColdVol
     let pins = ColdPins::fetch(&repositories::open(daemon, &record.repository).await?).await?;
     if old.is_some_and(|old| old.state == ColdState::Conflict) || pins.find(&record, branch).is_some() {
         return Err(refusal(name, "it has a cold copy from before a loss of metadata")
-            .fix(format!("blockctl tier recall {name}")));
+            .fix(format!("blockctl volume move --recall {name}")));
     }
     Ok(record)
 }
@@ -243,7 +243,7 @@ async fn free(job: &Job, volume: &HeldVolume, copy: &ColdCopy) -> Result<()> {
     let daemon = &*job.daemon;
     job.step("freeing the local data");
     if volumes::show(daemon, &volume.name).await?.branch != copy.record.branch {
-        let fix = format!("blockctl tier recall {}", volume.name);
+        let fix = format!("blockctl volume move --recall {}", volume.name);
         return Err(refusal(&volume.name, "it was rolled back after its cold copy was made").fix(fix));
     }
     for snapshot in volumes::snapshots(daemon, &volume.name).await? {

@@ -51,7 +51,7 @@ fn pin_name(repo: &Repo, (branch, since_ms): CopyId) -> String {
 
 /// Returns the reason of the hold of a cold volume.
 pub fn hold_reason(volume: &str) -> String {
-    format!("in the cold tier; to use it, run: blockctl tier recall {volume}")
+    format!("in the cold tier; to use it, run: blockctl volume move --recall {volume}")
 }
 
 /// Pins a backup that will belong to the copy.

@@ -39,7 +39,7 @@ async fn finish<T>(daemon: &Daemon, volume: &HeldVolume, result: io::Result<T>) 
         let message = format!("cannot access volume {}", volume.name);
         Error::new(ErrorCode::TRANSFER_FAILED, message)
             .cause(error.to_string())
-            .fix("blockctl cluster status")
+            .fix("blockctl status")
             .temporary()
     })?;
     wait_until_detached(daemon, &volume.name).await.map(|()| value)

@@ -33,7 +33,7 @@ struct Progress {
 pub fn missing_copy(name: &str, repo: &Repo) -> Error {
     Error::new(ErrorCode::COLD_COPY_MISSING, format!("repository {} has no complete cold copy of volume {name}", repo.name))
         .cause("the metadata was restored from before a recall, or the pins are damaged")
-        .fix(format!("see `blockctl backup list {name}`; to keep the local contents, run: blockctl tier recall {name} --abandon"))
+        .fix(format!("see `blockctl backup list {name}`; to keep the local contents, run: blockctl volume move --recall {name} --abandon"))
 }
 
 async fn load_cold(daemon: &Daemon, name: &str) -> Result<(v1::VolumeSummary, ColdVolume)> {
@@ -195,7 +195,7 @@ progress.skipped.push(format!("{} (backup {}): {}", snapshot.name, snapshot.back
 Ok(())
 }
 Err(error) => Err(error.cause(format!("snapshot {} needs it, so the volume stays cold", snapshot.name))
-.fix(format!("repair the repository and try again, or give the snapshot up: blockctl tier recall {} --skip-damaged", volume.name))),
+.fix(format!("repair the repository and try again, or give the snapshot up: blockctl volume move --recall {} --skip-damaged", volume.name))),
 }
 }
 

@@ -210,7 +210,7 @@ async fn hold_again(daemon: &Daemon, repo: &Repo, records: &Records, copy: &Cold
             .warning(EventKind::LifecycleHeld, &text)
     } else if state != Some(ColdState::Conflict) {
         let text = format!(
-            "Volume {name} is in use, but its data is in {}. Detach it, and run: blockctl tier recall {name}",
+            "Volume {name} is in use, but its data is in {}. Detach it, and run: blockctl volume move --recall {name}",
             repo.name
         );
         archive::with_state(volume.id, &record, ColdState::Conflict)

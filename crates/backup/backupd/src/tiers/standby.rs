@@ -239,7 +239,7 @@ async fn find_start(
     if daemon.records().is_paused() && load(daemon, &volume.name).await?.value.point.is_some() {
         return Err(Error::new(ErrorCode::CANNOT_BE_STANDBY, format!("standby {} has changed since the metadata was backed up", volume.name))
 .cause("it may have been promoted, and an update would replace its guest's data")
-.fix("to keep its contents, promote it with --offline; to update it, first run blockctl cluster resume"));
+.fix("to keep its contents, promote it with --offline; to update it, first run blockctl recovery resume"));
     }
     held::preserve(job, volume, "diverged").await?;
     let Some((snapshot, id)) = base else { return Ok((Start::Unknown, None)) };

@@ -84,10 +84,19 @@ pub struct Show {
     backup: String,
     #[command(flatten)]
     choice: Choice,
+    /// Print only the NBD URI at which root on a node can read the backup at once, without restoring it.
+    #[arg(long)]
+    uri: bool,
+    /// Node on which the URI will be used [default: this host, or else the first node]
+    #[arg(long, requires = "uri")]
+    node: Option<String>,
 }
 
 impl Show {
     pub async fn run(self, context: &Context) -> Result<Output> {
+        if self.uri {
+            return Uri { backup: self.backup, node: self.node, choice: self.choice }.run(context).await;
+        }
         let control = context.control()?;
         let (repository, backup) = find(&control, &self.choice, &self.backup).await?;
         let request = v1::ListByVolumeRequest { volume: Some(backup.volume.clone()) };
@@ -126,11 +135,8 @@ pub fn describe_drill(drill: &v1::Drill) -> String {
     }
 }
 
-/// Print the NBD URI at which a backup can be read at once, without restoring it.
-///
-/// The export is read-only, and fetches data from the repository as it is read. The URI works for root on the node.
+/// The arguments of `backup show --uri`.
 #[derive(clap::Args, Debug)]
-#[command(after_help = examples!("backup uri web", "backup uri web --node n2"))]
 pub struct Uri {
     /// ID of the backup, VOLUME for its newest backup, or VOLUME@SNAPSHOT.
     backup: String,

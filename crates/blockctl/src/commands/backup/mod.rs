@@ -24,18 +24,17 @@ pub enum Command {
     List(listing::List),
     Show(listing::Show),
     Restore(restore::Restore),
+    /// The old name of `backup show --uri`.
+    #[command(hide = true)]
     Uri(listing::Uri),
     Drill(restore::Drill),
     Verify(maintain::Verify),
     Prune(maintain::Prune),
     #[command(visible_alias = "rm")]
     Delete(maintain::Delete),
-    /// Delete a record that metad cannot read. `cluster status` names it, and backups are paused meanwhile.
-    #[command(after_help = examples!("backup discard-record backup/policy/vms"))]
-    DiscardRecord {
-        /// Key of the record.
-        key: String,
-    },
+    /// The old name of `recovery discard-record`.
+    #[command(hide = true)]
+    DiscardRecord(super::recovery::DiscardRecord),
     /// Manage policies that make, expire and test backups on a schedule.
     #[command(subcommand, after_help = examples!("backup policy list"))]
     Policy(policies::Command),
@@ -53,11 +52,7 @@ impl Command {
             Command::Verify(args) => args.run(context).await,
             Command::Prune(args) => args.run(context).await,
             Command::Delete(args) => args.run(context).await,
-            Command::DiscardRecord { key } => {
-                let change = context.destructive_change(&format!("discard the record {key}"), &key)?;
-                let request = v1::NameRequest { name: key, request_id: request_id() };
-                job::run(&change, "backup.discard-record/1", request, Rpc::discard_record).await
-            }
+            Command::DiscardRecord(args) => args.run(context).await,
             Command::Policy(command) => command.run(context).await,
         }
     }
@@ -74,18 +69,20 @@ struct Limit {
 /// Back up volumes or snapshots now.
 ///
 /// The first backup of a volume reads all its data. Later ones read only what has changed, for which the volume keeps
-/// one snapshot. Each backup can be restored without the others. Backups from this command never expire by
-/// themselves.
+/// one snapshot. Each backup can be restored without the others. Without `--policy`, the backups never
+/// expire by themselves.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!(
     "backup create web",
     "backup create db-data db-wal --group --bwlimit 20MB/s",
     "backup create web@before-upgrade --repository offsite",
     "backup create --metadata",
+    "backup create --policy vms",
 ))]
 pub struct Create {
     /// Volumes to back up, or existing snapshots as VOLUME@SNAPSHOT.
-    #[arg(value_name = "VOLUME", required_unless_present_any = ["metadata", "selection"], conflicts_with = "selection")]
+    #[arg(value_name = "VOLUME", required_unless_present_any = ["metadata", "selection", "policy"])]
+    #[arg(conflicts_with = "selection")]
     volumes: Vec<String>,
     #[command(flatten)]
     selection: Selection,
@@ -101,6 +98,10 @@ pub struct Create {
     /// Continue the backups that another cluster has made under the same names. That cluster can then add no more.
     #[arg(long)]
     take_over: bool,
+    /// Run this backup policy now instead, with its hooks and its retention.
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["volumes", "selection", "metadata", "group"])]
+    #[arg(conflicts_with_all = ["full", "take_over", "repository", "bwlimit"])]
+    policy: Option<String>,
     #[command(flatten)]
     choice: Choice,
     #[command(flatten)]
@@ -111,6 +112,9 @@ pub struct Create {
 
 impl Create {
     async fn run(mut self, context: &Context) -> Result<Output> {
+        if let Some(policy) = self.policy {
+            return policies::run(context, policy, self.waiting).await;
+        }
         if self.selection.is_given() {
             self.volumes = self.selection.names(context).await?;
         }

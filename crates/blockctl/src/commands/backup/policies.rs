@@ -22,8 +22,8 @@ pub enum Command {
         /// Name of the policy.
         policy: String,
     },
-    /// Run a backup policy now, with its hooks and its retention.
-    #[command(after_help = examples!("backup policy run vms"))]
+    /// The old name of `backup create --policy`.
+    #[command(hide = true)]
     Run {
         /// Name of the policy.
         policy: String,
@@ -50,11 +50,7 @@ impl Command {
             Command::Create(args) => args.run(context).await,
             Command::List => list_policies(&context.control()?).await,
             Command::Show { policy } => Ok(show(fetch(&context.control()?, &policy).await?)),
-            Command::Run { policy: name, waiting } => {
-                let change = context.change(&format!("run backup policy {name}"))?;
-                let request = v1::NameRequest { name, request_id: request_id() };
-                waiting.run(&change, "backup.policy.run/1", request, Rpc::run_backup_policy).await
-            }
+            Command::Run { policy, waiting } => run(context, policy, waiting).await,
             Command::Release { volume: name } => {
                 let change = context.change(&format!("release volume {name} from the backup policies"))?;
                 let request = v1::NameRequest { name, request_id: request_id() };
@@ -68,6 +64,12 @@ impl Command {
             }
         }
     }
+}
+
+pub async fn run(context: &Context, name: String, waiting: Waiting) -> Result<Output> {
+    let change = context.change(&format!("run backup policy {name}"))?;
+    let request = v1::NameRequest { name, request_id: request_id() };
+    waiting.run(&change, "backup.policy.run/1", request, Rpc::run_backup_policy).await
 }
 
 /// Create a backup policy.
@@ -92,7 +94,7 @@ pub struct Create {
     #[arg(long, value_name = "PATTERN", required_unless_present = "selector")]
     volumes: Vec<String>,
     /// Select only the volumes with these labels, such as app=db,tier!=test.
-    #[arg(long, value_parser = admin::values::parse_selector)]
+    #[arg(short = 'l', long, value_name = "CONDITIONS", value_parser = admin::values::parse_selector)]
     selector: Option<String>,
     /// Snapshot all selected volumes at the same instant.
     #[arg(long)]

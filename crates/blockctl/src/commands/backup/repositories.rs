@@ -1,7 +1,7 @@
 //! `blockctl repository`: the places that receive backups.
 
 use super::access::{self, Access};
-use crate::commands::{job, key::write_new};
+use crate::commands::{job, key};
 use crate::prelude::*;
 
 #[derive(clap::Subcommand, Debug)]
@@ -11,10 +11,13 @@ pub enum Command {
     #[command(visible_alias = "ls", after_help = examples!("repository list"))]
     List,
     /// Show a repository and the results of its upkeep.
-    #[command(after_help = examples!("repository show offsite"))]
+    #[command(after_help = examples!("repository show offsite", "repository show offsite --print-key > offsite.key"))]
     Show {
         /// Name of the repository.
         name: String,
+        /// Print only the repository's key. Anyone who has it and can reach the repository can read all its backups.
+        #[arg(long)]
+        print_key: bool,
     },
     Set(Set),
     /// Let a repository of release 0.1.0 pack new chunks into large objects, and prune it.
@@ -25,18 +28,14 @@ pub enum Command {
         /// Name of the repository.
         name: String,
     },
-    /// Print the key of a repository.
-    ///
-    /// Anyone who has the key and can reach the repository can read all its backups.
-    #[command(after_help = examples!("repository key offsite > offsite.key"))]
+    /// The old name of `repository show --print-key`.
+    #[command(hide = true)]
     Key {
         /// Name of the repository.
         name: String,
     },
-    /// Write the key of the backups of the cluster's metadata to a file.
-    ///
-    /// Restoring `.metadata` needs this key in addition to the repository's. It is the same for all repositories.
-    #[command(after_help = examples!("repository export-metadata-key metadata.key"))]
+    /// The old name of `key export --metadata`.
+    #[command(hide = true)]
     ExportMetadataKey {
         /// File to create. It must not exist.
         file: PathBuf,
@@ -64,26 +63,15 @@ impl Command {
                 });
                 Ok(Output::new("repository.list/2", json::of(&listed), text))
             }
-            Command::Show { name } => Ok(show(fetch(&context.control()?, &name).await?)),
+            Command::Show { name, print_key: false } => Ok(show(fetch(&context.control()?, &name).await?)),
             Command::Set(args) => args.run(context).await,
             Command::Upgrade { name } => upgrade(context, name).await,
-            Command::Key { name } => {
+            Command::Show { name, print_key: true } | Command::Key { name } => {
                 let request = v1::ShowRepositoryAccessRequest { repository: Some(name.clone()) };
                 let key = context.control()?.call(request, Rpc::show_repository_access).await?.key;
                 Ok(Output::new("repository.key/1", json!({"repository": name, "key": key}), key))
             }
-            Command::ExportMetadataKey { file } => {
-                let failed = |error: std::io::Error| Failure::io(file.display(), &error);
-                transfer::check_creatable(&file).map_err(failed)?;
-                let change = context.change(&format!("export the metadata key to {}", file.display()))?;
-                let key = change.control().call(v1::ListRequest {}, Rpc::show_metadata_key).await?.key;
-                if !context.dry_run {
-                    write_new(&file, format!("{key}\n").as_bytes()).map_err(failed)?;
-                }
-                let request = v1::ActionRequest { request_id: request_id() };
-                job::run(&change, "repository.export-metadata-key/1", request, Rpc::confirm_metadata_key)
-                    .await
-            }
+            Command::ExportMetadataKey { file } => key::export_metadata_key(context, &file).await,
             Command::Remove { name } => {
                 fetch(&context.control()?, &name).await?;
                 let action =
@@ -187,7 +175,7 @@ pub struct Set {
     #[arg(long, requires = "s3_endpoint")]
     allow_http: bool,
     /// Accept the new address even if backups are missing there.
-    #[arg(long)]
+    #[arg(long = "allow-missing", alias = "force")]
     force: bool,
 }
 

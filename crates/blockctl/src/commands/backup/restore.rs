@@ -12,7 +12,7 @@ use transfer::check_creatable;
 /// original was. Nothing can attach it until it is complete. If the restore fails or is cancelled, it is deleted.
 ///
 /// A file is a sparse raw image and is not encrypted. This host reads the repository for it, and with `--url` needs no
-/// cluster. Restoring `.metadata` to a file gives the input for `cluster restore`.
+/// cluster. Restoring `.metadata` to a file gives the input for `recovery restore-metadata`.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!(
     "backup restore web --as web-restored",
@@ -29,7 +29,7 @@ pub struct Restore {
     /// File to create instead of a volume. It must not exist.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["size", "set", "no_wait"])]
     to_file: Option<PathBuf>,
-    /// File from `repository export-metadata-key`, for `.metadata` [default without --url: the cluster's key]
+    /// File from `key export --metadata`, for `.metadata` [default without --url: the cluster's key]
     #[arg(long, value_name = "FILE", conflicts_with = "volume")]
     metadata_key_file: Option<PathBuf>,
     /// Size of the new volume, which may be larger than the backup [default: that of the backup]
@@ -72,8 +72,7 @@ impl Restore {
             (Some(file), _) => access::read(file)?,
             (None, None) => context.control()?.call(v1::ListRequest {}, Rpc::show_metadata_key).await?.key,
             (None, Some(_)) => {
-                let fix =
-                    "add --metadata-key-file with the file of `blockctl repository export-metadata-key`";
+                let fix = "add --metadata-key-file with the file of `blockctl key export --metadata`";
                 return Err(Failure::usage("this backup of the metadata has its own key", fix));
             }
         };

@@ -1,4 +1,4 @@
-//! `blockctl cluster token`, `metads`, `promote` and `rotate-ca`.
+//! Join tokens, the roles of the metads, and `blockctl cluster rotate-ca`.
 
 use crate::prelude::*;
 use api::v1::RotationStep;
@@ -7,12 +7,8 @@ use api::v1::RotationStep;
 const PROMOTE_TIMEOUT: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Create a token with which one host can join the cluster.
-///
-/// The token works once. Until then, keep it as secret as a root password: unless it is `--node-only`, the host
-/// that uses it can administer the cluster. For the dashboard and the HTTP API, use `token create` instead.
+/// The options of a join token.
 #[derive(clap::Args, Debug)]
-#[command(after_help = examples!("cluster token", "cluster token --node-only --ttl 10m", "cluster token --cancel-all"))]
 pub struct Token {
     /// Time after which the token expires.
     #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = values::duration)]
@@ -70,7 +66,7 @@ pub struct RotateCa {
     #[arg(long)]
     prepare: bool,
     /// Continue without daemons that are down. Each will need `cluster join` with a new token.
-    #[arg(long)]
+    #[arg(long = "skip-down", alias = "force")]
     force: bool,
     /// Time to wait for the daemons at each of the three steps.
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = values::duration)]
@@ -109,7 +105,7 @@ impl RotateCa {
                     "the rotation is waiting for some daemons",
                 )
                 .cause(format!("no confirmation from {}{effect}", list(&state.behind)))
-                .fix("start or remove them and run the command again, or add --force"));
+                .fix("start or remove them and run the command again, or add --skip-down"));
             }
         }
         let v1::RotateCaResponse { behind, fingerprint } = state;

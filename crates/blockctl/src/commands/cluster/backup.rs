@@ -1,4 +1,4 @@
-//! `blockctl cluster backup`, `restore` and `recover-from-drives`, and the format of backup files.
+//! `blockctl cluster backup`, `recovery restore-metadata` and `rebuild-metadata`, and the format of backup files.
 //!
 //! A backup file consists of:
 //!
@@ -218,7 +218,7 @@ impl BackupFile {
 /// The cluster's previous metads must never be started again. Empty their state directories, and add them with
 /// `cluster join`.
 #[derive(clap::Args, Debug)]
-#[command(after_help = examples!("cluster restore monday.bak"))]
+#[command(after_help = examples!("recovery restore-metadata monday.bak"))]
 pub struct Restore {
     /// File that `cluster backup` wrote.
     file: PathBuf,
@@ -249,8 +249,8 @@ impl Restore {
 /// The cluster's previous metads must never be started again.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!(
-    "cluster recover-from-drives --cluster 5f0c9a7e41d2486bb3e8d07c6a91f254",
-    "cluster recover-from-drives --cluster 5f0c9a7e41d2486bb3e8d07c6a91f254 --keys keys.json",
+    "recovery rebuild-metadata --cluster 5f0c9a7e41d2486bb3e8d07c6a91f254",
+    "recovery rebuild-metadata --cluster 5f0c9a7e41d2486bb3e8d07c6a91f254 --keys keys.json",
 ))]
 pub struct RecoverFromDrives {
     /// ID of the cluster. Find it as `cluster` in node.toml in any node's state directory, or with
@@ -338,8 +338,8 @@ fn report(restored: &v1::RestoreResponse, next: &str) -> Output {
     let (cluster, name) = (hex::encode(&restored.cluster), &restored.name);
     let text = format!(
         "Restored cluster {name} ({cluster}) with one metad\n{next}\n\
-         Volumes stay frozen until their drives have reported. To follow this, run: blockctl cluster status\n\
-         Automatic deletions are paused. To see them, run: blockctl cluster review"
+         Volumes stay frozen until their drives have reported. To follow this, run: blockctl status\n\
+         Automatic deletions are paused. To see them, run: blockctl recovery review"
     );
     Output::new(
         "cluster.restore/1",

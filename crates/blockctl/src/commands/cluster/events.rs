@@ -1,5 +1,6 @@
 //! `blockctl events`.
 
+use crate::commands::tiers::lifecycle;
 use crate::prelude::*;
 use crate::watch::{self, Stream};
 
@@ -16,10 +17,16 @@ pub struct Events {
     /// Keep running, and append new events. In JSON, each event is an object on a line of its own.
     #[arg(long)]
     pub watch: bool,
+    /// Show only the events about tiers and lifecycle rules.
+    #[arg(long, conflicts_with_all = ["after", "watch"])]
+    lifecycle: bool,
 }
 
 impl Events {
     pub async fn run(self, context: &Context) -> Result<Output> {
+        if self.lifecycle {
+            return lifecycle::events(&context.control()?, self.limit as usize).await;
+        }
         if self.watch {
             return self.follow(context).await;
         }

@@ -1,11 +1,11 @@
 //! `blockctl cluster` and `blockctl events`: the cluster as a whole, its metads, settings and event log.
 
-mod access;
-mod backup;
+pub mod access;
+pub mod backup;
 mod events;
-mod orphans;
+pub mod orphans;
 pub mod status;
-mod versions;
+pub mod versions;
 
 pub use events::Events;
 
@@ -20,15 +20,15 @@ const SET_ADDRESS_TIMEOUT: Duration = Duration::from_secs(30);
 pub enum Command {
     Init(enroll::Init),
     Join(enroll::Join),
-    /// List the metads: the voters, which hold the metadata, and the standbys.
-    #[command(after_help = examples!("cluster metads"))]
+    /// The old name of `node list --metads`.
+    #[command(hide = true)]
     Metads,
     /// Make a standby metad a voter.
     ///
     /// The leader chooses the voters by itself, and may undo this unless the setting `auto_voters` is off.
-    #[command(after_help = examples!("cluster promote 4"))]
-    Promote {
-        /// ID of the metad, as listed by `cluster metads`.
+    #[command(alias = "promote", after_help = examples!("cluster promote-metad 4"))]
+    PromoteMetad {
+        /// ID of the metad, as listed by `node list --metads`.
         id: u64,
     },
     /// Change the addresses of metads that have moved.
@@ -45,31 +45,34 @@ pub enum Command {
         metads: Vec<(u64, String)>,
     },
     /// Remove a metad from the cluster, and revoke its certificate.
-    #[command(after_help = examples!("cluster leave --id 3"))]
+    #[command(after_help = examples!("cluster remove-metad 3"))]
+    RemoveMetad {
+        /// ID of the metad, as listed by `node list --metads`.
+        id: u64,
+    },
+    /// The old name of `cluster remove-metad`.
+    #[command(hide = true)]
     Leave {
         /// ID of the metad to remove.
         #[arg(long)]
         id: u64,
     },
-    /// Show the cluster's health and capacity.
-    #[command(after_help = examples!("cluster status", "cluster status --watch", "cluster status --format json"))]
+    /// The old name of `status`.
+    #[command(hide = true)]
     Status {
         /// Keep running, and show each change. In JSON, each change is one line.
         #[arg(long)]
         watch: bool,
     },
-    /// Show the release of every daemon, and the cluster's feature level.
-    ///
-    /// The level determines which formats and features are in use. It rises by itself when all daemons are up and
-    /// support a higher one, unless the setting `hold_level` is on. It never falls.
-    #[command(after_help = examples!("cluster versions"))]
+    /// The old name of `node list --versions`.
+    #[command(hide = true)]
     Versions,
-    /// Start a job that spreads replicas evenly over the drives.
+    /// Spread replicas evenly over the drives.
     ///
     /// A balance also starts automatically when a drive is added or fills up much faster than others, unless
     /// the setting `auto_balance` is off.
     #[command(after_help = examples!("cluster balance"))]
-    Balance,
+    Balance(job::OptionalWait),
     /// Run a fire drill: crash blockd on one node after another, and verify that no write is lost.
     ///
     /// The drill needs a healthy cluster, and writes only to scratch volumes. Guests notice short pauses. It skips
@@ -84,33 +87,34 @@ pub enum Command {
     /// Shut down the guests first. When the hosts are switched on again, in any order, the cluster resumes by itself.
     #[command(after_help = examples!("cluster shutdown"))]
     Shutdown,
-    /// List replicas that belong to no volume, and volumes that metad does not know.
-    ///
-    /// TO ERASE counts replicas of deleted volumes and moved chunks whose node has not yet confirmed erasing
-    /// them. UNKNOWN counts replicas that this cluster has no record of; they are left untouched. After
-    /// metadata recovery, a second table lists the volumes found on the drives, for `cluster adopt` or
-    /// `cluster discard`.
-    #[command(after_help = examples!("cluster orphans"))]
+    /// The old name of `drive list --orphans`.
+    #[command(hide = true)]
     Orphans,
     Backup(backup::Backup),
+    /// The old name of `recovery restore-metadata`.
+    #[command(hide = true)]
     Restore(backup::Restore),
+    /// The old name of `recovery rebuild-metadata`.
+    #[command(hide = true)]
     RecoverFromDrives(backup::RecoverFromDrives),
-    /// List everything that deletes or overwrites data by itself. A restore of the metadata pauses all of it.
-    #[command(after_help = examples!("cluster review"))]
+    /// The old name of `recovery review`.
+    #[command(hide = true)]
     Review,
-    /// Resume expiry, lifecycle rules and standbys after a restore of the metadata. Run `cluster review` first.
-    #[command(after_help = examples!("cluster resume"))]
-    Resume {
-        /// Also let guests use this volume, which an interrupted restore has left on hold. It may be incomplete.
-        #[arg(long, value_name = "VOLUME")]
-        release: Vec<String>,
-    },
+    /// The old name of `recovery resume`.
+    #[command(hide = true)]
+    Resume(Resume),
+    /// The old name of `recovery adopt`.
+    #[command(hide = true)]
     Adopt(orphans::Adopt),
+    /// The old name of `recovery discard`.
+    #[command(hide = true)]
     Discard(orphans::Discard),
+    /// The old name of `node add`.
+    #[command(hide = true)]
     Token(access::Token),
     RotateCa(access::RotateCa),
-    /// Show or change cluster-wide settings.
-    #[command(subcommand, after_help = examples!("cluster config get"))]
+    /// The old name of `config`.
+    #[command(subcommand, hide = true)]
     Config(Config),
 }
 
@@ -120,9 +124,9 @@ impl Command {
             Command::Init(args) => args.run(context).await,
             Command::Join(args) => args.run(context).await,
             Command::Metads => access::metads(context).await,
-            Command::Promote { id } => access::promote(context, id).await,
+            Command::PromoteMetad { id } => access::promote(context, id).await,
             Command::SetAddress { metads } => set_addresses(context, metads).await,
-            Command::Leave { id } => {
+            Command::RemoveMetad { id } | Command::Leave { id } => {
                 let action = format!("remove metad {id} from the cluster");
                 let change = context.destructive_change(&action, &id.to_string())?;
                 change.send(v1::RemoveMetadRequest { id, demote: false }, Rpc::remove_metad).await?;
@@ -130,10 +134,11 @@ impl Command {
             }
             Command::Status { watch } => status::run(context, watch).await,
             Command::Versions => versions::run(context).await,
-            Command::Balance => {
+            Command::Balance(wait) => {
                 let change = context.change("balance replicas over the drives")?;
                 let job = change.send(v1::BalanceRequest { request_id: request_id() }, Rpc::balance).await?;
-                Ok(job.map_or_else(|| change.preview(), |job| job::started("cluster.balance/2", &job)))
+                let Some(job) = job else { return Ok(change.preview()) };
+                wait.finish(change.control(), job.id, job::started("cluster.balance/2", &job)).await
             }
             Command::Drill { waiting } => {
                 procedure::run(context, v1::JobKind::FireDrill, String::new(), waiting).await
@@ -146,12 +151,7 @@ impl Command {
             Command::Restore(args) => args.run(context).await,
             Command::RecoverFromDrives(args) => args.run(context).await,
             Command::Review => review(context).await,
-            Command::Resume { release } => {
-                let change =
-                    context.destructive_change("resume everything that `cluster review` lists", "resume")?;
-                let request = v1::ResumeClusterRequest { release, request_id: request_id() };
-                job::run(&change, "cluster.resume/1", request, Rpc::resume_cluster).await
-            }
+            Command::Resume(args) => args.run(context).await,
             Command::Adopt(args) => args.run(context).await,
             Command::Discard(args) => args.run(context).await,
             Command::Token(args) => args.run(context).await,
@@ -161,12 +161,30 @@ impl Command {
     }
 }
 
-async fn review(context: &Context) -> Result<Output> {
+/// Resume expiry, lifecycle rules and standbys after a restore of the metadata. Run `recovery review` first.
+#[derive(clap::Args, Debug)]
+#[command(after_help = examples!("recovery resume"))]
+pub struct Resume {
+    /// Also let guests use this volume, which an interrupted restore has left on hold. It may be incomplete.
+    #[arg(long, value_name = "VOLUME")]
+    release: Vec<String>,
+}
+
+impl Resume {
+    pub async fn run(self, context: &Context) -> Result<Output> {
+        let change =
+            context.destructive_change("resume everything that `recovery review` lists", "resume")?;
+        let request = v1::ResumeClusterRequest { release: self.release, request_id: request_id() };
+        job::run(&change, "cluster.resume/1", request, Rpc::resume_cluster).await
+    }
+}
+
+pub async fn review(context: &Context) -> Result<Output> {
     let review = context.control()?.call(v1::ListRequest {}, Rpc::show_review).await?;
     let rows = review.items.iter().cloned().map(|item| [item.object, item.effect, item.command]);
     let state = match review.paused_since_ms {
         Some(since) => {
-            format!("Paused since {}. To continue, run: blockctl cluster resume", format_date(since))
+            format!("Paused since {}. To continue, run: blockctl recovery resume", format_date(since))
         }
         None => "The cluster is not paused.".into(),
     };
@@ -192,26 +210,26 @@ async fn set_addresses(context: &Context, metads: Vec<(u64, String)>) -> Result<
 #[derive(clap::Subcommand, Debug)]
 pub enum Config {
     /// Show all settings, or one.
-    #[command(after_help = examples!("cluster config get", "cluster config get down_out"))]
+    #[command(after_help = examples!("config get", "config get down_out"))]
     Get {
         /// Setting to show [default: all]
         key: Option<String>,
     },
     /// Change a setting.
     #[command(after_help = examples!(
-        "cluster config set down_out=30m",
-        "cluster config set warn_percent=70",
-        "cluster config set auto_balance=off",
+        "config set down_out=30m",
+        "config set warn_percent=70",
+        "config set auto_balance=off",
     ))]
     Set {
-        /// Setting and its new value. `cluster config get` lists the settings.
+        /// Setting and its new value. `config get` lists the settings.
         #[arg(value_name = "KEY=VALUE", value_parser = values::key_value)]
         setting: (String, String),
     },
 }
 
 impl Config {
-    async fn run(self, context: &Context) -> Result<Output> {
+    pub async fn run(self, context: &Context) -> Result<Output> {
         let (response, key) = match self {
             Config::Get { key } => {
                 (context.control()?.call(v1::GetConfigRequest {}, Rpc::get_config).await?, key)
@@ -232,7 +250,7 @@ impl Config {
                 return Err(Failure::new(ErrorCode::UNKNOWN_SETTING, format!("unknown setting \"{key}\""))
                     .with_exit(exit::NOT_FOUND)
                     .cause(format!("the settings are {}", list(&known)))
-                    .fix("blockctl cluster config get"));
+                    .fix("blockctl config get"));
             }
             settings.retain(|setting| setting.key == key);
         }

@@ -1,4 +1,4 @@
-//! `blockctl cluster orphans`, `adopt` and `discard`: data on the drives that belongs to no known volume.
+//! `blockctl drive list --orphans`, `recovery adopt` and `discard`: data on the drives that belongs to no known volume.
 //!
 //! After metadata recovery, the drives may report volumes that metad has no record of. Such a *found* volume
 //! is identified by its branch ID, such as `b12`, because its name may be taken.
@@ -7,9 +7,9 @@ use crate::prelude::*;
 
 /// Add a volume that was found on the drives after metadata recovery.
 #[derive(clap::Args, Debug)]
-#[command(after_help = examples!("cluster adopt b12", "cluster adopt b12 --as web-recovered"))]
+#[command(after_help = examples!("recovery adopt b12", "recovery adopt b12 --as web-recovered"))]
 pub struct Adopt {
-    /// ID of the found volume, as listed by `cluster orphans`.
+    /// ID of the found volume, as listed by `drive list --orphans`.
     #[arg(value_name = "ID")]
     found: String,
     /// Name for the volume [default: its previous name]
@@ -42,9 +42,9 @@ impl Adopt {
 
 /// Permanently erase a volume that was found on the drives after metadata recovery.
 #[derive(clap::Args, Debug)]
-#[command(after_help = examples!("cluster discard b12"))]
+#[command(after_help = examples!("recovery discard b12"))]
 pub struct Discard {
-    /// ID of the found volume, as listed by `cluster orphans`.
+    /// ID of the found volume, as listed by `drive list --orphans`.
     #[arg(value_name = "ID")]
     found: String,
 }
@@ -64,7 +64,7 @@ impl Discard {
 /// Parses `b12` or `12`.
 fn parse_branch(text: &str) -> Result<u64> {
     text.strip_prefix('b').unwrap_or(text).parse().map_err(|_| {
-        let fix = "use an ID such as b12 from blockctl cluster orphans";
+        let fix = "use an ID such as b12 from blockctl drive list --orphans";
         Failure::usage(format!("\"{text}\" is not the ID of a found volume"), fix)
     })
 }

@@ -1,4 +1,4 @@
-//! `blockctl status`, which is also `blockctl cluster status`.
+//! `blockctl status`.
 
 use crate::doctor::{self, render};
 use crate::prelude::*;

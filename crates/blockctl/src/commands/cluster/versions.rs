@@ -1,4 +1,4 @@
-//! `blockctl cluster versions`.
+//! `blockctl node list --versions`.
 
 use crate::prelude::*;
 
@@ -24,7 +24,7 @@ fn summary(versions: &v1::Versions) -> String {
     let behind = daemons.iter().filter(|daemon| !daemon.up || daemon.level_max <= *level);
     let behind: Vec<String> = behind.map(label).collect();
     let note = if *hold {
-        "held; to release it: blockctl cluster config set hold_level=off".into()
+        "held; to release it: blockctl config set hold_level=off".into()
     } else if daemons.iter().all(|daemon| daemon.level_max <= *level) {
         "the highest that the daemons support".into()
     } else if behind.is_empty() {

@@ -15,7 +15,7 @@ const FORECAST_DAYS_MAX: f64 = 730.0;
 /// With --project, --class, --copies or --set, it shows the space for new volumes with those settings, as Proxmox VE and
 /// Kubernetes see it.
 #[derive(clap::Args, Debug)]
-#[command(after_help = examples!("df", "df --project lab --class standard", "df --format json"))]
+#[command(after_help = examples!("df", "df --project lab --class standard", "df --cost", "df --format json"))]
 pub struct Df {
     /// Show the space for volumes of this project, within its quota.
     #[arg(long, value_name = "NAME")]
@@ -29,10 +29,17 @@ pub struct Df {
     /// Show the space for volumes with this property, such as pool=fast. Can be repeated.
     #[arg(long, value_name = "KEY=VALUE", value_parser = values::key_value)]
     set: Vec<(String, String)>,
+    /// Show the monthly cost of each project instead: the space of one replica of each volume and its snapshots, at the
+    /// price of its tier. A cold volume counts with its former space. Backups and the trash do not count.
+    #[arg(long, conflicts_with_all = ["project", "class", "copies", "set"])]
+    cost: bool,
 }
 
 impl Df {
     pub async fn run(self, context: &Context) -> Result<Output> {
+        if self.cost {
+            return crate::commands::tiers::cost(context).await;
+        }
         let mut properties = values::unique_keys(&self.set)?;
         properties.extend(self.class.map(|class| ("class".to_owned(), class)));
         properties.extend(self.copies.map(|copies| ("copies".to_owned(), copies.to_string())));

@@ -1,4 +1,4 @@
-//! `blockctl volume metrics`.
+//! `blockctl volume show --metrics`.
 //!
 //! The current rates come from the leader's sample. The longer periods are kept only by the node on which the volume
 //! is attached, so the leader has to ask the nodes for them.
@@ -12,15 +12,11 @@ use api::v1::{IoTotals, OperationTotals};
 
 const QUANTILES: [f64; 3] = [0.5, 0.99, 0.999];
 
-/// Show a volume's IOPS, throughput and latency.
-///
-/// The figures cover the last two seconds, the last minute, and the time since the volume was attached. Percentiles
-/// are estimated from a histogram.
+/// The arguments of `volume show --metrics`.
 #[derive(clap::Args, Debug)]
-#[command(after_help = examples!("volume metrics web", "volume metrics web --watch"))]
 pub struct Metrics {
     /// Name of the volume.
-    volume: String,
+    pub volume: String,
     /// Keep running, and update the figures every two seconds. In JSON, each update is one line.
     #[arg(long)]
     pub watch: bool,

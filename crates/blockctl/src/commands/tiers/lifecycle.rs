@@ -12,8 +12,8 @@ pub enum Command {
     #[command(subcommand, after_help = examples!("lifecycle rule list"))]
     Rule(RuleCommand),
     Run(Run),
-    /// Show the events about tiers and rules.
-    #[command(alias = "list-events", after_help = examples!("lifecycle events"))]
+    /// The old name of `events --lifecycle`.
+    #[command(alias = "list-events", hide = true)]
     Events {
         /// Show at most this many of the most recent events.
         #[arg(long, value_name = "N", default_value_t = 100)]
@@ -224,7 +224,7 @@ fn preview(steps: &[v1::LifecycleStep]) -> Output {
     output
 }
 
-async fn events(control: &Control, limit: usize) -> Result<Output> {
+pub async fn events(control: &Control, limit: usize) -> Result<Output> {
     let mut events =
         control.call(v1::ListEventsRequest { after: 0, limit: u32::MAX }, Rpc::list_events).await?.events;
     events.retain(|event| event.kind().to_string().starts_with(LIFECYCLE_EVENTS));

@@ -1,4 +1,5 @@
-//! `blockctl tier` and `blockctl cost`, and in the submodules `lifecycle` and `standby`. See `docs/guides/lifecycle.md`.
+//! `blockctl tier` and `blockctl df --cost`, and in the submodules `lifecycle` and `standby`. See
+//! `docs/guides/lifecycle.md`.
 
 pub mod lifecycle;
 pub mod standby;
@@ -14,8 +15,8 @@ use std::collections::BTreeMap;
 pub enum Command {
     Set(Set),
     /// Remove the settings of a tier. Its volumes stay where they are, and cold ones can still be recalled.
-    #[command(after_help = examples!("tier unset warm"))]
-    Unset {
+    #[command(visible_alias = "rm", alias = "unset", after_help = examples!("tier remove warm"))]
+    Remove {
         /// hot, warm or cold.
         tier: Tier,
     },
@@ -26,11 +27,8 @@ pub enum Command {
         #[arg(long)]
         volumes: bool,
     },
-    /// Move a volume to another tier.
-    ///
-    /// Between hot and warm, the volume stays online. To go cold, it must be detached, and have no clones and no
-    /// protected snapshots. Its snapshots and contents are backed up and verified, and only then freed.
-    #[command(after_help = examples!("tier move survey-2019 cold", "tier move survey-2019 hot --no-wait"))]
+    /// The old name of `volume move --tier`.
+    #[command(hide = true)]
     Move {
         /// Name of the volume.
         volume: String,
@@ -39,17 +37,13 @@ pub enum Command {
         #[command(flatten)]
         waiting: Waiting,
     },
-    /// Bring a cold volume back into the pool that it has left, with its snapshots.
-    #[command(after_help = examples!("tier recall survey-2019"))]
+    /// The old name of `volume move --recall`.
+    #[command(hide = true)]
     Recall {
         /// Name of the volume.
         volume: String,
-        /// Restore nothing: release the volume with whatever it holds locally, and unpin its backups.
-        #[arg(long)]
-        abandon: bool,
-        /// Give up the snapshots whose backups are damaged, instead of failing.
-        #[arg(long, conflicts_with = "abandon")]
-        skip_damaged: bool,
+        #[command(flatten)]
+        losses: Losses,
         #[command(flatten)]
         waiting: Waiting,
     },
@@ -59,29 +53,42 @@ impl Command {
     pub async fn run(self, context: &Context) -> Result<Output> {
         match self {
             Command::Set(args) => args.run(context).await,
-            Command::Unset { tier } => {
+            Command::Remove { tier } => {
                 let change = context.change(&format!("unset the {tier} tier"))?;
                 let request = v1::UnsetTierRequest { tier: tier.to_api().into(), request_id: request_id() };
                 job::run(&change, "tier.unset/1", request, Rpc::unset_tier).await
             }
             Command::List { volumes: false } => list_tiers(&context.control()?).await,
             Command::List { volumes: true } => list_volumes(&context.control()?).await,
-            Command::Move { volume: name, tier, waiting } => {
-                let change = context.change(&format!("move volume {name} to the {tier} tier"))?;
-                let request =
-                    v1::MoveToTierRequest { name, tier: tier.to_api().into(), request_id: request_id() };
-                waiting.run(&change, "tier.move/2", request, Rpc::move_to_tier).await
-            }
-            Command::Recall { volume: name, abandon, skip_damaged, waiting } => {
-                let verb = if abandon { "give up the cold copy of" } else { "recall" };
-                let change =
-                    context.risky_change(&format!("{verb} volume {name}"), &name, abandon || skip_damaged)?;
-                let request =
-                    v1::RecallVolumeRequest { name, abandon, skip_damaged, request_id: request_id() };
-                waiting.run(&change, "tier.recall/2", request, Rpc::recall_volume).await
-            }
+            Command::Move { volume, tier, waiting } => move_volume(context, volume, tier, waiting).await,
+            Command::Recall { volume, losses, waiting } => recall(context, volume, losses, waiting).await,
         }
     }
+}
+
+/// The data that a recall may give up.
+#[derive(clap::Args, Clone, Copy, Debug)]
+pub struct Losses {
+    /// In a recall, restore nothing: release the volume with whatever it holds locally, and unpin its backups.
+    #[arg(long)]
+    pub abandon: bool,
+    /// In a recall, give up the snapshots whose backups are damaged, instead of failing.
+    #[arg(long, conflicts_with = "abandon")]
+    pub skip_damaged: bool,
+}
+
+pub async fn move_volume(context: &Context, name: String, tier: Tier, waiting: Waiting) -> Result<Output> {
+    let change = context.change(&format!("move volume {name} to the {tier} tier"))?;
+    let request = v1::MoveToTierRequest { name, tier: tier.to_api().into(), request_id: request_id() };
+    waiting.run(&change, "tier.move/2", request, Rpc::move_to_tier).await
+}
+
+pub async fn recall(context: &Context, name: String, losses: Losses, waiting: Waiting) -> Result<Output> {
+    let Losses { abandon, skip_damaged } = losses;
+    let verb = if abandon { "give up the cold copy of" } else { "recall" };
+    let change = context.risky_change(&format!("{verb} volume {name}"), &name, abandon || skip_damaged)?;
+    let request = v1::RecallVolumeRequest { name, abandon, skip_damaged, request_id: request_id() };
+    waiting.run(&change, "tier.recall/2", request, Rpc::recall_volume).await
 }
 
 /// Set up or change a tier. The hot and the warm tier are pools, and the cold tier is a repository.
@@ -161,54 +168,39 @@ async fn list_volumes(control: &Control) -> Result<Output> {
     Ok(Output::new("tier.volumes/1", json::of(&listed), text))
 }
 
-/// Report the monthly cost of each project's volumes.
-///
-/// It is the space that one replica of each volume and its snapshots occupies, at the price of its tier. A cold volume
-/// counts with the space that it had occupied. Backups and the trash do not count.
-#[derive(clap::Args, Debug)]
-#[command(after_help = examples!("cost", "cost --format json"))]
-pub struct Cost {}
-
 /// The bytes in the hot, the warm and the cold tier, and in none.
 type Amounts = [u64; 4];
 
-impl Cost {
-    pub async fn run(self, context: &Context) -> Result<Output> {
-        let control = context.control()?;
-        let tiers = control.call(v1::ListRequest {}, Rpc::list_tiers).await?.tiers;
-        let volumes = control.call(v1::ListByVolumeRequest::default(), Rpc::list_volume_tiers).await?.volumes;
-        let (mut projects, mut total) = (BTreeMap::<Option<&str>, Amounts>::new(), Amounts::default());
-        for volume in &volumes {
-            let (tier, bytes) = (Tier::from_api(volume.tier()), volume.used_bytes);
-            let column = Tier::ALL.iter().position(|each| Some(*each) == tier).unwrap_or(Tier::ALL.len());
-            projects.entry(project_of(&volume.volume)).or_default()[column] += bytes;
-            total[column] += bytes;
-        }
-        let prices = Tier::ALL.map(|tier| {
-            tiers.iter().find(|set| set.tier() == tier.to_api()).map_or(0.0, |set| set.cost_per_gb)
-        });
-        let cost = |amounts: &Amounts| {
-            prices.iter().zip(amounts).map(|(price, bytes)| *bytes as f64 / 1e9 * price).sum::<f64>()
-        };
-        let row = |(name, amounts): (&str, &Amounts)| {
-            let sizes = amounts.map(|bytes| text_if(bytes > 0, format_size(bytes)));
-            Vec::from_iter(
-                [name.to_owned()].into_iter().chain(sizes).chain([format!("{:.2}", cost(amounts))]),
-            )
-        };
-        let rows = projects
-            .iter()
-            .map(|(name, amounts)| (name.unwrap_or("(none)"), amounts))
-            .chain([("Total", &total)]);
-        let text = table(&["PROJECT", "HOT", "WARM", "COLD", "NO TIER", "COST/MONTH"], rows.map(row));
-        let to_json = |(project, amounts): (&Option<&str>, &Amounts)| {
-            let [hot, warm, cold, other] = amounts;
-            json!({
-                "project": project, "hot_bytes": hot, "warm_bytes": warm, "cold_bytes": cold, "other_bytes": other,
-                "cost": cost(amounts),
-            })
-        };
-        let json = json!({"projects": Value::from_iter(projects.iter().map(to_json)), "cost": cost(&total)});
-        Ok(Output::new("cost/1", json, text))
+pub async fn cost(context: &Context) -> Result<Output> {
+    let control = context.control()?;
+    let tiers = control.call(v1::ListRequest {}, Rpc::list_tiers).await?.tiers;
+    let volumes = control.call(v1::ListByVolumeRequest::default(), Rpc::list_volume_tiers).await?.volumes;
+    let (mut projects, mut total) = (BTreeMap::<Option<&str>, Amounts>::new(), Amounts::default());
+    for volume in &volumes {
+        let (tier, bytes) = (Tier::from_api(volume.tier()), volume.used_bytes);
+        let column = Tier::ALL.iter().position(|each| Some(*each) == tier).unwrap_or(Tier::ALL.len());
+        projects.entry(project_of(&volume.volume)).or_default()[column] += bytes;
+        total[column] += bytes;
     }
+    let prices = Tier::ALL
+        .map(|tier| tiers.iter().find(|set| set.tier() == tier.to_api()).map_or(0.0, |set| set.cost_per_gb));
+    let cost = |amounts: &Amounts| {
+        prices.iter().zip(amounts).map(|(price, bytes)| *bytes as f64 / 1e9 * price).sum::<f64>()
+    };
+    let row = |(name, amounts): (&str, &Amounts)| {
+        let sizes = amounts.map(|bytes| text_if(bytes > 0, format_size(bytes)));
+        Vec::from_iter([name.to_owned()].into_iter().chain(sizes).chain([format!("{:.2}", cost(amounts))]))
+    };
+    let rows =
+        projects.iter().map(|(name, amounts)| (name.unwrap_or("(none)"), amounts)).chain([("Total", &total)]);
+    let text = table(&["PROJECT", "HOT", "WARM", "COLD", "NO TIER", "COST/MONTH"], rows.map(row));
+    let to_json = |(project, amounts): (&Option<&str>, &Amounts)| {
+        let [hot, warm, cold, other] = amounts;
+        json!({
+            "project": project, "hot_bytes": hot, "warm_bytes": warm, "cold_bytes": cold, "other_bytes": other,
+            "cost": cost(amounts),
+        })
+    };
+    let json = json!({"projects": Value::from_iter(projects.iter().map(to_json)), "cost": cost(&total)});
+    Ok(Output::new("cost/1", json, text))
 }

@@ -1,44 +1,48 @@
-//! `blockctl volume attach` and `detach`, which manage the vhost-user-blk sockets of this host.
+//! `blockctl volume attach` and `detach`. The vhost-user-blk sockets are here, and the block devices in `map`.
 
-use crate::local::{self, LocalNode};
+use super::grant::Unpublish;
+use super::map::{Map, Unmap};
+use crate::local;
 use crate::prelude::*;
+use crate::runtime::block_on;
 use api::v1::blockd_devices_client::BlockdDevicesClient;
 
-/// Create a vhost-user-blk socket for a volume on this host, and print how to use it.
+/// Offer a volume on this host, as a block device or a vhost-user-blk socket.
 ///
-/// vhost-user-blk is faster than NBD for QEMU and libvirt. The volume is attached while a hypervisor is
-/// connected, and only one can be at a time. The socket persists over restarts of blockd and of the host.
+/// Both survive restarts and upgrades of blockd, during which their requests wait. Proxmox VE, Kubernetes and NBD
+/// clients attach volumes by themselves, and do not need this command.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!(
+    "volume attach data --device --persistent",
+    "volume attach vm-100-disk-0@monday --device --no-scan",
     "volume attach web --vhost-user",
-    "volume attach web@monday --vhost-user --serial web-monday",
-    "volume attach --list",
+    "volume attach --device --list",
 ))]
+#[command(group = clap::ArgGroup::new("how").args(["device", "vhost_user", "list"]).multiple(true).required(true))]
 pub struct Attach {
-    /// Volume or snapshot to serve.
-    #[arg(value_name = "VOLUME[@SNAPSHOT]", required_unless_present = "list")]
-    volume: Option<String>,
-    /// Serve the volume over vhost-user-blk. NBD clients need no command, and kernel devices use `volume map`.
-    #[arg(long, required_unless_present = "list")]
-    vhost_user: bool,
-    /// Serial number that the guest sees, with at most 20 characters [default: the volume's name, shortened
-    /// if necessary]
-    #[arg(long, value_name = "TEXT")]
-    serial: Option<String>,
-    /// Let the guest only read.
+    /// Create the block device /dev/blockd/NAME, or print it if it exists.
     #[arg(long)]
-    read_only: bool,
-    /// List this host's sockets, and why a hypervisor was refused.
-    #[arg(long, conflicts_with_all = ["volume", "serial", "read_only"])]
-    list: bool,
+    device: bool,
+    /// Create a socket for one QEMU or libvirt guest, and print how to use it. This is faster than NBD. The socket
+    /// persists over reboots.
+    #[arg(long, conflicts_with_all = ["device", "method", "no_scan", "persistent"])]
+    vhost_user: bool,
+    /// Serial number that a vhost-user guest sees, with at most 20 characters [default: the volume's name, shortened
+    /// if necessary]
+    #[arg(long, value_name = "TEXT", conflicts_with_all = ["device", "list"])]
+    serial: Option<String>,
     #[command(flatten)]
-    node: LocalNode,
+    target: Map,
 }
 
 impl Attach {
-    pub async fn run(self, context: &Context) -> Result<Output> {
-        let mut blockd = BlockdDevicesClient::new(self.node.connect(context).await?);
-        let Some(volume) = self.volume else {
+    pub fn run(self, context: &Context) -> Result<Output> {
+        if self.device { self.target.run(context) } else { block_on(self.socket(context)) }
+    }
+
+    async fn socket(self, context: &Context) -> Result<Output> {
+        let mut blockd = BlockdDevicesClient::new(self.target.node.connect(context).await?);
+        let Some(volume) = self.target.name else {
             let listed = blockd.list_vhost_user(v1::ListVhostUserRequest {}).await.map_err(local::failure)?;
             return Ok(format_list(&listed.get_ref().exports));
         };
@@ -46,7 +50,7 @@ impl Attach {
         let request = v1::AttachVhostUserRequest {
             volume,
             serial: self.serial.unwrap_or_default(),
-            read_only: self.read_only,
+            read_only: self.target.read_only,
         };
         let export = local::outcome(blockd.attach_vhost_user(local::request(context, request)).await)?;
         Ok(export.as_ref().map_or_else(|| Output::dry_run(&action), format_usage))
@@ -122,24 +126,40 @@ Proxmox VE, in /etc/pve/qemu-server/VMID.conf. Proxmox cannot back up, snapshot 
     Output::new("volume.attach/1", json, text)
 }
 
-/// Remove a volume's vhost-user-blk socket from this host.
+/// Remove a volume's block device or vhost-user-blk socket from this host.
+///
+/// The command refuses either while it is in use. Without `--device` or `--kubernetes`, it removes the socket.
 #[derive(clap::Args, Debug)]
-#[command(after_help = examples!("volume detach web"))]
+#[command(after_help = examples!("volume detach data --device --persistent", "volume detach web --vhost-user"))]
+#[command(mut_arg("persistent", |arg| arg.requires("device")))]
 pub struct Detach {
-    /// Volume or snapshot, as it was given to `volume attach`.
-    #[arg(value_name = "VOLUME[@SNAPSHOT]")]
-    volume: String,
-    /// Disconnect a hypervisor that is using the socket. Its guest's requests hang until the volume is attached
-    /// again.
-    #[arg(long)]
-    force: bool,
+    /// Flush and remove the block device. A persistent one returns at the next boot.
+    #[arg(long, group = "how")]
+    device: bool,
+    /// Remove the vhost-user-blk socket.
+    #[arg(long, group = "how", conflicts_with = "persistent")]
+    vhost_user: bool,
+    /// Take the volume from all Kubernetes hosts. Use this only if that cluster no longer exists or has forgotten the
+    /// volume. A pod that still writes to it gets I/O errors.
+    #[arg(long, group = "how", conflicts_with_all = ["persistent", "force", "node", "socket"])]
+    kubernetes: bool,
     #[command(flatten)]
-    node: LocalNode,
+    target: Unmap,
 }
 
 impl Detach {
-    pub async fn run(self, context: &Context) -> Result<Output> {
-        let Detach { volume, force, node } = self;
+    pub fn run(self, context: &Context) -> Result<Output> {
+        match self {
+            Detach { device: true, target, .. } => target.run(context),
+            Detach { kubernetes: true, target, .. } => {
+                block_on(Unpublish { volume: target.name }.run(context))
+            }
+            detach => block_on(detach.socket(context)),
+        }
+    }
+
+    async fn socket(self, context: &Context) -> Result<Output> {
+        let Unmap { name: volume, force, node, .. } = self.target;
         let object = format!("the vhost-user-blk socket of volume {volume}");
         let request = local::request(context, v1::DetachVhostUserRequest { volume, force });
         let response =

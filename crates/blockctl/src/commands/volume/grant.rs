@@ -56,15 +56,11 @@ impl Revoke {
     }
 }
 
-/// Take a volume from the Kubernetes hosts to which it is published.
-///
-/// Kubernetes does this by itself. Use the command only if that cluster no longer exists or has forgotten the
-/// volume. A pod that still writes to the volume gets I/O errors.
+/// The argument of `volume detach --kubernetes`.
 #[derive(clap::Args, Debug)]
-#[command(after_help = examples!("volume unpublish pvc-8c1f0e6a"))]
 pub struct Unpublish {
     /// Name of the volume.
-    volume: String,
+    pub volume: String,
 }
 
 impl Unpublish {

@@ -1,4 +1,4 @@
-//! `blockctl volume map` and `unmap`, and the part of `volume resize` that concerns mapped devices.
+//! The parts of `blockctl volume attach`, `detach` and `resize` that concern block devices.
 
 use crate::local::{self, LocalNode};
 use crate::prelude::*;
@@ -22,38 +22,29 @@ enum MethodChoice {
     Fuse,
 }
 
-/// Make a volume or snapshot a block device of this host.
-///
-/// The device gets the link /dev/blockd/NAME. It survives restarts and upgrades of blockd, during which its requests
-/// wait. If the volume is mapped already, the command prints the existing device.
+/// The arguments of `volume attach --device`.
 #[derive(clap::Args, Debug)]
-#[command(after_help = examples!(
-    "volume map data",
-    "volume map data --persistent",
-    "volume map vm-100-disk-0@monday --no-scan",
-    "volume map --list",
-))]
 pub struct Map {
     /// Name of the volume, or VOLUME@SNAPSHOT.
     #[arg(required_unless_present = "list")]
-    name: Option<String>,
-    /// List the devices of this host instead.
+    pub name: Option<String>,
+    /// List the sockets of this host instead, or with `--device` its block devices.
     #[arg(long, conflicts_with_all = ["name", "method", "read_only", "no_scan", "persistent"])]
     list: bool,
-    /// Kernel interface to use.
+    /// Kernel interface of the block device.
     #[arg(long, value_enum, default_value = "auto")]
     method: MethodChoice,
     /// Refuse writes. A snapshot is always read-only.
     #[arg(long)]
-    read_only: bool,
+    pub read_only: bool,
     /// Keep udev from probing the contents, so that this host does not activate a guest's LVM or RAID.
     #[arg(long)]
     no_scan: bool,
-    /// Also map the volume at every boot, for /etc/fstab.
+    /// Also create the block device at every boot, for /etc/fstab.
     #[arg(long)]
     persistent: bool,
     #[command(flatten)]
-    node: LocalNode,
+    pub node: LocalNode,
 }
 
 impl Map {
@@ -154,24 +145,20 @@ fn list(socket: &Path) -> Result<Output> {
     Ok(Output::new("volume.map.list/1", json, text))
 }
 
-/// Remove the block device of a volume or snapshot from this host.
-///
-/// The command refuses a device that is mounted or open, and flushes it first. A persistent mapping returns at the
-/// next boot.
+/// The arguments of `volume detach --device`.
 #[derive(clap::Args, Debug)]
-#[command(after_help = examples!("volume unmap data", "volume unmap data --persistent", "volume unmap data --force"))]
 pub struct Unmap {
     /// Name of the volume, or VOLUME@SNAPSHOT.
-    name: String,
-    /// Remove the device even if it is in use or blockd does not respond. Its users get I/O errors, and writes that
-    /// were not flushed may be lost.
-    #[arg(long)]
-    force: bool,
-    /// Also stop mapping the volume at boot.
+    pub name: String,
+    /// Detach the volume even if it is in use. The requests of a vhost-user guest then hang. The users of a block device
+    /// get I/O errors and may lose unflushed writes; the device is removed even if blockd does not respond.
+    #[arg(long = "disconnect", alias = "force")]
+    pub force: bool,
+    /// Also stop creating the block device at boot.
     #[arg(long)]
     persistent: bool,
     #[command(flatten)]
-    node: LocalNode,
+    pub node: LocalNode,
 }
 
 impl Unmap {
@@ -193,25 +180,25 @@ impl Unmap {
 fn convert(error: Error, verb: &str, name: &str) -> Failure {
     let (message, cause) = (format!("cannot {verb} {name}"), error.to_string());
     let new = |code| Failure::new(code, &message).cause(&cause);
-    let force = format!("blockctl volume unmap {name} --force");
+    let force = format!("blockctl volume detach --device {name} --disconnect");
     match error {
         Error::Io { path, source } => Failure::io(path.display(), &source),
         Error::InvalidName => {
             new(ErrorCode::INVALID_NAME).fix("give the name of a volume, or VOLUME@SNAPSHOT")
         }
-        Error::NotMapped => new(ErrorCode::NOT_MAPPED).fix("blockctl volume map --list"),
+        Error::NotMapped => new(ErrorCode::NOT_MAPPED).fix("blockctl volume attach --device --list"),
         Error::NotCreated(Problem::Refused { code, exit_code, message, cause, fix }) => {
             ErrorDetail { code: code.number(), exit_code, message, cause, fix, leader: None }.into()
         }
         Error::NotCreated(Problem::Other(_)) => new(ErrorCode::DEVICE_NOT_CREATED)
             .fix("run the command as root, with a --method that this kernel has"),
-        Error::Broken { .. } => new(ErrorCode::DEVICE_FAILED)
-            .fix(format!("stop the device's users, run `blockctl volume unmap {name}`, and map it again")),
-        Error::OtherOptions(_) => {
-            new(ErrorCode::DEVICE_EXISTS).fix(format!("run `blockctl volume unmap {name}`, and map it again"))
-        }
+        Error::Broken { .. } => new(ErrorCode::DEVICE_FAILED).fix(format!(
+            "stop the device's users, run `blockctl volume detach --device {name}`, and map it again"
+        )),
+        Error::OtherOptions(_) => new(ErrorCode::DEVICE_EXISTS)
+            .fix(format!("run `blockctl volume detach --device {name}`, and map it again")),
         Error::InUse { .. } => new(ErrorCode::DEVICE_IN_USE)
-            .fix("release the device first; with --force, its users get I/O errors"),
+            .fix("release the device first; with --disconnect, its users get I/O errors"),
         Error::NotFlushed { .. } => new(ErrorCode::DEVICE_NOT_FLUSHED).fix(format!(
             "check that blockd and the volume work, or give up unflushed writes with `{force}`"
         )),
@@ -257,7 +244,9 @@ impl LocalDevices {
             format!("cannot resize volume {volume} while it is mapped"),
         )
         .cause(format!("{} is a ublk device, which Linux can resize only since 6.16", device.display()))
-        .fix(format!("run `blockctl volume unmap {volume}` first; a device of `--method nbd` grows online")))
+        .fix(format!(
+            "run `blockctl volume detach --device {volume}` first; a device of `--method nbd` grows online"
+        )))
     }
 
     /// Waits until the devices have `size` bytes.

@@ -7,12 +7,12 @@ mod map;
 mod recover;
 mod resize;
 mod rewind;
-mod salvage;
+pub mod salvage;
 pub mod select;
 mod set;
 mod show;
 pub mod space;
-mod stale;
+pub mod stale;
 mod trash;
 mod verify;
 mod wait;
@@ -31,8 +31,12 @@ pub enum Command {
     #[command(visible_alias = "ls")]
     List(show::List),
     Show(show::Show),
+    /// The old name of `volume show --metrics`.
+    #[command(hide = true)]
     Metrics(super::monitoring::volume::Metrics),
     Wait(wait::Wait),
+    /// The old name of `volume show --properties`.
+    #[command(hide = true)]
     Get(set::Get),
     Set(set::Set),
     Label(set::Label),
@@ -43,7 +47,8 @@ pub enum Command {
     Migrate(Migrate),
     #[command(visible_alias = "rm")]
     Delete(trash::Delete),
-    Restore(trash::Restore),
+    #[command(alias = "restore")]
+    Undelete(trash::Undelete),
     Purge(trash::Purge),
     Clone(create::CloneVolume),
     Rollback(create::Rollback),
@@ -51,18 +56,32 @@ pub enum Command {
     Recover(recover::Recover),
     Flatten(resize::Flatten),
     Move(super::pool::Move),
+    /// The old name of `volume attach --device`.
+    #[command(hide = true)]
     Map(map::Map),
+    /// The old name of `volume detach --device`.
+    #[command(hide = true)]
     Unmap(map::Unmap),
     Import(crate::transfer::ImportImage),
     Export(crate::transfer::ExportImage),
     Quota(Quota),
     Grant(grant::Grant),
     Revoke(grant::Revoke),
+    /// The old name of `volume detach --kubernetes`.
+    #[command(hide = true)]
     Unpublish(grant::Unpublish),
+    /// The old name of `volume show --space`.
+    #[command(hide = true)]
     Space(space::Space),
     Verify(verify::Verify),
+    /// The old name of `recovery accept-loss`.
+    #[command(hide = true)]
     AcceptLoss(AcceptLoss),
+    /// The old name of `recovery accept-stale`.
+    #[command(hide = true)]
     AcceptStale(stale::AcceptStale),
+    /// The old name of `recovery salvage`.
+    #[command(hide = true)]
     Salvage(salvage::Salvage),
 }
 
@@ -79,11 +98,11 @@ impl Command {
             Command::Label(args) => block_on(args.run(context)),
             Command::Resize(args) => block_on(args.run(context)),
             Command::Rename(args) => block_on(args.run(context)),
-            Command::Attach(args) => block_on(args.run(context)),
-            Command::Detach(args) => block_on(args.run(context)),
+            Command::Attach(args) => args.run(context),
+            Command::Detach(args) => args.run(context),
             Command::Migrate(args) => block_on(args.run(context)),
             Command::Delete(args) => block_on(args.run(context)),
-            Command::Restore(args) => block_on(args.run(context)),
+            Command::Undelete(args) => block_on(args.run(context)),
             Command::Purge(args) => block_on(args.run(context)),
             Command::Clone(args) => block_on(args.run(context)),
             Command::Rollback(args) => block_on(args.run(context)),
@@ -132,7 +151,7 @@ impl Rename {
     }
 }
 
-/// Allow a second node to open an attached volume, for live migration of its guest.
+/// Let a second node open an attached volume, for live migration of its guest.
 ///
 /// The target node may open the volume once within the next ten minutes. The volume's session moves there
 /// when the guest first writes on the target. Run this command before you start the hypervisor's migration.
@@ -236,7 +255,7 @@ impl Quota {
 /// which may still have those writes. Use this command only if they will never return. Flushed writes are
 /// kept.
 #[derive(clap::Args, Debug)]
-#[command(after_help = examples!("volume accept-loss web --reason 'n3 was destroyed'"))]
+#[command(after_help = examples!("recovery accept-loss web --reason 'n3 was destroyed'"))]
 pub struct AcceptLoss {
     /// Name of the volume.
     volume: String,
@@ -246,7 +265,7 @@ pub struct AcceptLoss {
 }
 
 impl AcceptLoss {
-    async fn run(self, context: &Context) -> Result<Output> {
+    pub async fn run(self, context: &Context) -> Result<Output> {
         let AcceptLoss { volume, reason } = self;
         let action =
             format!("give up the writes to volume {volume} that were not flushed before the power failure");

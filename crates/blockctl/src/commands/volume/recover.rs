@@ -16,7 +16,9 @@ use std::io::IsTerminal;
 /// The number of recovery points in the text output.
 const POINTS_SHOWN: usize = 20;
 
-/// Diagnose a volume, and return it to a snapshot or a backup. Its current contents are always kept.
+/// Diagnose a volume, and return it to a snapshot or a backup.
+///
+/// Its current contents are always kept.
 ///
 /// On a terminal, the command lists the snapshots and backups and asks for one. Otherwise it only lists them, unless
 /// `--from` names one. It then takes a safety snapshot, restores, and verifies all replicas of the result.
@@ -101,7 +103,7 @@ fn guest_node(volume: &v1::Volume) -> Option<&str> {
 async fn diagnose_missing(control: &Control, name: &str) -> Result<Vec<String>> {
     let trash = control.call(v1::ListTrashRequest {}, Rpc::list_trash).await?.volumes;
     Ok(vec![match trash.iter().any(|volume| volume.name == name) {
-        true => format!("It is in the trash. To get it back unchanged, run: blockctl volume restore {name}"),
+        true => format!("It is in the trash. To get it back unchanged, run: blockctl volume undelete {name}"),
         false => "It does not exist".into(),
     }])
 }

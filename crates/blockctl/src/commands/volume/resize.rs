@@ -9,35 +9,16 @@ use proto::text::ParseError;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The `--wait` option of the commands that start a job on a volume.
-#[derive(clap::Args, Debug)]
-struct JobWait {
-    /// Wait for the job to end, for at most this long [default if no value is given: 1h]
-    #[arg(long, value_name = "DURATION", num_args = 0..=1, default_missing_value = "1h")]
-    #[arg(value_parser = values::duration)]
-    wait: Option<Duration>,
-}
-
-impl JobWait {
-    /// Waits for `job` if requested. Otherwise, reports that it has started.
-    async fn finish(&self, control: &Control, schema: &str, job: &v1::Job) -> Result<Output> {
-        if let Some(timeout) = self.wait {
-            return job::wait(control, job.id, timeout).await;
-        }
-        Ok(job::started(schema, job))
-    }
-}
-
 /// Grow or shrink a volume.
 ///
 /// A volume can grow while it is attached. A mapped device grows with it, and the command waits for that on this
 /// host. NBD clients only see the new size when they reconnect.
-/// Shrinking needs `--force` and a detached volume, and runs as a job. Shrink the guest's file system first.
+/// Shrinking needs `--shrink` and a detached volume, and runs as a job. Shrink the guest's file system first.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!(
     "volume resize web --size 40GiB",
     "volume resize web --size +1G",
-    "volume resize web --size 10GiB --force --wait",
+    "volume resize web --size 10GiB --shrink --wait",
 ))]
 pub struct Resize {
     /// Name of the volume.
@@ -50,16 +31,16 @@ pub struct Resize {
     ///
     /// Use this only with clients that reconnect automatically, such as QEMU with `reconnect-delay`. Any
     /// other client loses its disk.
-    #[arg(long, conflicts_with = "force")]
+    #[arg(long, conflicts_with = "shrink")]
     reconnect: bool,
     /// Allow shrinking. The job fails if data lies beyond the new end.
-    #[arg(long)]
-    force: bool,
-    /// With `--force`, destroy any data beyond the new end.
-    #[arg(long, requires = "force")]
+    #[arg(long, alias = "force")]
+    shrink: bool,
+    /// With `--shrink`, destroy any data beyond the new end.
+    #[arg(long, requires = "shrink")]
     discard: bool,
     #[command(flatten)]
-    job: JobWait,
+    wait: job::OptionalWait,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -76,7 +57,8 @@ fn parse_new_size(text: &str) -> Result<NewSize, ParseError> {
 
 impl Resize {
     pub async fn run(self, context: &Context) -> Result<Output> {
-        let Resize { volume, size: NewSize { bytes: size, relative }, reconnect, force, discard, job } = self;
+        let Resize { volume, size: NewSize { bytes: size, relative }, reconnect, shrink, discard, wait } =
+            self;
         let outcome = format!("volume {volume} {} {}", if relative { "by" } else { "to" }, exact_size(size));
         let devices = LocalDevices::find(context, &volume)?;
         devices.check_resizable(|current| if relative { current.saturating_add(size) } else { size })?;
@@ -84,19 +66,13 @@ impl Resize {
         let change = context.risky_change(&format!("resize {outcome}{loss}"), &volume, discard)?;
         let control = change.control();
         let name = volume.clone();
-        let request = v1::ResizeVolumeRequest {
-            name,
-            size,
-            relative,
-            shrink: force,
-            discard,
-            request_id: request_id(),
-        };
+        let request =
+            v1::ResizeVolumeRequest { name, size, relative, shrink, discard, request_id: request_id() };
         let Some(resized) = change.send(request, Rpc::resize_volume).await? else {
             return Ok(change.preview());
         };
         if let Some(shrink) = resized.job {
-            return job.finish(control, "volume.resize/2", &shrink).await;
+            return wait.finish(control, shrink.id, job::started("volume.resize/2", &shrink)).await;
         }
         wait_until_ready(control, &volume).await?;
         let size = control.volume(&volume).await?.size;
@@ -132,16 +108,16 @@ async fn reconnect_clients(control: &Control, volume: &str) -> Result<()> {
     Ok(())
 }
 
-/// Start a job that makes a clone independent of its parent.
+/// Make a clone independent of its parent.
 ///
-/// The job copies all data that the clone still reads from its parent. The clone stays online.
+/// A job copies all data that the clone still reads from its parent. The clone stays online.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!("volume flatten web2 --wait"))]
 pub struct Flatten {
     /// Name of the clone.
     volume: String,
     #[command(flatten)]
-    job: JobWait,
+    wait: job::OptionalWait,
 }
 
 impl Flatten {
@@ -152,6 +128,6 @@ impl Flatten {
         let Some(flatten) = change.send(request, Rpc::flatten_volume).await? else {
             return Ok(change.preview());
         };
-        self.job.finish(change.control(), "volume.flatten/2", &flatten).await
+        self.wait.finish(change.control(), flatten.id, job::started("volume.flatten/2", &flatten)).await
     }
 }

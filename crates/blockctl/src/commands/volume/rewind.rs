@@ -200,7 +200,7 @@ pub fn history_text(history: &v1::RewindHistory) -> String {
     let mut lines = vec![match history.used {
         _ if history.ranges.is_empty() => format!("{window}, no minute recorded yet"),
         Some(bytes) => format!("{window}, takes {} per replica", format_size(bytes)),
-        None => format!("{window}, for its cost see blockctl volume space"),
+        None => format!("{window}, for its cost see blockctl volume show --space"),
     }];
     let older = history.ranges.len().saturating_sub(RANGES_SHOWN);
     lines.push(text_if(older > 0, format!("{} (see --format json)", count(older, "older range"))));

@@ -1,4 +1,4 @@
-//! `blockctl volume salvage`: runs `blockd salvage` and formats its JSON report.
+//! `blockctl recovery salvage`: runs `blockd salvage` and formats its JSON report.
 
 use crate::prelude::*;
 use dev_cluster::sibling_program;
@@ -13,9 +13,9 @@ const RANGES_SHOWN: usize = 10;
 /// them. Exits with 3 if some data is missing or may be out of date.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!(
-    "volume salvage --drives /dev/nvme0n1,/dev/nvme1n1",
-    "volume salvage web web.raw --drives /dev/nvme0n1,/dev/nvme1n1",
-    "volume salvage patients patients.raw --drives /dev/nvme0n1 --keys keys-monday.json",
+    "recovery salvage --drives /dev/nvme0n1,/dev/nvme1n1",
+    "recovery salvage web web.raw --drives /dev/nvme0n1,/dev/nvme1n1",
+    "recovery salvage patients patients.raw --drives /dev/nvme0n1 --keys keys-monday.json",
 ))]
 pub struct Salvage {
     /// Name of the volume, or a branch ID such as b12 from the listing.

@@ -1,19 +1,16 @@
-//! `blockctl volume get`, `set` and `label`. metad parses the values of the properties.
+//! `blockctl volume show --properties`, `set` and `label`. metad parses the values of the properties.
 
 use super::select::{Selection, describe};
 use crate::prelude::*;
 
-/// Show the properties of a volume, and where each value comes from.
-///
-/// The source is `local` for the volume's own value, `class NAME`, `project NAME` or `default`.
+/// The arguments of `volume show --properties`.
 #[derive(clap::Args, Debug)]
-#[command(after_help = examples!("volume get web", "volume get genomics/reads iops throughput"))]
 pub struct Get {
     /// Name of the volume.
-    volume: String,
+    pub volume: String,
     /// Properties to show [default: all]
     #[arg(value_name = "KEY")]
-    keys: Vec<String>,
+    pub keys: Vec<String>,
 }
 
 impl Get {
@@ -26,7 +23,7 @@ impl Get {
                 ErrorCode::UNKNOWN_PROPERTY,
                 format!("A volume has no property {key:?}"),
             )
-            .fix(format!("blockctl volume get {} shows all", self.volume)));
+            .fix(format!("blockctl volume show --properties {} shows all", self.volume)));
         }
         all.retain(|property| keys.is_empty() || keys.contains(&property.key));
         let json = json::of(&v1::VolumeProperties { properties: all.clone() });
@@ -160,7 +157,7 @@ fn report(before: &v1::Volume, after: &v1::Volume, request: &v1::SetVolumeReques
     }
     if after.class != before.class {
         lines.push(format!(
-            "Its pool, copies, encryption, snapshot policy and expiry are unchanged: blockctl volume get {name}"
+            "Its pool, copies, encryption, snapshot policy and expiry are unchanged: blockctl volume show --properties {name}"
         ));
     }
     let json = json!({

@@ -2,7 +2,10 @@
 
 use super::grant::grant_text;
 use super::select::Selection;
+use super::set::Get;
+use super::space::Space;
 use super::{rewind, trash};
+use crate::commands::monitoring::volume::Metrics;
 use crate::commands::pool;
 use crate::prelude::*;
 use std::collections::BTreeMap;
@@ -16,7 +19,7 @@ const SNAPSHOTS_SHOWN: usize = 8;
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!("volume list", "volume list --project genomics --labels", "volume list --trash"))]
 pub struct List {
-    /// List the deleted volumes that can still be restored.
+    /// List the deleted volumes that are still in the trash.
     #[arg(long, conflicts_with_all = ["selection", "labels"])]
     trash: bool,
     /// Show the labels of the volumes.
@@ -55,17 +58,53 @@ impl List {
 
 /// Show a volume's health, attachment, replicas and snapshots.
 #[derive(clap::Args, Debug)]
-#[command(after_help = examples!("volume show web", "volume show web --format json --chunks 0"))]
+#[command(after_help = examples!(
+    "volume show web",
+    "volume show web --properties iops throughput",
+    "volume show web --metrics --watch",
+    "volume show web --format json --chunks 0",
+))]
 pub struct Show {
     /// Name of the volume.
     volume: String,
     /// Maximum number of chunks to list in JSON and YAML output.
-    #[arg(long, value_name = "N", default_value_t = 1024)]
+    #[arg(long, value_name = "N", default_value_t = 1024, conflicts_with = "view")]
     chunks: u32,
+    /// Show the properties instead, and the source of each value: `local`, `class NAME`, `project NAME` or `default`.
+    #[arg(long, group = "view")]
+    properties: bool,
+    /// With `--properties`, the properties to show [default: all]
+    #[arg(value_name = "KEY", requires = "properties", conflicts_with_all = ["metrics", "space", "chunks"])]
+    keys: Vec<String>,
+    /// Show IOPS, throughput and latency instead, for the last two seconds, the last minute and the whole attachment.
+    #[arg(long, group = "view")]
+    metrics: bool,
+    /// With `--metrics`, keep running, and update the figures every two seconds. In JSON, each update is one line.
+    #[arg(long, requires = "metrics", conflicts_with_all = ["properties", "space", "chunks", "keys", "timeout"])]
+    pub watch: bool,
+    /// Measure the space that one replica of the volume and its snapshots uses instead.
+    ///
+    /// For each snapshot, REFERENCED is the data that it contains, EXCLUSIVE is the part that nothing else shares, and
+    /// FREES is the space that deleting it would free. If the figures are incomplete, the command exits with 1.
+    #[arg(long, group = "view")]
+    space: bool,
+    /// With `--space`, the maximum time to wait for the measurement.
+    #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = values::duration)]
+    #[arg(requires = "space", conflicts_with_all = ["properties", "metrics", "chunks", "keys"])]
+    timeout: Duration,
 }
 
 impl Show {
     pub async fn run(self, context: &Context) -> Result<Output> {
+        match self {
+            Show { properties: true, volume, keys, .. } => Get { volume, keys }.run(context).await,
+            Show { metrics: true, volume, watch, .. } => Metrics { volume, watch }.run(context).await,
+            Show { space: true, volume, timeout, .. } => Space { volume, timeout }.run(context).await,
+            show => show.overview(context).await,
+        }
+    }
+
+    async fn overview(self, context: &Context) -> Result<Output> {
         let request = v1::ShowVolumeRequest { name: self.volume, first_chunk: 0, chunk_limit: self.chunks };
         let control = context.control()?;
         let mut detail = control.call(request, Rpc::show_volume).await?;

@@ -1,4 +1,4 @@
-//! `blockctl volume space`, and the figures that `snapshot list --space` and `snapshot show --space` add.
+//! `blockctl volume show --space`, and the figures that `snapshot list --space` and `snapshot show --space` add.
 //!
 //! Space is measured on demand. The nodes count their extents and metad adds up the results, while the
 //! command repeats the same request until metad reports that the measurement is finished.
@@ -11,19 +11,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(10);
 const FAST_POLL_PERIOD: Duration = Duration::from_millis(300);
 
-/// Measure the space that a volume and its snapshots use.
-///
-/// For each snapshot, REFERENCED is the data that it contains, EXCLUSIVE is the part that no other snapshot
-/// or the volume shares, and FREES is the space that deleting it would free. These figures are for one
-/// replica. If unreachable nodes leave the figures incomplete, the command exits with 1.
+/// The arguments of `volume show --space`.
 #[derive(clap::Args, Debug)]
-#[command(after_help = examples!("volume space web"))]
 pub struct Space {
     /// Name of the volume.
-    volume: String,
+    pub volume: String,
     /// Maximum time to wait for the measurement.
     #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = values::duration)]
-    timeout: Duration,
+    pub timeout: Duration,
 }
 
 impl Space {

@@ -1,4 +1,4 @@
-//! `blockctl volume accept-stale`.
+//! `blockctl recovery accept-stale`.
 
 use crate::prelude::*;
 use std::io::IsTerminal;
@@ -11,8 +11,8 @@ use std::io::IsTerminal;
 /// drives ever return.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!(
-    "volume accept-stale web --dry-run",
-    "volume accept-stale web --reason 'n1 and n2 were destroyed'",
+    "recovery accept-stale web --dry-run",
+    "recovery accept-stale web --reason 'n1 and n2 were destroyed'",
 ))]
 pub struct AcceptStale {
     /// Name of the volume. It may be in the trash.

@@ -1,4 +1,4 @@
-//! `blockctl volume delete`, `restore`, `purge` and `list --trash`.
+//! `blockctl volume delete`, `undelete`, `purge` and `list --trash`.
 
 use super::select::{Selection, describe};
 use crate::prelude::*;
@@ -6,7 +6,7 @@ use crate::prelude::*;
 /// Delete a volume, or all volumes that options select.
 ///
 /// The volume stays in the trash for the time that the cluster setting `trash` gives (24 hours by default).
-/// Until then it keeps its space, and `volume restore` can bring it back.
+/// Until then it keeps its space, and `volume undelete` can bring it back.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!("volume delete web", "volume delete scratch --with-snapshots --now --yes", "volume delete --selector run=17 --dry-run"))]
 pub struct Delete {
@@ -58,7 +58,7 @@ impl Delete {
                 None => format!("Deleted volume {name}"),
                 Some(date) => format!(
                     "Moved volume {name} to the trash until {date}. \
-                     To undo this, run: blockctl volume restore {name}"
+                     To undo this, run: blockctl volume undelete {name}"
                 ),
             };
             results.push((
@@ -74,18 +74,18 @@ impl Delete {
     }
 }
 
-/// Restore a deleted volume and its snapshots from the trash.
+/// Bring a deleted volume and its snapshots back from the trash.
 #[derive(clap::Args, Debug)]
-#[command(after_help = examples!("volume restore web", "volume restore v12 --as web-old"))]
-pub struct Restore {
+#[command(after_help = examples!("volume undelete web", "volume undelete v12 --as web-old"))]
+pub struct Undelete {
     /// Name or ID from `volume list --trash`. A name selects the most recently deleted volume with that name.
     volume: String,
-    /// Name for the restored volume [default: its previous name]
+    /// New name of the volume [default: its previous name]
     #[arg(long = "as", value_name = "NAME")]
     new_name: Option<String>,
 }
 
-impl Restore {
+impl Undelete {
     pub async fn run(self, context: &Context) -> Result<Output> {
         let renamed = self.new_name.as_ref().map(|name| format!(" as {name}")).unwrap_or_default();
         let object = format!("volume {}{renamed}", self.volume);

@@ -86,7 +86,7 @@ impl Verify {
                 let message = format!("the verification of volume {volume} did not start");
                 return Err(Failure::new(ErrorCode::VERIFY_NOT_STARTED, message)
                     .cause("no node has opened a session for the volume")
-                    .fix("blockctl cluster status"));
+                    .fix("blockctl status"));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }

@@ -47,7 +47,7 @@ pub enum Stage {
     Load,
     /// Checks that the nodes may stop.
     Stop,
-    /// The nodes were told to stop. Waits for their return.
+    /// The nodes were ordered to stop. Waits for their return.
     Away,
     /// Waits until their replicas are in-sync.
     Resync,
@@ -85,7 +85,7 @@ pub struct Target {
     pub name: String,
     /// The claim to its maintenance.
     pub claim: Claim,
-    /// The process that was told to stop.
+    /// The process that was ordered to stop.
     pub process: u64,
     /// The number of drives that this process served.
     pub drives: u64,

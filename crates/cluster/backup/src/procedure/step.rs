@@ -360,5 +360,5 @@ impl Procedure {
 }
 
 fn surprise(message: String) -> Failure {
-    Failure::new(ErrorCode::PROCEDURE_STOPPED, message).fix("blockctl cluster status")
+    Failure::new(ErrorCode::PROCEDURE_STOPPED, message).fix("blockctl status")
 }

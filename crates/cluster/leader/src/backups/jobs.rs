@@ -228,7 +228,7 @@ pub fn submit_work<'a>(cx: &'a Context, request: v1::SubmitWorkRequest) -> Resul
     if cx.state.is_paused() && matches!(work, Work::Tier(_)) {
         return Err(invalid(
             "standbys and lifecycle rules are paused, because the metadata was restored",
-            "blockctl cluster review",
+            "blockctl recovery review",
         ));
     }
     let mut plan = Plan::new(cx).start([work]);
@@ -246,7 +246,7 @@ pub fn discard_record<'a>(cx: &'a Context, request: v1::NameRequest) -> Result<P
     let key = request.name;
     if !cx.records.unreadable().contains(&key) {
         return Err(Failure::new(ErrorCode::NOT_FOUND, format!("No such unreadable record: {key}"))
-            .fix("blockctl cluster status")
+            .fix("blockctl status")
             .into());
     }
     Ok(Plan::new(cx)

@@ -80,7 +80,7 @@ pub fn delete_lifecycle_rule<'a>(cx: &'a Context, request: v1::NameRequest) -> R
 fn obstacle(cx: &Context, step: &Step) -> Option<String> {
     match step.action {
         _ if step.obstacle.is_some() => step.obstacle.clone(),
-        _ if cx.state.is_paused() => Some("the metadata was restored; see blockctl cluster review".into()),
+        _ if cx.state.is_paused() => Some("the metadata was restored; see blockctl recovery review".into()),
         _ if !cx.service.clock_is_trusted(cx.state) => {
             Some("the nodes have not confirmed the leader's clock".into())
         }

@@ -13,7 +13,7 @@ use schema::v1::{self, EventKind, HoldKind};
 pub fn warning(cx: &Context) -> Option<v1::HealthCheck> {
     let since_ms = Some(cx.records.find::<Pause>("")?.since_ms);
     let text = "The metadata was restored, so nothing expires and no standby is updated".to_owned();
-    let action = "blockctl cluster review, and then blockctl cluster resume".to_owned();
+    let action = "blockctl recovery review, and then blockctl recovery resume".to_owned();
     Some(v1::HealthCheck {
         since_ms,
         ..v1::HealthCheck::warning(health_codes::DELETIONS_PAUSED, text, action)
@@ -43,7 +43,7 @@ pub fn show_review(cx: &Context, _: v1::ListRequest) -> Result<v1::Review> {
     };
     for (id, trashed) in cx.state.trash() {
         let effect = format!("is erased from the trash {}", when(trashed.until_uptime_ms));
-        add(format!("volume {}", trashed.volume.name), &effect, format!("volume restore @{id}"));
+        add(format!("volume {}", trashed.volume.name), &effect, format!("volume undelete @{id}"));
     }
     for (name, deadline) in
         cx.state.expiries().filter_map(|(id, at)| Some((&cx.state.volumes().get(&id)?.name, at)))
@@ -58,7 +58,7 @@ pub fn show_review(cx: &Context, _: v1::ListRequest) -> Result<v1::Review> {
         add(
             format!("volume {name}"),
             "stays on hold, because it may be incomplete",
-            format!("cluster resume --release {name}"),
+            format!("recovery resume --release {name}"),
         );
     }
     for (name, &id) in &cx.state.index().volume_names {
@@ -70,7 +70,11 @@ pub fn show_review(cx: &Context, _: v1::ListRequest) -> Result<v1::Review> {
         add(format!("rewind history of {name}"), &effect, format!("volume set {name} rewind=DURATION"));
     }
     for name in cx.state.policies().values().map(|policy| &policy.name) {
-        add(format!("snapshot policy {name}"), "deletes old snapshots", format!("policy show {name}"));
+        add(
+            format!("snapshot policy {name}"),
+            "deletes old snapshots",
+            format!("snapshot policy show {name}"),
+        );
     }
     for (name, _) in cx.records.named::<Policy>() {
         add(format!("backup policy {name}"), "deletes old backups", format!("backup policy show {name}"));
@@ -88,7 +92,12 @@ pub fn show_review(cx: &Context, _: v1::ListRequest) -> Result<v1::Review> {
             format!("standby remove '{name}'"),
         );
     }
-    // A user or a token that was removed after the backup is valid again.
+    review_access(cx, add);
+    Ok(v1::Review { paused_since_ms: cx.records.find::<Pause>("").map(|pause| pause.since_ms), items })
+}
+
+/// A user, a provider or a token that was removed after the backup is valid again.
+fn review_access(cx: &Context, mut add: impl FnMut(String, &str, String)) {
     for name in cx.state.access().users().keys() {
         add(format!("user {name}"), "has access, even during the pause", format!("user delete {name}"));
     }
@@ -102,7 +111,6 @@ pub fn show_review(cx: &Context, _: v1::ListRequest) -> Result<v1::Review> {
     for name in cx.state.web().tokens.keys() {
         add(format!("token {name}"), "has access, even during the pause", format!("token revoke {name}"));
     }
-    Ok(v1::Review { paused_since_ms: cx.records.find::<Pause>("").map(|pause| pause.since_ms), items })
 }
 
 pub fn resume_cluster<'a>(cx: &'a Context, request: v1::ResumeClusterRequest) -> Result<Plan<'a>> {
@@ -112,7 +120,7 @@ pub fn resume_cluster<'a>(cx: &'a Context, request: v1::ResumeClusterRequest) ->
         if !is_left_behind(cx, &volume) {
             return Err(invalid(
                 format!("no ended job has left volume {name} on hold"),
-                "blockctl cluster review",
+                "blockctl recovery review",
             ));
         }
         plan = plan.release(VolumeId(volume.id));

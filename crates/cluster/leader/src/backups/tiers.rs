@@ -84,7 +84,7 @@ pub fn set_tier<'a>(cx: &'a Context, request: v1::SetTierRequest) -> Result<Plan
     } else if cx.records.find::<TierConfig>(other.as_str()).is_some_and(|other| other.location == *location) {
         return refuse(
             format!("pool {location} is the {other} tier"),
-            format!("use another pool, or run: blockctl tier unset {other}"),
+            format!("use another pool, or run: blockctl tier remove {other}"),
         );
     } else {
         TierConfig::key(other.as_str())

@@ -57,7 +57,7 @@ impl Service {
                 Vec::from_iter(versions.clone()).join(", ")
             ),
             since_ms: Some(self.stamp_ms().saturating_sub(lasted.as_millis())),
-            action: "finish the upgrade; blockctl cluster versions lists the daemons".into(),
+            action: "finish the upgrade; blockctl node list --versions lists the daemons".into(),
         })
     }
 }

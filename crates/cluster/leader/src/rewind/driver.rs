@@ -133,7 +133,7 @@ impl Service {
             "the metad leader's clock differs from the nodes' clocks"
         } else if state.is_paused() || state.has_frozen(volume) {
             // New points could neither expire nor give way.
-            "the metadata was restored; see blockctl cluster review"
+            "the metadata was restored; see blockctl recovery review"
         } else if self.spares_resync(volume) {
             "a resync needs longer than a minute without interruption"
         } else if self.session_status(branch, row).is_some_and(|status| status.waiting.is_some()) {

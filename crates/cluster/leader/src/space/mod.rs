@@ -1,4 +1,4 @@
-//! Measures the space used by a volume and its snapshots, for `blockctl volume space`.
+//! Measures the space used by a volume and its snapshots, for `blockctl volume show --space`.
 //!
 //! The nodes count the extents of their replicas, and the leader adds up the results. All branches of the
 //! volume are included, also those that a rollback replaced. Each branch is processed in batches of chunks,

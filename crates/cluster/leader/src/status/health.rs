@@ -1,4 +1,4 @@
-//! Computes `blockctl cluster status`: the health checks, the overall health, and whether the cluster would
+//! Computes `blockctl status`: the health checks, the overall health, and whether the cluster would
 //! survive a node failure.
 //!
 //! The health of the metad group itself is known only to the I/O layer, which adds its own checks.
@@ -176,7 +176,7 @@ impl Service {
                 "{} with data that has no reachable in-sync replica",
                 counted(totals.unavailable, "volume")
             ),
-            "start the nodes that are down; if they are lost for good, see blockctl volume accept-stale",
+            "start the nodes that are down; if they are lost for good, see blockctl recovery accept-stale",
         );
         add(
             totals.waiting,
@@ -477,6 +477,6 @@ fn frozen_checks(state: &MetaState, checks: &mut Vec<HealthCheck>) {
     if !unknown.is_empty() {
         let text =
             format!("{} found on the drives but missing from the metadata", counted(unknown.len(), "volume"));
-        add(Health::Warn, health_codes::VOLUME_FOUND, text, "see blockctl cluster orphans".to_owned());
+        add(Health::Warn, health_codes::VOLUME_FOUND, text, "see blockctl drive list --orphans".to_owned());
     }
 }

@@ -414,7 +414,7 @@ impl Service {
             let idle = self.planner.stalled(branch, self.now).map_or(0, |t| t.as_millis() / 1000);
             let action = match (fault, down, out) {
                 (Fault::Down, ..) if survey.unavailable > 0 => format!(
-                    "{instead}; if the data is lost for good, see: blockctl volume accept-stale {} --dry-run",
+                    "{instead}; if the data is lost for good, see: blockctl recovery accept-stale {} --dry-run",
                     state.branch_name(branch)
                 ),
                 (Fault::Stale, false, _) if survey.unavailable > 0 => {
@@ -532,15 +532,17 @@ fn frozen_faults(state: &MetaState, branch: BranchId) -> Vec<v1::Fault> {
                 fault(
                     d,
                     why,
-                    format!("start its node; if the drive is permanently lost, run: blockctl drive lost {d}"),
+                    format!(
+                        "start its node; if the drive is permanently lost, run: blockctl recovery lose-drive {d}"
+                    ),
                 )
             };
             slices::merge_faults(state, drives.into_iter().map(one).collect())
         }
         blocker => {
             let action = match blocker {
-                Some(Blocker::RolledBack) => "see blockctl cluster orphans and blockctl cluster adopt",
-                _ => "start any nodes that are down, and see blockctl cluster orphans",
+                Some(Blocker::RolledBack) => "see blockctl drive list --orphans and blockctl recovery adopt",
+                _ => "start any nodes that are down, and see blockctl drive list --orphans",
             };
             vec![fault(DriveId(0), state.frozen_reason(branch), action.to_owned())]
         }

@@ -1,4 +1,4 @@
-//! Decisions that depend on which replicas are usable right now: `node ok-to-stop` and `volume accept-loss`.
+//! Decisions that depend on which replicas are usable right now: `node ok-to-stop` and `recovery accept-loss`.
 //!
 //! A replica is usable if it is in-sync, its node has sent a recent heartbeat, its drive is serving, and it
 //! is not in doubt after a power failure. `ok-to-stop` errs on the side of "no": without a current report, a

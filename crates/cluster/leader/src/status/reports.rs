@@ -113,7 +113,7 @@ fn describe_stall(state: &MetaState, own: &str, stall: &Stall) -> (String, Strin
         }
         StallCause::InDoubt => (
             format!("all reachable replicas may have lost writes, and those on {peers} are absent"),
-            "start the nodes that are down, or see blockctl volume accept-loss".to_owned(),
+            "start the nodes that are down, or see blockctl recovery accept-loss".to_owned(),
         ),
         StallCause::SnapshotUnavailable => (
             "no replica of the snapshot that it reads from responds".to_owned(),

@@ -96,7 +96,7 @@ fn mean_ms(mut work: impl FnMut()) -> f64 {
     cpu_seconds(|| (0..REPEATS).for_each(|_| work())) * 1e3 / f64::from(REPEATS)
 }
 
-/// Returns the time of `cluster status`, and the number of degraded volumes that it reports.
+/// Returns the time of `status`, and the number of degraded volumes that it reports.
 fn status(cluster: &mut Cluster) -> (f64, f64) {
     let AdminResponse::Cluster(view) = cluster.admin(AdminRequest::ClusterStatus) else {
         panic!("no status")

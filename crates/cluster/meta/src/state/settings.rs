@@ -1,4 +1,4 @@
-//! Cluster-wide settings. They are replicated through Raft and changed with `blockctl cluster config set`.
+//! Cluster-wide settings. They are replicated through Raft and changed with `blockctl config set`.
 
 use proto::Span;
 use proto::limits::{
@@ -367,7 +367,7 @@ mod tests {
             assert_eq!(Setting::parse(setting.key(), &setting.format_value()), Ok(setting));
         }
         let remedy = Setting::parse("rebuild_pace", "on").unwrap_err().failure().fix;
-        assert_eq!(remedy, "blockctl cluster config set rebuild_pace=balanced");
+        assert_eq!(remedy, "blockctl config set rebuild_pace=balanced");
     }
 
     #[test]

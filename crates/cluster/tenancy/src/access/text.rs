@@ -79,7 +79,7 @@ proto::refusals! {
         NodeOnly => INVALID_JOIN_TOKEN {
             message: "The join token cannot enroll a metad",
             cause: "it was created with --node-only",
-            fix: "create another token: blockctl cluster token",
+            fix: "create another token: blockctl node add",
         }
         /// This enrolled metad has the same ID, name or address as the applicant.
         MetadExists { id: u64, name: String, address: String } => METAD_ENROLLED {
@@ -87,7 +87,7 @@ proto::refusals! {
             cause: "each metad needs its own ID, host name and address",
             fix: format!(
                 "choose another --node-name or --address; or, if this host replaces {name}, first run blockctl \
-                 cluster leave --id {id} and blockctl node readmit {name}"
+                 cluster remove-metad {id} and blockctl node readmit {name}"
             ),
         }
         /// The applicant was enrolled before, but no longer is.
@@ -101,7 +101,7 @@ proto::refusals! {
         NoMetad { id: u64 } => NOT_A_MEMBER {
             message: format!("Metad {id} not found"),
             cause: "no metad is enrolled with this ID",
-            fix: "blockctl cluster metads",
+            fix: "blockctl node list --metads",
         }
         /// A user has this name.
         UserExists { name: String } => NAME_IN_USE {

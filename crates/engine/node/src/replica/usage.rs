@@ -1,4 +1,4 @@
-//! Measures the space that a volume's replicas use on the local drives, for `blockctl volume space`.
+//! Measures the space that a volume's replicas use on the local drives, for `blockctl volume show --space`.
 //!
 //! A scan reads only the stores' in-memory tables. It runs in short slices, so that it does not delay guest I/O.
 //! Results are not kept: if one is lost, metad repeats the request and the scan runs again.

@@ -87,7 +87,7 @@ struct LevelState {
     level: Level,
     chunks: Map<ChunkIndex, Configuration>,
     /// The replicas that were not in-sync when their chunk was first located, and that have not been read since.
-    /// `volume accept-stale` can make such a replica serve a view that it has only in part.
+    /// `recovery accept-stale` can make such a replica serve a view that it has only in part.
     unproven: Set<(ChunkIndex, ReplicaLocation)>,
     /// The chunks whose replica locations are to be requested.
     wanted: BTreeSet<ChunkIndex>,

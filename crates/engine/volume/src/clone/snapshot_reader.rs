@@ -4,7 +4,7 @@
 //! replicas do not know the view, it checks with metad whether the snapshot still exists. Reads of a deleted
 //! snapshot fail, and never return zeroes.
 //!
-//! Only `volume accept-stale` changes a snapshot's contents, and it gives the snapshot a new ID. When a replica that
+//! Only `recovery accept-stale` changes a snapshot's contents, and it gives the snapshot a new ID. When a replica that
 //! was not in-sync delivers its first blocks, the reader therefore withholds its results and checks the ID. If metad
 //! is unavailable, the reads complete nevertheless, and the check is repeated.
 

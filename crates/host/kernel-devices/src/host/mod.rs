@@ -2,7 +2,7 @@
 //!
 //! The orchestrator's plugin runs in a container that can be replaced at any time, so it must not own devices. It asks
 //! `blockd-map serve` on the host instead, with a [`Client`]. The service keeps no state in memory. Like `blockctl
-//! volume map`, it starts one mapper per device, and those outlive it.
+//! volume attach --device`, it starts one mapper per device, and those outlive it.
 //!
 //! Each call is one connection with one line of JSON in each direction. The plugin and the host's package are upgraded
 //! separately, so give new fields a default.

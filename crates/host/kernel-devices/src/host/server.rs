@@ -154,7 +154,8 @@ impl Server {
         Ok(Mapping::new(&self.admin_socket, volume)?)
     }
 
-    /// Returns the mapping's state, unless there is none or an administrator has made it with `blockctl volume map`.
+    /// Returns the mapping's state, unless there is none or an administrator has made it with
+    /// `blockctl volume attach --device`.
     fn own_status(&self, volume: &str) -> Result<Option<Status>> {
         Ok(self.mapping(volume)?.status()?.filter(|status| status.record.options.published.is_some()))
     }
@@ -262,7 +263,7 @@ fn check_not_fenced(mapping: &Mapping, Status { name, record, .. }: &Status) -> 
 
 fn check_matches(request: &MapRequest, Status { record, .. }: &Status) -> Result<()> {
     let conflict = match &record.options.published {
-        None => "by `blockctl volume map`".into(),
+        None => "by `blockctl volume attach --device`".into(),
         Some(Published { snapshot: Some(own), .. }) if Some(&own.name) != request.snapshot.as_ref() => {
             format!("as its snapshot {}", own.name)
         }

@@ -216,7 +216,7 @@ impl Planner<'_> {
             }
             let message = format!("policy {name} differs from the file, and a policy cannot be changed");
             let fix = format!(
-                "give the new policy another name, or copy the values of `blockctl policy show {name}`"
+                "give the new policy another name, or copy the values of `blockctl snapshot policy show {name}`"
             );
             return Err(unchangeable(name.line, message, fix));
         }

@@ -178,7 +178,7 @@ section!(RuleEntry {
 } refused {
     preserve_metadata [true] => "a volume always keeps its name, labels and snapshots; remove the key",
     permanent => "a volume always goes to the trash, and a snapshot never does; remove the key",
-    retention => "the trash has one period for all volumes; run `blockctl cluster config set trash=DURATION`",
+    retention => "the trash has one period for all volumes; run `blockctl config set trash=DURATION`",
 });
 
 /// Turns `storage.volumes.types` into classes. A type that is named after a kind of drive asks for that kind.

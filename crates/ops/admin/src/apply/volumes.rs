@@ -176,7 +176,7 @@ impl Difference<'_> {
         }
         let message = format!("volume {name} has {from}, and apply never shrinks a volume");
         let fix = format!(
-            "correct the size in the file, or run: blockctl volume resize {name} --size {to} --force"
+            "correct the size in the file, or run: blockctl volume resize {name} --size {to} --shrink"
         );
         Err(unchangeable(self.new.size.line, message, fix))
     }

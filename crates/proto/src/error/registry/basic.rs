@@ -13,10 +13,10 @@ error_codes! {
     CLUSTER_EXISTS = 1002, CONFLICT, "Cluster already exists"
 
     /// A token enrolls one host, and expires after an hour by default. A `--node-only` token cannot enroll
-    /// a metad. Create another on a host of the cluster with `blockctl cluster token`.
+    /// a metad. Create another on a host of the cluster with `blockctl node add`.
     INVALID_JOIN_TOKEN = 1003, PERMISSION, "Invalid join token"
 
-    /// `blockctl cluster config get` lists the cluster-wide settings. The settings of a single node are
+    /// `blockctl config get` lists the cluster-wide settings. The settings of a single node are
     /// in its `blockd.toml`.
     UNKNOWN_SETTING = 1004, USAGE, "Unknown setting"
 
@@ -47,7 +47,7 @@ error_codes! {
 
     /// Removing it would reduce redundancy. Run `blockctl node drain` or `blockctl drive drain`, wait
     /// for the job to finish, and then remove it. If a dead node or drive holds the last in-sync replicas
-    /// of a volume, the job cannot finish before `blockctl volume accept-stale` has given them up.
+    /// of a volume, the job cannot finish before `blockctl recovery accept-stale` has given them up.
     HOLDS_REPLICAS = 1101, STATE, "Node or drive still holds replicas"
 
     /// Only a drained drive can be removed. Run `blockctl drive drain DRIVE` first.
@@ -80,13 +80,13 @@ error_codes! {
     /// another node, or the state directory was replaced.
     ///
     /// If this is a new node, remove `node_id` from `blockd.toml` and join with the token from
-    /// `blockctl cluster token`, under a name of its own. If the host was reinstalled, run
+    /// `blockctl node add`, under a name of its own. If the host was reinstalled, run
     /// `blockctl node readmit NAME` and start blockd with an empty state directory. It then takes back its
     /// name and its drives.
     NODE_ID_IN_USE = 1107, CONFLICT, "Node ID is already registered"
 
     /// The node's `blockd.toml` or state directory names a different cluster, or none. A node ID is
-    /// only valid in its own cluster. `blockctl node add` prints the settings that a new node needs.
+    /// only valid in its own cluster. `blockctl node add --register NAME` prints the settings that a new node needs.
     WRONG_CLUSTER = 1108, PRECONDITION, "Node belongs to another cluster"
 
     /// The daemon does not support the cluster's feature level. The level never falls, so a daemon cannot be
@@ -103,7 +103,7 @@ error_codes! {
     READMIT_WHILE_UP = 1168, STATE, "Node to be readmitted is still running"
 
     /// The request uses a feature of a new release, and the cluster's feature level has not risen yet.
-    /// `blockctl cluster versions` shows which daemons or which setting hold it back.
+    /// `blockctl node list --versions` shows which daemons or which setting hold it back.
     FEATURE_LEVEL_TOO_LOW = 1169, PRECONDITION, "Feature level is too low"
 
     /// A volume's size must be a multiple of 512 bytes between 4 KiB and 16 TiB. The error message gives
@@ -130,7 +130,7 @@ error_codes! {
     VOLUME_NOT_READY = 1204, STATE, "Volume is not ready"
 
     /// Data beyond the new end would be lost. Shrink the guest's file system first. Then use
-    /// `blockctl volume resize VOLUME --size SIZE --force`, which only succeeds if no data lies beyond
+    /// `blockctl volume resize VOLUME --size SIZE --shrink`, which only succeeds if no data lies beyond
     /// the new end. Add `--discard` to destroy any such data.
     WOULD_SHRINK = 1205, STATE, "Resize would shrink the volume"
 
@@ -167,7 +167,7 @@ error_codes! {
     VERIFY_TIMEOUT = 1213, UNKNOWN_OUTCOME, "Timed out waiting for verification"
 
     /// A verification runs in the volume's session, and metad opens one for a detached volume. No session
-    /// took up the request within 30 seconds. `blockctl cluster status` shows whether nodes are down, and
+    /// took up the request within 30 seconds. `blockctl status` shows whether nodes are down, and
     /// `blockctl volume show VOLUME` shows what the session is waiting for.
     VERIFY_NOT_STARTED = 1214, FAILURE, "Verification did not start"
 
@@ -176,7 +176,7 @@ error_codes! {
     /// volume's snapshots is created or deleted. Run the command with a longer `--timeout`.
     MEASURE_TIMEOUT = 1217, FAILURE, "Timed out measuring space usage"
 
-    /// `blockctl volume accept-loss` only applies when every reachable replica lost power with
+    /// `blockctl recovery accept-loss` only applies when every reachable replica lost power with
     /// unflushed writes, and the volume is waiting for a missing replica that may still have those
     /// writes. This volume is not in that state. `blockctl volume show VOLUME` shows whether it is
     /// waiting for something else.
@@ -187,7 +187,7 @@ error_codes! {
     /// of copies first. A clone in the trash counts until it is purged.
     CLONES_NEED_COPIES = 1252, STATE, "Clones need more copies"
 
-    /// `blockctl volume accept-stale` only applies to chunks whose in-sync replicas are all on drives
+    /// `blockctl recovery accept-stale` only applies to chunks whose in-sync replicas are all on drives
     /// that are marked down. `blockctl volume show VOLUME` shows the state of the replicas. If a clone
     /// waits for lost data of its parent, run the command on the parent, which the error names.
     NO_REPLICA_LOST = 1260, STATE, "No replicas are lost"
@@ -200,7 +200,7 @@ error_codes! {
 
     /// A chunk has lost all its in-sync replicas, and no replica that was in-sync earlier is on a drive
     /// that is up. If the error names a node, start it. Otherwise the chunk's data is gone. Copy the
-    /// other chunks with `blockctl volume salvage`, and then delete the volume.
+    /// other chunks with `blockctl recovery salvage`, and then delete the volume.
     NO_STALE_REPLICA = 1262, STATE, "No stale replica to accept"
 
     /// `blockctl volume migrate --cancel` withdraws a permission that the target has not used yet.
@@ -310,11 +310,11 @@ error_codes! {
     /// raise the quota with `blockctl volume quota VOLUME --snapshots N`.
     SNAPSHOT_QUOTA = 1602, FULL, "Snapshot quota exceeded"
 
-    /// Detach the policy from all volumes with `blockctl policy detach` before you delete it.
-    /// `blockctl policy show POLICY` lists the volumes.
+    /// Detach the policy from all volumes with `blockctl snapshot policy detach` before you delete it.
+    /// `blockctl snapshot policy show POLICY` lists the volumes.
     POLICY_ATTACHED = 1603, STATE, "Policy is still attached"
 
-    /// `blockctl policy show POLICY` lists the volumes that the policy is attached to.
+    /// `blockctl snapshot policy show POLICY` lists the volumes that the policy is attached to.
     POLICY_NOT_ATTACHED = 1604, NOT_FOUND, "Policy is not attached to the volume"
 
     /// A policy needs a valid schedule that is due at some time, a retention rule that keeps between 1
@@ -325,15 +325,15 @@ error_codes! {
     /// hold newer data of this volume have not reported yet. The volume cannot be attached until they
     /// do. A guest that is already running continues.
     ///
-    /// Start the nodes that are down. If a drive will never return, run `blockctl drive lost DRIVE`,
+    /// Start the nodes that are down. If a drive will never return, run `blockctl recovery lose-drive DRIVE`,
     /// which gives up any data that only this drive held.
     VOLUME_FROZEN = 1701, STATE, "Volume is frozen"
 
     /// The volume is a clone, and metad does not know its parent either. Adopt the parent with
-    /// `blockctl cluster adopt`, and then the clone.
+    /// `blockctl recovery adopt`, and then the clone.
     PARENT_NOT_ADOPTED = 1702, STATE, "Parent must be adopted first"
 
-    /// `cluster recover-from-drives` compares `--cluster` with the ID of the node on the same host, because no
+    /// `recovery rebuild-metadata` compares `--cluster` with the ID of the node on the same host, because no
     /// node could join after a typo. On a host without a node, check the ID yourself and add `--offline`.
     CLUSTER_ID_UNCONFIRMED = 1784, PRECONDITION, "No node confirms the cluster ID"
 
@@ -356,14 +356,14 @@ error_codes! {
     /// empty one.
     WRONG_METAD = 1904, PRECONDITION, "Unexpected metad at the address"
 
-    /// No metad in the cluster has this ID. `blockctl cluster status` lists the members.
+    /// No metad in the cluster has this ID. `blockctl status` lists the members.
     NOT_A_MEMBER = 1905, NOT_FOUND, "metad is not a member"
 
     /// A cluster needs at least one metad. Add another with `blockctl cluster join` first.
     LAST_METAD = 1906, PRECONDITION, "Cannot remove the last metad"
 
     /// Another change to the set of metads is in progress, or the request conflicts with the current
-    /// members. Check `blockctl cluster status`, and try again later.
+    /// members. Check `blockctl status`, and try again later.
     MEMBERSHIP_BUSY = 1907, STATE, "Membership change failed"
 
     /// The admin socket does not exist, nothing is listening on it, or blockd is shutting down. Check
@@ -393,7 +393,7 @@ error_codes! {
 
     /// So many metads are down that the rest would have no majority without this one, and the removal
     /// could not be undone. Start the metads that are down, or first remove one that is permanently
-    /// gone with `blockctl cluster leave --id ID`.
+    /// gone with `blockctl cluster remove-metad ID`.
     WOULD_LOSE_QUORUM = 1914, PRECONDITION, "Removal would lose the quorum"
 
     /// A restore or recovery needs a metad with an empty `state_dir`. Use another metad, or, if you no
@@ -412,7 +412,7 @@ error_codes! {
     NOT_CONFIRMED = 1921, USAGE, "Confirmation required"
 
     /// `blockctl explain` accepts an error code such as `E1203`, from the first line of an error, or a
-    /// health code such as `NODE_DOWN`, from `blockctl cluster status`.
+    /// health code such as `NODE_DOWN`, from `blockctl status`.
     UNKNOWN_CODE = 1922, NOT_FOUND, "Unknown code"
 
     /// Job IDs look like `j3`. `blockctl job list` shows them.

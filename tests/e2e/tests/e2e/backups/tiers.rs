@@ -102,7 +102,7 @@ fn a_volume_goes_hot_warm_cold_and_back_by_rule() -> Result<()> {
     hasten("archive")?;
     wait_for_tier(&cluster, "data", "cold")?;
     assert_eq!(cluster.show("data")?.string("hold/kind")?, "cold");
-    assert_eq!(cluster.json("volume space data")?.uint("referenced_bytes")?, 0);
+    assert_eq!(cluster.json("volume show --space data")?.uint("referenced_bytes")?, 0);
     ensure!(cluster.snapshots("data")?.is_empty() && read_uri(&cluster.uri("n1", "data")).is_err());
     ensure!(cluster.json("cost")?.uint("projects/0/cold_bytes")? > 0);
 
@@ -113,18 +113,18 @@ fn a_volume_goes_hot_warm_cold_and_back_by_rule() -> Result<()> {
     cluster.ctl(&format!("backup delete {} --yes", back_up(&cluster, "backup create tmp-attached")?))?;
     ensure!(cluster.json("backup prune")?.uint("freed_bytes")? > 0);
     let before_recall = std::time::Instant::now();
-    cluster.ctl("tier move data hot")?;
+    cluster.ctl("volume move data --tier hot")?;
     let age_ms = cluster.json("lifecycle run --dry-run --rule cool")?.uint("steps/0/age_ms")?;
     ensure!(u128::from(age_ms) <= before_recall.elapsed().as_millis(), "a recall resets the age");
     check(&cluster, "data@old", &old)?;
     check(&cluster, "data", &current)?;
     assert_eq!(cluster.json("snapshot show data@old")?.string("labels/release")?, "1");
     assert_eq!(cluster.show("data")?.string("pool/name")?, "default");
-    ensure!(cluster.ctl("lifecycle events")?.contains("data to the cold tier by rule archive"));
+    ensure!(cluster.ctl("events --lifecycle")?.contains("data to the cold tier by rule archive"));
 
     cluster.ctl("backup create data@old --full")?;
     ensure!(
-        read_uri(&cluster.ctl("backup uri data")?)? == current,
+        read_uri(&cluster.ctl("backup show --uri data")?)? == current,
         "an old snapshot counts as the newest backup"
     );
 
@@ -139,13 +139,13 @@ fn a_new_volume_does_not_expire_the_last_backup_of_its_namesake() -> Result<()> 
     let cluster = start(1)?;
     cluster.ctl("backup policy create p --volumes v --schedule yearly --keep-last 1")?;
     cluster.create_volume("v", "1MiB")?;
-    let first = back_up(&cluster, "backup policy run p")?;
+    let first = back_up(&cluster, "backup create --policy p")?;
     cluster.wait("v", "detached")?;
     // The daemon's own snapshot needs no `--with-snapshots`.
     eventually(60, || cluster.ctl("volume delete v --now --yes"))?;
     cluster.create_volume("v", "1MiB")?;
-    back_up(&cluster, "backup policy run p")?;
-    let last = back_up(&cluster, "backup policy run p")?;
+    back_up(&cluster, "backup create --policy p")?;
+    let last = back_up(&cluster, "backup create --policy p")?;
     assert_eq!(backup_ids(&cluster, "v")?, [first, last]);
     cluster.destroy()
 }
@@ -172,12 +172,12 @@ fn cold_volumes_survive_killed_daemons_and_outdated_metadata() -> Result<()> {
     let cluster = start(3)?;
     let ([old, current], [_, other]) = (grown_volume(&cluster, "data")?, grown_volume(&cluster, "back")?);
     cluster.ctl("volume clone data clone")?;
-    cluster.refused("tier move data cold", "E2855")?;
+    cluster.refused("volume move data --tier cold", "E2855")?;
     cluster.wait("clone", "healthy")?;
     cluster.ctl("volume delete clone --now --yes")?;
-    cluster.ctl("tier move back cold")?;
+    cluster.ctl("volume move back --tier cold")?;
     cluster.ctl("cluster backup metadata")?;
-    cluster.ctl("tier recall back")?;
+    cluster.ctl("volume move --recall back")?;
 
     cluster.ctl("repository set r --bwlimit 1MB/s")?;
     let interrupt = |command: &str| {
@@ -187,24 +187,24 @@ fn cold_volumes_survive_killed_daemons_and_outdated_metadata() -> Result<()> {
         cluster.start(&daemon)?;
         cluster.ctl(&format!("job wait {job} --timeout 180"))
     };
-    interrupt("tier move data cold")?;
-    interrupt("tier recall data")?;
+    interrupt("volume move data --tier cold")?;
+    interrupt("volume move --recall data")?;
     check(&cluster, "data", &current)?;
     cluster.ctl("repository set r --bwlimit 0")?;
-    cluster.ctl("tier move data cold")?;
+    cluster.ctl("volume move data --tier cold")?;
     wait_until("the pins of the recalled volume to go", 60, || Ok(pinned(&cluster, "back")? == 0))?;
 
     // This metadata says that `data` is local and that `back` is cold. The opposite is true.
-    replace_all_metads(&cluster, "m1 m2 m3", "cluster restore metadata")?;
+    replace_all_metads(&cluster, "m1 m2 m3", "recovery restore-metadata metadata")?;
     wait_for_tier(&cluster, "data", "cold")?;
-    cluster.ctl("tier recall data")?;
+    cluster.ctl("volume move --recall data")?;
     check(&cluster, "data@old", &old)?;
     check(&cluster, "data", &current)?;
-    cluster.refused("tier recall back", "E2857")?;
-    cluster.ctl("tier recall back --abandon --yes")?;
+    cluster.refused("volume move --recall back", "E2857")?;
+    cluster.ctl("volume move --recall back --abandon --yes")?;
     check(&cluster, "back", &other)?;
 
-    cluster.ctl("tier move data cold")?;
+    cluster.ctl("volume move data --tier cold")?;
     cluster.ctl("volume delete data --yes")?;
     eventually(60, || {
         ensure!(pinned(&cluster, "data")? == 2, "a volume in the trash keeps its pins");
@@ -231,7 +231,7 @@ fn a_restore_that_old_metadata_revives_releases_its_volume_unchanged() -> Result
     guest.client.disconnect();
     cluster.wait("new", "detached")?;
 
-    replace_all_metads(&cluster, "m1 m2 m3 n2 n3", "cluster restore metadata")?;
+    replace_all_metads(&cluster, "m1 m2 m3 n2 n3", "recovery restore-metadata metadata")?;
     wait_until("the job to find the volume frozen", 120, || {
         Ok(cluster.command(&format!("job show {job}")).outcome()?.text().contains("is frozen"))
     })?;

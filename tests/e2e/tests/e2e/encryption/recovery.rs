@@ -17,8 +17,8 @@ fn encrypted_volumes_are_recovered_and_salvaged_only_with_their_keys() -> Result
     let mut clone = volume.clone();
     clone.write_marker(&cluster, "clone", 5 * 512)?;
     cluster.ctl("key export keys.json")?;
-    let id = cluster.json("cluster status")?.string("cluster")?.to_owned();
-    let recovery = format!("cluster recover-from-drives --cluster {id}");
+    let id = cluster.json("status")?.string("cluster")?.to_owned();
+    let recovery = format!("recovery rebuild-metadata --cluster {id}");
     let check = || volume.check(&cluster, "n1", "v").and_then(|()| clone.check(&cluster, "n1", "clone"));
 
     recover(&cluster, &recovery)?;
@@ -32,7 +32,7 @@ fn encrypted_volumes_are_recovered_and_salvaged_only_with_their_keys() -> Result
     check()?;
 
     cluster.kill("all")?;
-    let salvage = format!("volume salvage clone clone.raw --drives {}", cluster.drive_path("n1").display());
+    let salvage = format!("recovery salvage clone clone.raw --drives {}", cluster.drive_path("n1").display());
     cluster.command(&salvage).outcome()?.error_code("E1946")?.mentions(&["is encrypted", "--keys"])?;
     assert!(!cluster.path("clone.raw").exists());
     cluster.ctl(&format!("{salvage} --keys keys.json"))?;

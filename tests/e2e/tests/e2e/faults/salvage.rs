@@ -1,4 +1,4 @@
-//! `blockctl volume salvage` reads volumes from damaged drives while no daemon runs.
+//! `blockctl recovery salvage` reads volumes from damaged drives while no daemon runs.
 
 use super::drive_file::{DriveFile, sole_replica, wait_until_idle};
 use crate::{Blocks, EXTENT_SIZE, MIB, nonzero_blocks, snapshot_content};
@@ -7,11 +7,11 @@ use e2e::{Cluster, Host, Json, Run};
 use serde_json::Value;
 use std::ops::Range;
 
-/// The exit code of `volume salvage` if some data is missing or may be outdated.
+/// The exit code of `recovery salvage` if some data is missing or may be outdated.
 const EXIT_INCOMPLETE: i32 = 3;
 const ALL_NODES: &[&str] = &["n1", "n2", "n3", "n4"];
 
-/// The result of one run of `volume salvage`.
+/// The result of one run of `recovery salvage`.
 struct Salvaged {
     blocks: Blocks,
     report: Value,
@@ -35,7 +35,7 @@ fn drives_option(cluster: &Cluster, nodes: &[&str]) -> String {
 
 /// Salvages a volume from the drives of `nodes`. Further options may follow the volume's name.
 fn salvage(cluster: &Cluster, volume: &str, nodes: &[&str]) -> Result<Salvaged> {
-    let mut command = cluster.command(&format!("--format json volume salvage {volume} salvaged.raw"));
+    let mut command = cluster.command(&format!("--format json recovery salvage {volume} salvaged.raw"));
     let outcome = command.arg(drives_option(cluster, nodes)).outcome()?;
     let complete = outcome.status.success();
     let report = if complete { outcome } else { outcome.exit_code(EXIT_INCOMPLETE)? }.json()?;
@@ -72,7 +72,7 @@ fn volumes_are_salvaged_from_damaged_drives() -> Result<()> {
 
     // A drive that a blockd has open is refused.
     cluster
-        .command("volume salvage")
+        .command("recovery salvage")
         .arg(drives_option(&cluster, &[intact]))
         .outcome()?
         .error_code("E1946")?;
@@ -155,7 +155,7 @@ fn data_without_its_checksum_page_is_salvaged_where_the_digest_verifies_it() -> 
 
 /// Lists the volumes on all drives and returns the oldest retained generation of `volume`.
 fn oldest_generation(cluster: &Cluster, volume: &str) -> Result<String> {
-    let mut list = cluster.command("--format json volume salvage");
+    let mut list = cluster.command("--format json recovery salvage");
     let listing = list.arg(drives_option(cluster, ALL_NODES)).outcome()?.success()?.json()?;
     let entry = listing.list("volumes")?.iter().find(|entry| entry["name"] == volume);
     let entry = entry.with_context(|| format!("{volume} is not listed: {listing}"))?;

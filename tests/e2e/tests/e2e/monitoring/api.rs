@@ -332,7 +332,7 @@ fn check_same_json(cluster: &Cluster, api: &Https) -> Result<()> {
     for (command, path) in [
         ("volume list", "/volumes"),
         ("volume show web", "/volumes/web?chunk_limit=1024"),
-        ("volume get web", "/volumes/web/properties"),
+        ("volume show --properties web", "/volumes/web/properties"),
         ("volume list --trash", "/trash"),
         ("snapshot list", "/snapshots"),
         ("node list", "/nodes"),
@@ -341,7 +341,7 @@ fn check_same_json(cluster: &Cluster, api: &Https) -> Result<()> {
         ("pool list", "/pools"),
         ("project list", "/projects"),
         ("class list", "/classes"),
-        ("policy list", "/policies"),
+        ("snapshot policy list", "/policies"),
         ("job list", "/jobs"),
         ("key list", "/keys"),
         ("repository list", "/repositories"),
@@ -353,10 +353,10 @@ fn check_same_json(cluster: &Cluster, api: &Https) -> Result<()> {
         ("token list", "/tokens"),
         ("user list", "/users"),
         ("events", "/events"),
-        ("cluster config get", "/settings"),
-        ("cluster metads", "/metads"),
-        ("cluster versions", "/versions"),
-        ("cluster orphans", "/orphans"),
+        ("config get", "/settings"),
+        ("node list --metads", "/metads"),
+        ("node list --versions", "/versions"),
+        ("drive list --orphans", "/orphans"),
     ] {
         // The state may change between the two requests.
         eventually(60, || {

@@ -64,7 +64,7 @@ fn status_names_a_lost_host_and_announces_no_resync() -> Result<()> {
     let phrases =
         ["(METAD_DOWN)", "(VOLUME_DEGRADED)", "is down (for ", "not rebuilt", "blockd is not running"];
     let status = expect(&cluster, "Node n3 is down", &phrases)?;
-    ensure!(!status.contains("Resync:") && !status.contains("cluster leave"), "{status}");
+    ensure!(!status.contains("Resync:") && !status.contains("remove-metad"), "{status}");
     wait_for_log(&cluster, &["level=warn", "problem=NODE_DOWN/n3"])?;
     follow_advice(&cluster, &status, "")?;
     guest.stop()?;

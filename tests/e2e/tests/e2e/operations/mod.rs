@@ -13,6 +13,7 @@ pub mod growth;
 mod health;
 mod installation;
 mod just_stopped;
+mod old_names;
 mod pools;
 mod preflight;
 mod procedures;

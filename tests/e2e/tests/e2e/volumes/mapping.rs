@@ -20,12 +20,12 @@ pub(super) fn can_map() -> Result<bool> {
 /// Returns the command that maps a volume on `node`, with its link in the work directory `dev-NODE`.
 fn map_command(cluster: &Cluster, node: &str, args: &str) -> Command {
     let mut command =
-        cluster.command(&format!("--format json volume map --method fuse --node {node} {args}"));
+        cluster.command(&format!("--format json volume attach --device --method fuse --node {node} {args}"));
     command.env("BLOCKD_LINK_DIR", cluster.path(&format!("dev-{node}")));
     command
 }
 
-/// A device that `volume map` has reported.
+/// A device that `volume attach --device` has reported.
 #[derive(PartialEq, Debug)]
 struct Device(Value);
 
@@ -85,14 +85,14 @@ impl Drop for Mount<'_> {
     fn drop(&mut self) {
         // After a failure, blockd may be down, and the unmount would wait for it.
         if self.0.start("n1").is_err() {
-            let _ = self.0.ctl("volume unmap v --force");
+            let _ = self.0.ctl("volume detach --device v --disconnect");
         }
         let _ = self.0.program("umount").words("--lazy mnt").run();
     }
 }
 
 fn states(cluster: &Cluster) -> Result<Vec<String>> {
-    cluster.json("volume map --list")?.strings("mappings", "state")
+    cluster.json("volume attach --device --list")?.strings("mappings", "state")
 }
 
 fn mapper_pid(cluster: &Cluster) -> Result<u32> {
@@ -123,7 +123,7 @@ fn file_system_survives_a_crash_of_blockd_and_grows() -> Result<()> {
     }
     let cluster = Host::shared()?.cluster(3).start()?;
     map_command(&cluster, "n1", "v").outcome()?.error_code("E2400")?;
-    cluster.command("volume unmap v").outcome()?.exit_code(3)?;
+    cluster.command("volume detach --device v").outcome()?.exit_code(3)?;
     cluster.create_volume("v", "32MiB")?;
     let device = Device::map(&cluster, "n1", "v")?;
     assert_eq!(Device::map(&cluster, "n1", "v")?, device);
@@ -147,14 +147,16 @@ fn file_system_survives_a_crash_of_blockd_and_grows() -> Result<()> {
     device.wait_for_writes()?;
     File::open(device.link()?)?.read_exact_at(&mut [0; 512], 46 << 20).context("reading the new part")?;
     fio.stop()?;
-    cluster.refused("volume unmap v", "E2404")?.mentions(&["mounted on", "/mnt"])?;
+    cluster.refused("volume detach --device v", "E2404")?.mentions(&["mounted on", "/mnt"])?;
     drop(mount);
 
     let open = File::options().write(true).open(device.link()?)?;
     open.write_all_at(b"grown", 47 << 20)?;
-    cluster.refused("volume unmap v", "E2404")?.mentions(&[&format!("process {}", std::process::id())])?;
+    cluster
+        .refused("volume detach --device v", "E2404")?
+        .mentions(&[&format!("process {}", std::process::id())])?;
     drop(open);
-    cluster.ctl("volume unmap v")?;
+    cluster.ctl("volume detach --device v")?;
     assert!(!Path::new(device.link()?).is_symlink() && states(&cluster)?.is_empty());
 
     cluster.ctl("snapshot create v@s")?;
@@ -183,7 +185,7 @@ fn device_is_fenced_after_another_node_has_used_its_volume() -> Result<()> {
     let mut same_link = map_command(&cluster, "n2", "v");
     same_link.env("BLOCKD_LINK_DIR", cluster.path("dev-n1")).outcome()?.error_code("E2402")?;
     eventually(60, || Device::map(&cluster, "n2", "v"))?.write(2)?;
-    cluster.ctl("volume unmap v --node n2")?;
+    cluster.ctl("volume detach --device v --node n2")?;
 
     cluster.start("n1")?;
     wait_until("the device to be fenced", 60, || Ok(states(&cluster)? == ["fenced"]))?;
@@ -191,7 +193,7 @@ fn device_is_fenced_after_another_node_has_used_its_volume() -> Result<()> {
     kill_and_await_successor(&cluster, mapper_pid)?;
     ensure!(old.write(3).is_err(), "a new mapper has lifted the fence");
     map_command(&cluster, "n1", "v").outcome()?.error_code("E2403")?;
-    cluster.ctl("volume unmap v")?;
+    cluster.ctl("volume detach --device v")?;
     assert_eq!(Device::map(&cluster, "n1", "v")?.read()?, 2);
     cluster.destroy()
 }
@@ -214,9 +216,9 @@ fn existing_device_is_not_returned_for_other_options_or_another_snapshot() -> Re
     device.write(2)?;
     cluster.ctl("snapshot create v@s")?;
     map_command(&cluster, "n1", "v@s").outcome()?.error_code("E2403")?;
-    cluster.ctl("volume unmap v@s")?;
+    cluster.ctl("volume detach --device v@s")?;
     assert_eq!(Device::map(&cluster, "n1", "v@s")?.read()?, 2);
-    cluster.ctl("volume unmap v@s")?;
+    cluster.ctl("volume detach --device v@s")?;
     project_is_named_like_the_mapped_volume(&cluster)?;
     cluster.destroy()
 }
@@ -231,18 +233,18 @@ fn project_is_named_like_the_mapped_volume(cluster: &Cluster) -> Result<()> {
     cluster.ctl("volume clone v@s v/w")?;
     map_command(cluster, "n1", "v/../w").outcome()?.error_code("E1006")?;
     refused("v/w")?;
-    cluster.ctl("volume unmap v")?;
+    cluster.ctl("volume detach --device v")?;
 
     let device = Device::map(cluster, "n1", "v/w")?;
     assert_eq!(Path::new(device.link()?), cluster.path("dev-n1/v/w"));
     device.write(3)?;
     cluster.ctl("snapshot create v/w@s")?;
     let snapshot = Device::map(cluster, "n1", "v/w@s")?;
-    assert_eq!(cluster.json("volume map --list")?.strings("mappings", "name")?, ["v/w", "v/w@s"]);
+    assert_eq!(cluster.json("volume attach --device --list")?.strings("mappings", "name")?, ["v/w", "v/w@s"]);
     refused("v")?;
-    cluster.ctl("volume unmap v/w")?;
+    cluster.ctl("volume detach --device v/w")?;
     assert_eq!(snapshot.read()?, 3);
-    cluster.ctl("volume unmap v/w@s")?;
+    cluster.ctl("volume detach --device v/w@s")?;
     assert!(!cluster.path("dev-n1/v").exists());
     Ok(())
 }
@@ -258,7 +260,7 @@ fn device_that_another_program_has_detached_can_be_unmapped() -> Result<()> {
     let released = device.release_check()?;
     cluster.program("losetup").words(&format!("--detach {}", device.link()?)).run()?;
     wait_until("the device to be released", 60, released)?;
-    cluster.ctl("volume unmap v")?;
+    cluster.ctl("volume detach --device v")?;
     cluster.wait("v", "detached")?;
     cluster.destroy()
 }
@@ -276,7 +278,7 @@ fn unmapping_needs_neither_blockd_nor_the_mapper() -> Result<()> {
     let write = format!("if=/dev/zero of={} bs=1M count=1 oflag=direct conv=nocreat", device.link()?);
     let writer = cluster.program("dd").words(&write).start()?;
     let blocked = wait_until("the write to block", 60, || Ok(!device.sysfs("inflight")?.ends_with(" 0")));
-    cluster.ctl("volume unmap v --force").and(blocked)?;
+    cluster.ctl("volume detach --device v --disconnect").and(blocked)?;
     writer.wait()?.exit_code(1)?;
     wait_until("the device to be released", 60, released)?;
     assert!(states(&cluster)?.is_empty());
@@ -293,7 +295,7 @@ fn unmapping_needs_neither_blockd_nor_the_mapper() -> Result<()> {
     send_signal(mapper_pid(&cluster)?, Signal::KILL)?;
     wait_until("the mapping to fail", 60, || Ok(states(&cluster)? == ["failed"]))?;
     map_command(&cluster, "n1", "v").outcome()?.error_code("E2403")?;
-    cluster.ctl("volume unmap v")?;
+    cluster.ctl("volume detach --device v")?;
     wait_until("the device to be released", 60, released)?;
     cluster.wait("v", "detached")?;
     cluster.destroy()
@@ -333,7 +335,7 @@ fn device_survives_kills_of_its_mapper_and_of_its_keeper() -> Result<()> {
     File::open(device.link()?)?.read_exact_at(&mut [0; 512], 31 << 20).context("reading the new part")?;
 
     let keeper = keeper_pid(&cluster)?;
-    cluster.ctl("volume unmap v")?;
+    cluster.ctl("volume detach --device v")?;
     wait_for_exit(keeper)?;
     cluster.wait("v", "detached")?;
     cluster.destroy()

@@ -24,10 +24,10 @@ fn size(cluster: &Cluster) -> Result<u64> {
 #[test]
 fn shrinking_is_refused_without_force_over_data_and_under_a_guest() -> Result<()> {
     let cluster = cluster_with_data()?;
-    cluster.refused("volume resize v --size 32MiB", "E1205")?.mentions(&["--force"])?;
+    cluster.refused("volume resize v --size 32MiB", "E1205")?.mentions(&["--shrink"])?;
 
     // Without `--discard`, the job fails when it finds data beyond the new end.
-    let mut shrink = cluster.command("--format json volume resize v --size 32MiB --force --wait 60");
+    let mut shrink = cluster.command("--format json volume resize v --size 32MiB --shrink --wait 60");
     let job = shrink.outcome()?.exit_code(1)?.json()?;
     assert!(job["state"] == "failed" && job.string("reason")?.contains("holds data"), "{job}");
     assert_eq!(size(&cluster)?, 64 * MIB);
@@ -36,7 +36,7 @@ fn shrinking_is_refused_without_force_over_data_and_under_a_guest() -> Result<()
 
     let guest = cluster.start_load("n1", "v", "guest.log", "--depth 1")?;
     cluster.wait("v", "attached")?;
-    cluster.refused("volume resize v --size 32MiB --force", "E1203")?.mentions(&["n1"])?;
+    cluster.refused("volume resize v --size 32MiB --shrink", "E1203")?.mentions(&["n1"])?;
     guest.stop()?;
     cluster.wait("v", "detached")?;
     cluster.destroy()
@@ -48,7 +48,7 @@ fn data_discarded_by_a_shrink_survives_only_in_snapshots() -> Result<()> {
     let cluster = cluster_with_data()?;
     let victim = cluster.remote_replica("v")?;
     cluster.kill(&victim)?;
-    cluster.ctl("volume resize v --size 32MiB --force --discard --wait 60 --yes")?;
+    cluster.ctl("volume resize v --size 32MiB --shrink --discard --wait 60 --yes")?;
     assert_eq!(size(&cluster)?, 32 * MIB);
     cluster.write("n1", "v", "shrunk.log", 1, "")?;
     cluster.wait("v", "detached")?;

@@ -1,4 +1,4 @@
-//! `blockctl volume space` is exact to the extent through writes, snapshots, a clone, a rollback and the loss
+//! `blockctl volume show --space` is exact to the extent through writes, snapshots, a clone, a rollback and the loss
 //! of a node.
 
 use crate::{EXTENT_SIZE, REPLICAS};
@@ -33,7 +33,7 @@ impl Space {
 
     /// Queries a volume's space, and checks that the total of all replicas agrees with it.
     fn of(cluster: &Cluster, volume: &str) -> Result<Space> {
-        let json = cluster.json(&format!("volume space {volume}"))?;
+        let json = cluster.json(&format!("volume show --space {volume}"))?;
         let used = |all, to_free| anyhow::Ok(extents(&json, all)? - extents(&json, to_free)?);
         let mut space = Space::new(
             extents(&json, "referenced_bytes")?,
@@ -73,7 +73,9 @@ fn overwrite(cluster: &Cluster, volume: &str, count: u64) -> Result<()> {
 }
 
 fn wait_for_garbage_collection(cluster: &Cluster) -> Result<()> {
-    wait_until("garbage collection", 60, || Ok(cluster.json("volume space v")?.uint("to_free_bytes")? == 0))
+    wait_until("garbage collection", 60, || {
+        Ok(cluster.json("volume show --space v")?.uint("to_free_bytes")? == 0)
+    })
 }
 
 #[test]
@@ -139,7 +141,7 @@ fn check_snapshot_commands(cluster: &Cluster) -> Result<()> {
 fn check_with_a_node_down(cluster: &Cluster, used: u64) -> Result<()> {
     cluster.wait("v", "detached")?;
     cluster.kill("n3")?;
-    let query = || cluster.command("--format json volume space v").outcome();
+    let query = || cluster.command("--format json volume show --space v").outcome();
     let outcome = query()?;
     let json = outcome.json()?;
     assert!(!outcome.status.success(), "{outcome}");

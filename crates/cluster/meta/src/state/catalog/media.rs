@@ -48,7 +48,7 @@ impl MetaState {
         Err(Failure::new(ErrorCode::SLOW_MEDIA, format!("Volume {name} would be stored on hard disks"))
             .cause(format!("it asks for media={media} ({source}), but pool {pool} has hard disks"))
             .fix(
-                "give the fast drives a pool of their own, correct their type with blockctl drive media, \
+                "give the fast drives a pool of their own, correct their type with blockctl drive set --media, \
                  or accept hard disks with --set media=none",
             )
             .into())

@@ -32,7 +32,7 @@ impl MetaState {
                     .to_owned()
             }
             Blocker::RolledBack => {
-                "the volume was rolled back after the backup; `cluster orphans` lists its current branch"
+                "the volume was rolled back after the backup; `drive list --orphans` lists its current branch"
                     .to_owned()
             }
         }

@@ -387,7 +387,7 @@ fn the_event_log_and_response_cache_are_bounded() {
 #[test]
 fn the_remedy_for_an_invalid_setting_is_valid() {
     let setting = Setting::parse("down_out", "1s").unwrap_err().failure().fix;
-    assert_eq!(setting, "blockctl cluster config set down_out=5s");
+    assert_eq!(setting, "blockctl config set down_out=5s");
     let typed = setting.rsplit('=').next().unwrap();
     assert_eq!(
         Setting::parse("down_out", typed),

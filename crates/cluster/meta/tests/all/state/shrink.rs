@@ -206,7 +206,7 @@ fn a_shrink_job_gets_a_session_and_survives_a_leader_change() {
     let (mut fleet, branch) = Fleet::with_volume(3, 40);
     let resize = |mib: u64, shrink| AdminRequest::VolumeResize { name: "v".into(), size: mib << 20, shrink };
     let without = fleet.admin(resize(10, None)).expect_err("shrinking must be requested explicitly");
-    assert_eq!((without.code(), without.failure().fix.contains("--force")), (ErrorCode::WOULD_SHRINK, true));
+    assert_eq!((without.code(), without.failure().fix.contains("--shrink")), (ErrorCode::WOULD_SHRINK, true));
     fleet.written = Some(99);
     let kept = Some(ShrinkOptions { discard: false });
     assert_eq!(fleet.admin(resize(10, kept)), Ok(AdminResponse::JobStarted { job: JOB }));

@@ -1,4 +1,4 @@
-//! `volume accept-stale`, which makes a stale replica in-sync after all in-sync replicas are lost.
+//! `recovery accept-stale`, which makes a stale replica in-sync after all in-sync replicas are lost.
 
 use crate::common::fleet::{Fleet, Purpose};
 use crate::common::*;

@@ -266,7 +266,7 @@ fn a_name_selects_the_last_deleted_volume_and_an_id_selects_any() {
     assert_eq!(fleet.state.volume_named("v").map(|v| v.0), Some(ids[2]));
     let taken = fleet.admin(restore("v", None)).unwrap_err();
     assert_eq!(taken.code(), ErrorCode::TRASHED_NAME_IN_USE);
-    assert_eq!(taken.failure().fix, format!("blockctl volume restore {} --as v-restored", ids[1]));
+    assert_eq!(taken.failure().fix, format!("blockctl volume undelete {} --as v-restored", ids[1]));
     fleet.admin(AdminRequest::VolumePurge { name: "v".into() }).expect("in the trash");
     assert_eq!(
         fleet.admin(AdminRequest::VolumePurge { name: "v".into() }).unwrap_err().code(),

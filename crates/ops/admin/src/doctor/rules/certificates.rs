@@ -169,7 +169,7 @@ fn check_metadata_key(evidence: &Evidence, report: &mut Report) {
                     "only the metads have it, so these backups cannot be restored once the metads are lost",
                 )
                 .remedy("export it, and keep the file outside the cluster")
-                .next("blockctl repository export-metadata-key metadata.key");
+                .next("blockctl key export --metadata metadata.key");
         report.findings.push(finding);
     }
 }

@@ -126,6 +126,7 @@ fn check_versions(evidence: &Evidence, report: &mut Report) {
     if !parts.is_empty() {
         report.areas.insert(Area::Versions, list(&parts) + &level.unwrap_or_default());
     }
-    report
-        .refine(&[health_codes::CLUSTER_VERSIONS_MIXED], |finding| finding.next("blockctl cluster versions"));
+    report.refine(&[health_codes::CLUSTER_VERSIONS_MIXED], |finding| {
+        finding.next("blockctl node list --versions")
+    });
 }

@@ -37,7 +37,7 @@ my sub read_all($timeout, @handles) {
     my $select = IO::Select->new(@handles);
     while ($select->count) {
         my $left = $deadline ? $deadline - now() : undef;
-        die "the cluster did not respond within $timeout s; check 'blockctl cluster status'\n"
+        die "the cluster did not respond within $timeout s; check 'blockctl status'\n"
             if $deadline && $left <= 0;
         for my $handle ($select->can_read($left)) {
             my $count = sysread($handle, $content{$handle}, 65536, length($content{$handle}));

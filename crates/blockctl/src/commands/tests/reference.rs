@@ -15,7 +15,7 @@ const EXIT_CODES: &str = "\
 | 0 | Success. |
 | 1 | General failure, or a check such as `volume verify` found a problem. |
 | 2 | The command line is invalid, or confirmation is missing. |
-| 3 | The object was not found. For `volume salvage`: some data could not be recovered. |
+| 3 | The object was not found. For `recovery salvage`: some data could not be recovered. |
 | 4 | The object already exists, or the request conflicts with another change. |
 | 5 | The object's state does not allow the operation. |
 | 6 | Permission denied. |
@@ -26,13 +26,14 @@ const EXIT_CODES: &str = "\
 | 130 | The command was interrupted. |
 ";
 
-/// Returns every command with its full name, depth first. clap's own `help` commands are left out.
+/// Returns every command with its full name, depth first. Old names and clap's own `help` commands are left out.
 pub fn all_commands() -> Vec<(String, Command)> {
     let mut root = Cli::command().disable_help_subcommand(true);
     root.build();
     let (mut commands, mut stack) = (Vec::new(), vec![("blockctl".to_owned(), root)]);
     while let Some((name, command)) = stack.pop() {
-        let children: Vec<_> = command.get_subcommands().cloned().collect();
+        let children: Vec<_> =
+            command.get_subcommands().filter(|child| !child.is_hide_set()).cloned().collect();
         stack.extend(children.into_iter().rev().map(|child| (format!("{name} {}", child.get_name()), child)));
         commands.push((name, command));
     }
@@ -77,14 +78,19 @@ fn command_section(name: &str, mut command: Command) -> String {
     if command.has_subcommands() {
         text += "\n| Command | Description |\n| --- | --- |\n";
     }
-    for child in command.get_subcommands() {
+    for child in command.get_subcommands().filter(|child| !child.is_hide_set()) {
         let (anchor, child_name) = (name.replace(' ', "-"), child.get_name());
         let summary = child.get_about().map(sentence).unwrap_or_default();
         text += &format!("| [`{child_name}`](#{anchor}-{child_name}) | {summary} |\n");
     }
     // The global options are listed once, at the root.
     let is_listed = |arg: &&Arg| depth == 1 || !(arg.is_global_set() || arg.get_id() == "help");
-    let rows: String = command.get_arguments().filter(is_listed).map(argument_row).collect();
+    let rows: String = command
+        .get_arguments()
+        .filter(is_listed)
+        .filter(|arg| !arg.is_hide_set())
+        .map(argument_row)
+        .collect();
     if !rows.is_empty() {
         text += &format!("\n| Argument | Description |\n| --- | --- |\n{rows}");
     }
@@ -110,6 +116,7 @@ fn the_command_reference_is_current() {
     let page = format!(
         "# Command reference\n\n{NOTICE}\n\nThis page lists every `blockctl` command. \
          `blockctl COMMAND --help` prints the same text. \
+         The [conventions](conventions.md) explain the shared words, and list the old names. \
          Error codes and exit codes are in the [error reference](errors.md).\n{sections}"
     );
     assert_page_is_current("cli.md", &page);
@@ -126,7 +133,7 @@ fn the_error_reference_is_current() {
     let page = format!(
         "# Error reference\n\n{NOTICE}\n\nWhen a command fails, `blockctl` prints an error code and a \
          message, usually followed by a cause and a fix. \
-         `blockctl cluster status` reports problems as [health codes](#health-codes). \
+         `blockctl status` reports problems as [health codes](#health-codes). \
          `blockctl explain CODE` prints the entry for either kind of code.\n\n\
          ## Exit codes\n\n{EXIT_CODES}\n## Error codes\n{}\n## Health codes\n{}",
         sections(ErrorCode::explanations().collect()),

@@ -1,8 +1,11 @@
 //! Tests of the command line as a whole.
 
+mod conventions;
+mod reference;
+
 use super::Cli;
-use crate::reference::{all_commands, examples};
 use clap::{CommandFactory, Parser};
+use reference::{all_commands, examples};
 
 /// Parses a shell command line, ignoring a redirection or pipe at its end.
 fn parse(line: &str) -> Result<Cli, clap::Error> {
@@ -49,21 +52,21 @@ fn valid_command_lines_parse() {
         "blockctl volume rm a --yes --now",
         "blockctl volume rm a --to-trash --with-snapshots",
         "blockctl volume ls --trash",
-        "blockctl volume restore v12 --as b",
-        "blockctl policy create p --schedule daily --schedule hourly --jitter 10m --keep-daily 7 --keep-last 2",
-        "blockctl policy ls",
-        "blockctl policy attach p a b",
+        "blockctl volume undelete v12 --as b",
+        "blockctl snapshot policy create p --schedule daily --schedule hourly --jitter 10m --keep-daily 7 --keep-last 2",
+        "blockctl snapshot policy ls",
+        "blockctl snapshot policy attach p a b",
         "blockctl volume quota a --snapshots 5 --manual-only",
         "blockctl volume quota a --snapshots none",
         "blockctl volume purge a --yes",
-        "blockctl volume space a --timeout 5",
+        "blockctl volume show --space a --timeout 5",
         "blockctl snapshot ls a --space --timeout 5",
         "blockctl snapshot show a@1 --space",
-        "blockctl cluster config set down_out=20s",
+        "blockctl config set down_out=20s",
         "blockctl dev kill metad-leader --signal stop",
         "blockctl load nbd+unix:///v?socket=/s --log /l --reconnect --secs 3",
-        "blockctl cluster token",
-        "blockctl cluster orphans",
+        "blockctl node add",
+        "blockctl drive list --orphans",
         "blockctl snapshot create a@1 b@1 --group --label app=db --protect-until 2026-12-31",
         "blockctl snap ls",
         "blockctl snapshot protect a@1 --until 30d --force mistyped",
@@ -89,11 +92,27 @@ fn invalid_command_lines_are_usage_errors() {
         "blockctl load nbd+unix:///v?socket=/s",
         "blockctl --dir /x --endpoint a:1 volume ls",
         "blockctl c",
+        "blockctl volume attach a",
+        "blockctl volume attach a --vhost-user --persistent",
+        "blockctl volume attach a --device --serial s",
+        "blockctl volume detach a --persistent",
+        "blockctl volume detach a --device --kubernetes",
+        "blockctl volume show a --watch",
+        "blockctl volume show a --space --watch",
+        "blockctl volume show a iops",
+        "blockctl volume move a --tier cold --pool p",
+        "blockctl drive set 1 --media ssd --keep-data",
+        "blockctl node show",
+        "blockctl node show n1 --local",
+        "blockctl node add --zone a",
+        "blockctl node add n1 --node-only",
+        "blockctl node drain n1 --wait --no-wait",
+        "blockctl backup create a --policy p",
         "blockctl volume rm a --now --to-trash",
-        "blockctl policy create p --schedule daily",
-        "blockctl policy create p --keep-last 3",
-        "blockctl policy create p --schedule daily --keep-last 3 --jitter 2d",
-        "blockctl policy attach p",
+        "blockctl snapshot policy create p --schedule daily",
+        "blockctl snapshot policy create p --keep-last 3",
+        "blockctl snapshot policy create p --schedule daily --keep-last 3 --jitter 2d",
+        "blockctl snapshot policy attach p",
         "blockctl volume quota a --snapshots many",
         "blockctl snapshot create",
         "blockctl snapshot create a",

@@ -1,0 +1,83 @@
+//! `blockctl recovery`: the tools for lost metadata and lost replicas, which are kept apart from the daily commands.
+
+use super::cluster::{self, backup, orphans};
+use super::{job, volume};
+use crate::prelude::*;
+use crate::runtime::block_on;
+
+#[derive(clap::Subcommand, Debug)]
+pub enum Command {
+    RestoreMetadata(backup::Restore),
+    RebuildMetadata(backup::RecoverFromDrives),
+    LoseDrive(LoseDrive),
+    Adopt(orphans::Adopt),
+    Discard(orphans::Discard),
+    /// List everything that deletes or overwrites data by itself. A restore of the metadata pauses all of it.
+    #[command(after_help = examples!("recovery review"))]
+    Review,
+    Resume(cluster::Resume),
+    DiscardRecord(DiscardRecord),
+    AcceptLoss(volume::AcceptLoss),
+    AcceptStale(volume::stale::AcceptStale),
+    Salvage(volume::salvage::Salvage),
+}
+
+impl Command {
+    pub fn run(self, context: &Context) -> Result<Output> {
+        match self {
+            Command::RestoreMetadata(args) => block_on(args.run(context)),
+            Command::RebuildMetadata(args) => block_on(args.run(context)),
+            Command::LoseDrive(args) => block_on(args.run(context)),
+            Command::Adopt(args) => block_on(args.run(context)),
+            Command::Discard(args) => block_on(args.run(context)),
+            Command::Review => block_on(cluster::review(context)),
+            Command::Resume(args) => block_on(args.run(context)),
+            Command::DiscardRecord(args) => block_on(args.run(context)),
+            Command::AcceptLoss(args) => block_on(args.run(context)),
+            Command::AcceptStale(args) => block_on(args.run(context)),
+            Command::Salvage(args) => args.run(context),
+        }
+    }
+}
+
+/// Declare a drive permanently lost, so that metadata recovery stops waiting for it.
+///
+/// This gives up any data that only this drive held.
+#[derive(clap::Args, Debug)]
+#[command(after_help = examples!("recovery lose-drive 3fa81c07d95be246"))]
+pub struct LoseDrive {
+    /// The drive's full ID (16 hexadecimal digits).
+    drive: String,
+}
+
+impl LoseDrive {
+    pub async fn run(self, context: &Context) -> Result<Output> {
+        let drive = self.drive;
+        // The ID is not looked up, because a restored metad may have no record of the drive.
+        let id = u64::from_str_radix(&drive, 16).map_err(|_| {
+            Failure::usage(format!("\"{drive}\" is not a drive ID"), "give all 16 hexadecimal digits")
+        })?;
+        let action = format!("give up any data that only drive {drive} holds");
+        let change = context.destructive_change(&action, &drive)?;
+        let request = v1::LoseDriveRequest { drive: id, request_id: request_id() };
+        change.send(request, Rpc::lose_drive).await?;
+        Ok(change.done("drive.lost/1", format!("Marked drive {drive} as lost")))
+    }
+}
+
+/// Delete a record that metad cannot read. `status` names it, and backups are paused meanwhile.
+#[derive(clap::Args, Debug)]
+#[command(after_help = examples!("recovery discard-record backup/policy/vms"))]
+pub struct DiscardRecord {
+    /// Key of the record.
+    key: String,
+}
+
+impl DiscardRecord {
+    pub async fn run(self, context: &Context) -> Result<Output> {
+        let key = self.key;
+        let change = context.destructive_change(&format!("discard the record {key}"), &key)?;
+        let request = v1::NameRequest { name: key, request_id: request_id() };
+        job::run(&change, "backup.discard-record/1", request, Rpc::discard_record).await
+    }
+}
