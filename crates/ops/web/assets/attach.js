@@ -12,7 +12,7 @@ const CLIENTS = {
     'Linux',
     ({ name }) => [
       'Run this as root on a node. It prints the path of the block device.',
-      `blockctl volume map ${name}`,
+      `blockctl volume attach ${name} --device`,
     ],
   ],
   qemu: [

@@ -86,14 +86,14 @@ export function open() {
       heading({ title: 'Schedules' }),
       backups &&
         listCard(
-          'Backups',
+          'Backup policies',
           adminAction('Schedule backups', () => scheduleBackups(), 'primary'),
           BACKUPS,
           backups.policies,
           'No backups are scheduled. A backup survives the loss of the whole cluster.',
         ),
       listCard(
-        'Snapshots',
+        'Snapshot policies',
         !ownProject() && action('Schedule snapshots', scheduleSnapshots),
         SNAPSHOTS,
         snapshots.policies,

@@ -1,9 +1,9 @@
-// The deleted volumes that can still be restored.
+// The deleted volumes that can still be undeleted.
 
 import { get, isAdmin, isProjectAdmin, now } from '../api.js';
 import { h } from '../dom.js';
 import * as format from '../format.js';
-import { eraseVolume, restoreVolume } from '../tasks/volumes.js';
+import { eraseVolume, undeleteVolume } from '../tasks/volumes.js';
 import { action, actionColumn, empty, heading, muted, searchBox, table, time } from '../widgets.js';
 
 const SHOWN_MAX = 100;
@@ -27,7 +27,7 @@ const COLUMNS = [
   { title: 'Deleted', class: 'wide', cell: (volume) => time(volume.trashed_ms) },
   { title: 'Erased', cell: expiry },
   actionColumn((volume) => [
-    action('Restore', () => restoreVolume(volume), 'small'),
+    action('Undelete', () => undeleteVolume(volume), 'small'),
     (isAdmin() || isProjectAdmin()) && action('Erase', () => eraseVolume(volume), 'small danger'),
   ]),
 ];
@@ -40,7 +40,7 @@ export function open({ reload }) {
       return empty(
         'trash',
         'The trash is empty',
-        'A deleted volume stays here for a while, and can be restored with its snapshots.',
+        'A deleted volume stays here for a while, and can be undeleted with its snapshots.',
       );
     const found = volumes.filter(({ name }) => name.toLowerCase().includes(search));
     const onsearch = (text) => {

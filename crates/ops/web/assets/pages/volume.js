@@ -243,7 +243,7 @@ function properties(volume, settings, backups) {
     ['Created', time(volume.created_ms)],
     // A parent with a space in its name is in the trash, or is a state from before a rollback.
     parent && ['Based on', parent.includes(' ') ? parent : volumeLink(parent)],
-    policies.length > 0 && ['Snapshot schedules', policies.join(', ')],
+    policies.length > 0 && ['Snapshot policies', policies.join(', ')],
     ...(volume.hold ? [] : backupFacts(backups)),
     hosts.length > 0 && ['Published to', hosts.join(', ')],
     ...Object.entries(SETTINGS).map(setting),

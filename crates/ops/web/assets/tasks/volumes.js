@@ -181,16 +181,16 @@ export const deleteVolume = task(async ({ name, snapshots, used_bytes: used }) =
   };
 });
 
-export function restoreVolume(volume) {
+export function undeleteVolume(volume) {
   openDialog({
-    title: `Restore ${volume.name}`,
+    title: `Undelete ${volume.name}`,
     text: 'The volume returns with its data and its snapshots.',
     fields: [volumeNameField('Name', volume.name)],
-    submit: 'Restore',
+    submit: 'Undelete',
     async run({ name }) {
       await request('POST', path`/trash/@${volume.id}/restore`, { name });
       showVolume(name);
-      return `Restored volume ${name}`;
+      return `Undeleted volume ${name}`;
     },
   });
 }

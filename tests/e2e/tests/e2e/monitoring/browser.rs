@@ -298,8 +298,8 @@ fn manage_a_volume(cluster: &Cluster, browser: &Browser) -> Result<()> {
     submit(browser, "confirm", "copy", "Moved volume copy to the trash")?;
     ensure!(cluster.volumes()? == ["web"]);
     tour(browser, "busy", &["trash"])?;
-    browser.click("//tr[.//strong='copy']//button[.='Restore']")?;
-    submit(browser, "name", "staging", "Restored volume staging")?;
+    browser.click("//tr[.//strong='copy']//button[.='Undelete']")?;
+    submit(browser, "name", "staging", "Undeleted volume staging")?;
     browser.visit("volumes/web")?;
     browser.wait_for("//li[.//strong='monday']//li//a[.='staging']")
 }

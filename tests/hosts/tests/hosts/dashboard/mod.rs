@@ -294,12 +294,12 @@ fn delete_volume(host: &Host, page: &Page) -> Result<()> {
     page.tour("deleted", "trash")
 }
 
-/// Restores the volume from the trash, and then from its backup.
+/// Gets the volume back from the trash, and then from its backup.
 fn restore_a_deleted_volume(host: &Host, page: &Page) -> Result<()> {
     log_in_at(page, "volumes/web")?;
     delete_volume(host, page)?;
-    page.press("Restore")?;
-    page.submit("Restored volume web")?;
+    page.press("Undelete")?;
+    page.submit("Undeleted volume web")?;
     read(host, "web", 1)?;
 
     delete_volume(host, page)?;
