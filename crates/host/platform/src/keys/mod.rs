@@ -10,7 +10,7 @@ pub mod export;
 mod local;
 mod vault;
 mod wrapping;
-#[allow(unsafe_code)]
+#[allow(unsafe_code, reason = "aws-lc-rs has no safe interface to XTS")]
 pub mod xts;
 
 pub use wrapping::{DEFAULT_FILE, WrappingKeys, covers};
