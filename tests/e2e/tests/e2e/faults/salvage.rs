@@ -60,12 +60,14 @@ fn volumes_are_salvaged_from_damaged_drives() -> Result<()> {
     cluster.create_volume("v", "40MiB")?;
     let early = write_and_snapshot(&cluster, "v@early", "32MiB")?;
     cluster.ctl("volume clone v@early clone")?;
-    let clone = write_and_snapshot(&cluster, "clone@late", "4MiB")?;
+    write_and_snapshot(&cluster, "clone@early", "4MiB")?;
     let mut replicas = cluster.replicas("v")?;
     // The stale replica must not be on n1, where the guest attaches.
     replicas.sort_by_key(|node| node != "n1");
     let [intact, corrupted, stale] = &replicas[..] else { bail!("expected three replicas: {replicas:?}") };
     cluster.kill(stale)?;
+    // Without a write, the clone's replica would stay in sync, and salvage would miss it once its table is erased.
+    let clone = write_and_snapshot(&cluster, "clone@late", "4MiB")?;
     cluster.ctl("volume resize v --size 60MiB")?;
     let late = write_and_snapshot(&cluster, "v@late", "60MiB")?;
     assert!(late.keys().any(|offset| *offset >= 40 * MIB), "nothing was written beyond the original size");
