@@ -74,7 +74,7 @@ subtest 'the loss of both quorums is reported, and so is its end' => sub {
     wait_until('the quorum is lost', sub { !eval { ctl('node list') } });
     {
         local *PVE::Storage::Custom::Blockd::State::save = sub(@) { die "read-only\n" };
-        like(describe(run_minutes(4, 2, 3)), qr/\Apve2 error .*lost their quorum.*\z/);
+        like(describe(run_minutes(4, 2, 3)), qr/\Apve2 error .*lost their quorum.* needed\z/);
     }
     ctl('dev start m1 m2');
     wait_until_healthy();

@@ -120,6 +120,8 @@ my sub notify($reported, $current, @keys) {
         @new ? $new[0]->{text}
         : %others ? "Resolved: $resolved[0]->{text}"
         : 'The cluster is healthy again';
+    # The summary is a mail's subject. The body lists the metads with their addresses.
+    $summary =~ s/ \((?:un)?reachable: .*//s;
     my $fields = { type => NAME, hostname => PVE::INotify::nodename() };
     my $data = {
         hostname => $fields->{hostname},
