@@ -69,6 +69,8 @@ sub PVE::Storage::vdisk_alloc($, $storage, $id) {
     return "$storage:$name";
 }
 
+sub PVE::Storage::vdisk_create_base($, $) { die "the VM is not a template\n" }
+
 sub PVE::Storage::vdisk_free($, $volume) {
     my ($storage, $name) = split(/:/, $volume);
     sh($storage eq 'fast' ? "blockctl --yes volume delete $name || [ \$? = 3 ]" : "lvremove -f pve/$name");

@@ -118,6 +118,13 @@ sub flush_local_copy() {
     return;
 }
 
+# Proxmox renames and deactivates the copy of a template's disk before it writes the configuration.
+sub on_conversion($original, @arguments) {
+    return $original->(@arguments) if $arguments[1] ne $target;
+    flush_local_copy();
+    return $target = $original->(@arguments);
+}
+
 sub on_configuration($original, @arguments) {
     my $names_copy = $target && ($arguments[2]->{$key} // '') =~ /\Q$target\E(?:,|\z)/;
     flush_local_copy() if $names_copy && !$is_switching;
@@ -135,6 +142,7 @@ if (!$child) {
     require "PVE/CLI/$tool.pm";
     around('PVE::Storage::vdisk_alloc', \&on_allocation);
     around('PVE::Storage::vdisk_free', \&on_deletion);
+    around('PVE::Storage::vdisk_create_base', \&on_conversion);
     around('PVE::QMPClient::cmd', \&on_monitor_command) if $tool eq 'qm';
     around('PVE::AbstractConfig::write_config', \&on_configuration);
     my @command = $tool eq 'qm' ? qw(disk move) : 'move-volume';
