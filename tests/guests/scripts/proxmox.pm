@@ -56,6 +56,9 @@ sub PVE::QMPClient::cmd($, $, $command) {
 
 # Supports only strings as arguments, and returns the members of the reply as a list of one object.
 sub PVE::QemuServer::Monitor::mon_cmd($id, $execute, %arguments) {
+    return { status => 'running' } if $execute eq 'query-status';
+    return sh("systemctl kill --signal \U$execute\E writer") if $execute =~ /^(stop|cont)$/;
+    delete $arguments{timeout};
     my $json = join(', ', map { qq("$_": "$arguments{$_}") } keys %arguments);
     my $reply = PVE::QMPClient->cmd($id, { execute => $execute, arguments => \%arguments, json => $json });
     return [{ $reply =~ /"([\w-]+)": (?|"([^"]*)"|(true))/g }];

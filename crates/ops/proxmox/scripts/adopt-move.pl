@@ -42,17 +42,49 @@ sub around($name, $hook) {
 
 my ($target, $is_switching, $sees_monitor) = ('', 0, 0);
 
-# Makes each write wait for the copy. Otherwise a crash between the lock and the switch would leave
-# a copy without the last writes, and nothing would show which of the two volumes is current.
-sub synchronize_copy($job) {
-    my $monitor = sub(@command) { PVE::QemuServer::Monitor::mon_cmd($guest, @command) };
-    $monitor->('block-job-change', id => $job, type => 'mirror', 'copy-mode' => 'write-blocking');
+sub monitor(@command) {
+    return PVE::QemuServer::Monitor::mon_cmd($guest, @command, timeout => 600);
+}
+
+# Waits until the mirror has ended or satisfies $condition, and returns QEMU's description of it.
+sub await_mirror($job, $condition = sub($) { 0 }) {
     while (1) {
-        my ($shown) = grep { $_->{device} eq $job } $monitor->('query-block-jobs')->@*;
-        die "the mirror $job has failed\n" if !$shown || $shown->{status} eq 'concluded';
-        return if $shown->{'actively-synced'};
-        sleep(1);
+        my ($shown) = grep { $_->{device} eq $job } monitor('query-block-jobs')->@*;
+        return $shown // {} if !$shown || $shown->{status} eq 'concluded' || $condition->($shown);
+        select(undef, undef, undef, 0.02);
     }
+}
+
+# Calls $complete, which makes QEMU switch to the copy. While the note says `switching=yes`, the copy
+# has every write that the guest has flushed, whether or not the switch has happened.
+sub switch_to_copy($job, $complete) {
+    monitor('block-job-change', id => $job, type => 'mirror', 'copy-mode' => 'write-blocking');
+    my $is_synced = sub($shown) { $shown->{'actively-synced'} };
+    $is_synced->(await_mirror($job, $is_synced)) or die "the mirror $job has failed\n";
+    PVE::QemuConfig->set_lock($guest, 'clone');
+    flush_configuration();
+
+    # Until the switch, the guest's flushes reach only the source. Pausing flushes both volumes.
+    my $must_resume = monitor('query-status')->{status} =~ /\A(?:running|suspended)\z/;
+    my $result;
+    eval {
+        monitor('stop');
+        die "the mirror $job has failed\n" if await_mirror($job, $is_synced)->{status} ne 'ready';
+        note('switching=yes');
+    };
+    my $error = $@;
+    if (!$error) {
+        $is_switching = 1;
+        # If the outcome remains unknown, the VM stays paused, so that both volumes stay equal.
+        $result = $complete->();
+        $error = await_mirror($job)->{error};
+        note('switching=no') if $error;
+        $is_switching = !$error;
+    }
+    monitor('cont') if $must_resume;
+    return $result if !$error;
+    PVE::QemuConfig->remove_lock($guest, 'clone');
+    die "guest $guest still uses its source: $error\n";
 }
 
 # A mirror cannot see the holes of a thin volume or zvol, and writes them as zeros. The copy would
@@ -80,11 +112,7 @@ sub on_monitor_command($original, @arguments) {
     if ($command =~ /job-complete\z/ && !$is_switching) {
         die "the copy was not recorded; upgrade blockd\n" if !$target;
         my $job = $arguments[2]->{arguments};
-        synchronize_copy($job->{id} // $job->{device});
-        PVE::QemuConfig->set_lock($guest, 'clone');
-        flush_configuration();
-        note('switching=yes');
-        $is_switching = 1;
+        return switch_to_copy($job->{id} // $job->{device}, sub() { $original->(@arguments) });
     }
     return $original->(@arguments);
 }
