@@ -167,12 +167,96 @@ pub mod cluster_service_client {
         ) -> std::result::Result<tonic::Response<super::Users>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListUsers", request.into_request()).await
         }
-        /// Deletes a user, which revokes the certificate.
+        /// Deletes a user, which ends its certificate, password, tokens and sessions.
         pub async fn delete_user(
             &mut self,
             request: impl tonic::IntoRequest<super::DeleteUserRequest>,
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/DeleteUser", request.into_request()).await
+        }
+        /// Returns a link with which a new or existing user chooses a password.
+        pub async fn invite_user(
+            &mut self,
+            request: impl tonic::IntoRequest<super::InviteUserRequest>,
+        ) -> std::result::Result<tonic::Response<super::Invitation>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/InviteUser", request.into_request()).await
+        }
+        /// Changes a user's role, and revokes those of its tokens that exceed the new role.
+        pub async fn set_user(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetUserRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/SetUser", request.into_request()).await
+        }
+        /// Describes the caller, which must have logged in with a password.
+        pub async fn show_account(
+            &mut self,
+            request: impl tonic::IntoRequest<super::LoginQuery>,
+        ) -> std::result::Result<tonic::Response<super::User>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ShowAccount", request.into_request()).await
+        }
+        /// Changes the caller's password, and ends all its sessions.
+        pub async fn set_password(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetPasswordRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/SetPassword", request.into_request()).await
+        }
+        /// Generates a secret for an authenticator app. It has no effect until `SetTotp`.
+        pub async fn offer_totp(
+            &mut self,
+            request: impl tonic::IntoRequest<super::LoginQuery>,
+        ) -> std::result::Result<tonic::Response<super::TotpOffer>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/OfferTotp", request.into_request()).await
+        }
+        /// Sets or removes the caller's second factor.
+        pub async fn set_totp(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetTotpRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/SetTotp", request.into_request()).await
+        }
+        /// Describes the OpenID Connect provider and the dashboard's certificate.
+        pub async fn show_login_settings(
+            &mut self,
+            request: impl tonic::IntoRequest<super::LoginQuery>,
+        ) -> std::result::Result<tonic::Response<super::LoginSettings>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ShowLoginSettings", request.into_request()).await
+        }
+        /// Sets or removes the OpenID Connect provider. A change ends the sessions of its users.
+        pub async fn set_oidc(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetOidcRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/SetOidc", request.into_request()).await
+        }
+        /// Installs or removes a certificate for the dashboards of all hosts.
+        pub async fn set_https_certificate(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetHttpsCertificateRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/SetHttpsCertificate", request.into_request()).await
+        }
+        /// Verifies a password or uses an invitation, for a dashboard.
+        pub async fn log_in(
+            &mut self,
+            request: impl tonic::IntoRequest<super::LogInRequest>,
+        ) -> std::result::Result<tonic::Response<super::LoginStamp>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/LogIn", request.into_request()).await
+        }
+        /// Gives a role to a person whom the provider has identified to a dashboard.
+        pub async fn log_in_with_oidc(
+            &mut self,
+            request: impl tonic::IntoRequest<super::LogInWithOidcRequest>,
+        ) -> std::result::Result<tonic::Response<super::LoginStamp>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/LogInWithOidc", request.into_request()).await
+        }
+        /// Returns the settings that a dashboard needs before a login.
+        pub async fn read_site(
+            &mut self,
+            request: impl tonic::IntoRequest<super::LoginQuery>,
+        ) -> std::result::Result<tonic::Response<super::EncodedSite>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ReadSite", request.into_request()).await
         }
         /// Takes one step of replacing the certificate authority. Repeat the call until no daemon is behind.
         pub async fn rotate_ca(
@@ -430,6 +514,34 @@ pub mod cluster_service_client {
         ) -> std::result::Result<tonic::Response<super::Webhook>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ShowWebhook", request.into_request()).await
         }
+        /// Adds a target for alerts, or replaces all its settings.
+        pub async fn set_alert_target(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetAlertTargetRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/SetAlertTarget", request.into_request()).await
+        }
+        /// Lists the targets of alerts. The URL of `SetWebhook` is the target `webhook`.
+        pub async fn list_alert_targets(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListRequest>,
+        ) -> std::result::Result<tonic::Response<super::AlertTargets>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListAlertTargets", request.into_request()).await
+        }
+        /// Sends a test message to a target. The call fails unless the server accepts it within 45 seconds.
+        pub async fn test_alert_target(
+            &mut self,
+            request: impl tonic::IntoRequest<super::TestAlertTargetRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/TestAlertTarget", request.into_request()).await
+        }
+        /// Removes a target of alerts.
+        pub async fn remove_alert_target(
+            &mut self,
+            request: impl tonic::IntoRequest<super::NameRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/RemoveAlertTarget", request.into_request()).await
+        }
         /// Lists all nodes.
         pub async fn list_nodes(
             &mut self,
@@ -542,6 +654,41 @@ pub mod cluster_service_client {
             request: impl tonic::IntoRequest<super::GrowDriveRequest>,
         ) -> std::result::Result<tonic::Response<super::DriveGrowth>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/GrowDrive", request.into_request()).await
+        }
+        /// Lists the block devices of a node's host, and whether each can become a drive.
+        pub async fn list_devices(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListDevicesRequest>,
+        ) -> std::result::Result<tonic::Response<super::HostDevices>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListDevices", request.into_request()).await
+        }
+        /// Formats an unused device of a node's host, and adds it as a drive. This can take over a minute.
+        pub async fn add_device(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AddDeviceRequest>,
+        ) -> std::result::Result<tonic::Response<super::DeviceAdded>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/AddDevice", request.into_request()).await
+        }
+        /// Adds a device to the node and the pool of a drive, and starts a job that drains and removes that drive.
+        pub async fn replace_drive(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReplaceDriveRequest>,
+        ) -> std::result::Result<tonic::Response<super::Job>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ReplaceDrive", request.into_request()).await
+        }
+        /// Describes the effects of a reboot, a shutdown or a fire drill, or fails as its start would. It changes nothing.
+        pub async fn plan_procedure(
+            &mut self,
+            request: impl tonic::IntoRequest<super::PlanProcedureRequest>,
+        ) -> std::result::Result<tonic::Response<super::ProcedurePlan>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/PlanProcedure", request.into_request()).await
+        }
+        /// Starts a job that reboots a host, shuts all hosts down, or runs a fire drill. Only one such job runs at a time.
+        pub async fn start_procedure(
+            &mut self,
+            request: impl tonic::IntoRequest<super::StartProcedureRequest>,
+        ) -> std::result::Result<tonic::Response<super::Job>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/StartProcedure", request.into_request()).await
         }
         /// Starts a job that spreads replicas evenly over the drives. Adding a drive starts one automatically.
         pub async fn balance(
@@ -698,6 +845,13 @@ pub mod cluster_service_client {
             request: impl tonic::IntoRequest<super::ListByVolumeRequest>,
         ) -> std::result::Result<tonic::Response<super::LatestBackups>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ListLatestBackups", request.into_request()).await
+        }
+        /// Lists every volume with the state of its backups, and the deleted volumes that have backups.
+        pub async fn show_coverage(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListRequest>,
+        ) -> std::result::Result<tonic::Response<super::Coverage>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ShowCoverage", request.into_request()).await
         }
         /// Lists the latest restore drill of each volume.
         pub async fn list_drills(
@@ -1513,11 +1667,71 @@ pub mod cluster_service_server {
             &self,
             request: tonic::Request<super::ListUsersRequest>,
         ) -> std::result::Result<tonic::Response<super::Users>, tonic::Status>;
-        /// Deletes a user, which revokes the certificate.
+        /// Deletes a user, which ends its certificate, password, tokens and sessions.
         async fn delete_user(
             &self,
             request: tonic::Request<super::DeleteUserRequest>,
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
+        /// Returns a link with which a new or existing user chooses a password.
+        async fn invite_user(
+            &self,
+            request: tonic::Request<super::InviteUserRequest>,
+        ) -> std::result::Result<tonic::Response<super::Invitation>, tonic::Status>;
+        /// Changes a user's role, and revokes those of its tokens that exceed the new role.
+        async fn set_user(
+            &self,
+            request: tonic::Request<super::SetUserRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
+        /// Describes the caller, which must have logged in with a password.
+        async fn show_account(
+            &self,
+            request: tonic::Request<super::LoginQuery>,
+        ) -> std::result::Result<tonic::Response<super::User>, tonic::Status>;
+        /// Changes the caller's password, and ends all its sessions.
+        async fn set_password(
+            &self,
+            request: tonic::Request<super::SetPasswordRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
+        /// Generates a secret for an authenticator app. It has no effect until `SetTotp`.
+        async fn offer_totp(
+            &self,
+            request: tonic::Request<super::LoginQuery>,
+        ) -> std::result::Result<tonic::Response<super::TotpOffer>, tonic::Status>;
+        /// Sets or removes the caller's second factor.
+        async fn set_totp(
+            &self,
+            request: tonic::Request<super::SetTotpRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
+        /// Describes the OpenID Connect provider and the dashboard's certificate.
+        async fn show_login_settings(
+            &self,
+            request: tonic::Request<super::LoginQuery>,
+        ) -> std::result::Result<tonic::Response<super::LoginSettings>, tonic::Status>;
+        /// Sets or removes the OpenID Connect provider. A change ends the sessions of its users.
+        async fn set_oidc(
+            &self,
+            request: tonic::Request<super::SetOidcRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
+        /// Installs or removes a certificate for the dashboards of all hosts.
+        async fn set_https_certificate(
+            &self,
+            request: tonic::Request<super::SetHttpsCertificateRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
+        /// Verifies a password or uses an invitation, for a dashboard.
+        async fn log_in(
+            &self,
+            request: tonic::Request<super::LogInRequest>,
+        ) -> std::result::Result<tonic::Response<super::LoginStamp>, tonic::Status>;
+        /// Gives a role to a person whom the provider has identified to a dashboard.
+        async fn log_in_with_oidc(
+            &self,
+            request: tonic::Request<super::LogInWithOidcRequest>,
+        ) -> std::result::Result<tonic::Response<super::LoginStamp>, tonic::Status>;
+        /// Returns the settings that a dashboard needs before a login.
+        async fn read_site(
+            &self,
+            request: tonic::Request<super::LoginQuery>,
+        ) -> std::result::Result<tonic::Response<super::EncodedSite>, tonic::Status>;
         /// Takes one step of replacing the certificate authority. Repeat the call until no daemon is behind.
         async fn rotate_ca(
             &self,
@@ -1685,6 +1899,26 @@ pub mod cluster_service_server {
             &self,
             request: tonic::Request<super::ShowWebhookRequest>,
         ) -> std::result::Result<tonic::Response<super::Webhook>, tonic::Status>;
+        /// Adds a target for alerts, or replaces all its settings.
+        async fn set_alert_target(
+            &self,
+            request: tonic::Request<super::SetAlertTargetRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
+        /// Lists the targets of alerts. The URL of `SetWebhook` is the target `webhook`.
+        async fn list_alert_targets(
+            &self,
+            request: tonic::Request<super::ListRequest>,
+        ) -> std::result::Result<tonic::Response<super::AlertTargets>, tonic::Status>;
+        /// Sends a test message to a target. The call fails unless the server accepts it within 45 seconds.
+        async fn test_alert_target(
+            &self,
+            request: tonic::Request<super::TestAlertTargetRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
+        /// Removes a target of alerts.
+        async fn remove_alert_target(
+            &self,
+            request: tonic::Request<super::NameRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
         /// Lists all nodes.
         async fn list_nodes(
             &self,
@@ -1766,6 +2000,31 @@ pub mod cluster_service_server {
             &self,
             request: tonic::Request<super::GrowDriveRequest>,
         ) -> std::result::Result<tonic::Response<super::DriveGrowth>, tonic::Status>;
+        /// Lists the block devices of a node's host, and whether each can become a drive.
+        async fn list_devices(
+            &self,
+            request: tonic::Request<super::ListDevicesRequest>,
+        ) -> std::result::Result<tonic::Response<super::HostDevices>, tonic::Status>;
+        /// Formats an unused device of a node's host, and adds it as a drive. This can take over a minute.
+        async fn add_device(
+            &self,
+            request: tonic::Request<super::AddDeviceRequest>,
+        ) -> std::result::Result<tonic::Response<super::DeviceAdded>, tonic::Status>;
+        /// Adds a device to the node and the pool of a drive, and starts a job that drains and removes that drive.
+        async fn replace_drive(
+            &self,
+            request: tonic::Request<super::ReplaceDriveRequest>,
+        ) -> std::result::Result<tonic::Response<super::Job>, tonic::Status>;
+        /// Describes the effects of a reboot, a shutdown or a fire drill, or fails as its start would. It changes nothing.
+        async fn plan_procedure(
+            &self,
+            request: tonic::Request<super::PlanProcedureRequest>,
+        ) -> std::result::Result<tonic::Response<super::ProcedurePlan>, tonic::Status>;
+        /// Starts a job that reboots a host, shuts all hosts down, or runs a fire drill. Only one such job runs at a time.
+        async fn start_procedure(
+            &self,
+            request: tonic::Request<super::StartProcedureRequest>,
+        ) -> std::result::Result<tonic::Response<super::Job>, tonic::Status>;
         /// Starts a job that spreads replicas evenly over the drives. Adding a drive starts one automatically.
         async fn balance(
             &self,
@@ -1880,6 +2139,11 @@ pub mod cluster_service_server {
             &self,
             request: tonic::Request<super::ListByVolumeRequest>,
         ) -> std::result::Result<tonic::Response<super::LatestBackups>, tonic::Status>;
+        /// Lists every volume with the state of its backups, and the deleted volumes that have backups.
+        async fn show_coverage(
+            &self,
+            request: tonic::Request<super::ListRequest>,
+        ) -> std::result::Result<tonic::Response<super::Coverage>, tonic::Status>;
         /// Lists the latest restore drill of each volume.
         async fn list_drills(
             &self,
@@ -2560,6 +2824,78 @@ pub mod cluster_service_server {
                     let handler = |request| async move { <T as ClusterService>::delete_user(&inner, request).await };
                     crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
+                "/blockd.v1.ClusterService/InviteUser" => {
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::invite_user(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
+                }
+                "/blockd.v1.ClusterService/SetUser" => {
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::set_user(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
+                }
+                "/blockd.v1.ClusterService/ShowAccount" => {
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::show_account(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
+                }
+                "/blockd.v1.ClusterService/SetPassword" => {
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::set_password(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
+                }
+                "/blockd.v1.ClusterService/OfferTotp" => {
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::offer_totp(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
+                }
+                "/blockd.v1.ClusterService/SetTotp" => {
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::set_totp(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
+                }
+                "/blockd.v1.ClusterService/ShowLoginSettings" => {
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::show_login_settings(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
+                }
+                "/blockd.v1.ClusterService/SetOidc" => {
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::set_oidc(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
+                }
+                "/blockd.v1.ClusterService/SetHttpsCertificate" => {
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::set_https_certificate(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
+                }
+                "/blockd.v1.ClusterService/LogIn" => {
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::log_in(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
+                }
+                "/blockd.v1.ClusterService/LogInWithOidc" => {
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::log_in_with_oidc(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
+                }
+                "/blockd.v1.ClusterService/ReadSite" => {
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::read_site(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
+                }
                 "/blockd.v1.ClusterService/RotateCa" => {
                     let inner = Arc::clone(&self.inner);
                     let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
@@ -2870,6 +3206,30 @@ pub mod cluster_service_server {
                     let handler = |request| async move { <T as ClusterService>::show_webhook(&inner, request).await };
                     crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
+                "/blockd.v1.ClusterService/SetAlertTarget" => {
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::set_alert_target(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
+                }
+                "/blockd.v1.ClusterService/ListAlertTargets" => {
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::list_alert_targets(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
+                }
+                "/blockd.v1.ClusterService/TestAlertTarget" => {
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::test_alert_target(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
+                }
+                "/blockd.v1.ClusterService/RemoveAlertTarget" => {
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::remove_alert_target(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
+                }
                 "/blockd.v1.ClusterService/ListNodes" => {
                     let inner = Arc::clone(&self.inner);
                     let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
@@ -2964,6 +3324,36 @@ pub mod cluster_service_server {
                     let inner = Arc::clone(&self.inner);
                     let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
                     let handler = |request| async move { <T as ClusterService>::grow_drive(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
+                }
+                "/blockd.v1.ClusterService/ListDevices" => {
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::list_devices(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
+                }
+                "/blockd.v1.ClusterService/AddDevice" => {
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::add_device(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
+                }
+                "/blockd.v1.ClusterService/ReplaceDrive" => {
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::replace_drive(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
+                }
+                "/blockd.v1.ClusterService/PlanProcedure" => {
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::plan_procedure(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
+                }
+                "/blockd.v1.ClusterService/StartProcedure" => {
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::start_procedure(&inner, request).await };
                     crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/Balance" => {
@@ -3090,6 +3480,12 @@ pub mod cluster_service_server {
                     let inner = Arc::clone(&self.inner);
                     let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
                     let handler = |request| async move { <T as ClusterService>::list_latest_backups(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
+                }
+                "/blockd.v1.ClusterService/ShowCoverage" => {
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::show_coverage(&inner, request).await };
                     crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/ListDrills" => {

@@ -107,6 +107,164 @@ impl Callers {
         }
     }
 }
+/// Request of the `SetAlertTarget` call. It replaces all settings, so a stored secret never goes to another server.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetAlertTargetRequest {
+    /// Name of the target.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Its kind.
+    #[prost(enumeration = "AlertKind", tag = "2")]
+    pub kind: i32,
+    /// For e-mail, `smtp://HOST` (STARTTLS, port 587), `smtps://HOST` (TLS, port 465) or `smtp+insecure://HOST` (port 25),
+    /// optionally with a port. Otherwise the URL of the ntfy topic, the Gotify server or the webhook.
+    #[prost(string, tag = "3")]
+    pub url: ::prost::alloc::string::String,
+    /// The sender of e-mail.
+    #[prost(string, tag = "4")]
+    pub from: ::prost::alloc::string::String,
+    /// The recipients of e-mail.
+    #[prost(string, repeated, tag = "5")]
+    pub to: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The user at the SMTP server, if it needs a login.
+    #[prost(string, tag = "6")]
+    pub user: ::prost::alloc::string::String,
+    /// That user's password, the token of a Gotify application, or a bearer token for ntfy or a webhook.
+    #[prost(string, tag = "7")]
+    pub secret: ::prost::alloc::string::String,
+    /// The certificate of the server's authority in PEM encoding, unless the hosts trust it.
+    #[prost(string, tag = "8")]
+    pub ca_pem: ::prost::alloc::string::String,
+    /// Request id, 16 random bytes. A retry with the same id returns the original response.
+    #[prost(bytes = "vec", tag = "9")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for SetAlertTargetRequest {
+    const NAME: &'static str = "SetAlertTargetRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.SetAlertTargetRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.SetAlertTargetRequest".into()
+    }
+}
+/// Request of the `TestAlertTarget` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TestAlertTargetRequest {
+    /// Name of the target.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+}
+impl ::prost::Name for TestAlertTargetRequest {
+    const NAME: &'static str = "TestAlertTargetRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.TestAlertTargetRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.TestAlertTargetRequest".into()
+    }
+}
+/// A list of alert targets.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AlertTargets {
+    /// The targets, by name.
+    #[prost(message, repeated, tag = "1")]
+    pub targets: ::prost::alloc::vec::Vec<AlertTarget>,
+}
+impl ::prost::Name for AlertTargets {
+    const NAME: &'static str = "AlertTargets";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.AlertTargets".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.AlertTargets".into()
+    }
+}
+/// A target of alerts, without its secrets.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AlertTarget {
+    /// Its name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Its kind.
+    #[prost(enumeration = "AlertKind", tag = "2")]
+    pub kind: i32,
+    /// The scheme, host and port of its URL. The rest is often a secret, so it is never returned.
+    #[prost(string, tag = "3")]
+    pub origin: ::prost::alloc::string::String,
+    /// The sender of e-mail.
+    #[prost(string, tag = "4")]
+    pub from: ::prost::alloc::string::String,
+    /// The recipients of e-mail.
+    #[prost(string, repeated, tag = "5")]
+    pub to: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The user at the SMTP server.
+    #[prost(string, tag = "6")]
+    pub user: ::prost::alloc::string::String,
+    /// Whether it has a password or a token.
+    #[prost(bool, tag = "7")]
+    pub has_secret: bool,
+    /// Whether it has the certificate of an authority.
+    #[prost(bool, tag = "8")]
+    pub has_ca: bool,
+    /// Why the current leader's latest delivery failed. Empty if it succeeded, or if there was none.
+    #[prost(string, tag = "9")]
+    pub last_error: ::prost::alloc::string::String,
+}
+impl ::prost::Name for AlertTarget {
+    const NAME: &'static str = "AlertTarget";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.AlertTarget".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.AlertTarget".into()
+    }
+}
+/// The way in which alerts reach a target.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum AlertKind {
+    /// Not set, or a value of a later release.
+    Unspecified = 0,
+    /// E-mail over SMTP.
+    Email = 1,
+    /// A topic of an ntfy server.
+    Ntfy = 2,
+    /// An application of a Gotify server.
+    Gotify = 3,
+    /// A POST request with JSON, whose field `text` Slack and similar chat servers display.
+    Webhook = 4,
+}
+impl AlertKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "ALERT_KIND_UNSPECIFIED",
+            Self::Email => "ALERT_KIND_EMAIL",
+            Self::Ntfy => "ALERT_KIND_NTFY",
+            Self::Gotify => "ALERT_KIND_GOTIFY",
+            Self::Webhook => "ALERT_KIND_WEBHOOK",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "ALERT_KIND_UNSPECIFIED" => Some(Self::Unspecified),
+            "ALERT_KIND_EMAIL" => Some(Self::Email),
+            "ALERT_KIND_NTFY" => Some(Self::Ntfy),
+            "ALERT_KIND_GOTIFY" => Some(Self::Gotify),
+            "ALERT_KIND_WEBHOOK" => Some(Self::Webhook),
+            _ => None,
+        }
+    }
+}
 /// One record. In a request, `number` and the hashes are not set.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AuditRecord {
@@ -756,10 +914,28 @@ pub enum EventKind {
     ApiTokenCreated = 96,
     /// "Revoked token NAME".
     ApiTokenRevoked = 97,
+    /// A user was invited to choose a password.
+    UserInvited = 181,
+    /// A user has logged in to a dashboard.
+    UserLoggedIn = 182,
+    /// A user has chosen a password.
+    PasswordSet = 183,
+    /// A user has set or removed the second factor.
+    TotpSet = 184,
+    /// A user has got another role.
+    UserRoleSet = 185,
+    /// The OpenID Connect provider was set or removed.
+    OidcSet = 186,
+    /// The dashboard's certificate was installed or removed.
+    HttpsCertificateSet = 187,
     /// "Set the webhook".
     WebhookSet = 98,
     /// "Removed the webhook".
     WebhookRemoved = 99,
+    /// A target of alerts was added or changed.
+    AlertTargetSet = 318,
+    /// A target of alerts was removed.
+    AlertTargetRemoved = 319,
     /// A project was created or changed.
     ProjectSet = 100,
     /// A class was created or changed.
@@ -848,6 +1024,12 @@ pub enum EventKind {
     HistoryShortened = 161,
     /// A drive uses space that was added to its device.
     DriveGrown = 163,
+    /// A reboot, a shutdown, a fire drill or the replacement of a drive has started.
+    ProcedureStarted = 190,
+    /// Such a job was asked to end early.
+    ProcedureCancelled = 191,
+    /// Such a job has ended. The event is a warning if the job has failed.
+    ProcedureEnded = 192,
 }
 impl EventKind {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -954,8 +1136,17 @@ impl EventKind {
             Self::TokensCancelled => "EVENT_KIND_TOKENS_CANCELLED",
             Self::ApiTokenCreated => "EVENT_KIND_API_TOKEN_CREATED",
             Self::ApiTokenRevoked => "EVENT_KIND_API_TOKEN_REVOKED",
+            Self::UserInvited => "EVENT_KIND_USER_INVITED",
+            Self::UserLoggedIn => "EVENT_KIND_USER_LOGGED_IN",
+            Self::PasswordSet => "EVENT_KIND_PASSWORD_SET",
+            Self::TotpSet => "EVENT_KIND_TOTP_SET",
+            Self::UserRoleSet => "EVENT_KIND_USER_ROLE_SET",
+            Self::OidcSet => "EVENT_KIND_OIDC_SET",
+            Self::HttpsCertificateSet => "EVENT_KIND_HTTPS_CERTIFICATE_SET",
             Self::WebhookSet => "EVENT_KIND_WEBHOOK_SET",
             Self::WebhookRemoved => "EVENT_KIND_WEBHOOK_REMOVED",
+            Self::AlertTargetSet => "EVENT_KIND_ALERT_TARGET_SET",
+            Self::AlertTargetRemoved => "EVENT_KIND_ALERT_TARGET_REMOVED",
             Self::ProjectSet => "EVENT_KIND_PROJECT_SET",
             Self::ClassSet => "EVENT_KIND_CLASS_SET",
             Self::ProjectDeleted => "EVENT_KIND_PROJECT_DELETED",
@@ -1000,6 +1191,9 @@ impl EventKind {
             Self::DriveMoved => "EVENT_KIND_DRIVE_MOVED",
             Self::HistoryShortened => "EVENT_KIND_HISTORY_SHORTENED",
             Self::DriveGrown => "EVENT_KIND_DRIVE_GROWN",
+            Self::ProcedureStarted => "EVENT_KIND_PROCEDURE_STARTED",
+            Self::ProcedureCancelled => "EVENT_KIND_PROCEDURE_CANCELLED",
+            Self::ProcedureEnded => "EVENT_KIND_PROCEDURE_ENDED",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1103,8 +1297,17 @@ impl EventKind {
             "EVENT_KIND_TOKENS_CANCELLED" => Some(Self::TokensCancelled),
             "EVENT_KIND_API_TOKEN_CREATED" => Some(Self::ApiTokenCreated),
             "EVENT_KIND_API_TOKEN_REVOKED" => Some(Self::ApiTokenRevoked),
+            "EVENT_KIND_USER_INVITED" => Some(Self::UserInvited),
+            "EVENT_KIND_USER_LOGGED_IN" => Some(Self::UserLoggedIn),
+            "EVENT_KIND_PASSWORD_SET" => Some(Self::PasswordSet),
+            "EVENT_KIND_TOTP_SET" => Some(Self::TotpSet),
+            "EVENT_KIND_USER_ROLE_SET" => Some(Self::UserRoleSet),
+            "EVENT_KIND_OIDC_SET" => Some(Self::OidcSet),
+            "EVENT_KIND_HTTPS_CERTIFICATE_SET" => Some(Self::HttpsCertificateSet),
             "EVENT_KIND_WEBHOOK_SET" => Some(Self::WebhookSet),
             "EVENT_KIND_WEBHOOK_REMOVED" => Some(Self::WebhookRemoved),
+            "EVENT_KIND_ALERT_TARGET_SET" => Some(Self::AlertTargetSet),
+            "EVENT_KIND_ALERT_TARGET_REMOVED" => Some(Self::AlertTargetRemoved),
             "EVENT_KIND_PROJECT_SET" => Some(Self::ProjectSet),
             "EVENT_KIND_CLASS_SET" => Some(Self::ClassSet),
             "EVENT_KIND_PROJECT_DELETED" => Some(Self::ProjectDeleted),
@@ -1149,6 +1352,9 @@ impl EventKind {
             "EVENT_KIND_DRIVE_MOVED" => Some(Self::DriveMoved),
             "EVENT_KIND_HISTORY_SHORTENED" => Some(Self::HistoryShortened),
             "EVENT_KIND_DRIVE_GROWN" => Some(Self::DriveGrown),
+            "EVENT_KIND_PROCEDURE_STARTED" => Some(Self::ProcedureStarted),
+            "EVENT_KIND_PROCEDURE_CANCELLED" => Some(Self::ProcedureCancelled),
+            "EVENT_KIND_PROCEDURE_ENDED" => Some(Self::ProcedureEnded),
             _ => None,
         }
     }
@@ -1576,6 +1782,9 @@ pub struct Repository {
     /// The time as of which a versioned bucket is read, whatever was deleted or overwritten. It is then read-only.
     #[prost(uint64, optional, tag = "31")]
     pub as_of_ms: ::core::option::Option<u64>,
+    /// The nodes whose latest periodic check of it has failed, each as `NODE: REASON`.
+    #[prost(string, repeated, tag = "32")]
+    pub node_failures: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 impl ::prost::Name for Repository {
     const NAME: &'static str = "Repository";
@@ -1690,6 +1899,52 @@ impl ::prost::Name for LatestBackup {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.v1.LatestBackup".into()
+    }
+}
+/// Response of the `ShowCoverage` call.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Coverage {
+    /// The existing volumes by name, and then the absent ones.
+    #[prost(message, repeated, tag = "1")]
+    pub volumes: ::prost::alloc::vec::Vec<VolumeCoverage>,
+}
+impl ::prost::Name for Coverage {
+    const NAME: &'static str = "Coverage";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Coverage".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Coverage".into()
+    }
+}
+/// The state of one volume's backups in all repositories.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct VolumeCoverage {
+    /// Name of the volume.
+    #[prost(string, tag = "1")]
+    pub volume: ::prost::alloc::string::String,
+    /// The state.
+    #[prost(enumeration = "CoverageState", tag = "2")]
+    pub state: i32,
+    /// The backup policies that select it.
+    #[prost(string, repeated, tag = "3")]
+    pub policies: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The repository that holds `backup`.
+    #[prost(string, optional, tag = "4")]
+    pub repository: ::core::option::Option<::prost::alloc::string::String>,
+    /// Its newest backup that is not known to be damaged.
+    #[prost(message, optional, tag = "5")]
+    pub backup: ::core::option::Option<VolumeBackup>,
+}
+impl ::prost::Name for VolumeCoverage {
+    const NAME: &'static str = "VolumeCoverage";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.VolumeCoverage".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.VolumeCoverage".into()
     }
 }
 /// A list of backup policies.
@@ -2599,6 +2854,55 @@ impl ::prost::Name for PromoteStandbysRequest {
         "/blockd.v1.PromoteStandbysRequest".into()
     }
 }
+/// How well backups protect a volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum CoverageState {
+    /// Not set, or a value of a later release.
+    Unspecified = 0,
+    /// A policy selects it, and it has a backup.
+    Protected = 1,
+    /// A policy selects it, but it has no intact backup yet.
+    Waiting = 2,
+    /// A policy selects it, but a backup has failed or is overdue.
+    Behind = 3,
+    /// No policy selects it. It may have earlier or manual backups.
+    Unprotected = 4,
+    /// No policy can select it, for example because it is a standby or a cold volume.
+    Exempt = 5,
+    /// It was deleted, or belongs to another cluster. Restore it by the id of its backup, because its name may be reused.
+    Absent = 6,
+}
+impl CoverageState {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "COVERAGE_STATE_UNSPECIFIED",
+            Self::Protected => "COVERAGE_STATE_PROTECTED",
+            Self::Waiting => "COVERAGE_STATE_WAITING",
+            Self::Behind => "COVERAGE_STATE_BEHIND",
+            Self::Unprotected => "COVERAGE_STATE_UNPROTECTED",
+            Self::Exempt => "COVERAGE_STATE_EXEMPT",
+            Self::Absent => "COVERAGE_STATE_ABSENT",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "COVERAGE_STATE_UNSPECIFIED" => Some(Self::Unspecified),
+            "COVERAGE_STATE_PROTECTED" => Some(Self::Protected),
+            "COVERAGE_STATE_WAITING" => Some(Self::Waiting),
+            "COVERAGE_STATE_BEHIND" => Some(Self::Behind),
+            "COVERAGE_STATE_UNPROTECTED" => Some(Self::Unprotected),
+            "COVERAGE_STATE_EXEMPT" => Some(Self::Exempt),
+            "COVERAGE_STATE_ABSENT" => Some(Self::Absent),
+            _ => None,
+        }
+    }
+}
 /// The state of a standby.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -2951,6 +3255,374 @@ impl ::prost::Name for ErrorDetail {
         "/blockd.v1.ErrorDetail".into()
     }
 }
+/// Request of the `ListDevices` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListDevicesRequest {
+    /// Node name, or node id in the form `n3`.
+    #[prost(string, tag = "1")]
+    pub node: ::prost::alloc::string::String,
+}
+impl ::prost::Name for ListDevicesRequest {
+    const NAME: &'static str = "ListDevicesRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ListDevicesRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ListDevicesRequest".into()
+    }
+}
+/// The block devices of a host.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct HostDevices {
+    /// The devices, by path.
+    #[prost(message, repeated, tag = "1")]
+    pub devices: ::prost::alloc::vec::Vec<HostDevice>,
+}
+impl ::prost::Name for HostDevices {
+    const NAME: &'static str = "HostDevices";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.HostDevices".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.HostDevices".into()
+    }
+}
+/// A block device, and whether it can become a drive.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HostDevice {
+    /// Its path on the host.
+    #[prost(string, tag = "1")]
+    pub path: ::prost::alloc::string::String,
+    /// Model name.
+    #[prost(string, optional, tag = "2")]
+    pub model: ::core::option::Option<::prost::alloc::string::String>,
+    /// Serial number. A partition has that of its disk.
+    #[prost(string, optional, tag = "3")]
+    pub serial: ::core::option::Option<::prost::alloc::string::String>,
+    /// Size in bytes.
+    #[prost(uint64, tag = "4")]
+    pub size: u64,
+    /// A description of the data on the device. Unset if it looks empty.
+    #[prost(string, optional, tag = "5")]
+    pub signature: ::core::option::Option<::prost::alloc::string::String>,
+    /// Whether the device is unused.
+    #[prost(bool, tag = "6")]
+    pub available: bool,
+    /// Why it is not.
+    #[prost(string, optional, tag = "7")]
+    pub reason: ::core::option::Option<::prost::alloc::string::String>,
+}
+impl ::prost::Name for HostDevice {
+    const NAME: &'static str = "HostDevice";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.HostDevice".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.HostDevice".into()
+    }
+}
+/// Identifies the physical disk that holds a drive.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DriveHardware {
+    /// Model name.
+    #[prost(string, tag = "1")]
+    pub model: ::prost::alloc::string::String,
+    /// Serial number.
+    #[prost(string, tag = "2")]
+    pub serial: ::prost::alloc::string::String,
+}
+impl ::prost::Name for DriveHardware {
+    const NAME: &'static str = "DriveHardware";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.DriveHardware".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.DriveHardware".into()
+    }
+}
+/// Request of the `AddDevice` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AddDeviceRequest {
+    /// Node name, or node id in the form `n3`.
+    #[prost(string, tag = "1")]
+    pub node: ::prost::alloc::string::String,
+    /// Absolute path of the block device or file on that node's host.
+    #[prost(string, tag = "2")]
+    pub path: ::prost::alloc::string::String,
+    /// If not empty, the device must have this serial number. A path may name another disk after a reboot.
+    #[prost(string, tag = "3")]
+    pub serial: ::prost::alloc::string::String,
+    /// If not empty, a device is formatted even if it holds a file system or other known data. The text is
+    /// logged as the reason. Files, blockd drives, partitioned disks and devices in use are never overwritten.
+    #[prost(string, tag = "4")]
+    pub force: ::prost::alloc::string::String,
+    /// The existing pool that the drive joins. Empty for the default pool.
+    #[prost(string, tag = "5")]
+    pub pool: ::prost::alloc::string::String,
+    /// The number of slices, from 1 to 8, or 0 to let blockd choose.
+    #[prost(uint32, tag = "6")]
+    pub slices: u32,
+    /// Adds a drive that is already formatted, and keeps its data. It excludes `force` and `slices`.
+    #[prost(bool, tag = "7")]
+    pub no_format: bool,
+}
+impl ::prost::Name for AddDeviceRequest {
+    const NAME: &'static str = "AddDeviceRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.AddDeviceRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.AddDeviceRequest".into()
+    }
+}
+/// Response of the `AddDevice` call.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeviceAdded {
+    /// Drive id.
+    #[prost(uint64, tag = "1")]
+    pub drive: u64,
+    /// Capacity in bytes.
+    #[prost(uint64, tag = "2")]
+    pub capacity: u64,
+    /// The number of slices.
+    #[prost(uint32, tag = "3")]
+    pub slices: u32,
+}
+impl ::prost::Name for DeviceAdded {
+    const NAME: &'static str = "DeviceAdded";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.DeviceAdded".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.DeviceAdded".into()
+    }
+}
+/// Request of the `ReplaceDrive` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReplaceDriveRequest {
+    /// Id of the old drive.
+    #[prost(uint64, tag = "1")]
+    pub drive: u64,
+    /// Absolute path of the new device on the same host. If that is already a drive of the same pool, it is not formatted.
+    #[prost(string, tag = "2")]
+    pub path: ::prost::alloc::string::String,
+    /// As in `AddDeviceRequest`.
+    #[prost(string, tag = "3")]
+    pub serial: ::prost::alloc::string::String,
+    /// As in `AddDeviceRequest`.
+    #[prost(string, tag = "4")]
+    pub force: ::prost::alloc::string::String,
+}
+impl ::prost::Name for ReplaceDriveRequest {
+    const NAME: &'static str = "ReplaceDriveRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ReplaceDriveRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ReplaceDriveRequest".into()
+    }
+}
+/// An order of the leader for one node. It is sent from feature level 4 on.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HostOrder {
+    /// The work to do.
+    #[prost(enumeration = "HostAction", tag = "1")]
+    pub action: i32,
+    /// The device to add.
+    #[prost(message, optional, tag = "2")]
+    pub device: ::core::option::Option<AddDeviceRequest>,
+    /// A drive id.
+    #[prost(uint64, tag = "3")]
+    pub drive: u64,
+    /// For an order to stop, the state on which the leader has based it. The node refuses the order if that is outdated.
+    #[prost(message, optional, tag = "4")]
+    pub basis: ::core::option::Option<HostState>,
+    /// The name of a fire drill's scratch volume.
+    #[prost(string, tag = "5")]
+    pub volume: ::prost::alloc::string::String,
+    /// A number of acknowledged writes.
+    #[prost(uint64, tag = "6")]
+    pub writes: u64,
+}
+impl ::prost::Name for HostOrder {
+    const NAME: &'static str = "HostOrder";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.HostOrder".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.HostOrder".into()
+    }
+}
+/// The result of a `HostOrder`. The action determines which field is set.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct HostReply {
+    /// Why the order has failed.
+    #[prost(message, optional, tag = "1")]
+    pub failure: ::core::option::Option<ErrorDetail>,
+    /// The result of a probe.
+    #[prost(message, optional, tag = "2")]
+    pub state: ::core::option::Option<HostState>,
+    /// The block devices.
+    #[prost(message, repeated, tag = "3")]
+    pub devices: ::prost::alloc::vec::Vec<HostDevice>,
+    /// The drive that was added.
+    #[prost(message, optional, tag = "4")]
+    pub added: ::core::option::Option<DeviceAdded>,
+    /// The hardware of a drive.
+    #[prost(message, optional, tag = "5")]
+    pub hardware: ::core::option::Option<DriveHardware>,
+    /// The number of writes that were missing or wrong when they were read back.
+    #[prost(uint64, tag = "6")]
+    pub lost_writes: u64,
+}
+impl ::prost::Name for HostReply {
+    const NAME: &'static str = "HostReply";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.HostReply".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.HostReply".into()
+    }
+}
+/// A blockd process, as a procedure sees it.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HostState {
+    /// Process number, which increases with every start of blockd.
+    #[prost(uint64, tag = "1")]
+    pub process: u64,
+    /// The node's monotonic clock, in milliseconds.
+    #[prost(uint64, tag = "2")]
+    pub clock_ms: u64,
+    /// Number of drives that are serving.
+    #[prost(uint64, tag = "3")]
+    pub serving_drives: u64,
+    /// Whether this process is carrying out an order to stop.
+    #[prost(bool, tag = "4")]
+    pub is_stopping: bool,
+    /// Whether blockd can ask its host to reboot or shut down.
+    #[prost(bool, tag = "5")]
+    pub has_power_control: bool,
+    /// Why a fire drill must not interrupt this process.
+    #[prost(string, optional, tag = "6")]
+    pub crash_obstacle: ::core::option::Option<::prost::alloc::string::String>,
+    /// The load on the order's volume, if this process has started one.
+    #[prost(message, optional, tag = "7")]
+    pub load: ::core::option::Option<DrillLoad>,
+}
+impl ::prost::Name for HostState {
+    const NAME: &'static str = "HostState";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.HostState".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.HostState".into()
+    }
+}
+/// The progress of a fire drill's writes.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DrillLoad {
+    /// Number of acknowledged writes.
+    #[prost(uint64, tag = "1")]
+    pub writes: u64,
+    /// The highest latency of a write or a flush, in milliseconds.
+    #[prost(uint64, tag = "2")]
+    pub pause_ms: u64,
+    /// Whether the load has ended and has closed the volume.
+    #[prost(bool, tag = "3")]
+    pub finished: bool,
+    /// The error that has ended the load.
+    #[prost(string, optional, tag = "4")]
+    pub error: ::core::option::Option<::prost::alloc::string::String>,
+}
+impl ::prost::Name for DrillLoad {
+    const NAME: &'static str = "DrillLoad";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.DrillLoad".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.DrillLoad".into()
+    }
+}
+/// The subject of a `HostOrder`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum HostAction {
+    /// Not set, or a value of a later release.
+    Unspecified = 0,
+    /// Return the `HostState`.
+    Probe = 1,
+    /// List the block devices.
+    ListDevices = 2,
+    /// Return the hardware of `drive`.
+    Identify = 3,
+    /// Check whether `device` could be added.
+    CheckDevice = 4,
+    /// Add `device`.
+    AddDevice = 5,
+    /// Reboot the host.
+    Reboot = 6,
+    /// Shut the host down.
+    PowerOff = 7,
+    /// End blockd without any cleanup, and start it again.
+    Crash = 8,
+    /// Start writing to `volume`, unless that has begun.
+    StartLoad = 9,
+    /// Stop writing to `volume`.
+    StopLoad = 10,
+    /// Check that `volume` holds its first `writes` writes.
+    ReadBack = 11,
+}
+impl HostAction {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "HOST_ACTION_UNSPECIFIED",
+            Self::Probe => "HOST_ACTION_PROBE",
+            Self::ListDevices => "HOST_ACTION_LIST_DEVICES",
+            Self::Identify => "HOST_ACTION_IDENTIFY",
+            Self::CheckDevice => "HOST_ACTION_CHECK_DEVICE",
+            Self::AddDevice => "HOST_ACTION_ADD_DEVICE",
+            Self::Reboot => "HOST_ACTION_REBOOT",
+            Self::PowerOff => "HOST_ACTION_POWER_OFF",
+            Self::Crash => "HOST_ACTION_CRASH",
+            Self::StartLoad => "HOST_ACTION_START_LOAD",
+            Self::StopLoad => "HOST_ACTION_STOP_LOAD",
+            Self::ReadBack => "HOST_ACTION_READ_BACK",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "HOST_ACTION_UNSPECIFIED" => Some(Self::Unspecified),
+            "HOST_ACTION_PROBE" => Some(Self::Probe),
+            "HOST_ACTION_LIST_DEVICES" => Some(Self::ListDevices),
+            "HOST_ACTION_IDENTIFY" => Some(Self::Identify),
+            "HOST_ACTION_CHECK_DEVICE" => Some(Self::CheckDevice),
+            "HOST_ACTION_ADD_DEVICE" => Some(Self::AddDevice),
+            "HOST_ACTION_REBOOT" => Some(Self::Reboot),
+            "HOST_ACTION_POWER_OFF" => Some(Self::PowerOff),
+            "HOST_ACTION_CRASH" => Some(Self::Crash),
+            "HOST_ACTION_START_LOAD" => Some(Self::StartLoad),
+            "HOST_ACTION_STOP_LOAD" => Some(Self::StopLoad),
+            "HOST_ACTION_READ_BACK" => Some(Self::ReadBack),
+            _ => None,
+        }
+    }
+}
 /// Request of the `ListKeys` call.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListKeysRequest {}
@@ -3213,6 +3885,21 @@ pub struct Finding {
     /// The host on which to run the command, if that matters.
     #[prost(string, optional, tag = "8")]
     pub next_host: ::core::option::Option<::prost::alloc::string::String>,
+    /// Identifies the problem while its texts change, such as `NODE_DOWN/node03`. It is unique within a response.
+    #[prost(string, tag = "9")]
+    pub key: ::prost::alloc::string::String,
+    /// The key of the root cause, if this problem is a consequence of another one.
+    #[prost(string, optional, tag = "10")]
+    pub caused_by: ::core::option::Option<::prost::alloc::string::String>,
+    /// When the problem began, in Unix milliseconds, if known.
+    #[prost(uint64, optional, tag = "11")]
+    pub since_ms: ::core::option::Option<u64>,
+    /// What blockd does by itself, and when. May be empty.
+    #[prost(string, tag = "12")]
+    pub plan: ::prost::alloc::string::String,
+    /// The remedy in a form that a program can offer.
+    #[prost(message, optional, tag = "13")]
+    pub repair: ::core::option::Option<Repair>,
 }
 impl ::prost::Name for Finding {
     const NAME: &'static str = "Finding";
@@ -3222,6 +3909,35 @@ impl ::prost::Name for Finding {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.v1.Finding".into()
+    }
+}
+/// The operation that removes a problem. The names are those of the problem's objects, and may be empty.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Repair {
+    /// The operation.
+    #[prost(enumeration = "RepairKind", tag = "1")]
+    pub kind: i32,
+    /// The name of a node.
+    #[prost(string, tag = "2")]
+    pub node: ::prost::alloc::string::String,
+    /// The id of a drive, in hexadecimal.
+    #[prost(string, tag = "3")]
+    pub drive: ::prost::alloc::string::String,
+    /// The name of a volume.
+    #[prost(string, tag = "4")]
+    pub volume: ::prost::alloc::string::String,
+    /// The name of a repository.
+    #[prost(string, tag = "5")]
+    pub repository: ::prost::alloc::string::String,
+}
+impl ::prost::Name for Repair {
+    const NAME: &'static str = "Repair";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Repair".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Repair".into()
     }
 }
 /// The replicas of a volume on one drive.
@@ -3532,6 +4248,87 @@ impl Grade {
         }
     }
 }
+/// The operations that a `Repair` can ask for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum RepairKind {
+    /// Not set, or a value of a later release.
+    Unspecified = 0,
+    /// No single call helps. The operator follows the finding's `remedy` and `next_command`.
+    Manual = 1,
+    /// Join another host.
+    AddHost = 2,
+    /// Add a drive to `node`, or to any node if that is empty.
+    AddDrive = 3,
+    /// Replace `drive` on `node`.
+    ReplaceDrive = 4,
+    /// Grow `drive` on `node`.
+    GrowDrive = 5,
+    /// Balance the replicas over the drives.
+    Balance = 6,
+    /// End the maintenance of `node`.
+    EndMaintenance = 7,
+    /// Correct the address or the credentials of `repository`.
+    EditRepository = 8,
+    /// Back up `volume`, or the metadata if that is empty, to `repository`.
+    BackUp = 9,
+    /// Verify `volume`, and repair the replicas that differ.
+    RepairVolume = 10,
+    /// Review the automatic deletions, and resume them.
+    ReviewDeletions = 11,
+    /// Export the key of the backups of the metadata.
+    ExportMetadataKey = 12,
+    /// Look at the state of the keys on each metad.
+    ShowKeys = 13,
+    /// Look at the jobs.
+    ShowJobs = 14,
+}
+impl RepairKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "REPAIR_KIND_UNSPECIFIED",
+            Self::Manual => "REPAIR_KIND_MANUAL",
+            Self::AddHost => "REPAIR_KIND_ADD_HOST",
+            Self::AddDrive => "REPAIR_KIND_ADD_DRIVE",
+            Self::ReplaceDrive => "REPAIR_KIND_REPLACE_DRIVE",
+            Self::GrowDrive => "REPAIR_KIND_GROW_DRIVE",
+            Self::Balance => "REPAIR_KIND_BALANCE",
+            Self::EndMaintenance => "REPAIR_KIND_END_MAINTENANCE",
+            Self::EditRepository => "REPAIR_KIND_EDIT_REPOSITORY",
+            Self::BackUp => "REPAIR_KIND_BACK_UP",
+            Self::RepairVolume => "REPAIR_KIND_REPAIR_VOLUME",
+            Self::ReviewDeletions => "REPAIR_KIND_REVIEW_DELETIONS",
+            Self::ExportMetadataKey => "REPAIR_KIND_EXPORT_METADATA_KEY",
+            Self::ShowKeys => "REPAIR_KIND_SHOW_KEYS",
+            Self::ShowJobs => "REPAIR_KIND_SHOW_JOBS",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "REPAIR_KIND_UNSPECIFIED" => Some(Self::Unspecified),
+            "REPAIR_KIND_MANUAL" => Some(Self::Manual),
+            "REPAIR_KIND_ADD_HOST" => Some(Self::AddHost),
+            "REPAIR_KIND_ADD_DRIVE" => Some(Self::AddDrive),
+            "REPAIR_KIND_REPLACE_DRIVE" => Some(Self::ReplaceDrive),
+            "REPAIR_KIND_GROW_DRIVE" => Some(Self::GrowDrive),
+            "REPAIR_KIND_BALANCE" => Some(Self::Balance),
+            "REPAIR_KIND_END_MAINTENANCE" => Some(Self::EndMaintenance),
+            "REPAIR_KIND_EDIT_REPOSITORY" => Some(Self::EditRepository),
+            "REPAIR_KIND_BACK_UP" => Some(Self::BackUp),
+            "REPAIR_KIND_REPAIR_VOLUME" => Some(Self::RepairVolume),
+            "REPAIR_KIND_REVIEW_DELETIONS" => Some(Self::ReviewDeletions),
+            "REPAIR_KIND_EXPORT_METADATA_KEY" => Some(Self::ExportMetadataKey),
+            "REPAIR_KIND_SHOW_KEYS" => Some(Self::ShowKeys),
+            "REPAIR_KIND_SHOW_JOBS" => Some(Self::ShowJobs),
+            _ => None,
+        }
+    }
+}
 /// The kinds of a guest's requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -3696,6 +4493,382 @@ impl ConfigKind {
             "CONFIG_KIND_TIER" => Some(Self::Tier),
             "CONFIG_KIND_CACHE" => Some(Self::Cache),
             "CONFIG_KIND_RULE" => Some(Self::Rule),
+            _ => None,
+        }
+    }
+}
+/// Request for `InviteUser`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct InviteUserRequest {
+    /// User name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// `admin`, `operator` or `viewer`, optionally with a project, as in `operator:lab`. Only a new user needs it.
+    #[prost(string, tag = "2")]
+    pub role: ::prost::alloc::string::String,
+    /// If true, the user's password, second factor and sessions end at once. Otherwise a user with a password is refused.
+    #[prost(bool, tag = "3")]
+    pub reset: bool,
+}
+impl ::prost::Name for InviteUserRequest {
+    const NAME: &'static str = "InviteUserRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.InviteUserRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.InviteUserRequest".into()
+    }
+}
+/// Lets its holder choose a user's password, once.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Invitation {
+    /// The text to append to the address of any dashboard. It contains the secret.
+    #[prost(string, tag = "1")]
+    pub path: ::prost::alloc::string::String,
+    /// The whole link for the leader's dashboard. Empty if the leader serves none.
+    #[prost(string, tag = "2")]
+    pub url: ::prost::alloc::string::String,
+    /// When the invitation expires, in Unix milliseconds.
+    #[prost(uint64, tag = "3")]
+    pub expires_ms: u64,
+}
+impl ::prost::Name for Invitation {
+    const NAME: &'static str = "Invitation";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Invitation".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Invitation".into()
+    }
+}
+/// Request for `SetUser`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetUserRequest {
+    /// User name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The role and its project, as in `CreateUserRequest`.
+    #[prost(string, tag = "2")]
+    pub role: ::prost::alloc::string::String,
+    /// Request id, 16 random bytes.
+    #[prost(bytes = "vec", tag = "3")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for SetUserRequest {
+    const NAME: &'static str = "SetUserRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.SetUserRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.SetUserRequest".into()
+    }
+}
+/// Request for the calls about logins that have no arguments.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LoginQuery {}
+impl ::prost::Name for LoginQuery {
+    const NAME: &'static str = "LoginQuery";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.LoginQuery".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.LoginQuery".into()
+    }
+}
+/// Request for `SetPassword`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetPasswordRequest {
+    /// The new password, of 12 to 256 characters.
+    #[prost(string, tag = "1")]
+    pub password: ::prost::alloc::string::String,
+}
+impl ::prost::Name for SetPasswordRequest {
+    const NAME: &'static str = "SetPasswordRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.SetPasswordRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.SetPasswordRequest".into()
+    }
+}
+/// A new secret for an authenticator app.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TotpOffer {
+    /// The secret in Base32.
+    #[prost(string, tag = "1")]
+    pub secret: ::prost::alloc::string::String,
+    /// The rows of a QR code with the secret. `1` is a dark module, and `0` a light one.
+    #[prost(string, repeated, tag = "2")]
+    pub qr_rows: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+impl ::prost::Name for TotpOffer {
+    const NAME: &'static str = "TotpOffer";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.TotpOffer".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.TotpOffer".into()
+    }
+}
+/// Request for `SetTotp`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetTotpRequest {
+    /// The secret from `OfferTotp`. If empty, the second factor is removed.
+    #[prost(string, tag = "1")]
+    pub secret: ::prost::alloc::string::String,
+    /// The app's current code, which proves that it has the secret.
+    #[prost(string, tag = "2")]
+    pub code: ::prost::alloc::string::String,
+}
+impl ::prost::Name for SetTotpRequest {
+    const NAME: &'static str = "SetTotpRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.SetTotpRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.SetTotpRequest".into()
+    }
+}
+/// The settings of single sign-on, without the client's secret.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OidcProvider {
+    /// The provider's issuer URL, which starts with `<https://`.>
+    #[prost(string, tag = "1")]
+    pub issuer: ::prost::alloc::string::String,
+    /// The cluster's client ID at the provider.
+    #[prost(string, tag = "2")]
+    pub client_id: ::prost::alloc::string::String,
+    /// Entries of the form `GROUP=ROLE` or `GROUP=ROLE:PROJECT`. The first one that names a group of the user applies.
+    #[prost(string, repeated, tag = "3")]
+    pub roles: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The claim that lists a user's groups. The default is `groups`.
+    #[prost(string, tag = "4")]
+    pub groups_claim: ::prost::alloc::string::String,
+    /// The authorities of the provider's certificate in PEM encoding. If empty, each host uses those of its system.
+    #[prost(string, tag = "5")]
+    pub ca_pem: ::prost::alloc::string::String,
+}
+impl ::prost::Name for OidcProvider {
+    const NAME: &'static str = "OidcProvider";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.OidcProvider".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.OidcProvider".into()
+    }
+}
+/// Request for `SetOidc`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetOidcRequest {
+    /// The settings. Required unless `remove` is true.
+    #[prost(message, optional, tag = "1")]
+    pub provider: ::core::option::Option<OidcProvider>,
+    /// The client's secret, which is empty for a public client. If unset, the same issuer and client keep their secret.
+    #[prost(string, optional, tag = "2")]
+    pub client_secret: ::core::option::Option<::prost::alloc::string::String>,
+    /// If true, single sign-on is switched off.
+    #[prost(bool, tag = "3")]
+    pub remove: bool,
+    /// Request id, 16 random bytes.
+    #[prost(bytes = "vec", tag = "4")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for SetOidcRequest {
+    const NAME: &'static str = "SetOidcRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.SetOidcRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.SetOidcRequest".into()
+    }
+}
+/// Request for `SetHttpsCertificate`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetHttpsCertificateRequest {
+    /// The certificate, followed by the intermediate ones, in PEM encoding.
+    #[prost(string, tag = "1")]
+    pub chain_pem: ::prost::alloc::string::String,
+    /// The unencrypted private key in PEM encoding.
+    #[prost(string, tag = "2")]
+    pub key_pem: ::prost::alloc::string::String,
+    /// If true, the installed certificate is removed.
+    #[prost(bool, tag = "3")]
+    pub remove: bool,
+    /// Request id, 16 random bytes.
+    #[prost(bytes = "vec", tag = "4")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for SetHttpsCertificateRequest {
+    const NAME: &'static str = "SetHttpsCertificateRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.SetHttpsCertificateRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.SetHttpsCertificateRequest".into()
+    }
+}
+/// The settings of the dashboard's login, without secrets.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LoginSettings {
+    /// The OpenID Connect provider, if there is one.
+    #[prost(message, optional, tag = "1")]
+    pub provider: ::core::option::Option<OidcProvider>,
+    /// The host names for which the installed certificate is served.
+    #[prost(string, repeated, tag = "2")]
+    pub certificate_names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// When that certificate expires, in Unix milliseconds. Unset if none is installed.
+    #[prost(uint64, optional, tag = "3")]
+    pub certificate_expires_ms: ::core::option::Option<u64>,
+}
+impl ::prost::Name for LoginSettings {
+    const NAME: &'static str = "LoginSettings";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.LoginSettings".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.LoginSettings".into()
+    }
+}
+/// The settings of the dashboard's login, with their secrets.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EncodedSite {
+    /// A `Site` of the crate `tenancy`, in postcard encoding.
+    #[prost(bytes = "vec", tag = "1")]
+    pub site: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for EncodedSite {
+    const NAME: &'static str = "EncodedSite";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.EncodedSite".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.EncodedSite".into()
+    }
+}
+/// Request for `LogIn`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LogInRequest {
+    /// User name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The password. With an invitation, it is the one that the user has chosen.
+    #[prost(string, tag = "2")]
+    pub password: ::prost::alloc::string::String,
+    /// The code of the authenticator app, if the user has one.
+    #[prost(string, tag = "3")]
+    pub code: ::prost::alloc::string::String,
+    /// The secret of an invitation, or empty.
+    #[prost(string, tag = "4")]
+    pub invitation: ::prost::alloc::string::String,
+    /// The browser's IP address.
+    #[prost(string, tag = "5")]
+    pub address: ::prost::alloc::string::String,
+}
+impl ::prost::Name for LogInRequest {
+    const NAME: &'static str = "LogInRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.LogInRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.LogInRequest".into()
+    }
+}
+/// Request for `LogInWithOidc`. A dashboard has verified these claims with the provider.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LogInWithOidcRequest {
+    /// The provider's permanent ID of the person.
+    #[prost(string, tag = "1")]
+    pub subject: ::prost::alloc::string::String,
+    /// The name that the person prefers. It proves nothing.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// The person's groups.
+    #[prost(string, repeated, tag = "3")]
+    pub groups: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The revision of the settings that the dashboard has used.
+    #[prost(uint64, tag = "4")]
+    pub revision: u64,
+    /// The browser's IP address.
+    #[prost(string, tag = "5")]
+    pub address: ::prost::alloc::string::String,
+}
+impl ::prost::Name for LogInWithOidcRequest {
+    const NAME: &'static str = "LogInWithOidcRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.LogInWithOidcRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.LogInWithOidcRequest".into()
+    }
+}
+/// The result of a login.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LoginStamp {
+    /// The value for which the session stands. `CheckApiToken` accepts it as a digest.
+    #[prost(bytes = "vec", tag = "1")]
+    pub stamp: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for LoginStamp {
+    const NAME: &'static str = "LoginStamp";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.LoginStamp".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.LoginStamp".into()
+    }
+}
+/// The way in which a user logs in to the dashboard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum LoginMethod {
+    /// The user cannot log in.
+    Unspecified = 0,
+    /// The user has been invited, and has not chosen a password yet.
+    Invited = 1,
+    /// With a password.
+    Password = 2,
+    /// With a password and the code of an authenticator app.
+    PasswordAndTotp = 3,
+    /// Through the OpenID Connect provider.
+    Oidc = 4,
+}
+impl LoginMethod {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "LOGIN_METHOD_UNSPECIFIED",
+            Self::Invited => "LOGIN_METHOD_INVITED",
+            Self::Password => "LOGIN_METHOD_PASSWORD",
+            Self::PasswordAndTotp => "LOGIN_METHOD_PASSWORD_AND_TOTP",
+            Self::Oidc => "LOGIN_METHOD_OIDC",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "LOGIN_METHOD_UNSPECIFIED" => Some(Self::Unspecified),
+            "LOGIN_METHOD_INVITED" => Some(Self::Invited),
+            "LOGIN_METHOD_PASSWORD" => Some(Self::Password),
+            "LOGIN_METHOD_PASSWORD_AND_TOTP" => Some(Self::PasswordAndTotp),
+            "LOGIN_METHOD_OIDC" => Some(Self::Oidc),
             _ => None,
         }
     }
@@ -4498,6 +5671,9 @@ pub struct ExaminationOrder {
     /// If set, the node grows a drive instead. It is sent from feature level 4 on.
     #[prost(message, optional, tag = "3")]
     pub growth: ::core::option::Option<GrowthOrder>,
+    /// If set, the node carries out this order instead.
+    #[prost(message, optional, tag = "4")]
+    pub host: ::core::option::Option<HostOrder>,
 }
 impl ::prost::Name for ExaminationOrder {
     const NAME: &'static str = "ExaminationOrder";
@@ -4643,6 +5819,9 @@ pub struct NodeExamination {
     /// Why such an order has failed.
     #[prost(message, optional, tag = "43")]
     pub growth_failure: ::core::option::Option<ErrorDetail>,
+    /// The result of a `HostOrder`. `Examine` never sets it.
+    #[prost(message, optional, tag = "53")]
+    pub host: ::core::option::Option<HostReply>,
 }
 impl ::prost::Name for NodeExamination {
     const NAME: &'static str = "NodeExamination";
@@ -4765,6 +5944,9 @@ pub struct ApiToken {
     /// When the token expires, in Unix milliseconds. Unset if it never does.
     #[prost(uint64, optional, tag = "4")]
     pub expires_ms: ::core::option::Option<u64>,
+    /// The user to whom the token belongs, if any. With an empty `name`, the message describes that user's login.
+    #[prost(string, tag = "5")]
+    pub user: ::prost::alloc::string::String,
 }
 impl ::prost::Name for ApiToken {
     const NAME: &'static str = "ApiToken";
@@ -5770,12 +6952,18 @@ pub struct User {
     /// The role and its project, as in `CreateUserRequest`.
     #[prost(string, tag = "2")]
     pub role: ::prost::alloc::string::String,
-    /// When the certificate expires, in Unix milliseconds.
+    /// When the certificate expires, in Unix milliseconds. 0 if the user has none.
     #[prost(uint64, tag = "3")]
     pub expires_ms: u64,
     /// True if the certificate is from an authority that has been or is being replaced.
     #[prost(bool, tag = "4")]
     pub outdated: bool,
+    /// The way in which the user logs in to the dashboard.
+    #[prost(enumeration = "LoginMethod", tag = "5")]
+    pub login: i32,
+    /// The names of the user's API tokens.
+    #[prost(string, repeated, tag = "6")]
+    pub tokens: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 impl ::prost::Name for User {
     const NAME: &'static str = "User";
@@ -5949,9 +7137,12 @@ pub struct ClusterStatus {
     /// The highest severity among `checks`.
     #[prost(enumeration = "Health", tag = "1")]
     pub health: i32,
-    /// Current problems.
+    /// A short form of each of `problems`, in the same order.
     #[prost(message, repeated, tag = "2")]
     pub checks: ::prost::alloc::vec::Vec<HealthCheck>,
+    /// Current problems. Each cause is followed by its consequences. A leader of release 0.1.0 sends only `checks`.
+    #[prost(message, repeated, tag = "380")]
+    pub problems: ::prost::alloc::vec::Vec<Finding>,
     /// The voters and the standbys.
     #[prost(message, repeated, tag = "150")]
     pub metads: ::prost::alloc::vec::Vec<EnrolledMetad>,
@@ -5994,7 +7185,7 @@ pub struct ClusterStatus {
     /// Sum of the sizes of all volumes in bytes.
     #[prost(uint64, tag = "15")]
     pub provisioned: u64,
-    /// Bytes that resyncs still have to compare or transfer.
+    /// An upper bound on the bytes that resyncs have left. It omits those that wait for a drive to return.
     #[prost(uint64, tag = "16")]
     pub resync_left: u64,
     /// Recent resync throughput in bytes per second.
@@ -6764,6 +7955,9 @@ pub struct Drive {
     /// The slices, if the drive has several. The other fields describe them together.
     #[prost(message, repeated, tag = "230")]
     pub slices: ::prost::alloc::vec::Vec<DriveSlice>,
+    /// The disk that held the drive at its latest mount. It stays known after the disk or its host has failed.
+    #[prost(message, optional, tag = "240")]
+    pub hardware: ::core::option::Option<DriveHardware>,
 }
 impl ::prost::Name for Drive {
     const NAME: &'static str = "Drive";
@@ -9129,6 +10323,69 @@ impl ::prost::Name for LabelSnapshotRequest {
         "/blockd.v1.LabelSnapshotRequest".into()
     }
 }
+/// Request of the `PlanProcedure` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PlanProcedureRequest {
+    /// `reboot`, `shutdown` or `fire-drill`.
+    #[prost(enumeration = "JobKind", tag = "1")]
+    pub kind: i32,
+    /// The node to reboot. Empty for the other kinds.
+    #[prost(string, tag = "2")]
+    pub node: ::prost::alloc::string::String,
+}
+impl ::prost::Name for PlanProcedureRequest {
+    const NAME: &'static str = "PlanProcedureRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.PlanProcedureRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.PlanProcedureRequest".into()
+    }
+}
+/// The effects of a procedure, for the administrator to confirm.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ProcedurePlan {
+    /// The names of the nodes that would stop, in order.
+    #[prost(string, repeated, tag = "1")]
+    pub nodes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Sentences that say what would happen, what guests would notice, and which nodes would be skipped.
+    #[prost(string, repeated, tag = "2")]
+    pub effects: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+impl ::prost::Name for ProcedurePlan {
+    const NAME: &'static str = "ProcedurePlan";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ProcedurePlan".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ProcedurePlan".into()
+    }
+}
+/// Request of the `StartProcedure` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StartProcedureRequest {
+    /// As in `PlanProcedureRequest`.
+    #[prost(enumeration = "JobKind", tag = "1")]
+    pub kind: i32,
+    /// As in `PlanProcedureRequest`.
+    #[prost(string, tag = "2")]
+    pub node: ::prost::alloc::string::String,
+    /// Request id, 16 random bytes. A retry with the same id returns the original job.
+    #[prost(bytes = "vec", tag = "3")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for StartProcedureRequest {
+    const NAME: &'static str = "StartProcedureRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.StartProcedureRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.StartProcedureRequest".into()
+    }
+}
 /// A long-running background operation.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Job {
@@ -9174,13 +10431,13 @@ pub struct Job {
     /// Whether it was asked to stop. It ends when a backup daemon has cleaned up.
     #[prost(bool, tag = "14")]
     pub cancel_requested: bool,
-    /// Its current step, or once it is done, its result. Only backup daemons report these.
+    /// Its current step, or once it is done, its result. Only backup daemons and procedures report these.
     #[prost(string, tag = "15")]
     pub message: ::prost::alloc::string::String,
-    /// The result of a backup daemon for programs. Its form depends on the kind. Lists omit it.
+    /// The result of a backup daemon or a procedure for programs. Its form depends on the kind. Lists omit it.
     #[prost(string, tag = "16")]
     pub result: ::prost::alloc::string::String,
-    /// The error of a backup daemon's latest attempt.
+    /// The error of a backup daemon's latest attempt, or of a procedure.
     #[prost(message, optional, tag = "17")]
     pub failure: ::core::option::Option<ErrorDetail>,
 }
@@ -9596,6 +10853,9 @@ pub struct CreateApiTokenRequest {
     /// Request id, 16 random bytes. A retry with the same id returns the original response.
     #[prost(bytes = "vec", tag = "6")]
     pub request_id: ::prost::alloc::vec::Vec<u8>,
+    /// The user with whom the token ends, and whose role it cannot exceed. If empty, the token belongs to no user.
+    #[prost(string, tag = "7")]
+    pub user: ::prost::alloc::string::String,
 }
 impl ::prost::Name for CreateApiTokenRequest {
     const NAME: &'static str = "CreateApiTokenRequest";
@@ -10380,6 +11640,14 @@ pub enum JobKind {
     Recall = 20,
     /// Applies the lifecycle rules.
     Lifecycle = 21,
+    /// Reboots a host.
+    Reboot = 22,
+    /// Shuts all hosts down, and ends when they are back.
+    Shutdown = 23,
+    /// Crashes one blockd after another under a verifying load.
+    FireDrill = 24,
+    /// Drains and removes a drive that has a successor.
+    Replace = 25,
 }
 impl JobKind {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -10410,6 +11678,10 @@ impl JobKind {
             Self::Archive => "JOB_KIND_ARCHIVE",
             Self::Recall => "JOB_KIND_RECALL",
             Self::Lifecycle => "JOB_KIND_LIFECYCLE",
+            Self::Reboot => "JOB_KIND_REBOOT",
+            Self::Shutdown => "JOB_KIND_SHUTDOWN",
+            Self::FireDrill => "JOB_KIND_FIRE_DRILL",
+            Self::Replace => "JOB_KIND_REPLACE",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -10437,6 +11709,10 @@ impl JobKind {
             "JOB_KIND_ARCHIVE" => Some(Self::Archive),
             "JOB_KIND_RECALL" => Some(Self::Recall),
             "JOB_KIND_LIFECYCLE" => Some(Self::Lifecycle),
+            "JOB_KIND_REBOOT" => Some(Self::Reboot),
+            "JOB_KIND_SHUTDOWN" => Some(Self::Shutdown),
+            "JOB_KIND_FIRE_DRILL" => Some(Self::FireDrill),
+            "JOB_KIND_REPLACE" => Some(Self::Replace),
             _ => None,
         }
     }
@@ -11508,6 +12784,158 @@ impl ::prost::Name for VolumeMatch {
         "/blockd.v1.VolumeMatch".into()
     }
 }
+/// Request of the `ShowVolumeHistory` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct VolumeHistoryRequest {
+    /// Name of the volume.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The period, which is at most a month.
+    #[prost(enumeration = "HistoryRange", tag = "2")]
+    pub range: i32,
+}
+impl ::prost::Name for VolumeHistoryRequest {
+    const NAME: &'static str = "VolumeHistoryRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.VolumeHistoryRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.VolumeHistoryRequest".into()
+    }
+}
+/// Response of the `DescribeForms` call.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Forms {
+    /// The settings of the cluster.
+    #[prost(message, repeated, tag = "1")]
+    pub settings: ::prost::alloc::vec::Vec<FormField>,
+    /// The properties of volumes, classes and projects.
+    #[prost(message, repeated, tag = "2")]
+    pub properties: ::prost::alloc::vec::Vec<PropertyField>,
+    /// The presets of backup policies.
+    #[prost(message, repeated, tag = "3")]
+    pub backup_presets: ::prost::alloc::vec::Vec<BackupPreset>,
+}
+impl ::prost::Name for Forms {
+    const NAME: &'static str = "Forms";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Forms".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Forms".into()
+    }
+}
+/// A setting or a property.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FormField {
+    /// Its name.
+    #[prost(string, tag = "1")]
+    pub key: ::prost::alloc::string::String,
+    /// Its meaning.
+    #[prost(string, tag = "2")]
+    pub description: ::prost::alloc::string::String,
+    /// Its valid values, in words.
+    #[prost(string, tag = "3")]
+    pub values: ::prost::alloc::string::String,
+    /// The keywords to choose from, if it takes one.
+    #[prost(string, repeated, tag = "4")]
+    pub choices: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Describes the value that applies if none is set. A property without a default also accepts `none`.
+    #[prost(string, optional, tag = "5")]
+    pub default_value: ::core::option::Option<::prost::alloc::string::String>,
+}
+impl ::prost::Name for FormField {
+    const NAME: &'static str = "FormField";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.FormField".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.FormField".into()
+    }
+}
+/// A property.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PropertyField {
+    /// Its description.
+    #[prost(message, optional, tag = "1")]
+    pub field: ::core::option::Option<FormField>,
+    /// The kinds of object that can set it: `volume`, `class` or `project`.
+    #[prost(string, repeated, tag = "2")]
+    pub owners: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// What to do instead, if `SetVolume` cannot change it.
+    #[prost(string, optional, tag = "3")]
+    pub instead: ::core::option::Option<::prost::alloc::string::String>,
+}
+impl ::prost::Name for PropertyField {
+    const NAME: &'static str = "PropertyField";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.PropertyField".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.PropertyField".into()
+    }
+}
+/// A ready-made schedule and retention for a backup policy.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupPreset {
+    /// Its name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The schedule.
+    #[prost(string, tag = "2")]
+    pub schedule: ::prost::alloc::string::String,
+    /// The backups to retain.
+    #[prost(message, optional, tag = "3")]
+    pub keep: ::core::option::Option<Retention>,
+}
+impl ::prost::Name for BackupPreset {
+    const NAME: &'static str = "BackupPreset";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.BackupPreset".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.BackupPreset".into()
+    }
+}
+/// Request of the `PreviewSchedule` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PreviewScheduleRequest {
+    /// The schedule, such as `daily` or a cron expression.
+    #[prost(string, tag = "1")]
+    pub schedule: ::prost::alloc::string::String,
+}
+impl ::prost::Name for PreviewScheduleRequest {
+    const NAME: &'static str = "PreviewScheduleRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.PreviewScheduleRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.PreviewScheduleRequest".into()
+    }
+}
+/// Response of the `PreviewSchedule` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SchedulePreview {
+    /// The next five times in Unix milliseconds, without a policy's jitter.
+    #[prost(uint64, repeated, tag = "1")]
+    pub runs_ms: ::prost::alloc::vec::Vec<u64>,
+}
+impl ::prost::Name for SchedulePreview {
+    const NAME: &'static str = "SchedulePreview";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.SchedulePreview".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.SchedulePreview".into()
+    }
+}
 /// A period that ends now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -12041,6 +13469,7 @@ impl ::prost::Name for SnapshotPart {
     }
 }
 words!(Callers);
+words!(AlertKind);
 words!(Media);
 words!(FailureDomain);
 words!(RebuildPace);
@@ -12049,14 +13478,18 @@ words!(MountState);
 words!(SocketState);
 words!(Purpose);
 words!(EventKind);
+words!(CoverageState);
 words!(StandbyState);
 words!(WriteMode);
+words!(HostAction);
 words!(Area);
 words!(Grade);
+words!(RepairKind);
 words!(Operation);
 words!(Stage);
 words!(ConfigAction);
 words!(ConfigKind);
+words!(LoginMethod);
 words!(TierLevel);
 words!(ColdState);
 words!(LifecycleAction);
