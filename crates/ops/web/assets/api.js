@@ -177,7 +177,10 @@ async function recover() {
   // Requests to a host that has vanished take long to fail.
   const slow = setTimeout(markLost, RETRY_MS);
   try {
-    if (!(await get('/session')).name) return notify('logout');
+    const { name, role } = await get('/session');
+    if (!name) return notify('logout');
+    // Another role has other pages, and may not be allowed to follow the stream.
+    if (state.login && role !== state.login.role) return location.reload();
     receive(await get('/overview'));
   } catch {
     markLost();

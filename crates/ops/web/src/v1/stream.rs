@@ -59,9 +59,9 @@ pub fn relay(app: Arc<App>, caller: Caller, mut messages: Streaming<DynamicMessa
     })
 }
 
-/// Keeps the caller's connection open, unless its token or session has ended.
+/// Keeps the caller's connection open, unless its token or session has ended, or its user has another role by now.
 async fn renew(app: &App, caller: &Caller) -> Option<()> {
-    authenticate(app, caller.credential).await.ok()?;
+    authenticate(app, caller.credential).await.ok().filter(|now| now.token.role == caller.token.role)?;
     caller.client.trust();
     Some(())
 }

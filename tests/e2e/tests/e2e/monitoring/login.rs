@@ -143,7 +143,9 @@ fn a_session_resists_other_sites_needs_freshness_and_ends_with_its_user() -> Res
     hosts.iter().try_for_each(check_freshness)?;
 
     let token = hosts[1].with_token(Some(cluster.json("token create ci --user ann")?.string("token")?));
+    let as_admin = Stream::open(&ann.https, &[("cookie", &ann.cookie)])?;
     cluster.ctl("user set ann --role viewer")?;
+    as_admin.wait_for_end()?;
     refused(ann.call("GET /users")?, 403, "E2611")?;
     cluster.refused("token create more --user ann --role admin", "E3128")?;
     token.get("/api/v1/volumes")?.expect(200)?;
