@@ -144,3 +144,10 @@ macro_rules! define_call {
     };
 }
 backup_calls!(define_call);
+
+impl Call {
+    /// Returns whether the call is a recall that gives up a cold volume's data or some of its snapshots.
+    pub(crate) fn gives_up_cold_data(&self) -> bool {
+        matches!(self, Call::RecallVolume(recall) if recall.abandon || recall.skip_damaged)
+    }
+}

@@ -79,6 +79,24 @@ fn erases(state: &MetaState, request: &AdminRequest) -> bool {
     }
 }
 
+/// Returns whether the request can shorten a rewind history or give up cold data. That needs no privilege beyond the
+/// call, but a fresh login.
+pub(super) fn drops_history(state: &MetaState, request: &AdminRequest) -> bool {
+    let sets_window =
+        |edits: &Edits| edits.contains_key(&Property::Rewind) || edits.contains_key(&Property::Class);
+    match request {
+        AdminRequest::Backups(request) => request.call.gives_up_cold_data(),
+        AdminRequest::Catalog(CatalogRequest::Configure { name, config, .. }) => {
+            sets_window(&config.properties)
+                && state.volume_named(name).is_some_and(|(id, _)| state.rewind_window_ms(id) > 0)
+        }
+        AdminRequest::Catalog(CatalogRequest::Define { mode, edits, .. }) => {
+            *mode == WriteMode::Replace || (*mode == WriteMode::Update && sets_window(edits))
+        }
+        _ => false,
+    }
+}
+
 /// Returns whether new settings lower the redundancy of the volume `name`, or make it expire. A new class does neither,
 /// because a volume takes these properties from its class only when it is created.
 fn endangers(state: &MetaState, name: &str, change: ClassChange, edits: &Edits) -> bool {

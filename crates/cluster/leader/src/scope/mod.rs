@@ -12,7 +12,7 @@ pub(crate) use demands::changes_readers;
 use crate::admin::{AdminRequest, Object, objects};
 use crate::ids::Caller;
 use backup::Work;
-use demands::{is_provisioning, privileges, trashed_name, volume_of};
+use demands::{drops_history, is_provisioning, privileges, trashed_name, volume_of};
 use meta::access::web::WebOp;
 use meta::access::{AccessOp, AccessRefusal};
 use meta::catalog::Owner;
@@ -33,7 +33,8 @@ pub(crate) fn check_freshness(
     state: &MetaState,
     request: &AdminRequest,
 ) -> Result<(), AdminRefusal> {
-    if caller.is_stale && privileges(state, request).any(|privilege| [ERASE, FORCE].contains(&privilege)) {
+    let is_sensitive = |privilege: Privilege| [ERASE, FORCE].contains(&privilege);
+    if caller.is_stale && (drops_history(state, request) || privileges(state, request).any(is_sensitive)) {
         return Err(AccessRefusal::StaleLogin.into());
     }
     Ok(())

@@ -140,6 +140,7 @@ fn a_session_resists_other_sites_needs_freshness_and_ends_with_its_user() -> Res
         refused(ann.send_from(origin, "POST /users/eve/invite", json!({"role": "admin"}))?, 403, "E2612")?;
     }
     cluster.create_volume("v", "16MiB")?;
+    hosts[0].send("PATCH", "/api/v1/volumes/v", &[], Some(&json!({"properties": {"rewind": "1h"}})))?;
     hosts.iter().try_for_each(check_freshness)?;
 
     let token = hosts[1].with_token(Some(cluster.json("token create ci --user ann")?.string("token")?));
@@ -171,6 +172,8 @@ fn check_freshness(https: &Https) -> Result<()> {
     let anonymous = Page::new(https);
     let stale = anonymous.after(anonymous.log_in("ann", PASSWORD, "")?)?;
     stale.call("DELETE /session/freshness")?.expect(204)?;
+    refused(stale.send("PATCH /volumes/v", json!({"properties": {"rewind": "inherit"}}))?, 403, "E3122")?;
+    refused(stale.send("POST /volumes/v/recall", json!({"abandon": true}))?, 403, "E3122")?;
     for request in ["DELETE /users/ann", "POST /join-tokens", "DELETE /volumes/v", "DELETE /account/totp"] {
         refused(stale.call(request)?, 403, "E3122")?;
     }
