@@ -83,13 +83,14 @@ const changeRole = task(async ({ name, role }) => ({
     ),
 }));
 
-const deleteUser = task(({ name, login, tokens, expires_ms: certificate }) => ({
+const deleteUser = task(({ name, role, login, tokens, expires_ms: certificate }) => ({
   title: `Delete user ${name}`,
   fields: effects(
     login && 'The login and all sessions end.',
     login === 'oidc' && 'The person can log in again while the provider lists a group with a role.',
     certificate && 'The certificate is revoked. Programs that use it lose their access to the cluster and its volumes.',
     tokens.length > 0 && `These tokens are revoked: ${format.names(tokens)}.`,
+    role === 'admin' && 'If this person has created invitations, or tokens without a user, those stay valid.',
   ),
   confirm: name,
   submit: 'Delete',
