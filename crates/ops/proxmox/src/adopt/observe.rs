@@ -53,7 +53,8 @@ fn unexpected(object: &str, cause: &str) -> Failure {
         .fix("correct the cause, and run the command again")
 }
 
-fn rows<T: DeserializeOwned>(local: &Node, command: &[&str], key: &str) -> Result<Vec<T>> {
+/// Runs blockctl, and returns the member `key` of its output.
+fn query<T: DeserializeOwned>(local: &Node, command: &[&str], key: &str) -> Result<T> {
     let output: Value = local.json(&[&["blockctl", "--format=json"][..], command].concat())?;
     serde_json::from_value(output[key].clone()).map_err(|error| unexpected("blockd", &error.to_string()))
 }
@@ -65,16 +66,14 @@ pub fn site(nodes: &[Node], local: &Node, storages: &Storages) -> Result<Site> {
         reports.collect::<Result<Vec<_>>>()
     })?;
     // blockd is read after the hosts, so that the state of a copy is newer than the end of its move.
-    let drives: Vec<DriveRow> = rows(local, &["drive", "list"], "drives")?;
-    let volumes: Vec<VolumeRow> = rows(local, &["volume", "list"], "volumes")?;
-    let snapshots: Vec<Value> = rows(local, &["snapshot", "list"], "snapshots")?;
-    let members: Vec<Value> = rows(local, &["node", "list"], "nodes")?;
-    let settings: Vec<Value> = rows(local, &["cluster", "config", "get", "full_percent"], "settings")?;
+    let drives: Vec<DriveRow> = query(local, &["drive", "list"], "drives")?;
+    let volumes: Vec<VolumeRow> = query(local, &["volume", "list"], "volumes")?;
+    let snapshots: Vec<Value> = query(local, &["snapshot", "list"], "snapshots")?;
+    let members: Vec<Value> = query(local, &["node", "list"], "nodes")?;
+    let settings: Value = query(local, &["cluster", "config", "get", "full_percent"], "settings")?;
     let replications: Vec<Value> = local.get("/cluster/replication")?;
 
-    let full_percent = settings
-        .first()
-        .and_then(|setting| field(setting, "value").trim_end_matches('%').parse::<u64>().ok());
+    let full_percent = field(&settings, "full_percent").parse::<u64>().ok();
     let full_percent = full_percent.ok_or_else(|| unexpected("blockd", "full_percent is not a number"))?;
     let mut site = Site { copies: storages.copies, full_percent, ..Site::default() };
     let mut reports = Vec::from_iter(nodes.iter().map(|node| node.name.clone()).zip(reports));
