@@ -21,6 +21,11 @@ fi
 section node
 blockctl --format=json node status
 
+# Proxmox offers a storage on all nodes by default, also on those that were installed without its group or dataset.
+if [ "$offered" = yes ]; then
+    if [ -n "$pool" ]; then groups=$(vgs --noheadings -o vg_name); else groups=$(zfs list -H -o name); fi
+    printf '%s\n' $groups | grep -Fqx "$group" || offered=no
+fi
 if [ "$offered" = yes ] && [ -n "$pool" ]; then
     report='--noheadings --nosuffix --units b'
     space=$(vgs $report -o vg_size,vg_free "$group")
