@@ -38,6 +38,7 @@ pub struct Machine {
     dir: TempDir,
     init: Init,
     memory_mib: u32,
+    cpus: u32,
     /// The serial numbers of the scratch disks.
     disks: Vec<String>,
 }
@@ -52,13 +53,20 @@ impl Machine {
         let mut overlay = Command::new("qemu-img");
         overlay.words("create -q -f qcow2 -F raw -b").arg(image.root()).arg(dir.path().join("root")).run()?;
         let memory_mib = if init == Init::Systemd { 1024 } else { 256 };
-        Machine { image, dir, init, memory_mib, disks: Vec::new() }.scratch_disk("upload", UPLOAD_DISK_BYTES)
+        Machine { image, dir, init, memory_mib, cpus: 2, disks: Vec::new() }
+            .scratch_disk("upload", UPLOAD_DISK_BYTES)
     }
 
     /// Sets the size of the memory.
     #[must_use]
     pub fn memory_mib(self, memory_mib: u32) -> Machine {
         Machine { memory_mib, ..self }
+    }
+
+    /// Sets the number of CPUs, which is 2 by default.
+    #[must_use]
+    pub fn cpus(self, cpus: u32) -> Machine {
+        Machine { cpus, ..self }
     }
 
     /// Adds an empty virtio disk, which [`Vm::disk`] finds by its `serial` of at most 20 characters.
@@ -90,12 +98,14 @@ impl Machine {
         // `Process` does not read the output of a running program, and QEMU must never block on it.
         let mut qemu = Command::new("sh");
         qemu.current_dir(&dir).stdin(Stdio::null()).args(["-c", r#"exec "$0" "$@" 2> stderr"#, QEMU]);
-        qemu.words("-S -nodefaults -display none -accel tcg,thread=multi -cpu max -smp 2");
+        qemu.words("-S -nodefaults -display none -accel tcg,thread=multi");
+        // On later models, Linux copies memory with `rep movsb`, which QEMU emulates about ten times more slowly.
+        qemu.words(&format!("-cpu Westmere,+rdrand -smp {}", self.cpus));
         // A vhost-user server needs shared memory.
         qemu.words(&format!("-object memory-backend-memfd,id=mem,size={}M,share=on", self.memory_mib));
         qemu.words("-machine q35,memory-backend=mem -initrd ../initrd -kernel").arg(self.image.kernel());
         // The timer check fails at random on a busy host. The other options only save time.
-        let options = "no_timer_check mitigations=off cryptomgr.notests";
+        let options = "no_timer_check mitigations=off cryptomgr.notests norandmaps init_on_alloc=0";
         qemu.arg("-append").arg(format!("console=ttyS0 quiet {options} next={next}"));
         qemu.words("-serial file:console -serial unix:agent,server=on,wait=off");
         qemu.words("-qmp unix:qmp,server=on,wait=off");

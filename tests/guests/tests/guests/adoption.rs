@@ -222,8 +222,8 @@ impl Cluster<'_> {
 #[test]
 #[ignore = "boots three Linux guests"]
 fn thin_pools_are_adopted_although_the_command_and_a_host_are_killed() -> Result<()> {
-    let machines =
-        (0..3).map(|_| Machine::new(Init::Systemd)?.memory_mib(1536).scratch_disk("boot", DISK_BYTES));
+    let machines = (0..3)
+        .map(|_| Machine::new(Init::Systemd)?.cpus(1).memory_mib(1536).scratch_disk("boot", DISK_BYTES));
     let machines = machines.collect::<Result<Vec<_>>>()?;
     let sockets = tempfile::tempdir()?;
     let mut cluster = Cluster {
