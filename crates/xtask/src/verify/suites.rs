@@ -217,6 +217,14 @@ pub const SUITES: &[Suite] = &[
         work: Work::Tests(&["guests::"]),
     },
     Suite {
+        name: "adoption",
+        description: "Three Linux guests with LVM move their thin pools' disks to blockd",
+        needs_root: true,
+        needs: &[Need::Programs, Need::Package],
+        queue: Queue::Exclusive,
+        work: Work::Tests(&["guests::adoption::"]),
+    },
+    Suite {
         name: CLEAN_ROOM,
         description: "The README's commands on a minimal Debian 12, in a fresh clone of the last commit",
         needs_root: true,
