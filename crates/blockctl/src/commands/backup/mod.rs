@@ -12,7 +12,7 @@ mod restore;
 
 use super::retention::Keep;
 use super::volume::select::Selection;
-use crate::commands::job::{self, Waiting};
+use crate::commands::job::Waiting;
 use crate::prelude::*;
 use crate::progress::Progress;
 use access::Choice;
