@@ -101,7 +101,7 @@ impl<T> Ring<T> {
         disabled_sysctl: impl FnOnce() -> Option<u32>,
     ) -> Result<Ring<T>, RingError> {
         let uring = build().map_err(|e| setup::explain(e, disabled_sysctl()))?;
-        let fds = fds::Fds::new(&uring);
+        let fds = fds::Fds::default();
         Ok(Ring {
             uring,
             fds,
@@ -118,13 +118,7 @@ impl<T> Ring<T> {
 
     /// Takes ownership of a descriptor and returns its handle.
     pub fn add(&mut self, fd: OwnedFd) -> Fd {
-        self.fds.add(&self.uring, fd, true)
-    }
-
-    /// Like [`Ring::add`], for a file that must be released as soon as it is closed, or whose operations cannot be
-    /// cancelled. Before Linux 6.13, a registered file is released only after all older operations have ended.
-    pub fn add_unregistered(&mut self, fd: OwnedFd) -> Fd {
-        self.fds.add(&self.uring, fd, false)
+        self.fds.add(fd)
     }
 
     /// Lends out a descriptor, for reading its options.
@@ -145,7 +139,7 @@ impl<T> Ring<T> {
         self.push_open_write();
         let raw = self.fds.raw(fd);
         let target = self.fds.target_of(fd);
-        if self.fds.close(&self.uring, fd) {
+        if self.fds.close(fd) {
             return;
         }
         // Shutting down a socket ends its receives and sends. On other files the call fails harmlessly.
@@ -159,7 +153,7 @@ impl<T> Ring<T> {
     /// [`Ring::close`], it leaves the socket intact for systemd, which may hold it too.
     pub fn close_listener(&mut self, fd: Fd) {
         let target = self.fds.target_of(fd);
-        if !self.fds.close(&self.uring, fd) {
+        if !self.fds.close(fd) {
             self.cancel(target);
             self.enter_calls += 1;
             // After a failure, the next iteration submits the cancellation.
@@ -179,12 +173,7 @@ impl<T> Ring<T> {
     }
 
     fn cancel(&mut self, target: fds::Target) {
-        let n = target.fd.0;
-        let builder = if target.flags.contains(squeue::Flags::FIXED_FILE) {
-            types::CancelBuilder::fd(types::Fixed(n.cast_unsigned()))
-        } else {
-            types::CancelBuilder::fd(types::Fd(n))
-        };
+        let builder = types::CancelBuilder::fd(target.fd);
         self.push(&io_uring::opcode::AsyncCancel2::new(builder.all()).build().user_data(CANCEL));
     }
 
@@ -312,7 +301,7 @@ impl<T> Ring<T> {
         self.begin(fd, tag, Operation::Ublk(command));
     }
 
-    /// Returns whether the kernel may still access the memory of an operation, or hold a registered file for one.
+    /// Returns whether the kernel may still access the memory of an operation.
     fn must_wait(&self) -> bool {
         self.ops.iter().any(|(_, pending)| !matches!(pending.operation, Operation::Ublk(_)))
     }
@@ -398,7 +387,7 @@ impl<T> Ring<T> {
         let mut completed = std::mem::take(&mut self.completed);
         completed.extend(self.uring.completion().map(|c| (c.user_data(), c.result())));
         {
-            let Ring { uring, fds, ops, done, vectors, .. } = self;
+            let Ring { fds, ops, done, vectors, .. } = self;
             for (key, result) in completed.drain(..) {
                 if key == CANCEL {
                     continue;
@@ -410,7 +399,7 @@ impl<T> Ring<T> {
                     Step::Resubmit => resubmit.push(key),
                     Step::Finished(outcome) => {
                         let pending = ops.remove(key);
-                        fds.end(uring, pending.fd);
+                        fds.end(pending.fd);
                         if let Some(v) = pending.operation.into_vector()
                             && vectors.len() < SPARE_VECTORS_MAX
                         {
@@ -448,13 +437,9 @@ impl<T> Drop for Ring<T> {
             self.done.clear();
         }
         if self.must_wait() {
-            // Unregistering or closing the files could wait for these operations too.
+            // Closing the files could wait for these operations too.
             std::mem::forget((std::mem::take(&mut self.ops), std::mem::take(&mut self.fds)));
-            return;
         }
-        // The kernel frees a ring asynchronously. Unregister the files now so that locks and sockets are
-        // released promptly.
-        let _ = self.uring.submitter().unregister_files();
     }
 }
 

@@ -69,7 +69,7 @@ impl Ublk {
         let descriptors =
             MmapRegion::build(Some(file), len, libc::PROT_READ, libc::MAP_SHARED | libc::MAP_POPULATE);
         let descriptors = descriptors.map_err(io::Error::other)?;
-        let fd = ring.add_unregistered(device.try_clone()?.into());
+        let fd = ring.add(device.try_clone()?.into());
         for tag in 0..depth {
             ring.ublk(fd, UblkCommand { tag, commit: None }, Tag::Ublk { mapping, tag });
         }

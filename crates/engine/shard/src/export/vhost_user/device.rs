@@ -354,7 +354,7 @@ impl Device {
             Ok(queue) => queue,
             Err(fault) => return self.fail(index, fault),
         };
-        let kick = cx.ring.add_unregistered(kick.into());
+        let kick = cx.ring.add(kick.into());
         cx.ring.event(kick, Tag::Kick { device: self.id, queue: index, kick });
         let slot = self.slot(index);
         (slot.running, slot.has_requests) = (Some((queue, kick)), true);
