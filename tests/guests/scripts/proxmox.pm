@@ -149,7 +149,8 @@ sub pvesh($, $path, @) {
 
 # The hosts share no file system, and only the first one reads the list of storages.
 sub pvesm($command, $, $option, $nodes) {
-    die "unknown command\n" if "$command $option" ne 'set --nodes';
+    die "unknown command\n" if "$command $option" !~ /^set --(nodes|disable)$/;
+    $nodes = 'none' if $option eq '--disable';
     ssh('root@10.0.0.1', "echo $nodes > /etc/pve/storage-nodes");
 }
 

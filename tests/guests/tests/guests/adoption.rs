@@ -67,7 +67,8 @@ impl Cluster<'_> {
 
     fn install(&mut self) -> Result<()> {
         let scripts = e2e::binaries::workspace_root().join("tests/guests/scripts");
-        for host in 1..=3 {
+        let count = self.machines.len();
+        for host in 1..=count {
             self.boot(host)?;
             let vm = &mut self.hosts[host - 1];
             vm.upload(&scripts.join("proxmox.pm"))?;
@@ -82,11 +83,13 @@ impl Cluster<'_> {
         {
             self.retry(1, &format!("blockctl cluster config set {setting}"))?;
         }
-        for host in [2, 3] {
+        // Three voters would use most of the emulated CPUs.
+        self.retry(1, "blockctl cluster config set auto_voters=off")?;
+        for host in 2..=count {
             let token = self.retry(1, "blockctl cluster token")?;
             self.retry(host, &format!("blockctl cluster join '{token}'"))?;
         }
-        (1..=3).try_for_each(|host| self.sh(host, &format!("{START_VM}; sync")).map(drop))
+        Ok(())
     }
 
     fn start_command(&mut self, options: &str) -> Result<()> {
@@ -165,6 +168,7 @@ impl Cluster<'_> {
     }
 
     fn adopt(&mut self) -> Result<()> {
+        (1..=3).try_for_each(|host| self.sh(host, &format!("{START_VM}; sync")).map(drop))?;
         let plan = self.sh(1, "blockctl --dry-run proxmox adopt")?;
         ensure!(
             plan.contains("move scsi0 of guest 103") && plan.contains("102 is in no backup job"),
@@ -222,7 +226,27 @@ impl Cluster<'_> {
 #[test]
 #[ignore = "boots three Linux guests"]
 fn thin_pools_are_adopted_although_the_command_and_a_host_are_killed() -> Result<()> {
-    let machines = (0..3)
+    with_cluster(3, |cluster| cluster.adopt().and_then(|()| cluster.go_back_and_remove_pools()))
+}
+
+/// The guest's Linux 6.12 releases the files of an io_uring later than newer kernels do.
+#[test]
+#[ignore = "boots a Linux guest"]
+fn a_removed_drive_is_released_so_that_its_pool_can_be_replaced() -> Result<()> {
+    with_cluster(1, |cluster| {
+        cluster.sh(1, "sed -i '1s/,$/}}/; 2d' /etc/pve/.members; echo pve1 > /etc/pve/storage-nodes")?;
+        cluster.sh(1, "rm $config; lvremove -f pve/vm-$id-disk-0")?;
+        cluster.run_command("", 0)?;
+        cluster.expect_volumes(1, "blockd-adopt-data data root")?;
+        cluster.run_command("--remove-pools", 0)?;
+        cluster.expect_volumes(1, "blockd-adopt root")?;
+        cluster.sh(1, "cksum < /dev/pve/root | cmp - root.sum").map(drop)
+    })
+}
+
+/// Runs `test` on a new cluster of `count` hosts, and prints their state if it fails.
+fn with_cluster(count: usize, test: impl FnOnce(&mut Cluster) -> Result<()>) -> Result<()> {
+    let machines = (0..count)
         .map(|_| Machine::new(Init::Systemd)?.cpus(1).memory_mib(1536).scratch_disk("boot", DISK_BYTES));
     let machines = machines.collect::<Result<Vec<_>>>()?;
     let sockets = tempfile::tempdir()?;
@@ -233,8 +257,7 @@ fn thin_pools_are_adopted_although_the_command_and_a_host_are_killed() -> Result
         start: Instant::now(),
         printed: 0,
     };
-    let result =
-        cluster.install().and_then(|()| cluster.adopt()).and_then(|()| cluster.go_back_and_remove_pools());
+    let result = cluster.install().and_then(|()| test(&mut cluster));
     if let Err(error) = &result {
         eprintln!("{error:#}");
         for vm in &mut cluster.hosts {
