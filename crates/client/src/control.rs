@@ -345,7 +345,11 @@ impl Control {
                 });
             }
         }
-        Ok((address, channel, self.attempt_timeout.min(remaining)))
+        // A slow call must not be cut short and sent again, unless another metad might respond instead.
+        let has_choice = self.directory().endpoints.len() > 1;
+        let allowed =
+            if has_choice { remaining } else { self.timeout.saturating_sub(attempts.start.elapsed()) };
+        Ok((address, channel, self.attempt_timeout.min(allowed)))
     }
 
     /// Fails if the metad at `address` has refused the request. Otherwise waits until the next attempt is due.
@@ -568,6 +572,14 @@ mod tests {
         let task = tokio::spawn(async move { control.call(api::v1::StatusRequest {}, Rpc::status).await });
         let result = task.await.unwrap();
         assert!(matches!(result, Err(ControlError::Unreachable { .. })), "{result:?}");
+    }
+
+    #[tokio::test]
+    async fn the_first_attempt_of_a_slow_call_gets_the_whole_timeout() {
+        let control = Control::new(vec!["/metad.sock".into()], DEFAULT_TIMEOUT).unwrap();
+        let control = control.patient(8 * DEFAULT_TIMEOUT);
+        let (_, _, timeout) = control.prepare_attempt(&mut Attempts::new()).await.unwrap();
+        assert!(timeout > DEFAULT_TIMEOUT, "{timeout:?}");
     }
 
     #[test]
