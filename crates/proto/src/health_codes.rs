@@ -13,6 +13,10 @@ macro_rules! health_codes {
 }
 
 health_codes! {
+    /// The latest message to a target of alerts has failed, so you may not learn of other problems. The leader keeps
+    /// trying. `blockctl alert list` shows the reason. Correct the target with `blockctl alert set`, or remove it.
+    ALERT_UNDELIVERED "Alerts cannot be delivered"
+
     /// A verification or a drill has found that an object in the repository is missing or corrupt, so these backups
     /// cannot be restored completely. `blockctl backup verify` names them all. Back the volumes up again with `--full`,
     /// and verify again. The warning ends when each of the backups has passed a verification or has been deleted.
@@ -207,10 +211,6 @@ health_codes! {
     /// `blockctl doctor` has received no response from any metad of a cluster. Start the metads, and check the
     /// addresses, the network and the client certificate.
     METAD_UNREACHABLE "No metad responds"
-
-    /// The latest message to a target of alerts has failed, so you may not learn of other problems. The leader keeps
-    /// trying. `blockctl alert list` shows the reason. Correct the target with `blockctl alert set`, or remove it.
-    ALERT_UNDELIVERED "Alerts cannot be delivered"
 
     /// The backup daemon of every node checks each repository, each hook that a backup policy names, and each Redis
     /// server of the read cache. Typical causes are a file system that one host has not mounted, a hook that was not
