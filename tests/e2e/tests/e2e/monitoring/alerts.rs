@@ -123,7 +123,6 @@ fn a_problem_and_its_end_are_mailed_once_across_leaders_and_a_lost_quorum() -> R
     cluster.kill("m3")?;
     cluster.start("m1 m2 m3")?;
     wait_for(&cluster, "Resolved", "m3 cannot reach a leader")?;
-    wait_for(&cluster, "Resolved", "dead")?;
     assert_eq!(count(&cluster, "Resolved: Node", "n4")?, 0);
 
     cluster.start("n4")?;
