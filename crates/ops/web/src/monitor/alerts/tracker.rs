@@ -24,7 +24,12 @@ pub fn is_outage(problem: &Problem) -> bool {
 #[must_use]
 pub fn outage(check: HealthCheck) -> Problem {
     let HealthCheck { code, text, action, .. } = check;
-    Problem { key: code.clone(), code, is_error: true, text, action, ..Problem::default() }
+    // The list of metads would not fit into a mail's subject.
+    let (text, details) = match text.split_once("; ") {
+        Some((summary, metads)) => (summary.to_owned(), vec![format!("Details: {metads}")]),
+        None => (text, Vec::new()),
+    };
+    Problem { key: code.clone(), code, is_error: true, text, action, details, ..Problem::default() }
 }
 
 fn problem(finding: &Finding) -> Problem {
