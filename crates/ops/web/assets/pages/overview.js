@@ -82,8 +82,8 @@ export function open({ reload }) {
     );
     return [
       heading({ title: 'Overview' }, charts.rangePicker(reload)),
-      !outage && start.view(),
       !outage && health(state.overview),
+      !outage && start.view(),
       charts.view(cluster.io),
       h(
         'div.columns.two',
