@@ -194,7 +194,9 @@ function problems(volume) {
   const fault = ({ node, reason, action: remedy }) =>
     `${node ? `${node}: ${reason}` : format.sentence(reason)}; ${remedy}.`;
   const progress =
-    resync.left_bytes > 0 && `Resync: ${format.bytes(resync.left_bytes)} left at ${format.throughput(resync.rate)}.`;
+    resync.left_bytes > 0 &&
+    resync.rate > 0 &&
+    `Resync: at most ${format.bytes(resync.left_bytes)} left, at ${format.throughput(resync.rate)}.`;
   return [
     hold && notice('warn', 'Guests cannot open this volume', `It is ${hold.reason}`),
     Boolean(session?.waiting) &&
