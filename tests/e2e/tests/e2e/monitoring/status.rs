@@ -147,7 +147,9 @@ fn status_names_a_missing_repository_and_its_warnings_end_with_it() -> Result<()
 
     std::fs::remove_dir_all(cluster.path("new"))?;
     let _backup = cluster.command("backup create v").start()?;
-    expect(&cluster, "cannot use repository nas", &["(BACKUP_FAILED)"])?;
+    let status = expect(&cluster, "cannot use repository nas", &["(BACKUP_JOB_WAITING)"])?;
+    let job = status.split_whitespace().skip_while(|word| *word != "Job").nth(1).unwrap_or_default();
+    cluster.ctl(&format!("job cancel {job} --yes"))?;
     eventually(TIMEOUT_SECS, || cluster.ctl("repository remove nas --yes"))?;
     // The periodic cleanup would take up to a minute.
     e2e::wait_until("the warnings to end", 15, || Ok(cluster.ctl("status")?.starts_with("HEALTH_OK")))?;
