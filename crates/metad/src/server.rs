@@ -83,8 +83,7 @@ impl Metad {
         let path = dir.join(DATABASE_FILE);
         let (db, state) = tokio::task::spawn_blocking(move || {
             let db = Db::open(&path)?;
-            let (rows, _) = db.load()?;
-            let state = MetaState::load(rows).context("cannot load the metadata")?;
+            let state = MetaState::load(db.load()?.0).context("cannot load the metadata")?;
             Ok::<_, anyhow::Error>((db, state))
         })
         .await??;
