@@ -3517,6 +3517,9 @@ pub struct HostState {
     /// The load on the order's volume, if this process has started one.
     #[prost(message, optional, tag = "7")]
     pub load: ::core::option::Option<DrillLoad>,
+    /// Why the host must not reboot, apart from the needs of blockd itself.
+    #[prost(string, optional, tag = "8")]
+    pub reboot_obstacle: ::core::option::Option<::prost::alloc::string::String>,
 }
 impl ::prost::Name for HostState {
     const NAME: &'static str = "HostState";

@@ -59,6 +59,7 @@ impl Stopper {
         HostState {
             process: self.process,
             crash_obstacle: self.crash_obstacle(),
+            reboot_obstacle: reboot_obstacle(),
             has_power_control: self.power_socket.exists(),
             is_stopping: self.is_stopping.load(Ordering::SeqCst),
             clock_ms: sys::now().0 / 1_000_000,
@@ -133,6 +134,28 @@ impl Stopper {
     }
 }
 
+/// When Proxmox VE loses its quorum, it resets every host that runs a guest under high availability.
+fn reboot_obstacle() -> Option<String> {
+    let corosync = std::fs::read_to_string("/etc/corosync/corosync.conf").ok()?;
+    let members = std::fs::read_to_string("/etc/pve/.members").unwrap_or_default();
+    (std::path::Path::new("/etc/pve").exists() && !has_spare_vote(&members, &corosync))
+        .then(|| "Proxmox VE could lose its quorum without this host; see pvecm status".into())
+}
+
+/// Returns whether corosync's quorum survives the loss of any one online node. `members` does not show votes, so an
+/// absent node counts with the most votes of any node, and a quorum device counts only while every node is online.
+fn has_spare_vote(members: &str, corosync: &str) -> bool {
+    let members: serde_json::Value = serde_json::from_str(members).unwrap_or_default();
+    let Some(nodes) = members["nodelist"].as_object() else { return false };
+    let absent = 1 + nodes.values().filter(|node| node["online"] != 1).count();
+    let lines = corosync.lines().map(str::trim);
+    let votes =
+        lines.clone().filter_map(|line| line.strip_prefix("quorum_votes:")?.trim().parse::<usize>().ok());
+    let has_device = absent == 1 && lines.clone().any(|line| line == "device {");
+    let total = votes.clone().sum::<usize>().max(nodes.len()) + usize::from(has_device);
+    2 * absent * votes.max().unwrap_or(1) < total
+}
+
 fn is_recent(basis: &HostState, now: &HostState) -> bool {
     basis.process == now.process && now.clock_ms.abs_diff(basis.clock_ms) <= STOP_ORDER_LIFETIME_MS
 }
@@ -140,6 +163,22 @@ fn is_recent(basis: &HostState, now: &HostState) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_reboot_must_leave_proxmox_a_majority() {
+        let check = |online: &[u8], corosync: &str| {
+            let node = |(id, online): (usize, &u8)| format!(r#""pve{id}": {{"online": {online}}}"#);
+            let nodes = Vec::from_iter(online.iter().enumerate().map(node)).join(",");
+            has_spare_vote(&format!(r#"{{"nodelist": {{{nodes}}}}}"#), corosync)
+        };
+        assert!(check(&[1, 1, 1], ""));
+        assert!(check(&[1, 1, 1, 1, 0], ""));
+        assert!(check(&[1, 1], "quorum {\n  device {\n"));
+        assert!(!check(&[1, 1], ""));
+        assert!(!check(&[1, 1, 1, 0], ""));
+        assert!(!check(&[1, 1, 1], "quorum_votes: 2\nquorum_votes: 1\nquorum_votes: 1"));
+        assert!(!has_spare_vote("", ""));
+    }
 
     #[test]
     fn an_order_expires_with_time_and_with_its_process() {

@@ -74,6 +74,7 @@ pub async fn obstacle(
             None => Some(format!("node {name} does not respond")),
             Some(host) if host.is_stopping => Some(format!("node {name} is already stopping")),
             Some(host) if kind == Kind::FireDrill => host.crash_obstacle.clone(),
+            Some(host) if kind == Kind::Reboot && host.has_power_control => host.reboot_obstacle.clone(),
             Some(host) => {
                 (!host.has_power_control).then(|| format!("blockd-power.socket is not active on node {name}"))
             }
