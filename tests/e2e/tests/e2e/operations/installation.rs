@@ -215,7 +215,7 @@ fn mistakes_are_refused_before_any_change_and_commands_can_be_repeated() -> Resu
     hosts.join_with(2, &token, "")?.error_code("E2302")?.mentions(&["Connection refused"])?;
     ensure!(!hosts.path(2, "").exists());
     hosts.systemctl(1, "start metad.service")?;
-    hosts.wait_for(1, &["METAD_FEW", "CLUSTER_NO_DRIVES"], "h1")?;
+    hosts.wait_for(1, &["CLUSTER_NO_DRIVES", "METAD_FEW"], "h1")?;
     for changed in [true, false] {
         assert_eq!(hosts.join_with(2, &token, "")?.success()?.json()?["changed"], changed);
     }
