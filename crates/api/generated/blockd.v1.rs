@@ -209,7 +209,7 @@ pub mod cluster_service_client {
         ) -> std::result::Result<tonic::Response<super::TotpOffer>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/OfferTotp", request.into_request()).await
         }
-        /// Sets or removes the caller's second factor.
+        /// Sets or removes the caller's second factor, and ends all sessions of that user.
         pub async fn set_totp(
             &mut self,
             request: impl tonic::IntoRequest<super::SetTotpRequest>,
@@ -1697,7 +1697,7 @@ pub mod cluster_service_server {
             &self,
             request: tonic::Request<super::LoginQuery>,
         ) -> std::result::Result<tonic::Response<super::TotpOffer>, tonic::Status>;
-        /// Sets or removes the caller's second factor.
+        /// Sets or removes the caller's second factor, and ends all sessions of that user.
         async fn set_totp(
             &self,
             request: tonic::Request<super::SetTotpRequest>,

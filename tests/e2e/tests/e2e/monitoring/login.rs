@@ -177,6 +177,7 @@ fn check_freshness(https: &Https) -> Result<()> {
     for request in ["DELETE /users/ann", "POST /join-tokens", "DELETE /volumes/v", "DELETE /account/totp"] {
         refused(stale.call(request)?, 403, "E3122")?;
     }
+    refused(stale.call("DELETE /classes/standard")?, 403, "E3122")?;
     refused(stale.send("PATCH /volumes/v", json!({"copies": 2}))?, 403, "E3122")?;
     ensure!(stale.call("POST /nodes/n9/undrain")?.status == 404, "an ordinary change needs no fresh login");
     let fresh = stale.after(stale.log_in("ann", PASSWORD, "")?)?;
