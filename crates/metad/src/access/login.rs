@@ -11,7 +11,7 @@ use api::v1::{self, Done};
 use platform::wall_ms;
 use proto::ErrorCode;
 use tenancy::access::login::{
-    Hidden, HttpsCertificate, INVITATION_TTL_MS, LoginOp, Method, Provider, Stamp, Totp, UserChange,
+    Hidden, HttpsCertificate, INVITATION_TTL_MS, Inviter, LoginOp, Method, Provider, Stamp, Totp, UserChange,
 };
 use tenancy::access::web::WebOp;
 use tenancy::access::{AccessOp, AccessRefusal};
@@ -42,6 +42,15 @@ fn login_rights(role: &str) -> Result<Rights, Status> {
         .ok_or_else(|| invalid("the role must be admin, operator or viewer"))
 }
 
+/// Identifies the caller. A user appears as `user/NAME` with a certificate, and as `user/NAME@HOST` with a session.
+fn inviter() -> Inviter {
+    let caller = gate::caller().map(|caller| caller.entry.caller).unwrap_or_default();
+    match caller.strip_prefix("user/") {
+        Some(user) => Inviter::User(user.split_once('@').map_or(user, |(name, _)| name).into()),
+        None => gate::credential().map_or(Inviter::Root, Inviter::Token),
+    }
+}
+
 pub async fn invite(members: &Members, request: v1::InviteUserRequest) -> Result<v1::Invitation, Status> {
     let v1::InviteUserRequest { name, role, reset } = request;
     meta::validate::check_name(&name).map_err(|refusal| refused(&refusal))?;
@@ -53,8 +62,13 @@ pub async fn invite(members: &Members, request: v1::InviteUserRequest) -> Result
     let secret = random_text();
     // Browsers do not send a fragment, so the secret reaches no proxy's log.
     let path = format!("/#user={name}&invitation={secret}");
-    let change =
-        UserChange::Invite { rights, hash: Fingerprint::of(secret.as_bytes()).0, stamp: random(), reset };
+    let change = UserChange::Invite {
+        rights,
+        hash: Fingerprint::of(secret.as_bytes()).0,
+        stamp: random(),
+        reset,
+        inviter: inviter(),
+    };
     let expires_ms = wall_ms() + INVITATION_TTL_MS;
     apply(members, &[], LoginOp::User(name, change)).await?;
     let url =

@@ -147,7 +147,7 @@ proto::refusals! {
         /// No current invitation has this secret.
         BadInvitation => INVALID_INVITATION {
             message: "The invitation is not valid",
-            cause: "it has been used or replaced, or has expired",
+            cause: "it has been used or replaced, has expired, or its creator is no longer an administrator",
             fix: "log in with your password, or get another link with blockctl user invite",
         }
         /// An invitation would remove a password.

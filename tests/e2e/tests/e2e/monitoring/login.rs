@@ -145,7 +145,11 @@ fn a_session_resists_other_sites_needs_freshness_and_ends_with_its_user() -> Res
 
     let token = hosts[1].with_token(Some(cluster.json("token create ci --user ann")?.string("token")?));
     let as_admin = Stream::open(&ann.https, &[("cookie", &ann.cookie)])?;
+    let link = ann.send("POST /users/eve/invite", json!({"role": "admin"}))?.json()?;
+    let (_, secret) = link.string("path")?.rsplit_once('=').context("no secret")?;
     cluster.ctl("user set ann --role viewer")?;
+    let accept = json!({"name": "eve", "password": PASSWORD, "invitation": secret});
+    refused(anonymous.send("POST /session/password", accept)?, 403, "E3123")?;
     as_admin.wait_for_end()?;
     refused(ann.call("GET /users")?, 403, "E2611")?;
     cluster.refused("token create more --user ann --role admin", "E3128")?;

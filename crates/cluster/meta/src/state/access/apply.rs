@@ -272,6 +272,7 @@ impl MetaState {
                 if self.web.webhook.is_some() { WebEvent::WebhookSet } else { WebEvent::WebhookRemoved }
             }
         };
+        self.web.follow_users(&self.access);
         self.mark_dirty(Key::Web);
         self.log_event(at, EventKind::Access(AccessEvent::Web(event)));
         Ok(AdminResponse::Done)

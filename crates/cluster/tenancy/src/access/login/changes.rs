@@ -1,11 +1,11 @@
 //! The effects of [`LoginOp`]. They are those of Raft commands, so they must be the same in every release.
 
 use super::{
-    Account, Hidden, INVITATION_TTL_MS, LoginEvent, LoginOp, Logins, Method, NO_KEY, Provider, Stamp, Totp,
-    UserChange,
+    Account, Hidden, INVITATION_TTL_MS, Inviter, LoginEvent, LoginOp, Logins, Method, NO_KEY, Provider,
+    Stamp, Totp, UserChange,
 };
 use crate::access::web::{ApiToken, Web, WebEvent};
-use crate::access::{Access, AccessRefusal, User};
+use crate::access::{Access, AccessRefusal, User, UserRole};
 use crate::roles::Rights;
 use std::collections::BTreeMap;
 
@@ -37,7 +37,8 @@ impl Web {
         Ok(event)
     }
 
-    /// Removes the logins and tokens that their users' roles no longer cover. Returns whether anything has changed.
+    /// Removes the logins and tokens that their users' roles no longer cover, and the invitations of former
+    /// administrators. Returns whether anything has changed.
     pub fn follow_users(&mut self, access: &Access) -> bool {
         let Some(Logins { accounts, owners, .. }) = &mut self.logins else { return false };
         let before = accounts.len() + owners.len();
@@ -54,6 +55,15 @@ impl Web {
             owners.get(&token.hash).is_none_or(|owner| access.users.get(owner).is_some_and(covers))
         });
         owners.retain(|hash, _| self.tokens.values().any(|token| token.hash == *hash));
+        accounts.retain(|_, account| match &account.method {
+            Method::Invitation { inviter: Inviter::User(name), .. } => {
+                access.users.get(name).is_some_and(|user| user.role == UserRole::Admin)
+            }
+            Method::Invitation { inviter: Inviter::Token(hash), .. } => {
+                self.tokens.values().any(|token| token.hash == *hash)
+            }
+            _ => true,
+        });
         before != accounts.len() + owners.len()
     }
 
@@ -81,11 +91,11 @@ struct Edit<'a> {
 impl Edit<'_> {
     fn change_user(&mut self, name: String, change: UserChange) -> Result<WebEvent, AccessRefusal> {
         Ok(WebEvent::Login(match change {
-            UserChange::Invite { rights, hash, stamp, reset } => {
+            UserChange::Invite { rights, hash, stamp, reset, inviter } => {
                 let rights = self.check_invitation(&name, rights, reset)?;
                 let expires_ms = self.at.saturating_add(INVITATION_TTL_MS);
                 let expires_uptime_ms = self.uptime_ms.saturating_add(INVITATION_TTL_MS);
-                let method = Method::Invitation { hash, expires_ms, expires_uptime_ms };
+                let method = Method::Invitation { hash, expires_ms, expires_uptime_ms, inviter };
                 self.logins.accounts.insert(name.clone(), Account { stamp, method });
                 self.set_role(&name, &rights)?;
                 LoginEvent::Invited { name, rights }

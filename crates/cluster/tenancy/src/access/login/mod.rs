@@ -42,12 +42,23 @@ pub struct Totp {
     pub last_step: u64,
 }
 
+/// The creator of an invitation. The creator knows the link, so the invitation ends with the creator's rights.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Inviter {
+    /// root on a host of the cluster.
+    Root,
+    /// The user with this name.
+    User(String),
+    /// The API token with this digest.
+    Token(TokenHash),
+}
+
 /// The way in which a user logs in.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "the documentation of each variant covers its fields")]
 pub enum Method {
     /// The holder of the secret with this `hash` may choose a password. Like a join token, it expires by either clock.
-    Invitation { hash: TokenHash, expires_ms: u64, expires_uptime_ms: u64 },
+    Invitation { hash: TokenHash, expires_ms: u64, expires_uptime_ms: u64, inviter: Inviter },
     /// A password, as a PHC string, and optionally a second factor.
     Password { hash: Hidden, totp: Option<Totp> },
     /// The OpenID Connect provider, which knows the user as `subject`.
@@ -132,7 +143,7 @@ impl Logins {
     /// Returns the user whose invitation has this digest and has not expired.
     pub fn invited(&self, digest: &TokenHash, wall_ms: u64, uptime_ms: u64) -> Option<&String> {
         self.find(|account| match account.method {
-            Method::Invitation { hash, expires_ms, expires_uptime_ms } => {
+            Method::Invitation { hash, expires_ms, expires_uptime_ms, .. } => {
                 hash == *digest && wall_ms < expires_ms && uptime_ms < expires_uptime_ms
             }
             _ => false,
@@ -154,7 +165,7 @@ impl Logins {
 #[expect(missing_docs, reason = "the documentation of each variant covers its fields")]
 pub enum UserChange {
     /// Replaces the login by an invitation. A new user needs `rights`, and a user with a password needs `reset`.
-    Invite { rights: Option<Rights>, hash: TokenHash, stamp: Stamp, reset: bool },
+    Invite { rights: Option<Rights>, hash: TokenHash, stamp: Stamp, reset: bool, inviter: Inviter },
     /// Uses up an invitation.
     Accept { invitation: TokenHash, password: Hidden },
     /// Records a login with a password, and uses up the code of this time `step`.

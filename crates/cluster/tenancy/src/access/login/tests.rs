@@ -31,7 +31,13 @@ impl World {
 }
 
 fn invite(stamp: Stamp, reset: bool) -> UserChange {
-    UserChange::Invite { rights: "operator".parse().ok(), hash: [9; 32], stamp, reset }
+    UserChange::Invite {
+        rights: "operator".parse().ok(),
+        hash: [9; 32],
+        stamp,
+        reset,
+        inviter: Inviter::Root,
+    }
 }
 
 fn accept() -> UserChange {
@@ -61,6 +67,29 @@ fn an_invitation_works_once_and_expires_by_either_clock() {
     world.user("ann", accept()).unwrap();
     assert_eq!(world.user("ann", accept()), Err(AccessRefusal::BadInvitation));
     assert!(world.user("ann", invite(STAMP, false)).is_err());
+}
+
+#[test]
+fn an_invitation_ends_when_its_creator_is_demoted_or_deleted() {
+    let set_role = |role: &str| UserChange::SetRole { rights: role.parse().unwrap() };
+    for inviter in [Inviter::User("ann".into()), Inviter::Token(crate::audit::hash(&["admin"]))] {
+        let mut world = World::invited();
+        world.user("ann", accept()).unwrap();
+        world.user("ann", set_role("admin")).unwrap();
+        world.user("ann", token("admin")).unwrap();
+        let rights = "admin".parse().ok();
+        let change = UserChange::Invite { rights, hash: [9; 32], stamp: [2; 32], reset: false, inviter };
+        world.user("bob", change).unwrap();
+
+        let mut demoted = world.clone();
+        demoted.user("ann", set_role("admin:lab")).unwrap();
+        assert_eq!(demoted.user("bob", accept()), Err(AccessRefusal::BadInvitation));
+        let mut deleted = world.clone();
+        deleted.access.delete_user("ann").unwrap();
+        assert!(deleted.web.follow_users(&deleted.access));
+        assert_eq!(deleted.user("bob", accept()), Err(AccessRefusal::BadInvitation));
+        world.user("bob", accept()).unwrap();
+    }
 }
 
 #[test]
