@@ -200,7 +200,7 @@ pub async fn set_totp(members: &Members, request: v1::SetTotpRequest) -> Result<
         }
     };
     members.issuer.verifier.count_change(&name).await.map_err(refusal)?;
-    apply(members, &[], LoginOp::User(name, UserChange::SetTotp { stamp, totp })).await
+    apply(members, &[], LoginOp::User(name, UserChange::SetTotp { stamp, totp, next: random() })).await
 }
 
 fn parse_provider(

@@ -103,19 +103,31 @@ function qrCode(rows) {
 function addApp({ secret, qr_rows }) {
   openDialog({
     title: 'Set up an authenticator app',
-    text: ['Scan the picture, or enter the key ', h('code', secret), '. Every login then needs a code from the app.'],
+    text: [
+      'Scan the picture, or enter the key ',
+      h('code', secret),
+      '. This ends all your sessions, and every login then needs a code from the app.',
+    ],
     fields: [qrCode(qr_rows), field('Code from the app', codeInput(true))],
     submit: 'Set up',
-    run: ({ code }) => request('PUT', '/account/totp', { secret, code }).then(() => 'Set up the authenticator app'),
+    async run({ code }) {
+      await request('PUT', '/account/totp', { secret, code });
+      notify('logout');
+      return 'Set up the authenticator app. Log in with its next code.';
+    },
   });
 }
 
 function removeApp() {
   openDialog({
     title: 'Remove your authenticator app',
-    text: 'Your password alone is then enough to log in.',
+    text: 'This ends all your sessions. Your password alone is then enough to log in.',
     submit: 'Remove',
-    run: () => request('DELETE', '/account/totp').then(() => 'Removed the authenticator app'),
+    async run() {
+      await request('DELETE', '/account/totp');
+      notify('logout');
+      return 'Removed the authenticator app';
+    },
   });
 }
 

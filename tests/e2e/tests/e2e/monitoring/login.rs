@@ -203,10 +203,11 @@ fn a_code_works_once_and_a_login_without_a_quorum_only_reads() -> Result<()> {
     let enroll = |code: &str| ann.send("PUT /account/totp", json!({"secret": secret, "code": code}));
     refused(enroll(&code_at(&cluster, secret, "1 hour ago")?)?, 403, "E3120")?;
     enroll(&code_at(&cluster, secret, "now")?)?.expect(204)?;
+    ann.ensure_ended()?;
     let code = code_at(&cluster, secret, "30 seconds")?;
     refused(anonymous.log_in("ann", PASSWORD, "")?, 403, "E3120")?;
     refused(anonymous.log_in("ann", "a guess", &code)?, 403, "E3120")?;
-    anonymous.log_in("ann", PASSWORD, &code)?.expect(200)?;
+    let ann = anonymous.after(anonymous.log_in("ann", PASSWORD, &code)?)?;
     for https in &hosts {
         refused(Page::new(https).log_in("ann", PASSWORD, &code)?, 403, "E3120")?;
     }
@@ -273,7 +274,7 @@ fn a_browser_accepts_an_invitation_logs_in_again_and_adds_a_second_factor() -> R
     let secret = browser.evaluate("document.querySelector('dialog code').textContent")?;
     let secret = secret.as_str().context("no secret")?;
     fill("code", &(code_at(&cluster, secret, "now")? + ENTER))?;
-    browser.click("//body[not(dialog)]//button[@aria-label='Log out']")?;
+    browser.wait_for("//body[not(dialog)]//h1[.='Log in to blockd']")?;
     fill("name", "ann")?;
     fill("password", &format!("{PASSWORD}{ENTER}"))?;
     browser.wait_for("//code[.='E3120']")?;

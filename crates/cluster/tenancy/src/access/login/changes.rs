@@ -132,9 +132,10 @@ impl Edit<'_> {
                 self.logins.accounts.entry(name.clone()).and_modify(|account| account.stamp = next);
                 LoginEvent::PasswordSet { name }
             }
-            UserChange::SetTotp { stamp, totp } => {
+            UserChange::SetTotp { stamp, totp, next } => {
                 let is_on = totp.is_some();
                 *self.password(&name, stamp)?.1 = totp;
+                self.logins.accounts.entry(name.clone()).and_modify(|account| account.stamp = next);
                 LoginEvent::TotpSet { name, is_on }
             }
             UserChange::SetRole { rights } => {

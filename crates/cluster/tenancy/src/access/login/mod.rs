@@ -174,8 +174,8 @@ pub enum UserChange {
     Admit { subject: String, rights: Rights, revision: u64, stamp: Stamp },
     /// Replaces the password, and `stamp` by `next`.
     SetPassword { stamp: Stamp, password: Hidden, next: Stamp },
-    /// Sets or removes the second factor.
-    SetTotp { stamp: Stamp, totp: Option<Totp> },
+    /// Sets or removes the second factor, and replaces `stamp` by `next`.
+    SetTotp { stamp: Stamp, totp: Option<Totp>, next: Stamp },
     /// Changes the role.
     SetRole { rights: Rights },
     /// Creates the API token `name` for the user.

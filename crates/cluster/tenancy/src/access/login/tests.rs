@@ -97,8 +97,9 @@ fn a_verified_login_overtakes_neither_a_new_factor_nor_its_own_code_nor_a_reset(
     let mut world = World::invited();
     world.user("ann", accept()).unwrap();
     let totp = Some(Totp { secret: Hidden::default(), last_step: 5 });
-    world.user("ann", UserChange::SetTotp { stamp: STAMP, totp }).unwrap();
-    let log_in = |step| UserChange::LogIn { stamp: STAMP, step };
+    world.user("ann", UserChange::SetTotp { stamp: STAMP, totp, next: [3; 32] }).unwrap();
+    assert_eq!(world.web.logins.as_ref().unwrap().stamped(&STAMP), None);
+    let log_in = |step| UserChange::LogIn { stamp: [3; 32], step };
     let results = [None, Some(5), Some(6), Some(6)].map(|step| world.user("ann", log_in(step)).is_ok());
     assert_eq!(results, [false, false, true, false]);
     world.user("ann", invite([2; 32], true)).unwrap();
