@@ -10,42 +10,11 @@ use api::v1;
 use platform::devices::inventory::{self, Device};
 use proto::DriveId;
 use proto::error::{ErrorCode, Failure};
-use rustix::fs::{major, minor};
-use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
-/// The directories with the configurations of this host's Proxmox VE guests.
-const GUEST_CONFIGS: [&str; 2] = ["/etc/pve/local/qemu-server", "/etc/pve/local/lxc"];
-
-/// Lists the devices. A disk that is passed to a guest would look idle, because QEMU does not open it exclusively.
 fn all() -> Result<Vec<Device>, Failure> {
-    let mut devices = inventory::list().map_err(|error| Failure::io("the block devices", &error))?;
-    let files = GUEST_CONFIGS.into_iter().filter_map(|dir| std::fs::read_dir(dir).ok()).flatten().flatten();
-    let configs = files.filter_map(|file| std::fs::read_to_string(file.path()).ok());
-    let passed = Vec::from_iter(configs.flat_map(|config| devices_in(&config)));
-    let locks = std::fs::read_to_string("/proc/locks").unwrap_or_default();
-    for device in devices.iter_mut().filter(|device| device.reason.is_none() || device.is_only_occupied()) {
-        if device.path.canonicalize().is_ok_and(|path| passed.contains(&path)) {
-            device.reason = Some("a disk of a Proxmox VE guest".into());
-        } else if has_range_lock(&locks, &device.path) {
-            device.reason = Some("in use by QEMU or another program".into());
-        }
-    }
-    Ok(devices)
-}
-
-/// Returns the canonical paths of the devices that a guest's configuration names.
-fn devices_in(config: &str) -> Vec<PathBuf> {
-    let words = config.split([' ', '\n', ',', '=', '"', '\'']).filter(|word| word.starts_with("/dev/"));
-    words.filter_map(|word| Path::new(word).canonicalize().ok()).collect()
-}
-
-/// Returns whether the text of `/proc/locks` has a lock of QEMU's kind on `path`. udev's brief `flock` does not count.
-fn has_range_lock(locks: &str, path: &Path) -> bool {
-    let Ok(meta) = path.metadata() else { return false };
-    let inode = format!(" {:02x}:{:02x}:{} ", major(meta.dev()), minor(meta.dev()), meta.ino());
-    locks.lines().any(|line| line.contains("OFDLCK") && line.contains(&inode))
+    inventory::list().map_err(|error| Failure::io("the block devices", &error))
 }
 
 /// Lists the host's devices. This blocks.
@@ -133,12 +102,6 @@ fn objection(
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_devices_in_a_guests_configuration_are_found() {
-        let config = "scsi0: local:vm-1-disk-0\nscsi1: /dev/./null,size=1T\nscsi2: file=/dev/zero\n";
-        assert_eq!(devices_in(config), ["/dev/null", "/dev/zero"].map(PathBuf::from));
-    }
 
     #[test]
     fn force_overwrites_only_foreign_data_on_an_idle_disk() {

@@ -3,6 +3,7 @@
 //! The `store` crate plans the layout and the writes, and this module executes the plan with blocking I/O. A
 //! drive that holds recognizable data is never formatted unless the operator forces it.
 
+use platform::devices::guests::GuestDisks;
 use proto::limits::{BLOCK, DRIVE_MIN};
 use proto::text::format_size;
 use proto::{ClusterId, DriveId, NodeId, PageBuf};
@@ -40,6 +41,9 @@ pub enum FormatError {
     /// The drive holds the data that `contents` describes, and formatting was not forced.
     #[error("{path}: contains {contents}. Nothing was changed. To overwrite it: {}", .tool.force())]
     Occupied { path: PathBuf, contents: String, tool: Tool },
+    /// A guest uses the device. Force does not override this, because the guest would overwrite the drive.
+    #[error("{path}: is {usage}. Nothing was changed. Detach it from the guest, or choose another device")]
+    GuestDisk { path: PathBuf, usage: &'static str },
     /// No layout fits a drive of this size.
     #[error("{path}: unsupported size of {}. {}", format_size(*.size), size_remedy(*.source))]
     Layout { path: PathBuf, size: u64, source: LayoutError },
@@ -126,6 +130,9 @@ pub(crate) fn prepare(path: &Path, options: &FormatOptions) -> Result<(File, u64
             options.size.ok_or_else(|| FormatError::NoSize { path: path.into(), tool: options.tool })?;
         layout(path, size, options.slices)?;
         device::create_file(path, size, options.preallocate).map_err(failed)?;
+    }
+    if let Some(usage) = GuestDisks::read().usage(path) {
+        return Err(FormatError::GuestDisk { path: path.into(), usage });
     }
     let drive = device::open(path, Access::ReadWrite, Duration::from_secs(1))?;
     let size = drive.size;

@@ -1,5 +1,6 @@
 //! The block devices of this host, from sysfs, and whether each can become a drive.
 
+use super::guests::GuestDisks;
 use super::{open, open_exclusive, signature};
 use proto::limits::{BLOCK, DRIVE_MIN};
 use proto::text::format_size;
@@ -162,10 +163,6 @@ fn obstacle(dir: &Path, disk: &Path) -> Option<String> {
         Some("has partitions".into())
     } else if attribute(dir, "ro").is_some_and(|ro| ro == "1") {
         Some("read-only".into())
-    } else if attribute(dir, "dm/name").is_some_and(|name| name.contains("-vm--") || name.contains("-base--"))
-    {
-        // QEMU does not open its disks exclusively, and a new one has no signature.
-        Some("a disk of a Proxmox VE guest".into())
     } else {
         sector.filter(|bytes| *bytes > BLOCK).map(|bytes| format!("has sectors of {bytes} bytes"))
     }
@@ -183,6 +180,12 @@ fn examine_all(mut devices: Vec<Device>) -> Vec<Device> {
     let deadline = Instant::now() + READ_TIMEOUT;
     while let Ok((index, device)) = results.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
         devices[index] = device;
+    }
+    let guests = GuestDisks::read();
+    for device in devices.iter_mut().filter(|device| device.reason.is_none() || device.is_only_occupied()) {
+        if let Some(usage) = guests.usage(&device.path) {
+            device.reason = Some(usage.into());
+        }
     }
     devices
 }
@@ -235,10 +238,9 @@ mod tests {
             ("sda/queue/write_cache", "write back\n"),
             ("sda/sda1/partition", "1\n"),
             ("sda/sda1/holders/dm-0/dm/name", "pve-root\n"),
-            ("dm-7/dm/name", "pve-vm--100--disk--0\n"),
         ]);
-        let [nvme, sata, partition, guest] =
-            ["nvme0n1", "sda", "sda/sda1", "dm-7"].map(|name| describe(&sys.path().join(name), name.into()));
+        let [nvme, sata, partition] =
+            ["nvme0n1", "sda", "sda/sda1"].map(|name| describe(&sys.path().join(name), name.into()));
         assert_eq!((nvme.model.as_deref(), nvme.serial.as_deref()), (Some("Micron_7450"), Some("2243AB")));
         assert_eq!(
             (nvme.size, nvme.cache, nvme.is_disk, nvme.reason),
@@ -247,7 +249,6 @@ mod tests {
         assert_eq!((sata.cache, sata.reason.as_deref()), (Cache::Volatile, Some("has partitions")));
         assert_eq!((partition.serial.as_deref(), partition.is_disk), (Some("S45N"), false));
         assert_eq!(partition.reason.as_deref(), Some("in use by pve-root"));
-        assert_eq!(guest.reason.as_deref(), Some("a disk of a Proxmox VE guest"));
     }
 
     #[test]

@@ -1,10 +1,12 @@
 //! Lists, examines and measures the block devices of a host, before they become drives.
 //!
 //! - [`signature`] recognizes the data that a device already holds. blockd checks it before it formats a drive.
+//! - [`guests`] recognizes the disks of guests, which blockd refuses to format.
 //! - [`inventory`] lists the devices, and gives the reason why a device cannot become a drive.
 //! - [`media`] tells NVMe, other SSDs and hard disks apart.
 //! - [`measure`] times reads, writes and flushes, and leaves the device's contents as they were.
 
+pub mod guests;
 pub mod inventory;
 pub mod measure;
 pub mod media;
