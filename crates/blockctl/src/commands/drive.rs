@@ -119,6 +119,9 @@ pub struct Add {
     /// Name or ID of the node whose host has the device [default: the node whose blockd runs on this host]
     #[arg(long, conflicts_with = "socket")]
     node: Option<String>,
+    /// With `--node`, refuse the device unless it has this serial number.
+    #[arg(long, requires = "node", conflicts_with = "socket")]
+    serial: Option<String>,
     /// Path of blockd's admin socket.
     #[arg(long, value_name = "PATH", default_value = local::DEFAULT_SOCKET)]
     socket: PathBuf,
@@ -153,13 +156,19 @@ impl Add {
         if let Some(name) = &self.pool {
             pool::find(context, name).await?;
         }
-        let place = self.node.as_ref().map_or(path.clone(), |node| format!("{path} on node {node}"));
+        let (place, serial) = match &self.node {
+            Some(node) if self.is_remote(context) => {
+                identify(context, node, &path, self.serial.clone()).await?
+            }
+            Some(node) => (format!("{path} on node {node}"), String::new()),
+            None => (path.clone(), String::new()),
+        };
         let preview = match self.no_format {
             true => context.preview(&format!("add drive {place}")),
             false => context.confirm(&format!("format {place} and add it as a drive"), &path)?,
         };
         let slices = self.slices.map_or(0, u32::from);
-        let Some(added) = self.send(context, path.clone(), slices).await? else {
+        let Some(added) = self.send(context, path.clone(), serial, slices).await? else {
             return Ok(preview.unwrap_or_default());
         };
         let id = drive_id(added.drive);
@@ -182,20 +191,24 @@ impl Add {
         ))
     }
 
+    /// All nodes of a development cluster are on this host, but their admin sockets check no serial number.
+    fn is_remote(&self, context: &Context) -> bool {
+        context.dir.is_none() || self.serial.is_some()
+    }
+
     /// Asks the leader for another host, and otherwise the admin socket. Returns `None` if a dry run has passed.
     async fn send(
         &self,
         context: &Context,
         path: String,
+        serial: String,
         slices: u32,
     ) -> Result<Option<v1::AddDriveResponse>> {
         let force = self.force.clone().unwrap_or_default();
         let pool = self.pool.clone().unwrap_or_default();
         let no_format = self.no_format;
-        // All nodes of a development cluster are on this host.
-        if let Some(node) = self.node.clone().filter(|_| context.dir.is_none()) {
-            let request =
-                v1::AddDeviceRequest { node, path, serial: String::new(), force, pool, slices, no_format };
+        if let Some(node) = self.node.clone().filter(|_| self.is_remote(context)) {
+            let request = v1::AddDeviceRequest { node, path, serial, force, pool, slices, no_format };
             let added =
                 context.change("add a drive")?.patient(ADD_TIMEOUT).send(request, Rpc::add_device).await?;
             return Ok(added.map(|v1::DeviceAdded { drive, capacity, slices }| v1::AddDriveResponse {
@@ -222,6 +235,9 @@ pub struct Replace {
     drive: String,
     /// Absolute path of the new device on the old drive's host.
     path: String,
+    /// Refuse the new device unless it has this serial number.
+    #[arg(long)]
+    serial: Option<String>,
     /// Format the device even if it holds a file system or other known data. The reason is logged.
     #[arg(long, value_name = "REASON")]
     force: Option<String>,
@@ -231,17 +247,14 @@ pub struct Replace {
 
 impl Replace {
     async fn run(self, context: &Context) -> Result<Output> {
-        let Replace { drive, path, force, waiting } = self;
+        let Replace { drive, path, serial, force, waiting } = self;
         let old = find(context, &drive).await?;
         let disk = old.hardware.map(|disk| format!(" ({disk})")).unwrap_or_default();
-        let action = format!(
-            "format {path} on node {}, and replace drive {}{disk} with it",
-            old.node_name,
-            drive_id(old.id)
-        );
+        let (place, serial) = identify(context, &old.node_name, &path, serial).await?;
+        let action = format!("format {place}, and replace drive {}{disk} with it", drive_id(old.id));
         let change = context.destructive_change(&action, &path)?.patient(ADD_TIMEOUT);
         let force = force.unwrap_or_default();
-        let request = v1::ReplaceDriveRequest { drive: old.id, path, serial: String::new(), force };
+        let request = v1::ReplaceDriveRequest { drive: old.id, path, serial, force };
         let Some(job) = change.send(request, Rpc::replace_drive).await? else { return Ok(change.preview()) };
         procedure::follow(context, "drive.replace/1", job, waiting).await
     }
@@ -283,13 +296,28 @@ fn local_devices() -> Result<v1::HostDevices> {
     Ok(v1::HostDevices { devices: devices.collect() })
 }
 
+async fn remote_devices(context: &Context, node: String) -> Result<v1::HostDevices> {
+    // The node waits for a device that hangs, so the attempt must not be repeated.
+    let control = context.control()?.patient(client::control::DEFAULT_TIMEOUT);
+    Ok(control.call(v1::ListDevicesRequest { node }, Rpc::list_devices).await?)
+}
+
+/// Returns a device's description for the confirmation, and the serial number that the node must then find.
+async fn identify(
+    context: &Context,
+    node: &str,
+    path: &str,
+    pin: Option<String>,
+) -> Result<(String, String)> {
+    let mut devices = remote_devices(context, node.into()).await?.devices.into_iter();
+    let serial = pin.or_else(|| devices.find(|device| device.path == path)?.serial);
+    let place = format!("{path} (serial {}) on node {node}", serial.as_deref().unwrap_or("unknown"));
+    Ok((place, serial.unwrap_or_default()))
+}
+
 async fn list_available(context: &Context, node: Option<String>) -> Result<Output> {
     let listed = match node {
-        Some(node) => {
-            // The node waits for a device that hangs, so the attempt must not be repeated.
-            let control = context.control()?.patient(client::control::DEFAULT_TIMEOUT);
-            control.call(v1::ListDevicesRequest { node }, Rpc::list_devices).await?
-        }
+        Some(node) => remote_devices(context, node).await?,
         None => local_devices()?,
     };
     let json = json::of(&listed);

@@ -37,6 +37,18 @@ fn form_cluster(hosts: &[Host]) -> Result<()> {
     write(first, "data", 1)
 }
 
+fn check_that_a_guests_disk_is_refused(host: &Host, path: &str) -> Result<()> {
+    let dir = "/etc/pve/local/qemu-server";
+    host.sh(&format!("mkdir -p {dir}; echo 'scsi1: {path},backup=0' > {dir}/100.conf"))?;
+    host.sh("blockctl drive list --available | grep 'Proxmox VE guest'")?;
+    for options in ["", "--force=test", &format!("--node {}", host.name())] {
+        host.sh(&format!(
+            "(blockctl drive add {path} --yes {options} 2>&1 || true) | grep 'Proxmox VE guest'"
+        ))?;
+    }
+    host.sh("rm -r /etc/pve").map(drop)
+}
+
 #[test]
 #[ignore = "boots hosts"]
 fn hosts_reboot_and_shut_down_and_a_failed_drive_is_named_and_replaced() -> Result<()> {
@@ -69,6 +81,8 @@ fn hosts_reboot_and_shut_down_and_a_failed_drive_is_named_and_replaced() -> Resu
         ))?;
         eventually(60, || hosts[0].sh("blockctl cluster status | grep 'serial SERIAL-node03'"))?;
         let spare = unused_device(&hosts[0], &hosts[2], "SPARE")?;
+        check_that_a_guests_disk_is_refused(&hosts[2], &spare)?;
+        hosts[0].sh(&format!("blockctl drive replace {old} {spare} --dry-run | grep 'serial SPARE'"))?;
         let report = hosts[0].sh(&format!("timeout 300 blockctl drive replace {old} {spare} --yes"))?;
         ensure!(report.contains("SERIAL-node03"), "{report}");
         wait_for_cluster(&hosts[0], 3, 3, 3)?;

@@ -90,6 +90,9 @@ fn a_missing_drive_is_replaced_although_the_leader_dies() -> Result<()> {
     File::create(&new)?.set_len(512 * MIB)?;
     let replace = format!("drive replace {old} {}", new.display());
     eventually(30, || cluster.ctl(&format!("{replace} --dry-run")))?;
+    for command in [&replace, &format!("drive add {} --node n2", new.display())] {
+        cluster.refused(&format!("{command} --serial OTHER --yes"), "E3154")?;
+    }
     let job = cluster.json(&format!("{replace} --yes --no-wait"))?;
     cluster.kill("metad-leader")?;
     let _restarting = cluster.command("dev start all").start()?;
