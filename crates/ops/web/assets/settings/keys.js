@@ -5,7 +5,7 @@ import { download, task, textField } from '../dialog.js';
 import { h } from '../dom.js';
 import * as format from '../format.js';
 import { exportMetadataKey, showRepositoryKey } from '../tasks/backups.js';
-import { action, actionColumn, badge, card, effects, listCard, muted, table } from '../widgets.js';
+import { action, actionColumn, badge, card, effects, empty, listCard, muted, table } from '../widgets.js';
 
 const exportKeys = task(() => ({
   title: 'Export the data keys',
@@ -79,6 +79,15 @@ const REPOSITORIES = [
   actionColumn(({ name }) => action('Show key', () => showRepositoryKey(name), 'small')),
 ];
 
+const howToStart = () =>
+  empty('lock', 'Encryption is not set up', [
+    'To encrypt new volumes, run ',
+    h('code', 'blockctl key generate'),
+    ' on one host, and copy its key file to the others. ',
+    h('code', 'blockctl key status'),
+    ' checks the copies.',
+  ]);
+
 function view({ keys, metads, repositories, metadata_key_exported: isExported }) {
   const controls = [
     keys.length > 0 && [action('Export', exportKeys), action('Rotate', rotateKeys)],
@@ -86,8 +95,12 @@ function view({ keys, metads, repositories, metadata_key_exported: isExported })
   ];
   const metadataKey =
     isExported !== null && action('Export the metadata key', exportMetadataKey, isExported ? '' : 'primary');
+  const backup = listCard('Keys of backups', metadataKey, REPOSITORIES, repositories, 'The cluster has no repository.');
+  // Every metad reports its missing key file as an error, although only encrypted volumes need that file.
+  if (!keys.length && metads.every((metad) => !metad.wrapping_keys.length))
+    return [backup, card('Keys of volumes', controls, howToStart())];
   return [
-    listCard('Keys of backups', metadataKey, REPOSITORIES, repositories, 'The cluster has no repository.'),
+    backup,
     card(
       'Wrapping keys',
       null,
