@@ -28,8 +28,14 @@ export const addHost = task(async () => {
   };
 });
 
-/** Returns the unused devices of some nodes, and the content that explains why there are no others. */
-async function findDevices(names) {
+/** A failed disk can look empty, and may have a new path. Its old path may in turn belong to the new disk. */
+const isDiskOf = (drive, device) => Boolean(device.serial) && device.serial === drive?.hardware?.serial;
+
+/**
+ * Returns the unused devices of some nodes, and the content that explains why there are no others. The disk of the
+ * drive `replaced` does not count as unused.
+ */
+async function findDevices(names, replaced) {
   const problems = [];
   const list = (node) =>
     get(path`/nodes/${node}/devices`).then(
@@ -42,6 +48,8 @@ async function findDevices(names) {
       },
     );
   const devices = (await Promise.all(names.map(list))).flat();
+  for (const device of devices)
+    if (isDiskOf(replaced, device)) Object.assign(device, { available: false, reason: 'the disk of the old drive' });
   const unused = devices.filter((device) => device.available);
   const others = devices.filter((device) => !device.available).map(({ label, reason }) => `${label}: ${reason}`);
   const notes = [
@@ -97,7 +105,7 @@ export const addDrives = task(async (node) => {
 
 export const replaceDrive = task(async (id) => {
   const drive = await get(path`/drives/${id}`);
-  const { unused, notes } = await findDevices([drive.node]);
+  const { unused, notes } = await findDevices([drive.node], drive);
   const dialog = { title: `Replace drive ${id}`, text: `The old drive is ${driveText(drive)}.`, fields: notes };
   if (!unused.length) return dialog;
   const choice = (device, value) =>

@@ -104,7 +104,9 @@ fn create_volume(page: &Page, name: &str) -> Result<()> {
 }
 
 fn form_the_cluster(hosts: &[Host], page: &Page) -> Result<()> {
-    let printed = hosts[0].sh(&format!("blockctl cluster init --address {}", hosts[0].address()))?;
+    // The link is printed only on a terminal, which `script` provides.
+    let init = format!("blockctl cluster init --address {} < /dev/null", hosts[0].address());
+    let printed = hosts[0].sh(&format!("script -qec '{init}' /dev/null < /dev/null"))?;
     let link = printed.split_whitespace().find(|word| word.contains("#user=admin"));
     accept_invitation(page, link.context("no invitation was printed")?)?;
     page.browser.wait_for("//h2[.='Get started']")?;
@@ -237,6 +239,9 @@ fn change_settings(host: &Host, page: &Page) -> Result<()> {
     page.submit("Changed volume web")?;
     page.browser.wait_for("//div[dt='IOPS limit']/dd[.='4000']")?;
 
+    page.browser.visit("settings/keys")?;
+    page.browser.wait_for("//h3[.='Encryption is not set up']")?;
+
     page.browser.visit("settings/users")?;
     page.press("Create token")?;
     page.fill(&[("name", "metrics")])?;
@@ -252,6 +257,7 @@ fn replace_the_drive(hosts: &[Host], page: &Page) -> Result<()> {
     log_in_at(page, "overview")?;
     page.press_in("//ul[@class='checks']/li[1]", "Replace the drive")?;
     page.wait_for_text("serial SERIAL-node03")?;
+    page.browser.wait_for("//dialog[@open][not(.//label[contains(., 'SERIAL-node03')])]")?;
     page.browser.click("//dialog//label[contains(., 'serial SPARE')]//input")?;
     page.fill(&[("confirm", "format")])?;
     page.inspect("dialog-replace")?;
