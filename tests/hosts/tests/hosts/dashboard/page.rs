@@ -19,7 +19,7 @@ const FIND_FLAWS: &str = "axe.run({ preload: false, resultTypes: ['violations'] 
     ...violations
         .filter(({ impact }) => ['serious', 'critical'].includes(impact))
         .map(({ id, nodes }) => `${id} at ${nodes[0].target}: ${nodes[0].failureSummary}`),
-    ...Array.from(document.querySelectorAll('html, dialog[open]'))
+    ...Array.from(document.querySelectorAll('html, aside nav, dialog[open]'))
         .filter((box) => box.scrollWidth > box.clientWidth)
         .map((box) => `${box.localName} is too wide`),
     ...Array.from(document.querySelectorAll('.page > .notice:has(.code)'), (error) => error.innerText),
