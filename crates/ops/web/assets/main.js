@@ -267,13 +267,21 @@ async function logOut() {
   }
 }
 
+/** Any site can open a link with its own token, so a link never replaces a session. */
+async function logInByLink(token) {
+  const login = await get('/session');
+  if (!login.name) return account.withToken(token);
+  toast(`You are still logged in as ${login.name}. To use the link, log out and open it again.`, 'warn');
+  return login;
+}
+
 /** Follows a link with a token or an invitation, and keeps its secret out of the address bar. */
 function useLink() {
   if (!/^#(token|user)=/.test(location.hash)) return false;
   const { token, ...invited } = Object.fromEntries(new URLSearchParams(location.hash.slice(1)));
   history.replaceState(null, '', '/');
   if (token === undefined) leave(null, invited);
-  else account.withToken(token).then(enter, leave);
+  else logInByLink(token).then(enter, leave);
   return true;
 }
 

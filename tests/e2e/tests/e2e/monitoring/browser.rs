@@ -366,7 +366,10 @@ fn use_a_read_only_link(cluster: &Cluster, api: &Https, browser: &Browser) -> Re
     browser.visit("volumes/web")?;
     let buttons = browser.evaluate("document.querySelectorAll('main button:not([aria-pressed])').length")?;
     ensure!(buttons == 0, "a read-only token sees {buttons} actions");
-    Ok(())
+    browser.open(&format!("{}/#token={}", api.url, api.token.as_deref().context("no token")?))?;
+    browser.wait_for("//*[@id='toasts'][contains(., 'still logged in as viewer')]")?;
+    browser.wait_for("//main//section")?;
+    browser.wait_for("//aside//strong[.='viewer']")
 }
 
 /// Another port of the same host is the same site, so the browser attaches the session's cookie to its requests.
