@@ -3,13 +3,20 @@
 use api::v1;
 use client::control::{Control, ControlError, Rpc};
 use proto::ErrorCode;
+use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
 /// How long to wait for a new cluster to reach its feature level.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Returns the text that tells an administrator how to log in. With `invite`, it tries to invite the user `admin`.
+/// Names the command that creates an invitation.
+pub const HINT: &str =
+    "For a link that logs you in to the dashboard, run: blockctl user invite NAME --role admin";
+
+/// Returns the text that tells an administrator how to log in. With `invite`, it tries to invite the user `admin`,
+/// but only if standard output is a terminal. Otherwise the link's secret could end up in a script's log.
 pub async fn instructions(control: &Control, invite: bool) -> String {
+    let invite = invite && std::io::stdout().is_terminal();
     let deadline = Instant::now() + TIMEOUT;
     while invite && Instant::now() < deadline {
         let request = v1::InviteUserRequest { name: "admin".into(), role: "admin".into(), reset: false };
@@ -25,5 +32,5 @@ pub async fn instructions(control: &Control, invite: bool) -> String {
             Err(_) => break,
         }
     }
-    "For the address of the web dashboard and how to log in, run: blockctl dashboard".into()
+    HINT.into()
 }

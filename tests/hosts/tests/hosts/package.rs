@@ -24,7 +24,10 @@ fn three_hosts_form_a_cluster_and_a_killed_host_rejoins() -> Result<()> {
     with_logs(boot(&lab, 3)?, |hosts| {
         hosts.iter().try_for_each(|host| host.install(&hosts::package()?))?;
         let mut printed = hosts[0].sh(&format!("blockctl cluster init --address {}", hosts[0].address()))?;
-        anyhow::ensure!(printed.contains(":7443/#user=admin&invitation="), "{printed}");
+        anyhow::ensure!(
+            printed.contains("blockctl user invite") && !printed.contains("invitation="),
+            "{printed}"
+        );
         for host in &hosts[1..] {
             let token = printed.split_whitespace().find(|word| word.starts_with("blockd1-"));
             host.sh(&format!("blockctl cluster join {}", token.context("no token was printed")?))?;
