@@ -83,12 +83,14 @@ async fn draft(rpc: &ClusterRpc, kind: JobKind, node: String) -> Result<Draft, S
     let nodes: Vec<v1::Node> = rpc.ask(selection).await?;
     let ids = Vec::from_iter(nodes.iter().map(|node| node.id));
     let facts = survey::observe(rpc, &ids, String::new()).await?;
-    match (kind, nodes.first()) {
+    let (mut procedure, effects) = match (kind, nodes.first()) {
         (Kind::Reboot, Some(node)) => reboot(rpc, node, &facts).await,
         (Kind::Shutdown, Some(_)) => shutdown(rpc, &nodes, &facts).await,
         (_, Some(_)) => drill(rpc, &nodes, &facts).await,
         (_, None) => Err(not_now("the cluster has no nodes", "", "blockctl cluster join")),
-    }
+    }?;
+    procedure.record_hosts(&facts);
+    Ok((procedure, effects))
 }
 
 fn not_now(message: &str, cause: &str, fix: &str) -> Status {

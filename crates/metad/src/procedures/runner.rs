@@ -46,7 +46,7 @@ pub async fn run(rpc: ClusterRpc) {
             let Ok(all) = rpc.driver.read(|state| state.backups().all::<Procedure>()).await else { return };
             running.extend(all.into_iter().filter(|stored| stored.value.is_running()));
         }
-        // Time without a quorum, as after a shutdown, does not count towards a limit.
+        // Time without a quorum, as after a shutdown, does not count towards the limit of a stage.
         if running.is_empty() || rpc.leadership.confirm().await.is_err() {
             attempts.clear();
             continue;
@@ -105,6 +105,12 @@ async fn gather(rpc: &ClusterRpc, procedure: &Procedure, attempt: &mut Attempt) 
     let targets = procedure.current();
     let mut probed = Vec::from_iter(targets.iter().map(|target| target.node));
     probed.extend(targets.iter().filter(|_| procedure.kind == Kind::FireDrill).map(|target| target.writer));
+    // The next round of a fire drill expires by the clock of its own node.
+    if procedure.stage == Stage::Stop {
+        probed.extend(procedure.targets.iter().skip(procedure.round).map(|target| target.node));
+        probed.sort_unstable();
+        probed.dedup();
+    }
     let mut facts = survey::observe(rpc, &probed, procedure.scratch()).await?;
     let scratch = procedure.scratch();
     let read = rpc.driver.read(move |state| {

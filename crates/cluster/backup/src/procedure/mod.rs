@@ -85,8 +85,11 @@ pub struct Target {
     pub name: String,
     /// The claim to its maintenance.
     pub claim: Claim,
-    /// The process that was ordered to stop.
+    /// Its blockd process when the procedure began, or when it last stopped a node.
     pub process: u64,
+    /// The node's monotonic clock at that time, in milliseconds.
+    #[serde(default)]
+    pub clock_ms: u64,
     /// The number of drives that this process served.
     pub drives: u64,
     /// In a fire drill, the ID of the other node that runs the load.

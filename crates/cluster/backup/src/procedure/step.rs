@@ -16,6 +16,10 @@ const OBSTACLE_MAX: Duration = Duration::from_secs(30);
 const STAGE_MAX: Duration = Duration::from_secs(180);
 /// After this time, an order to stop that has not arrived can no longer take effect.
 const ORDER_EXPIRY: Duration = Duration::from_millis(2 * STOP_ORDER_LIFETIME_MS);
+/// The longest time from the administrator's request to the first stop.
+const REQUEST_LIFETIME: Duration = Duration::from_secs(5 * 60);
+/// The longest time between two crashes of a fire drill. The return and the resync may each take [`ABSENCE_MAX`].
+const ROUND_MAX: Duration = Duration::from_secs(45 * 60);
 /// The number of writes that a fire drill needs before a crash, and again after the node's return.
 const WRITES_MIN: u64 = 50;
 
@@ -186,7 +190,34 @@ impl Procedure {
         }
     }
 
+    /// Records the state of the targets that have responded. The time allowed until the next stop counts from here.
+    pub fn record_hosts(&mut self, facts: &Facts) {
+        for target in &mut self.targets {
+            if let Some(host) = facts.host(target.node) {
+                target.process = host.process;
+                target.clock_ms = host.clock_ms;
+                target.drives = host.serving_drives;
+            }
+        }
+    }
+
+    /// Returns why it is too late to stop the current nodes. Unlike [`Facts::age`], their clocks also count the time
+    /// without a leader. A restart may have reset a clock, so it ends the request too.
+    fn expiry(&self, facts: &Facts) -> Option<String> {
+        let limit = if self.round == 0 { REQUEST_LIFETIME } else { ROUND_MAX };
+        self.current().iter().find_map(|target| {
+            if facts.has_restarted(target) {
+                return Some(format!("node {} has restarted since the request", target.name));
+            }
+            let age = Duration::from_millis(facts.host(target.node)?.clock_ms.abs_diff(target.clock_ms));
+            (age > limit).then(|| format!("the request has expired after {}", format_duration(limit)))
+        })
+    }
+
     fn stop(&mut self, facts: &Facts) -> Option<Action> {
+        if let Some(cause) = self.expiry(facts) {
+            return self.fail(surprise(format!("did not stop {}", self.names())).cause(cause));
+        }
         match &facts.obstacle {
             Some(_) if facts.age < OBSTACLE_MAX => return None,
             Some(obstacle) if self.kind == Kind::FireDrill => {
@@ -197,15 +228,10 @@ impl Procedure {
             }
             None => {}
         }
-        let hosts: Option<BTreeMap<_, _>> =
-            self.current().iter().map(|target| Some((target.node, facts.host(target.node)?))).collect();
-        let hosts = hosts?;
-        for target in &mut self.targets {
-            if let Some(host) = hosts.get(&target.node) {
-                target.process = host.process;
-                target.drives = host.serving_drives;
-            }
+        if self.current().iter().any(|target| facts.host(target.node).is_none()) {
+            return None;
         }
+        self.record_hosts(facts);
         self.unhealthy_before = facts.unhealthy;
         self.stage = Stage::Away;
         Some(Action::Stop)

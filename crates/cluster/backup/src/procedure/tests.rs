@@ -106,6 +106,32 @@ fn no_node_stops_despite_an_obstacle() {
 }
 
 #[test]
+fn a_request_expires_with_the_clock_and_the_process_of_its_node() {
+    for kind in [Kind::Reboot, Kind::Shutdown, Kind::FireDrill] {
+        for (process, clock_ms) in [(0, 6 * 60_000), (1, 0)] {
+            let mut world = World::new(kind);
+            *world.host(1) = v1::HostState { process, clock_ms, ..Default::default() };
+            assert_eq!(world.finish(), v1::JobState::Failed);
+            assert!(world.stopped.is_empty());
+        }
+    }
+}
+
+#[test]
+fn a_drill_may_be_slow_but_does_not_resume_after_a_long_outage() {
+    for (minutes, state, crashes) in [(30, v1::JobState::Done, 3), (60, v1::JobState::Failed, 2)] {
+        let mut world = World::new(Kind::FireDrill);
+        for delay in [30, minutes] {
+            world.run_to(Stage::Away);
+            (1..=3).for_each(|id| world.host(id).clock_ms += delay * 60_000);
+            world.run_to(Stage::Tidy);
+        }
+        assert_eq!(world.finish(), state);
+        assert_eq!(world.stopped.len(), crashes);
+    }
+}
+
+#[test]
 fn a_lost_order_is_not_repeated_and_an_absent_host_loses_its_maintenance() {
     for host in [Some(v1::HostState::default()), None] {
         let mut world = World::new(Kind::Reboot);
