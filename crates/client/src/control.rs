@@ -345,10 +345,11 @@ impl Control {
                 });
             }
         }
-        // A slow call must not be cut short and sent again, unless another metad might respond instead.
-        let has_choice = self.directory().endpoints.len() > 1;
+        // An ordinary call is cut short if another metad might respond instead. A patient call could then act twice.
+        // It still skips a dead metad, because connecting has its own timeout.
+        let may_move_on = self.attempt_timeout <= ATTEMPT_TIMEOUT && self.directory().endpoints.len() > 1;
         let allowed =
-            if has_choice { remaining } else { self.timeout.saturating_sub(attempts.start.elapsed()) };
+            if may_move_on { remaining } else { self.timeout.saturating_sub(attempts.start.elapsed()) };
         Ok((address, channel, self.attempt_timeout.min(allowed)))
     }
 
@@ -576,7 +577,9 @@ mod tests {
 
     #[tokio::test]
     async fn the_first_attempt_of_a_slow_call_gets_the_whole_timeout() {
-        let control = Control::new(vec!["/metad.sock".into()], DEFAULT_TIMEOUT).unwrap();
+        let control = Control::new(vec!["/a.sock".into(), "/b.sock".into()], DEFAULT_TIMEOUT).unwrap();
+        let (_, _, timeout) = control.prepare_attempt(&mut Attempts::new()).await.unwrap();
+        assert!(timeout <= ATTEMPT_TIMEOUT, "an ordinary call fails over early");
         let control = control.patient(8 * DEFAULT_TIMEOUT);
         let (_, _, timeout) = control.prepare_attempt(&mut Attempts::new()).await.unwrap();
         assert!(timeout > DEFAULT_TIMEOUT, "{timeout:?}");

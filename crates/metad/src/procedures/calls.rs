@@ -28,19 +28,30 @@ pub async fn plan(rpc: &ClusterRpc, request: v1::PlanProcedureRequest) -> Result
 pub async fn start(rpc: &ClusterRpc, request: v1::StartProcedureRequest) -> Result<v1::Job, Status> {
     request_id(&request.request_id)?;
     orders::check_support(rpc).await?;
-    let id = request.request_id.clone();
-    let earlier = rpc.driver.read(move |state| {
+    if let Some(job) = started_by(rpc, request.request_id.clone()).await? {
+        return Ok(job);
+    }
+    let result = match draft(rpc, request.kind(), request.node).await {
+        Ok((new, _)) => store::insert(rpc, Procedure { request: request.request_id.clone(), ..new }).await,
+        Err(status) => Err(status),
+    };
+    match result {
+        Ok(job) => Ok(job),
+        // A slow earlier attempt of this request may have started the job in the meantime.
+        Err(status) => started_by(rpc, request.request_id).await?.ok_or(status),
+    }
+}
+
+/// Returns the job that the request with this ID has started.
+async fn started_by(rpc: &ClusterRpc, id: Vec<u8>) -> Result<Option<v1::Job>, Status> {
+    let read = rpc.driver.read(move |state| {
         state
             .backups()
             .values::<Procedure>()
             .find(|old| !id.is_empty() && old.request == id)
             .map(Procedure::job)
     });
-    if let Some(job) = earlier.await? {
-        return Ok(job);
-    }
-    let (procedure, _) = draft(rpc, request.kind(), request.node).await?;
-    store::insert(rpc, Procedure { request: request.request_id, ..procedure }).await
+    Ok(read.await?)
 }
 
 /// Asks job `id` to clean up and end. Returns false if it is not a procedure.
