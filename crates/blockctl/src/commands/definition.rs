@@ -2,6 +2,7 @@
 
 use crate::prelude::*;
 use api::v1::WriteMode;
+use proto::text::parse_duration;
 
 #[derive(clap::Subcommand, Debug)]
 pub enum ProjectCommand {
@@ -142,8 +143,18 @@ impl Kind {
             WriteMode::Update => format!("{} on {object}", values::describe_pairs(pairs)),
             _ => object,
         };
-        let (change, properties) =
-            (context.change(&format!("{verb} {object}"))?, values::unique_keys(pairs)?);
+        let properties = values::unique_keys(pairs)?;
+        let mut shortens = false;
+        if let Some(new) = properties.get("rewind").filter(|_| mode == WriteMode::Update) {
+            let length = |text: &str| parse_duration(text).unwrap_or_default();
+            let old = self.find(context, &name).await?;
+            let own = old.properties.iter().find(|setting| setting.key == "rewind");
+            // The first value of a class overrides the windows that its volumes have from their projects.
+            shortens =
+                old.volumes > 0 && own.map_or(self == Kind::Class, |own| length(new) < length(&own.value));
+        }
+        let loss = text_if(shortens, " and drop any older rewind history");
+        let change = context.risky_change(&format!("{verb} {object}{loss}"), &name, shortens)?;
         let request =
             v1::SetDefinitionRequest { name, mode: mode.into(), properties, request_id: request_id() };
         match self {

@@ -125,8 +125,14 @@ impl Set {
         };
         let outcome = format!("{} on {object}", words.join(" "));
         let reduces = before.iter().any(lowers);
-        let loss = text_if(reduces, " and reduce its redundancy");
-        let change = context.risky_change(&format!("set {outcome}{loss}"), &confirmation, reduces)?;
+        let window = request.config.as_ref().and_then(|config| config.properties.get("rewind"));
+        let window = window.map(|text| proto::text::parse_duration(text).map_or(0, values::millis));
+        let longest = before.iter().filter_map(|old| Some(old.rewind.as_ref()?.window_ms)).max();
+        let shortens = window.is_some() && window < longest;
+        let loss = text_if(reduces, " and reduce its redundancy")
+            + &text_if(shortens, " and drop any older rewind history");
+        let change =
+            context.risky_change(&format!("set {outcome}{loss}"), &confirmation, reduces || shortens)?;
         send(&change, &names, &request).await?;
         match &before[..] {
             _ if context.dry_run => Ok(change.preview()),

@@ -3,7 +3,7 @@
 use crate::admin::{AdminRequest, ShrinkOptions, SnapshotName};
 use meta::MetaState;
 use meta::catalog::is_required;
-use meta::catalog::{CatalogRequest, Edits, Property, WriteMode};
+use meta::catalog::{CatalogRequest, Edits, Owner, Property, WriteMode};
 use meta::model::{ClassChange, Job, JobKind};
 use meta::provisioning::Action;
 
@@ -92,6 +92,15 @@ pub(super) fn drops_history(state: &MetaState, request: &AdminRequest) -> bool {
         }
         AdminRequest::Catalog(CatalogRequest::Define { mode, edits, .. }) => {
             *mode == WriteMode::Replace || (*mode == WriteMode::Update && sets_window(edits))
+        }
+        // Deleting a preset resets it, even while volumes use it.
+        AdminRequest::Catalog(CatalogRequest::Delete { owner: Owner::Class, name }) => {
+            state.class_named(name).is_some_and(|class| class.contains_key(&Property::Rewind))
+        }
+        // The volume may have inherited its window from the project that it leaves.
+        AdminRequest::VolumeRename { name, to } => {
+            project_of(name) != project_of(to)
+                && state.volume_named(name).is_some_and(|(id, _)| state.rewind_window_ms(id) > 0)
         }
         _ => false,
     }

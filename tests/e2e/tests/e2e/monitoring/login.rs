@@ -141,6 +141,11 @@ fn a_session_resists_other_sites_needs_freshness_and_ends_with_its_user() -> Res
     }
     cluster.create_volume("v", "16MiB")?;
     hosts[0].send("PATCH", "/api/v1/volumes/v", &[], Some(&json!({"properties": {"rewind": "1h"}})))?;
+    cluster.ctl("class set standard rewind=2h")?;
+    cluster.ctl("volume set v class=standard")?;
+    for command in ["class set standard rewind=1h", "volume set v rewind=none"] {
+        cluster.command(command).outcome()?.mentions(&["confirmation is required"])?;
+    }
     hosts.iter().try_for_each(check_freshness)?;
 
     let token = hosts[1].with_token(Some(cluster.json("token create ci --user ann")?.string("token")?));
@@ -177,6 +182,7 @@ fn check_freshness(https: &Https) -> Result<()> {
     let stale = anonymous.after(anonymous.log_in("ann", PASSWORD, "")?)?;
     stale.call("DELETE /session/freshness")?.expect(204)?;
     refused(stale.send("PATCH /volumes/v", json!({"properties": {"rewind": "inherit"}}))?, 403, "E3122")?;
+    refused(stale.call("DELETE /classes/standard")?, 403, "E3122")?;
     refused(stale.send("POST /volumes/v/recall", json!({"abandon": true}))?, 403, "E3122")?;
     for request in ["DELETE /users/ann", "POST /join-tokens", "DELETE /volumes/v", "DELETE /account/totp"] {
         refused(stale.call(request)?, 403, "E3122")?;
