@@ -115,6 +115,17 @@ impl v1::Node {
 }
 
 impl v1::Volume {
+    /// Sets the space that one copy occupies, and limits the remaining resync to that much per missing copy. A session
+    /// counts a chunk in full until it has compared it, although most of a thin volume is empty.
+    #[must_use]
+    pub fn with_used(mut self, used: Option<u64>) -> v1::Volume {
+        let missing = self.copies.saturating_sub(self.lowest_in_sync).max(1);
+        if let (Some(resync), Some(used)) = (&mut self.resync, used) {
+            resync.left_bytes = resync.left_bytes.min(used.saturating_mul(u64::from(missing)));
+        }
+        v1::Volume { used, ..self }
+    }
+
     /// Describes the resync of the volume's current session, if there is or was one.
     #[must_use]
     pub fn resync_text(&self) -> Option<String> {
@@ -273,6 +284,22 @@ impl std::fmt::Display for v1::DriveHardware {
             (model, "") => f.write_str(model),
             ("", serial) => write!(f, "serial {serial}"),
             (model, serial) => write!(f, "{model}, serial {serial}"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_remaining_resync_is_limited_to_the_data_of_the_missing_copies() {
+        for (lowest_in_sync, used, left) in
+            [(3, Some(5), 5), (1, Some(5), 10), (2, Some(500), 100), (2, None, 100)]
+        {
+            let resync = Some(v1::ResyncProgress { left_bytes: 100, ..Default::default() });
+            let volume = v1::Volume { copies: 3, lowest_in_sync, resync, ..Default::default() };
+            assert_eq!(volume.with_used(used).resync.unwrap().left_bytes, left);
         }
     }
 }

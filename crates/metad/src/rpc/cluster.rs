@@ -620,7 +620,7 @@ impl ClusterService for ClusterRpc {
             )
         });
         let (chunks, used) = chunks.await.map_err(shutting_down)?;
-        Ok(Response::new(v1::VolumeDetail { volume: Some(v1::Volume { used, ..view }), chunks }))
+        Ok(Response::new(v1::VolumeDetail { volume: Some(view.with_used(used)), chunks }))
     }
 
     async fn wait_volume(&self, request: Request<v1::WaitVolumeRequest>) -> RpcResult<v1::ConditionResponse> {
