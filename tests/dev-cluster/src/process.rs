@@ -6,6 +6,7 @@ use crate::error::{DevError, Result, io_error, read_optional};
 use crate::layout::{Daemon, DevCluster};
 use rustix::process::{Pid, PidfdFlags, Signal as RawSignal, pidfd_open, pidfd_send_signal};
 use std::fs::File;
+use std::io::Write;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -184,7 +185,10 @@ impl Spawned {
         let (program, log) = (sibling_program(daemon.role.program())?, cluster.log(daemon));
         let stdout = open_log(&log).map_err(io_error(&log))?;
         let stderr = stdout.try_clone().map_err(io_error(&log))?;
-        let mut command = Command::new(&program);
+        // The shell becomes the daemon only after its PID is recorded. If this process is killed before that, the
+        // pipe closes and the shell exits, so no daemon runs that `dev down` could not find.
+        let mut command = Command::new("/bin/sh");
+        command.args(["-c", r#"read -r line && exec "$0" "$@" </dev/null"#]).arg(&program);
         for (flag, value) in cluster.arguments(daemon) {
             command.arg(flag).arg(value);
         }
@@ -193,8 +197,12 @@ impl Spawned {
         // (`docs/performance.md`).
         command.env("GLIBC_TUNABLES", "glibc.malloc.hugetlb=1");
         command.env(LOG_BYTES_MAX_VARIABLE, LOG_BYTES_MAX.to_string());
-        command.stdin(Stdio::null()).stdout(stdout).stderr(stderr).process_group(0);
-        Spawned::record(cluster, daemon, command.spawn().map_err(io_error(&program))?)
+        command.stdin(Stdio::piped()).stdout(stdout).stderr(stderr).process_group(0);
+        let mut spawned = Spawned::record(cluster, daemon, command.spawn().map_err(io_error(&program))?)?;
+        if let Some(mut pipe) = spawned.child.stdin.take() {
+            pipe.write_all(b"\n").map_err(io_error(&program))?;
+        }
+        Ok(spawned)
     }
 
     /// Records `child` as the daemon's process by replacing its `pid` file atomically.
