@@ -202,6 +202,8 @@ fn in_window(retained: &Generations, window: u32) -> Generations {
 pub struct Records {
     branches: Slab<Branch>,
     replicas: Slab<Replica>,
+    /// One more than the highest replica index since the mount. The slab's capacity is far higher.
+    replica_index_end: usize,
     /// A superset of the replicas that have a resync attempt.
     attempts: BTreeSet<ReplicaIndex>,
     by_branch: Map<BranchId, BranchIndex>,
@@ -285,7 +287,7 @@ impl Records {
 
     /// Returns a bound above all replica indexes.
     pub fn replica_index_end(&self) -> usize {
-        self.replicas.capacity()
+        self.replica_index_end
     }
 
     pub fn branches(&self) -> impl Iterator<Item = &Branch> {
@@ -420,6 +422,7 @@ impl Records {
             pending_marker_changes: 0,
         };
         let index = ReplicaIndex::new(self.replicas.insert(replica));
+        self.replica_index_end = self.replica_index_end.max(index.index() + 1);
         self.by_chunk.insert(key, index);
         self.branches[branch.index()].replicas.insert(key.1, index);
         self.owners[slot.index()] = Owner::Replica(index);

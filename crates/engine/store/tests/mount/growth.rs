@@ -138,3 +138,17 @@ fn an_impossible_growth_changes_nothing() {
     bench.event(GROW);
     assert_eq!(outcomes(&mut bench), [Err(LayoutError::Busy)]);
 }
+
+/// metad takes a replica that is missing from a short list for an empty one.
+#[test]
+fn a_drive_with_many_free_slots_reports_its_only_replica_in_every_round() {
+    let mut bench = Bench::with_replica();
+    bench.fill(0, 1, 16);
+    bench.medium.grow(1 << 30);
+    bench.event(Event::Grow { offset: 512 << 20, length: 512 << 20 });
+    bench.rest();
+    assert!(bench.store.usage().replicas_left > 2048);
+    for round in 0..4 {
+        assert_eq!(bench.store.largest_replicas(round).len(), 1);
+    }
+}
