@@ -20,7 +20,7 @@
 //! | `host` | the commands that set up, check and reset the host that they run on |
 //! | `transfer` | `snapshot diff` and the `export` and `import` commands, on top of the crate `transfer` |
 //! | `apply` | `apply` and `config export`, on top of the crate `admin` |
-//! | `doctor` | the text of the report from the crate `admin`, and the support bundle |
+//! | `doctor` | the report from the crate `admin`, and the support bundle |
 //! | `bench` | the benchmark of a scratch volume, and the promises that it checks |
 //!
 //! `docs/reference/cli.md` and `docs/reference/errors.md` are generated from this crate. After changing help

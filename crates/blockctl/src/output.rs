@@ -4,10 +4,10 @@
 //! other keys, so removing or renaming one requires a new schema version. The text may change at any time.
 
 use crate::error::exit;
-use comfy_table::{Table, presets};
 use serde_json::{Map, Value, json};
 
-pub use admin::figures::time_of_day;
+pub use admin::figures::{lasting, time_of_day};
+pub use admin::tables::{details, partial_table, table};
 pub use platform::wall_ms as now_ms;
 pub use proto::text::{approximate_duration, count, drive_id, exact_size, list, text_if};
 
@@ -77,54 +77,9 @@ impl Output {
     }
 }
 
-/// Formats `rows` as borderless, aligned columns under `header`. An empty cell is shown as `-`.
-pub fn table<R: IntoIterator<Item = String>>(header: &[&str], rows: impl IntoIterator<Item = R>) -> String {
-    let mut table = Table::new();
-    table.set_header(header);
-    for row in rows {
-        table.add_row(row.into_iter().map(|cell| if cell.is_empty() { "-".into() } else { cell }));
-    }
-    align(table)
-}
-
-/// Like [`table`], with only the columns that are `shown`.
-pub fn partial_table<const N: usize>(
-    header: [&str; N],
-    shown: [bool; N],
-    rows: impl Iterator<Item = [String; N]>,
-) -> String {
-    let indexes = || (0..N).filter(|index| shown[*index]);
-    let rows = rows.map(|row| Vec::from_iter(indexes().map(|index| row[index].clone())));
-    table(&Vec::from_iter(indexes().map(|index| header[index])), rows)
-}
-
-/// Formats the properties of one object as aligned `Label:  value` lines. Empty values are omitted, and a
-/// value may span several lines.
-pub fn details(properties: &[(&str, String)]) -> String {
-    let mut table = Table::new();
-    for (label, value) in properties.iter().filter(|(_, value)| !value.is_empty()) {
-        table.add_row([&format!("{label}:"), value]);
-    }
-    align(table)
-}
-
-fn align(mut table: Table) -> String {
-    table.load_preset(presets::NOTHING);
-    for column in table.column_iter_mut() {
-        column.set_padding((0, 2));
-    }
-    table.trim_fmt()
-}
-
 /// Formats a time in the past as `3m 20s ago`.
 pub fn ago(unix_ms: u64) -> String {
     format!("{} ago", approximate_duration(now_ms().saturating_sub(unix_ms) / 1000))
-}
-
-/// Formats how long a condition has lasted as ` (for 3m 20s)`. Returns an empty string for `None`.
-pub fn lasting(since_unix_ms: Option<u64>) -> String {
-    let seconds = since_unix_ms.map(|since| now_ms().saturating_sub(since) / 1000);
-    seconds.map(|seconds| format!(" (for {})", approximate_duration(seconds))).unwrap_or_default()
 }
 
 /// Formats labels as `KEY=VALUE` with commas between them.
@@ -135,14 +90,6 @@ pub fn labels_text(labels: &std::collections::BTreeMap<String, String>) -> Strin
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn columns_are_aligned() {
-        let rows = [["a", "1 GiB"], ["longer", "2 GiB"]].map(|row| row.map(String::from));
-        assert_eq!(table(&["NAME", "SIZE"], rows), "NAME    SIZE\na       1 GiB\nlonger  2 GiB");
-        let properties = [("A", "1\n2".into()), ("Omitted", String::new()), ("Long", "3".into())];
-        assert_eq!(details(&properties), "A:     1\n       2\nLong:  3");
-    }
 
     #[test]
     fn json_and_yaml_hold_the_same_data_and_the_schema() {

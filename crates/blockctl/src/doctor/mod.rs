@@ -1,12 +1,11 @@
 //! `blockctl doctor`. It runs [`admin::doctor`] itself instead of asking the leader, so that it works without a quorum.
 
 mod bundle;
-pub mod render;
 
 use crate::local;
 use crate::prelude::*;
 use crate::runtime::block_on;
-use admin::doctor::{DAEMON_TIMEOUT, Evidence, Survey, diagnose};
+use admin::doctor::{DAEMON_TIMEOUT, Evidence, Survey, diagnose, render};
 use dev_cluster::Role;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -39,13 +38,25 @@ impl Doctor {
         }
         let evidence = block_on(gather(context, self.volume, self.bundle.is_some()))?;
         let report = diagnose(&evidence);
-        let mut output = render::output(&report);
+        let mut output =
+            Output::new("doctor/2", json::of(&report), render::to_text(&report)).fail_unless(report.ok);
         if let Some(path) = &self.bundle {
             let missing = bundle::write(context, path, evidence, &output)?;
-            render::add_bundle(&mut output, path, &missing);
+            add_bundle(&mut output, path, &missing);
         }
         Ok(output)
     }
+}
+
+/// Adds the outcome of `--bundle`. In the text it comes first, so that the verdict stays at the end.
+fn add_bundle(output: &mut Output, path: &Path, missing: &[String]) {
+    let path = path.display().to_string();
+    let note = text_if(
+        !missing.is_empty(),
+        format!(" (without {}; see missing.txt in it)", count(missing.len(), "item")),
+    );
+    output.text.insert_str(0, &format!("Wrote the support bundle {path}{note}\n\n"));
+    output.json.insert("bundle".into(), json!({"path": path, "missing": missing}));
 }
 
 /// Asks all daemons. With `logs`, they also send their logs and metrics.

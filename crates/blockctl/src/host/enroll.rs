@@ -1,13 +1,13 @@
 //! `blockctl cluster init` and `cluster join`.
 
-use super::installation::{Daemon, Installation};
-use super::network::{check_local, route_to};
-use super::{DATA_PORT, METAD_PORT};
+use super::{DATA_PORT, METAD_PORT, credential_of, withdraw};
 use crate::local;
 use crate::prelude::*;
 use api::pki::{Credential, Token};
 use client::control::{DEFAULT_TIMEOUT, LocalRpc, call_local};
 use platform::Address;
+use platform::installation::{Daemon, Installation};
+use platform::network::{check_local, route_to};
 use proto::limits::NAME_MAX;
 use std::net::{IpAddr, SocketAddr};
 
@@ -205,7 +205,7 @@ impl Join {
             let storage = host.chosen_storage_address().unwrap_or_else(|| address.with_port(DATA_PORT));
             let joined = host.start_node_only(&token, &storage).await;
             if joined.is_err() && !was_configured {
-                host.blockd.withdraw();
+                withdraw(&host.blockd);
             }
             joined?;
             return host.report("cluster.join/1", host.join_headline(), None, ADD_DRIVES).await;
@@ -219,7 +219,7 @@ impl Join {
             let request = v1::JoinRequest { token: token.to_string(), name: host.name.clone() };
             let joined = call_local(&host.metad_socket(), ENROLL_TIMEOUT, request, LocalRpc::join).await;
             if joined.is_err() && !was_configured {
-                host.metad.withdraw();
+                withdraw(&host.metad);
             }
             joined?;
             host.changed = true;
@@ -284,7 +284,7 @@ impl Host {
     fn examine(options: NodeOptions) -> Result<Host> {
         let NodeOptions { storage_address, node_name, zone, installation } = options;
         let [metad, blockd] = installation.daemons()?;
-        let (metad_credential, blockd_credential) = (metad.credential()?, blockd.credential()?);
+        let (metad_credential, blockd_credential) = (credential_of(&metad)?, credential_of(&blockd)?);
         let configured = blockd.setting("name");
         if let (Some(old), Some(new), Some(_)) = (&configured, &node_name, &blockd_credential)
             && old != new

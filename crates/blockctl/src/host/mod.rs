@@ -4,12 +4,28 @@
 //! what is already there, so running a command again continues where it failed.
 
 pub mod enroll;
-mod installation;
-mod network;
-mod path;
 pub mod preflight;
 pub mod reset;
+
+use crate::error::{Failure, Result};
+use api::pki::Credential;
+use platform::installation::Daemon;
 
 /// The default ports of metad and of blockd's data plane.
 const METAD_PORT: u16 = 7400;
 const DATA_PORT: u16 = 7420;
+
+/// Returns the daemon's credential, which it has once it has joined a cluster.
+fn credential_of(daemon: &Daemon) -> Result<Option<Credential>> {
+    let path = daemon.state_dir().join(api::enroll::CREDENTIAL_FILE);
+    Credential::load(&path).map_err(|error| Failure::io("the credential", &std::io::Error::other(error)))
+}
+
+/// Stops and unconfigures a daemon that has failed to enroll. Its key stays, so that the token works again even if
+/// the cluster has accepted it. A failure is ignored, because the caller has a more useful error to report.
+fn withdraw(daemon: &Daemon) {
+    if matches!(credential_of(daemon), Ok(None)) && daemon.stop().is_ok() {
+        let _ = std::fs::remove_file(daemon.token_file());
+        let _ = daemon.unconfigure();
+    }
+}

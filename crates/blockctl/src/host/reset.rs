@@ -1,9 +1,10 @@
 //! `blockctl node reset`.
 
-use super::installation::{Daemon, Installation};
+use super::credential_of;
 use crate::prelude::*;
 use api::pki::Subject;
 use client::control::DEFAULT_TIMEOUT;
+use platform::installation::{Daemon, Installation};
 use proto::limits::DRIVE_MIN;
 use std::io;
 
@@ -68,9 +69,9 @@ impl Reset {
 async fn check_removed(metad: &Daemon, blockd: &Daemon) -> Result<()> {
     let refuse = |message: &str, fix: &str| Err(Failure::new(ErrorCode::HOST_NOT_REMOVED, message).fix(fix));
     let remove = "run blockctl node remove on another host first, or add --abandon";
-    if metad.credential()?.is_none() {
+    if credential_of(metad)?.is_none() {
         // A node can only be removed while it is down.
-        let in_service = blockd.credential()?.is_some() && blockd.is_running();
+        let in_service = credential_of(blockd)?.is_some() && blockd.is_running();
         return if in_service { refuse("blockd is enrolled and running", remove) } else { Ok(()) };
     }
     let control = Control::new(vec![metad.admin_socket().display().to_string()], DEFAULT_TIMEOUT)?;
@@ -84,7 +85,7 @@ async fn check_removed(metad: &Daemon, blockd: &Daemon) -> Result<()> {
 
 /// Removes this host's metad from a cluster that is reachable and has another voter.
 async fn leave(metad: &Daemon) -> Result<()> {
-    let Some(Subject::Metad(id)) = metad.credential()?.map(|own| own.identity().subject.clone()) else {
+    let Some(Subject::Metad(id)) = credential_of(metad)?.map(|own| own.identity().subject.clone()) else {
         return Ok(());
     };
     let control = Control::new(vec![metad.admin_socket().display().to_string()], DEFAULT_TIMEOUT)?;

@@ -1,7 +1,7 @@
 //! Formatting of rates, latencies and capacities.
 
 use api::v1::{self, CapacitySummary};
-use proto::text::{format_size, text_if};
+use proto::text::{approximate_duration, format_size, text_if};
 
 /// Formats operations per second. A low rate keeps a decimal place, so that it differs from none.
 pub fn per_second(rate: f64) -> String {
@@ -12,6 +12,12 @@ pub fn per_second(rate: f64) -> String {
 #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the cast saturates")]
 pub fn size(bytes: f64) -> String {
     format_size(bytes.abs().round() as u64)
+}
+
+/// Formats how long a condition has lasted as ` (for 3m 20s)`. Returns an empty string for `None`.
+pub fn lasting(since_unix_ms: Option<u64>) -> String {
+    let seconds = since_unix_ms.map(|since| platform::wall_ms().saturating_sub(since) / 1000);
+    seconds.map(|seconds| format!(" (for {})", approximate_duration(seconds))).unwrap_or_default()
 }
 
 /// Formats bytes per second.

@@ -10,6 +10,7 @@ pub mod apply;
 pub mod doctor;
 pub mod figures;
 pub mod first_login;
+pub mod tables;
 pub mod top;
 pub mod values;
 

@@ -8,6 +8,7 @@
 mod evidence;
 mod gather;
 mod redact;
+pub mod render;
 mod report;
 mod rules;
 mod status;

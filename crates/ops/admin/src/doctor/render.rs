@@ -1,27 +1,14 @@
-//! Formats a report as text and as JSON.
+//! Formats a report as text.
 
-use crate::prelude::*;
-use admin::doctor::milliseconds;
-use api::v1::{AreaCheck, Diagnosis, Finding, PathLatency, VolumePath, VolumeState};
+use super::report::milliseconds;
+use crate::figures::lasting;
+use crate::tables::{details, table};
+use api::v1::{self, AreaCheck, Diagnosis, Finding, PathLatency, VolumePath, VolumeState};
+use proto::text::{count, drive_id, text_if};
 use std::collections::BTreeMap;
 
 /// The text shows this many findings with the same code. One failure can stall hundreds of volumes.
 const SHOWN_PER_CODE: usize = 4;
-
-pub fn output(report: &Diagnosis) -> Output {
-    Output::new("doctor/2", json::of(report), to_text(report)).fail_unless(report.ok)
-}
-
-/// Adds the outcome of `--bundle`. In the text it comes first, so that the verdict stays at the end.
-pub fn add_bundle(output: &mut Output, path: &Path, missing: &[String]) {
-    let path = path.display().to_string();
-    let note = text_if(
-        !missing.is_empty(),
-        format!(" (without {}; see missing.txt in it)", count(missing.len(), "item")),
-    );
-    output.text.insert_str(0, &format!("Wrote the support bundle {path}{note}\n\n"));
-    output.json.insert("bundle".into(), json!({"path": path, "missing": missing}));
-}
 
 fn all_clear(report: &Diagnosis) -> String {
     let scope = report.volume.as_ref().map(|volume| format!(" on the path of volume {}", volume.name));
@@ -29,7 +16,8 @@ fn all_clear(report: &Diagnosis) -> String {
     format!("No problem was found{}{caveat}", scope.unwrap_or_default())
 }
 
-fn to_text(report: &Diagnosis) -> String {
+/// Formats the whole report, which ends with the verdict.
+pub fn to_text(report: &Diagnosis) -> String {
     let row =
         |check: &AreaCheck| [check.area().to_string(), check.result().to_string(), check.details().into()];
     let mut sections = vec![table(&["CHECK", "RESULT", "DETAILS"], report.checks.iter().map(row))];

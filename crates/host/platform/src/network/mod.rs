@@ -1,7 +1,9 @@
 //! The checks of addresses that precede any change to the host.
 
-use crate::error::{ErrorCode, Failure, Result};
-use platform::Address;
+pub mod path;
+
+use crate::Address;
+use proto::error::{ErrorCode, Failure};
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, TcpListener, TcpStream};
 use std::time::Duration;
@@ -10,7 +12,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Checks that other hosts could reach this one at `address`, the value of `option`, and returns its IP address. The
 /// port must be free unless it is `ours`.
-pub fn check_local(option: &str, address: &Address, ours: bool) -> Result<IpAddr> {
+pub fn check_local(option: &str, address: &Address, ours: bool) -> Result<IpAddr, Failure> {
     let refuse = |cause: &str, fix: &str| {
         Failure::new(ErrorCode::UNUSABLE_ADDRESS, format!("cannot use {address} as {option}"))
             .cause(cause)

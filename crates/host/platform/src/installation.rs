@@ -1,11 +1,14 @@
 //! The configuration file, state directory and systemd service of each daemon on this host.
 
-use crate::prelude::*;
-use api::pki::Credential;
-use platform::files;
-use std::io;
+use crate::files;
+use proto::error::{ErrorCode, Failure};
+use proto::exit;
 use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+type Result<T, E = Failure> = std::result::Result<T, E>;
 
 /// How long systemctl may take. On a busy host, a restart can use systemd's own limit of 90 seconds twice.
 const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(300);
@@ -51,6 +54,7 @@ impl Installation {
 
 /// One of the two daemons, whether it is configured or not.
 pub struct Daemon {
+    /// `metad` or `blockd`.
     pub name: &'static str,
     root: PathBuf,
     systemd: bool,
@@ -60,6 +64,7 @@ pub struct Daemon {
 }
 
 impl Daemon {
+    /// Returns whether the configuration file exists.
     pub fn is_configured(&self) -> bool {
         self.text.is_some()
     }
@@ -88,6 +93,7 @@ impl Daemon {
         configured.or_else(default).expect("the key has a default")
     }
 
+    /// Returns the path of the state directory, which need not exist.
     pub fn state_dir(&self) -> PathBuf {
         self.path_of("state_dir")
     }
@@ -97,14 +103,9 @@ impl Daemon {
         self.root.join("etc/blockd").join(self.setting("key_file").unwrap_or_else(|| "keys.toml".into()))
     }
 
+    /// Returns the path of the daemon's local socket.
     pub fn admin_socket(&self) -> PathBuf {
         self.path_of("admin_socket")
-    }
-
-    /// Returns the daemon's credential, which it has once it has joined a cluster.
-    pub fn credential(&self) -> Result<Option<Credential>> {
-        let path = self.state_dir().join(api::enroll::CREDENTIAL_FILE);
-        Credential::load(&path).map_err(|error| Failure::io("the credential", &io::Error::other(error)))
     }
 
     /// Sets these keys in the configuration file, and keeps its other lines. Returns whether the file has changed.
@@ -132,6 +133,7 @@ impl Daemon {
         self.state_dir().join("join-token")
     }
 
+    /// Writes the [token file](Daemon::token_file), which only its owner can read.
     pub fn write_token(&self, token: &str) -> Result<()> {
         let path = self.token_file();
         std::fs::DirBuilder::new()
@@ -210,15 +212,6 @@ impl Daemon {
             systemctl(arguments).map_err(|cause| failed().cause(cause))?;
         }
         if self.is_running() { Err(failed().fix("stop it, then run the command again")) } else { Ok(()) }
-    }
-
-    /// Stops and unconfigures a daemon that has failed to enroll. Its key stays, so that the token works again even if
-    /// the cluster has accepted it. A failure is ignored, because the caller has a more useful error to report.
-    pub fn withdraw(&self) {
-        if matches!(self.credential(), Ok(None)) && self.stop().is_ok() {
-            let _ = std::fs::remove_file(self.token_file());
-            let _ = self.unconfigure();
-        }
     }
 
     /// Deletes the configuration file, without which systemd does not start the service.
