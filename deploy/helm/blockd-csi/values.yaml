@@ -28,7 +28,7 @@ storageClasses:
     volumeBindingMode: WaitForFirstConsumer
     allowVolumeExpansion: true
     mountOptions: []
-    # copies, minInSync, writeThrough, encrypted, locality, mkfsOptions, class, project and snapshotPolicy.
+    # copies, minInSync, writeThrough, encrypted, trash, locality, mkfsOptions, class, project and snapshotPolicy.
     parameters: {}
 
 # Further StorageClasses, with the same fields as above. Create their snapshot policies in blockd first.

@@ -19,32 +19,41 @@ const DEFAULT_SIZE: u64 = 1 << 30;
 /// The keys and values of a volume's properties in blockd.
 pub type Properties = BTreeMap<String, String>;
 
-/// Returns the properties that the parameters of a VolumeAttributesClass set.
-pub fn parse_mutable(entries: &HashMap<String, String>) -> Result<Properties> {
-    let limits =
-        Vec::from_iter(Property::of(Owner::Volume).filter(|property| property.is_limit()).map(Property::key));
+/// Returns the properties that the parameters of a VolumeAttributesClass set on `volume`. The limits within a project
+/// belong to blockd's administrator, so a claim there has limits of its own, which can only lower them.
+pub fn parse_mutable(volume: &str, entries: &HashMap<String, String>) -> Result<Properties> {
     let own = entries.iter().filter(|(key, _)| !key.starts_with(KUBERNETES_PREFIX));
-    own.map(|(key, value)| match limits.contains(&key.as_str()) {
-        true => Ok((key.clone(), value.clone())),
-        false => Err(Status::invalid_argument(format!(
-            "the parameter {key} is unknown; the parameters of a VolumeAttributesClass are {}",
-            limits.join(", ")
-        ))),
+    own.map(|(key, value)| {
+        match Property::CLAIM_LIMITS.iter().find(|(limit, _)| limit.key() == key.as_str()) {
+            Some((_, of_claim)) if project_of(volume).is_some() => Ok((of_claim.to_string(), value.clone())),
+            Some(_) => Ok((key.clone(), value.clone())),
+            None => Err(Status::invalid_argument(format!(
+                "the parameter {key} is unknown; the parameters of a VolumeAttributesClass are {}",
+                Property::CLAIM_LIMITS.map(|(limit, _)| limit.key()).join(", ")
+            ))),
+        }
     })
     .collect()
 }
 
 /// Returns the properties that a StorageClass can set, by their keys in camel case.
 fn class_properties() -> BTreeMap<String, Property> {
-    // Kubernetes decides about the size and the end of its volumes. `encrypted` stands for `encryption`.
-    // A rewind group would tie all volumes of the StorageClass together.
-    let excluded = [Property::GrowUpTo, Property::ExpiresAfter, Property::Encryption, Property::RewindGroup];
+    // Kubernetes decides about the size and the end of its volumes. `encrypted` stands for `encryption`, and `trash`
+    // for `claim_trash`. A rewind group would tie all volumes of the StorageClass together.
+    let excluded = [
+        Property::GrowUpTo,
+        Property::ExpiresAfter,
+        Property::Encryption,
+        Property::RewindGroup,
+        Property::ClaimTrash,
+    ];
     let camel_case = |key: &str| {
         let mut words = key.split('_');
         let first = words.next().unwrap_or_default().to_owned();
         words.fold(first, |key, word| key + &word[..1].to_uppercase() + &word[1..])
     };
-    let all = Property::of(Owner::Volume).filter(|property| !excluded.contains(property));
+    let all = Property::of(Owner::Volume)
+        .filter(|property| !excluded.contains(property) && !property.is_claim_limit());
     all.map(|property| (camel_case(property.key()), property)).collect()
 }
 
@@ -90,6 +99,11 @@ impl Parameters {
                 ("minInSync", _) => parsed.min_in_sync = Some(count()?),
                 ("writeThrough", _) => parsed.write_through = flag()?,
                 ("encrypted", _) => parsed.encrypted = flag()?,
+                ("trash", "true") => {}
+                ("trash", "false") => {
+                    drop(parsed.properties.insert(Property::ClaimTrash.to_string(), "off".into()))
+                }
+                ("trash", _) => return Err(invalid("true or false")),
                 ("locality", "preferred") => {}
                 ("locality", "required") => parsed.locality_required = true,
                 ("locality", _) => return Err(invalid("preferred or required")),
@@ -102,7 +116,7 @@ impl Parameters {
                     let properties = Vec::from_iter(class_properties().into_keys()).join(", ");
                     return Err(Status::invalid_argument(format!(
                         "the parameter {key} is unknown; the known parameters are {properties}, encrypted, \
-                         locality, {MKFS_OPTIONS_KEY}, {PROJECT_KEY} and {KUBERNETES_PREFIX}*"
+                         trash, locality, {MKFS_OPTIONS_KEY}, {PROJECT_KEY} and {KUBERNETES_PREFIX}*"
                     )));
                 }
             }

@@ -32,12 +32,13 @@ struct Origin {
 
 pub async fn create(cluster: Cluster, request: v1::CreateVolumeRequest) -> Result<v1::CreateVolumeResponse> {
     let parameters = Parameters::parse(&request.parameters)?;
+    let name = names::volume(parameters.project.as_ref(), required("name", &request.name)?);
     let new = NewVolume {
-        name: names::volume(parameters.project.as_ref(), required("name", &request.name)?),
+        mutable: parse_mutable(&name, &request.mutable_parameters)?,
+        name,
         minimum_size: minimum_size(&request.volume_capabilities)?,
         range: SizeRange::parse(request.capacity_range)?,
         parameters,
-        mutable: parse_mutable(&request.mutable_parameters)?,
         source: request.volume_content_source.clone().and_then(|source| source.r#type),
     };
     let nodes = cluster.nodes().await?;
@@ -84,8 +85,8 @@ fn explain_limits(volume: &str, error: Status) -> Status {
     match proto::names::project_of(volume) {
         Some(project) if error.code() == Code::PermissionDenied => Status::invalid_argument(format!(
             "E2101: volume {volume} is in project {project}, whose limits only an administrator of the blockd cluster \
-             may set; use no VolumeAttributesClass and no class that allows more than the project's, or ask for \
-             `blockctl volume set {volume} KEY=VALUE`"
+             may set; choose a class that allows no more than the project's, and move iops, throughput and burst \
+             from the StorageClass to a VolumeAttributesClass"
         )),
         _ => error,
     }
@@ -245,10 +246,10 @@ pub async fn modify(
     request: v1::ControllerModifyVolumeRequest,
 ) -> Result<v1::ControllerModifyVolumeResponse> {
     let name = required("volume_id", &request.volume_id)?;
-    let properties = parse_mutable(&request.mutable_parameters)?;
+    let properties = parse_mutable(name, &request.mutable_parameters)?;
     cluster.volume(name).await?;
     if !properties.is_empty() {
-        cluster.configure(name, properties).await.map_err(|error| explain_limits(name, error))?;
+        cluster.configure(name, properties).await?;
     }
     Ok(v1::ControllerModifyVolumeResponse {})
 }
@@ -263,7 +264,7 @@ pub async fn validate(
     }
     let volume = cluster.volume(name).await?;
     let parsed =
-        parse_mutable(&request.mutable_parameters).and_then(|_| Parameters::parse(&request.parameters));
+        parse_mutable(name, &request.mutable_parameters).and_then(|_| Parameters::parse(&request.parameters));
     let conflict = match (minimum_size(&request.volume_capabilities), parsed) {
         (Err(error), _) | (_, Err(error)) => Some(error.message().to_owned()),
         (Ok(size), _) if size > volume.size => Some(format!("the file system needs {size} bytes")),

@@ -93,6 +93,7 @@ fn the_credential_sets_only_limits(cluster: &Cluster) -> Result<()> {
         (Some(1), "iops=600", ""),
         (None, "iops=600 expires_after=1s", ""),
         (None, "iops=600", "a=b"),
+        (None, "claim_trash=off", ""),
     ] {
         let config = meta::VolumeConfig {
             properties: pairs(properties).into_iter().collect(),
@@ -115,7 +116,8 @@ fn quotas(cluster: &Cluster, controller: &Plugin, worker: &Worker) -> Result<()>
     let pod = claim.on(worker)?.start(controller)?;
     pod.write(7)?;
     pod.stop(controller)?;
-    controller.refuses(modify("lab/v", "iops=9000"), Code::InvalidArgument, "only an administrator")?;
+    controller.call(modify("lab/v", "iops=9000"))?;
+    assert_properties(cluster, "lab/v", "iops=4000 claim_iops=9000")?;
     let lifted = with("project=lab class=high-performance", block("w").create(8));
     controller.refuses(lifted, Code::InvalidArgument, "only an administrator")?;
     controller.refuses(claim.expand(17), Code::OutOfRange, "each volume to 16MiB")?;

@@ -9,6 +9,7 @@ use meta::provisioning::Action;
 
 use proto::VolumeId;
 use proto::names::project_of;
+use tenancy::properties::Value;
 use tenancy::roles::privileges::{
     CANCEL_CLUSTER_JOB, CHANGE_MARKS, CHANGE_PROJECT, COPY_OUT, ERASE, FORCE, PROTECT, Privilege, SET_LIMITS,
     SHRINK,
@@ -106,8 +107,8 @@ pub(super) fn drops_history(state: &MetaState, request: &AdminRequest) -> bool {
     }
 }
 
-/// Returns whether new settings lower the redundancy of the volume `name`, or make it expire. A new class does neither,
-/// because a volume takes these properties from its class only when it is created.
+/// Returns whether new settings lower the redundancy of the volume `name`, make it expire, or take away its trash.
+/// A new class does none of that, because a volume takes these properties from its class only when it is created.
 fn endangers(state: &MetaState, name: &str, change: ClassChange, edits: &Edits) -> bool {
     let Some((_, volume)) = state.volume_named(name) else { return false };
     let class = state.branches()[&volume.branch].class;
@@ -118,6 +119,7 @@ fn endangers(state: &MetaState, name: &str, change: ClassChange, edits: &Edits) 
     lowers(Property::Copies, change.copies, class.copies)
         || lowers(Property::MinInSync, change.min_in_sync, class.min_in_sync)
         || number(Property::ExpiresAfter).is_some()
+        || edits.get(&Property::ClaimTrash) == Some(&Some(Value::switch(false)))
 }
 
 fn changes_marks(request: &AdminRequest) -> bool {
@@ -141,7 +143,9 @@ pub(super) fn is_provisioning(request: &AdminRequest, owns: impl Fn(&str) -> boo
         AdminRequest::Catalog(CatalogRequest::Configure { name, change, config }) => {
             let is_rest_kept =
                 *change == Default::default() && config.labels.is_empty() && config.remove_labels.is_empty();
-            is_rest_kept && config.properties.keys().all(|key| key.is_limit()) && owns(name)
+            is_rest_kept
+                && config.properties.keys().all(|key| key.is_limit() || key.is_claim_limit())
+                && owns(name)
         }
         _ => true,
     }

@@ -5,6 +5,7 @@
 use super::{Definitions, property};
 use crate::properties::{Owner, Properties, Property, Value};
 use proto::names::project_of;
+use proto::qos::Limits;
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
 use std::fmt;
@@ -68,6 +69,22 @@ impl Layers<'_> {
         project
             .map(|(name, _)| Source::Project(name.into()))
             .or(class.map(|(name, _)| Source::Class((*name).into())))
+    }
+
+    /// Returns the limits on the volume's I/O. Those of a Kubernetes claim can only lower the others.
+    pub fn limits(&self) -> Limits {
+        let number = |property: Property| self.number(property).map(|(number, _)| number);
+        let lower = |a, b| number(a).into_iter().chain(number(b)).min().unwrap_or(0);
+        let iops = lower(Property::Iops, Property::ClaimIops);
+        let bytes_per_second = lower(Property::Throughput, Property::ClaimThroughput);
+        let is_throttled = number(Property::Iops).or(number(Property::Throughput)).is_some();
+        let allowed_ms = number(Property::Burst).unwrap_or(0);
+        let burst_ms = match self.get(Property::ClaimBurst).map(|(value, _)| value.number().unwrap_or(0)) {
+            _ if iops == 0 && bytes_per_second == 0 => 0,
+            Some(chosen_ms) if is_throttled => chosen_ms.min(allowed_ms),
+            chosen_ms => chosen_ms.unwrap_or(allowed_ms),
+        };
+        Limits { iops, bytes_per_second, burst_ms }
     }
 
     /// Like [`Layers::get`], if the value is a number.

@@ -304,9 +304,51 @@ properties! {
         owners: &[Volume],
         level: FeatureLevel::PROPERTIES,
     }
+    /// Whether the trash keeps the volume when Kubernetes deletes it. Other deletions use the trash in any case.
+    ClaimTrash = "claim_trash" {
+        syntax: Syntax::Switch,
+        values: "on or off",
+        default: Some("on"),
+        owners: &[Volume],
+        level: FeatureLevel::PROPERTIES,
+    }
+    /// The `iops` that a Kubernetes claim has chosen. The lower of the two applies.
+    ClaimIops = "claim_iops" {
+        syntax: Syntax::Number(IOPS_MIN..=RATE_MAX),
+        values: "a number of at least 100, or none",
+        owners: &[Volume],
+        level: FeatureLevel::PROPERTIES,
+    }
+    /// The `throughput` that a Kubernetes claim has chosen. The lower of the two applies.
+    ClaimThroughput = "claim_throughput" {
+        syntax: Syntax::Rate(THROUGHPUT_MIN..=RATE_MAX),
+        values: "a rate of at least 5MB/s, such as 125MB/s or 1GiB/s, or none",
+        owners: &[Volume],
+        level: FeatureLevel::PROPERTIES,
+    }
+    /// The `burst` that a Kubernetes claim has chosen. If the volume has `iops` or `throughput`, the lower of the
+    /// two applies.
+    ClaimBurst = "claim_burst" {
+        syntax: Syntax::Duration(0..=BURST_MAX_MS),
+        values: "a duration of at most an hour, such as 10s, or none",
+        owners: &[Volume],
+        level: FeatureLevel::PROPERTIES,
+    }
 }
 
 impl Property {
+    /// Each I/O limit, with the property through which a Kubernetes claim can lower it.
+    pub const CLAIM_LIMITS: [(Property, Property); 3] = [
+        (Property::Iops, Property::ClaimIops),
+        (Property::Throughput, Property::ClaimThroughput),
+        (Property::Burst, Property::ClaimBurst),
+    ];
+
+    /// Returns whether a Kubernetes claim lowers an I/O limit through the property.
+    pub fn is_claim_limit(self) -> bool {
+        Property::CLAIM_LIMITS.iter().any(|(_, of_claim)| *of_claim == self)
+    }
+
     /// Looks up a property by its key, in which `-` may stand for `_`.
     pub fn named(key: &str) -> Option<Property> {
         Property::all().find(|property| property.key() == key.replace('-', "_"))

@@ -30,6 +30,18 @@ impl MetaState {
         allow_clones: bool,
     ) -> Decision {
         let branch = self.check_delete(at, id, force, with_snapshots, allow_clones)?;
+        Ok(self.move_to_trash(at, id, branch, force, self.settings.trash_ms))
+    }
+
+    /// Moves a volume that has passed [`MetaState::check_delete`] to the trash.
+    pub(crate) fn move_to_trash(
+        &mut self,
+        at: u64,
+        id: VolumeId,
+        branch: BranchId,
+        force: Option<&String>,
+        retention_ms: u64,
+    ) -> AdminResponse {
         self.end_job(at, branch, JobState::Aborted);
         if self.branches[&branch].guest().is_some() {
             self.end_session(branch);
@@ -39,15 +51,15 @@ impl MetaState {
         self.set_usage(id, None);
         self.mark_dirty(Key::Volume(id));
         self.mark_dirty(Key::Trash(id));
-        let until_ms = at.saturating_add(self.settings.trash_ms);
+        let until_ms = at.saturating_add(retention_ms);
         let kind = EventKind::VolumeTrashed { name: volume.name.clone(), until_ms, forced: force.cloned() };
-        let until_uptime_ms = self.uptime_ms().saturating_add(self.settings.trash_ms);
+        let until_uptime_ms = self.uptime_ms().saturating_add(retention_ms);
         let trashed_index = self.applied();
         self.trash.insert(id, Trashed { volume, trashed_ms: at, trashed_index, until_ms, until_uptime_ms });
         self.record_change(Change::Branch(branch));
         self.label_changed(id, branch);
         self.log_event(at, kind);
-        Ok(AdminResponse::Trashed { until_ms })
+        AdminResponse::Trashed { until_ms }
     }
 
     /// Restores a volume under `name`, which must be unused.

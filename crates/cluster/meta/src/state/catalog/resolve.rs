@@ -55,12 +55,7 @@ impl MetaState {
 
     /// Returns the limits on the volume's I/O.
     pub fn limits(&self, volume: VolumeId) -> Limits {
-        let layers = self.layers_of(volume);
-        let number = |property| layers.number(property).map_or(0, |(number, _)| number);
-        match (number(Property::Iops), number(Property::Throughput)) {
-            (0, 0) => Limits::default(),
-            (iops, bytes_per_second) => Limits { iops, bytes_per_second, burst_ms: number(Property::Burst) },
-        }
+        self.layers_of(volume).limits()
     }
 
     /// Returns the size in bytes up to which the volume may grow by itself.
@@ -116,9 +111,9 @@ impl MetaState {
         let is_sibling = |source: &VolumeId| project_of(&self.volumes[source].name) == project_of(name);
         let model = source.filter(|source| !local.contains_key(&Property::Class) && is_sibling(source));
         if let Some(entry) = model.and_then(|model| self.catalog_entry(model)) {
-            // A clone does not belong to the guest of its source, so it does not join that guest's rewind group.
+            // The properties that only a volume can have describe its guest or its claim, and a clone has another.
             let others = entry.local.iter().filter(|(property, _)| {
-                **property != Property::RewindGroup && !config.properties.contains_key(property)
+                property.applies_to(Owner::Class) && !config.properties.contains_key(property)
             });
             local.extend(others.map(|(property, value)| (*property, value.clone())));
         } else if let Some((class, source @ Source::Project(_))) =
@@ -276,7 +271,11 @@ impl MetaState {
         let source =
             entry.initial.get(&Property::ExpiresAfter).map_or(Source::Local, |(_, source)| source.clone());
         let (value, source) = expiry.map_or(("none".into(), Source::Default), |date| (date, source));
-        let shown = Property::of(Owner::Class).chain([Property::RewindGroup]);
+        let shown = Property::all().filter(|property| {
+            property.applies_to(Owner::Class)
+                || *property == Property::RewindGroup
+                || entry.local.contains_key(property)
+        });
         let current = shown.filter(|property| !property.is_initial()).map(|property| {
             let (value, source) = layers.get(property).unwrap_or((&Value::None, Source::Default));
             v1::PropertyValue {

@@ -11,6 +11,7 @@ use proto::limits::NAME_MAX;
 use proto::{BranchId, VolumeId};
 use schema::event::EventKind;
 use schema::refusal::{AdminRefusal, ObjectKind};
+use tenancy::properties::{Property, Value};
 
 /// The longest name of a host, in bytes. It is CSI's limit for a node ID.
 const HOST_MAX: usize = 256;
@@ -185,7 +186,7 @@ impl MetaState {
     fn apply_retire(&mut self, at: u64, volume: VolumeId, name: String) -> Result<(), AdminRefusal> {
         self.check_unpublished(volume)?;
         if !self.has_manual_snapshots(volume) {
-            return self.apply_volume_trash(at, volume, None, true, true).map(drop);
+            return self.trash_retired(at, volume);
         }
         if self.retired_name(volume).is_some() {
             return Ok(());
@@ -202,6 +203,15 @@ impl MetaState {
         Ok(())
     }
 
+    /// Even with `claim_trash=off`, the volume passes through the trash, which keeps it for as long as it has clones.
+    fn trash_retired(&mut self, at: u64, volume: VolumeId) -> Result<(), AdminRefusal> {
+        let branch = self.check_delete(at, volume, None, true, true)?;
+        let choice = self.catalog_entry(volume).and_then(|entry| entry.local.get(&Property::ClaimTrash));
+        let retention_ms = if choice == Some(&Value::switch(false)) { 0 } else { self.settings.trash_ms };
+        self.move_to_trash(at, volume, branch, None, retention_ms);
+        Ok(())
+    }
+
     fn has_manual_snapshots(&self, volume: VolumeId) -> bool {
         self.snapshots_of(volume).any(|(_, snapshot)| {
             snapshot.policy.is_none() && !snapshot.labels.contains_key(schema::marks::POLICY)
@@ -213,7 +223,7 @@ impl MetaState {
         if self.retired_name(volume).is_some() && !self.has_manual_snapshots(volume) {
             // A reader only postpones this. If an administrator has attached the volume, or has protected a snapshot of
             // its former policy, the volume stays until that administrator deletes it.
-            let _ = self.apply_volume_trash(at, volume, None, true, true);
+            let _ = self.trash_retired(at, volume);
         }
     }
 

@@ -145,6 +145,42 @@ fn limits_follow_the_class_and_project_but_placement_does_not() {
     assert_eq!(fleet.limits_of("lab/v").iops, 500, "a refused change has no effect");
 }
 
+pub(super) fn upgraded_fleet() -> Fleet {
+    let mut fleet = fleet(3);
+    let metads = [(1, Some(proto::compat::Build::reported("test", 1, 4)))].into();
+    fleet.admin(AdminRequest::Versions { metads }).expect("all nodes support the level");
+    fleet
+}
+
+#[test]
+fn a_claim_can_lower_the_limits_of_its_project_but_never_lift_them() {
+    let mut fleet = upgraded_fleet();
+    fleet.define(Owner::Project, "lab", "iops=1000").unwrap();
+    fleet.create_with("lab/v", 8, "claim_iops=500 claim_throughput=10MB/s claim_burst=5s").unwrap();
+    assert_eq!(fleet.limits_of("lab/v"), Limits { iops: 500, bytes_per_second: 10_000_000, burst_ms: 0 });
+    fleet.define(Owner::Project, "lab", "iops=200 burst=9s").unwrap();
+    assert_eq!(fleet.limits_of("lab/v"), Limits { iops: 200, bytes_per_second: 10_000_000, burst_ms: 5000 });
+    fleet.configure("lab/v", "claim_iops=none claim_throughput=none claim_burst=1h").unwrap();
+    assert_eq!(fleet.limits_of("lab/v"), Limits { iops: 200, bytes_per_second: 0, burst_ms: 9000 });
+}
+
+#[test]
+fn only_the_deletion_of_the_claim_that_has_opted_out_skips_the_trash() {
+    let mut fleet = upgraded_fleet();
+    for name in ["scratch", "parent", "manual"] {
+        fleet.create_with(name, 8, "claim_trash=off").unwrap();
+    }
+    fleet.clone_with("parent", "clone", "").unwrap();
+    fleet.code(delete_request("manual", false, false)).unwrap();
+    for name in ["scratch", "parent", "clone"] {
+        let action = meta::provisioning::Action::Retire;
+        fleet.code(AdminRequest::Provision { name: name.into(), action }).unwrap();
+    }
+    fleet.run(Span::secs(30));
+    let kept = Vec::from_iter(fleet.state.trash().values().map(|row| row.volume.name.as_str()));
+    assert_eq!(kept, ["parent", "manual", "clone"]);
+}
+
 #[test]
 fn a_clone_is_configured_like_its_source_only_within_its_project() {
     let mut fleet = fleet(3);
