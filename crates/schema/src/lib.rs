@@ -18,6 +18,7 @@
 
 pub mod audit;
 pub mod calls;
+pub mod claim;
 pub mod compat;
 pub mod event;
 pub mod json;

@@ -15,6 +15,8 @@ use tokio::sync::{Semaphore, watch};
 
 /// The most backups in one catalog record, which keeps it below metad's limit.
 const CATALOG_MAX: usize = 400;
+/// The most bytes that those backups may take. With long names of volumes and claims, fewer of them fit.
+const CATALOG_BYTES_MAX: usize = 250 << 10;
 /// A repository that cannot be opened within this time counts as unreachable.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(45);
 /// The most attempts to open one URL that run at the same time.
@@ -177,7 +179,10 @@ impl Repo {
         let (entries, unreadable) = repository::cluster::entries(self, volume).await?;
         let mut commits = Vec::new();
         for backups in entries.chunk_by(|a, b| a.volume == b.volume) {
-            let (volume, omitted) = (backups[0].volume.clone(), backups.len().saturating_sub(CATALOG_MAX));
+            let volume = backups[0].volume.clone();
+            let largest =
+                backups.iter().map(|entry| serde_json::json!(entry).to_string().len()).fold(1, usize::max);
+            let omitted = backups.len().saturating_sub(CATALOG_MAX.min(CATALOG_BYTES_MAX / largest));
             let name = volume_record_name(&self.name, &volume);
             let backups = backups[omitted..].to_vec();
             let catalog = Catalog { repository: self.name.clone(), volume, backups, omitted: omitted as u64 };

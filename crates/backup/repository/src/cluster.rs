@@ -8,7 +8,7 @@ use backup::{CatalogEntry, METADATA_PREFIX, RepositoryConfig, RepositorySecret};
 use proto::error::{ErrorCode, Failure};
 use proto::exit;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The key in [`Manifest::properties`] of the cluster's name. [`Manifest::cluster`] is the cluster's ID.
 pub const CLUSTER_NAME: &str = "cluster_name";
@@ -92,6 +92,12 @@ pub fn lineage(manifest: &Manifest) -> String {
     manifest.properties.get(LINEAGE).cloned().unwrap_or_else(|| format!("{}/{volume}", manifest.cluster))
 }
 
+fn claim(manifest: &Manifest) -> Option<String> {
+    let spec: serde_json::Value = serde_json::from_str(manifest.properties.get(VOLUME_SPEC)?).ok()?;
+    let labels: BTreeMap<String, String> = serde_json::from_value(spec["labels"].clone()).ok()?;
+    schema::claim::of(&labels)
+}
+
 /// Describes a backup.
 #[must_use]
 pub fn entry(manifest: &Manifest, pinned: bool) -> CatalogEntry {
@@ -99,6 +105,7 @@ pub fn entry(manifest: &Manifest, pinned: bool) -> CatalogEntry {
         id: manifest.id.clone(),
         volume: manifest.volume.clone(),
         snapshot: manifest.snapshot.clone(),
+        claim: claim(manifest).unwrap_or_default(),
         cluster: manifest.properties.get(CLUSTER_NAME).unwrap_or(&manifest.cluster).clone(),
         policy: manifest.policy.clone().unwrap_or_default(),
         taken_ms: manifest.time.saturating_mul(1000),

@@ -126,6 +126,7 @@ impl CatalogEntry {
             id: self.id.clone(),
             volume: self.volume.clone(),
             snapshot: self.snapshot.clone(),
+            claim: self.claim.clone(),
             cluster: self.cluster.clone(),
             policy: self.policy.clone(),
             taken_ms: self.taken_ms,

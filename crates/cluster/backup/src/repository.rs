@@ -136,6 +136,9 @@ pub struct CatalogEntry {
     pub volume: String,
     /// The name of the snapshot that was backed up.
     pub snapshot: String,
+    /// The volume's Kubernetes claim as `NAMESPACE/NAME`, or empty.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub claim: String,
     /// The name of the cluster that made the backup.
     pub cluster: String,
     /// The policy that made it, or empty.

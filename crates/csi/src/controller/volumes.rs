@@ -2,12 +2,13 @@
 
 use super::cluster::{Cluster, found, retry_on};
 use super::parameters::{Parameters, Properties, SizeRange, parse_mutable};
-use super::{page, publications, snapshots};
+use super::{labels, page, publications, snapshots};
 use crate::access::Access;
 use crate::v1::volume_content_source::Type as Source;
 use crate::{Result, missing, names, required, signed, v1};
 use api::v1 as meta;
 use client::control::request_id;
+use std::collections::BTreeMap;
 use tonic::{Code, Status};
 
 /// The fields of a `CreateVolumeRequest`, validated.
@@ -18,6 +19,7 @@ struct NewVolume {
     minimum_size: u64,
     parameters: Parameters,
     mutable: Properties,
+    labels: BTreeMap<String, String>,
     source: Option<Source>,
 }
 
@@ -39,6 +41,7 @@ pub async fn create(cluster: Cluster, request: v1::CreateVolumeRequest) -> Resul
         minimum_size: minimum_size(&request.volume_capabilities)?,
         range: SizeRange::parse(request.capacity_range)?,
         parameters,
+        labels: labels::of_claim(&request)?,
         source: request.volume_content_source.clone().and_then(|source| source.r#type),
     };
     let nodes = cluster.nodes().await?;
@@ -127,7 +130,8 @@ impl NewVolume {
         let (name, request_id) = (self.name.clone(), request_id());
         let (min_in_sync, write_through) =
             (self.parameters.min_in_sync.unwrap_or(0), self.parameters.write_through.then_some(true));
-        let config = Some(self.parameters.config(&self.mutable));
+        let config =
+            Some(meta::VolumeConfig { labels: self.labels.clone(), ..self.parameters.config(&self.mutable) });
         let origin = self.origin(cluster).await?;
         let result = match &origin {
             None => {

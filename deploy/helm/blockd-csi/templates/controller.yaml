@@ -53,9 +53,9 @@ spec:
           volumeMounts:
             - {name: socket, mountPath: /csi}
             - {name: credential, mountPath: /etc/blockd-csi, readOnly: true}
-        {{- $args := list }}
+        {{- $args := list "--extra-create-metadata" }}
         {{- if .Values.storageCapacity }}
-        {{- $args = list "--enable-capacity" "--capacity-ownerref-level=2" }}
+        {{- $args = concat $args (list "--enable-capacity" "--capacity-ownerref-level=2") }}
         {{- end }}
         {{- include "blockd.sidecar" (dict "root" . "name" "provisioner" "args" $args) | nindent 8 }}
         {{- include "blockd.sidecar" (dict "root" . "name" "attacher" "args" list) | nindent 8 }}

@@ -61,12 +61,17 @@ impl List {
         };
         let json = json::of(&listed);
         let v1::Backups { backups, omitted, unreadable, .. } = listed;
-        let rows = backups.iter().map(|backup| {
-            let v1::VolumeBackup { id, volume, policy, .. } = backup.clone();
-            let [size, uploaded] = [backup.size, backup.uploaded_bytes].map(format_size);
-            [id, volume, format_date(backup.taken_ms), size, uploaded, policy, notes(backup)]
+        let text = columns!(for backup in backups.iter() => {
+            "BACKUP" => backup.id,
+            "VOLUME" => backup.volume,
+            "CLAIM" if backups.iter().any(|backup| !backup.claim.is_empty()) => backup.claim,
+            "TAKEN" => format_date(backup.taken_ms),
+            "SIZE" => format_size(backup.size),
+            "UPLOADED" => format_size(backup.uploaded_bytes),
+            "POLICY" => backup.policy,
+            "NOTES" => notes(backup),
         });
-        let text = table(&["BACKUP", "VOLUME", "TAKEN", "SIZE", "UPLOADED", "POLICY", "NOTES"], rows)
+        let text = text
             + &text_if(!unreadable.is_empty(), format!("\nDamaged and unreadable: {}", list(&unreadable)))
             + &text_if(
                 omitted > 0,
@@ -107,6 +112,7 @@ impl Show {
             ("Backup", backup.id.clone()),
             ("Repository", repository),
             ("Volume", backup.volume.clone()),
+            ("Claim", backup.claim.clone()),
             ("Snapshot", backup.snapshot.clone()),
             ("Taken", format!("{} ({})", format_date(backup.taken_ms), ago(backup.taken_ms))),
             ("Cluster", backup.cluster.clone()),

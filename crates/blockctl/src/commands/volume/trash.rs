@@ -123,6 +123,7 @@ fn format_trash(volumes: &[v1::TrashedVolume]) -> Output {
     let text = columns!(for volume in volumes.iter() => {
         "ID" => format!("v{}", volume.id),
         "NAME" => volume.name,
+        "CLAIM" if volumes.iter().any(|volume| !volume.claim.is_empty()) => volume.claim,
         "SIZE" => format_size(volume.size),
         "SNAPSHOTS" => volume.snapshots,
         "DELETED" => ago(volume.trashed_ms),

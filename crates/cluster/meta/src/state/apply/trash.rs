@@ -225,6 +225,10 @@ impl MetaState {
             v1::TrashedVolume {
                 id: id.0,
                 name: t.volume.name.clone(),
+                claim: self
+                    .catalog_entry(*id)
+                    .and_then(|entry| schema::claim::of(&entry.labels))
+                    .unwrap_or_default(),
                 size: row.geometry.size,
                 snapshots: u32::try_from(snapshots).unwrap_or(u32::MAX),
                 trashed_ms: t.trashed_ms,
