@@ -14,6 +14,7 @@
 //! | `output`, `progress`, `error` | formatting of results, progress and errors |
 //! | `watch` | `--watch`, which repeats a request and shows its results |
 //! | `prelude` | the imports that the commands share |
+//! | `claim` | `--kubernetes`, which hands a restored volume to a claim |
 //! | `values` | parsers for argument values |
 //! | `runtime` | the async runtime, and signals |
 //! | `local` | connections to a node's admin socket |
@@ -46,6 +47,7 @@ macro_rules! columns {
 mod apply;
 mod bench;
 mod change;
+mod claim;
 mod commands;
 mod context;
 mod doctor;

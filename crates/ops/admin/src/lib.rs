@@ -7,6 +7,7 @@
 #![warn(missing_docs)]
 
 pub mod apply;
+pub mod claim;
 pub mod doctor;
 pub mod figures;
 pub mod first_login;

@@ -2,6 +2,7 @@
 
 use super::access::{self, Choice, Source};
 use super::{Limit, with_progress};
+use crate::claim::ForKubernetes;
 use crate::commands::job::Waiting;
 use crate::prelude::*;
 use transfer::check_creatable;
@@ -17,9 +18,11 @@ use transfer::check_creatable;
 #[command(after_help = examples!(
     "backup restore web --as web-restored",
     "backup restore 3fa9c1-5d0e7b2a91c4f688 --as web --size 40GiB --set copies=2",
+    "backup restore pvc-0d1f --as orders --kubernetes k8s",
     "backup restore web --to-file web.raw --url /mnt/nas/blockd --key-file nas.key",
     "backup restore .metadata --to-file meta.bak --metadata-key-file metadata.key",
 ))]
+#[command(group(clap::ArgGroup::new("outcome").args(["kubernetes", "no_wait"])))]
 pub struct Restore {
     /// ID of the backup, VOLUME for its newest backup, or VOLUME@SNAPSHOT.
     backup: String,
@@ -27,7 +30,7 @@ pub struct Restore {
     #[arg(long = "as", value_name = "VOLUME", required_unless_present = "to_file", conflicts_with_all = ["to_file", "url"])]
     volume: Option<String>,
     /// File to create instead of a volume. It must not exist.
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["size", "set", "no_wait"])]
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["size", "set", "no_wait", "kubernetes"])]
     to_file: Option<PathBuf>,
     /// File from `key export --metadata`, for `.metadata` [default without --url: the cluster's key]
     #[arg(long, value_name = "FILE", conflicts_with = "volume")]
@@ -38,6 +41,8 @@ pub struct Restore {
     /// Property of the new volume that replaces the one in the backup. Repeat for each one.
     #[arg(long, value_name = "KEY=VALUE", value_parser = values::key_value)]
     set: Vec<(String, String)>,
+    #[command(flatten)]
+    claim: ForKubernetes,
     #[command(flatten)]
     limit: Limit,
     #[command(flatten)]
@@ -53,18 +58,20 @@ impl Restore {
         }
         let (backup, volume) = (self.backup, self.volume.unwrap_or_default());
         let change = context.change(&format!("restore backup {backup} as volume {volume}"))?;
+        self.claim.check(change.control(), Some(&volume)).await?;
         let properties = values::unique_keys(&self.set)?.into_iter().collect();
         let request = v1::StartRestoreRequest {
             replaces: None,
             repository: self.source.choice.repository,
             backup,
-            name: volume,
+            name: volume.clone(),
             size: self.size,
             properties,
             bwlimit: self.limit.bwlimit,
             request_id: request_id(),
         };
-        self.waiting.run(&change, "backup.restore/2", request, Rpc::start_restore).await
+        let output = self.waiting.run(&change, "backup.restore/2", request, Rpc::start_restore).await?;
+        self.claim.finish(context, |listed| listed.name == volume, output).await
     }
 
     async fn metadata_key(&self, context: &Context) -> Result<repository::Key> {

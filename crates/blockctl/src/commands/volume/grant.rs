@@ -6,7 +6,11 @@ use crate::prelude::*;
 ///
 /// The grant replaces the user's earlier one for this volume. Clients on a node's Unix socket need no grant.
 #[derive(clap::Args, Debug)]
-#[command(after_help = examples!("volume grant web host7", "volume grant db backup --read-only"))]
+#[command(after_help = examples!(
+    "volume grant web host7",
+    "volume grant db backup --read-only",
+    "volume grant db k8s --kubernetes --claim shop/orders --contents ext4",
+))]
 pub struct Grant {
     /// Name of the volume.
     volume: String,
@@ -15,6 +19,11 @@ pub struct Grant {
     /// Allow only reading. The user's connections that may write are ended.
     #[arg(long)]
     read_only: bool,
+    /// The user is that of a Kubernetes driver. Print the objects for `kubectl create`.
+    #[arg(long, conflicts_with = "read_only")]
+    kubernetes: bool,
+    #[command(flatten)]
+    claim: admin::claim::ClaimOptions,
 }
 
 /// Formats a grant as `backup` or `backup (read-only)`.
@@ -24,12 +33,18 @@ pub fn grant_text(user: &str, read_only: bool) -> String {
 
 impl Grant {
     pub async fn run(self, context: &Context) -> Result<Output> {
-        let Grant { volume, user, read_only } = self;
+        let Grant { volume, user, read_only, kubernetes, claim } = self;
         let object = format!("volume {volume} to user {}", grant_text(&user, read_only));
         let change = context.change(&format!("grant {object}"))?;
+        let output = Output::message("volume.grant/1", format!("Granted {object}"));
+        if kubernetes {
+            let dry_run = context.dry_run.then(client::control::dry_run_id);
+            let objects = claim.hand_over(change.control(), &volume, &user, dry_run).await?;
+            return Ok(change.report(crate::claim::with_objects(output, objects)));
+        }
         let request = v1::GrantVolumeRequest { name: volume, user, read_only, request_id: request_id() };
         change.send(request, Rpc::grant_volume).await?;
-        Ok(change.done("volume.grant/1", format!("Granted {object}")))
+        Ok(change.report(output))
     }
 }
 

@@ -1,6 +1,7 @@
 //! `blockctl volume delete`, `undelete`, `purge` and `list --trash`.
 
 use super::select::{Selection, describe};
+use crate::claim::ForKubernetes;
 use crate::prelude::*;
 
 /// Delete a volume, or all volumes that options select.
@@ -76,13 +77,15 @@ impl Delete {
 
 /// Bring a deleted volume and its snapshots back from the trash.
 #[derive(clap::Args, Debug)]
-#[command(after_help = examples!("volume undelete web", "volume undelete v12 --as web-old"))]
+#[command(after_help = examples!("volume undelete web", "volume undelete v12 --as web-old", "volume undelete v12 --kubernetes k8s"))]
 pub struct Undelete {
     /// Name or ID from `volume list --trash`. A name selects the most recently deleted volume with that name.
     volume: String,
     /// New name of the volume [default: its previous name]
     #[arg(long = "as", value_name = "NAME")]
     new_name: Option<String>,
+    #[command(flatten)]
+    claim: ForKubernetes,
 }
 
 impl Undelete {
@@ -90,10 +93,12 @@ impl Undelete {
         let renamed = self.new_name.as_ref().map(|name| format!(" as {name}")).unwrap_or_default();
         let object = format!("volume {}{renamed}", self.volume);
         let change = context.change(&format!("restore {object}"))?;
+        self.claim.check(change.control(), self.new_name.as_deref()).await?;
         let to = self.new_name.unwrap_or_default();
         let request = v1::RestoreVolumeRequest { name: self.volume, to, request_id: request_id() };
-        change.send(request, Rpc::restore_volume).await?;
-        Ok(change.done("volume.restore/1", format!("Restored {object}")))
+        let id = change.send(request, Rpc::restore_volume).await?.map(|restored| restored.id);
+        let output = change.done("volume.restore/1", format!("Restored {object}"));
+        self.claim.finish(context, |listed| Some(listed.id) == id, output).await
     }
 }
 
