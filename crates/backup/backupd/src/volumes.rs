@@ -47,7 +47,7 @@ pub async fn show(daemon: &Daemon, name: &str) -> Result<v1::Volume> {
 
 /// Returns the sealed snapshots of a volume, oldest first.
 pub async fn snapshots(daemon: &Daemon, volume: &str) -> Result<Vec<v1::Snapshot>> {
-    let request = v1::ListSnapshotsRequest { volume: volume.into() };
+    let request = v1::ListSnapshotsRequest { volume: volume.into(), include_cold: false };
     let mut snapshots = daemon.control.call(request, Rpc::list_snapshots).await?.snapshots;
     snapshots.retain(|snapshot| snapshot.sealed);
     snapshots.sort_by_key(|snapshot| (snapshot.branch, snapshot.generation));

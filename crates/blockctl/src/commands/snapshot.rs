@@ -337,7 +337,7 @@ fn describe(names: &[SnapshotName]) -> String {
 
 async fn list_snapshots(context: &Context, volume: Option<String>, options: &SpaceOptions) -> Result<Output> {
     let control = context.control()?;
-    let request = v1::ListSnapshotsRequest { volume: volume.unwrap_or_default() };
+    let request = v1::ListSnapshotsRequest { volume: volume.unwrap_or_default(), include_cold: false };
     let snapshots = control.call(request, Rpc::list_snapshots).await?.snapshots;
     let usage = options.measure(&control, &snapshots).await?;
     let space_header: &[&str] = if options.space { &["EXCLUSIVE", "SHARED", "FREES"] } else { &[] };

@@ -281,7 +281,7 @@ impl Cluster {
     ///
     /// Fails if the volume is not found.
     pub async fn list_snapshots(&self, volume: &str) -> Result<Vec<v1::Snapshot>> {
-        let request = v1::ListSnapshotsRequest { volume: volume.into() };
+        let request = v1::ListSnapshotsRequest { volume: volume.into(), include_cold: false };
         Ok(self.control.call(request, Rpc::list_snapshots).await?.snapshots)
     }
 

@@ -6,14 +6,17 @@ use crate::guard::{Pause, Timeline};
 use crate::hardware::Hardware;
 use crate::procedure::Procedure;
 use crate::repository::Lineage;
-use crate::tiers::{AgeReset, ColdVolume, LifecycleStatus, Rule, Standby, StandbySource, TierConfig};
+use crate::tiers::{
+    AgeReset, ColdState, ColdVolume, LifecycleStatus, ListedSnapshot, Rule, Standby, StandbySource,
+    TierConfig,
+};
 use crate::{
     Catalog, DaemonStatus, DrillResult, MetadataKey, Policy, PolicyStatus, Receipt, RepositoryConfig,
     RepositorySecret, RepositoryStatus, Task, TaskCounter, VolumeStatus,
 };
-use proto::DriveId;
 use proto::error::{ErrorCode, Failure};
 use proto::limits::JUMP_HOLD_MS;
+use proto::{DriveId, VolumeId};
 use schema::v1;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -284,5 +287,20 @@ impl Records {
     #[must_use]
     pub fn hardware_note(&self, drive: DriveId) -> String {
         self.hardware(drive).map(|disk| format!(" ({disk})")).unwrap_or_default()
+    }
+}
+
+impl Records {
+    /// Returns the manual snapshots that a recall of the volume would restore, or `None` if they are not known.
+    #[must_use]
+    pub fn cold_snapshots(&self, volume: VolumeId) -> Option<&[ListedSnapshot]> {
+        let name = volume.0.to_string();
+        match self.find::<ColdVolume>(&name) {
+            Some(cold) if cold.state.is_cold() || cold.state == ColdState::Conflict => {
+                cold.snapshots.as_deref()
+            }
+            None if self.unreadable().contains(&ColdVolume::key(&name)) => None,
+            _ => Some(&[]),
+        }
     }
 }

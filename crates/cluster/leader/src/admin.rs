@@ -271,7 +271,7 @@ pub enum AdminRequest {
     /// Takes snapshots, atomically if there are several. The response is sent once all are sealed.
     SnapshotCreate { items: Vec<SnapshotSpec>, labels: BTreeMap<String, String>, protect_until_ms: u64 },
     /// Lists the snapshots of one volume, or of all volumes.
-    SnapshotList { volume: Option<String> },
+    SnapshotList { volume: Option<String>, include_cold: bool },
     /// Returns one snapshot.
     SnapshotShow { name: SnapshotName },
     /// Deletes a snapshot.
@@ -331,7 +331,7 @@ pub(crate) fn objects(request: &AdminRequest) -> Option<Vec<Object<'_>>> {
         | AdminRequest::TrashList
         | AdminRequest::JobList
         | AdminRequest::PolicyList { .. }
-        | AdminRequest::SnapshotList { volume: None } => Vec::new(),
+        | AdminRequest::SnapshotList { volume: None, .. } => Vec::new(),
         AdminRequest::VolumeShow { name }
         | AdminRequest::VolumeWait { name, .. }
         | AdminRequest::VolumeResize { name, .. }
@@ -355,7 +355,7 @@ pub(crate) fn objects(request: &AdminRequest) -> Option<Vec<Object<'_>>> {
         )
         | AdminRequest::PolicyAttach { volume: name, .. }
         | AdminRequest::PolicyDetach { volume: name, .. }
-        | AdminRequest::SnapshotList { volume: Some(name) } => vec![Volume(name)],
+        | AdminRequest::SnapshotList { volume: Some(name), .. } => vec![Volume(name)],
         AdminRequest::VolumeRollback { name, .. }
         | AdminRequest::SnapshotShow { name }
         | AdminRequest::SnapshotDelete { name }
@@ -385,6 +385,7 @@ pub(crate) fn objects(request: &AdminRequest) -> Option<Vec<Object<'_>>> {
             Call::ListBackups(_) | Call::ShowCoverage(_) => Vec::new(),
             Call::StartBackup(request) => request.volumes.iter().map(|name| Volume(name)).collect(),
             Call::StartRestore(request) => vec![NewName(&request.name)],
+            Call::RecallVolume(request) => vec![Volume(&request.name)],
             Call::CancelJob(request) => vec![Object::Job(JobId(request.id))],
             _ => return None,
         },

@@ -147,6 +147,20 @@ impl Cluster {
         self.0.call(request, Rpc::set_volume).await.map(drop).map_err(status)
     }
 
+    /// Starts to recall a volume from the cold tier, unless that has begun or ended.
+    pub async fn start_recall(&self, name: &str) -> Result<()> {
+        let request =
+            meta::RecallVolumeRequest { name: name.into(), request_id: request_id(), ..Default::default() };
+        match self.0.call(request, Rpc::recall_volume).await {
+            Err(error) if error.is(ErrorCode::NOT_COLD) => Ok(()),
+            // An older metad lets only administrators recall.
+            Err(error) if error.is(ErrorCode::FORBIDDEN) => Err(Status::failed_precondition(format!(
+                "volume {name} is in the cold tier; run `blockctl volume move --recall {name}`"
+            ))),
+            result => retry_on(Code::NotFound, result.map(drop).map_err(status)),
+        }
+    }
+
     pub async fn retire(&self, name: &str) -> Result<()> {
         let request = meta::RetireVolumeRequest { name: name.into(), request_id: request_id() };
         self.0.call(request, Rpc::retire_volume).await.map(drop).map_err(status)
@@ -170,7 +184,7 @@ impl Cluster {
 
     /// Lists the snapshots of a volume, or of all volumes if `volume` is empty.
     pub async fn snapshots(&self, volume: &str) -> Result<Vec<meta::Snapshot>> {
-        let request = meta::ListSnapshotsRequest { volume: volume.into() };
+        let request = meta::ListSnapshotsRequest { volume: volume.into(), include_cold: true };
         Ok(self.0.call(request, Rpc::list_snapshots).await.map_err(status)?.snapshots)
     }
 

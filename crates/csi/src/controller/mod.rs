@@ -4,6 +4,7 @@
 //! [`Controller::run`] then starts it again from its beginning.
 
 mod cluster;
+mod cold;
 mod labels;
 mod page;
 mod parameters;

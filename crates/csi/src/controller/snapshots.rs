@@ -4,8 +4,8 @@
 //! starts from the list of all snapshots.
 
 use super::cluster::{Cluster, found};
-use super::page;
 use super::parameters::KUBERNETES_PREFIX;
+use super::{cold, page};
 use crate::{Result, missing, names, required, signed, v1};
 use api::v1 as meta;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -21,19 +21,25 @@ pub struct Snapshot {
     pub size: u64,
     pub clones: Vec<String>,
     sealed: bool,
+    cold: bool,
     created_ms: u64,
 }
 
 impl From<meta::Snapshot> for Snapshot {
     fn from(snapshot: meta::Snapshot) -> Snapshot {
-        let meta::Snapshot { id, name, size, clones, sealed, created_ms, .. } = snapshot;
+        let meta::Snapshot { id, name, size, clones, sealed, cold, created_ms, .. } = snapshot;
         let meta::SnapshotName { volume, snapshot: name } = name.unwrap_or_default();
         let volume_id = volume.clone();
-        Snapshot { id: hex::encode(id), volume_id, volume, name, size, clones, sealed, created_ms }
+        Snapshot { id: hex::encode(id), volume_id, volume, name, size, clones, sealed, cold, created_ms }
     }
 }
 
 impl Snapshot {
+    /// Ends the handler with a [`cold::recall`] if the snapshot is cold.
+    pub async fn ensure_local(&self, cluster: &Cluster) -> Result<()> {
+        if self.cold { Err(cold::recall(cluster, &self.volume).await) } else { Ok(()) }
+    }
+
     fn describe(&self) -> v1::Snapshot {
         let nanos = i32::try_from(self.created_ms % 1000 * 1_000_000).expect("less than a second");
         v1::Snapshot {
@@ -65,6 +71,9 @@ async fn select(cluster: &Cluster, filter: impl Fn(&Snapshot) -> bool) -> Result
 /// Returns the snapshot with this id, or NOT_FOUND.
 pub async fn find(cluster: &Cluster, id: &str) -> Result<Snapshot> {
     let snapshot = select(cluster, |snapshot| snapshot.id == id).await?.pop();
+    if snapshot.is_none() {
+        cold::check_all_listed(cluster).await?;
+    }
     snapshot.ok_or_else(|| Status::not_found(format!("snapshot {id} does not exist")))
 }
 
@@ -78,7 +87,7 @@ async fn ensure(
     let existing = select(cluster, |snapshot| snapshot.name == name).await?;
     if existing.is_empty() {
         for volume in volumes {
-            cluster.volume(volume).await?;
+            cold::local_volume(cluster, volume).await?;
         }
         let created = cluster.create_snapshots(volumes, name, labels).await?;
         return Ok(created.into_iter().map(Snapshot::from).collect());
@@ -131,13 +140,15 @@ pub async fn delete(
     request: v1::DeleteSnapshotRequest,
 ) -> Result<v1::DeleteSnapshotResponse> {
     let id = required("snapshot_id", &request.snapshot_id)?;
-    if let Some(Snapshot { volume, name, .. }) = found(find(&cluster, id).await)? {
-        if names::is_group(&name) {
+    if let Some(snapshot) = found(find(&cluster, id).await)? {
+        let Snapshot { volume, name, .. } = &snapshot;
+        if names::is_group(name) {
             let message =
                 format!("snapshot {id} belongs to the group snapshot {name}; delete the group instead");
             return Err(Status::invalid_argument(message));
         }
-        cluster.release_snapshot(&volume, &name).await?;
+        snapshot.ensure_local(&cluster).await?;
+        cluster.release_snapshot(volume, name).await?;
     }
     Ok(v1::DeleteSnapshotResponse {})
 }
@@ -172,6 +183,9 @@ fn describe_group(id: &str, members: &[Snapshot]) -> v1::VolumeGroupSnapshot {
 async fn members(cluster: &Cluster, group: &str, expected: &[String]) -> Result<Vec<Snapshot>> {
     required("group_snapshot_id", group)?;
     let members = select(cluster, |snapshot| snapshot.name == group && names::is_group(group)).await?;
+    if members.len() < expected.len().max(1) {
+        cold::check_all_listed(cluster).await?;
+    }
     match members.iter().find(|member| !expected.is_empty() && !expected.contains(&member.id)) {
         Some(Snapshot { id, .. }) => Err(Status::invalid_argument(format!(
             "group snapshot {group} contains snapshot {id}, which the request does not list"
@@ -217,6 +231,7 @@ pub async fn delete_group(
 ) -> Result<v1::DeleteVolumeGroupSnapshotResponse> {
     // An interrupted call may have deleted some members already.
     for member in members(&cluster, &request.group_snapshot_id, &request.snapshot_ids).await? {
+        member.ensure_local(&cluster).await?;
         cluster.release_snapshot(&member.volume, &member.name).await?;
     }
     Ok(v1::DeleteVolumeGroupSnapshotResponse {})

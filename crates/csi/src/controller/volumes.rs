@@ -2,7 +2,7 @@
 
 use super::cluster::{Cluster, found, retry_on};
 use super::parameters::{Parameters, Properties, SizeRange, parse_mutable};
-use super::{labels, page, publications, snapshots};
+use super::{cold, labels, page, publications, snapshots};
 use crate::access::Access;
 use crate::v1::volume_content_source::Type as Source;
 use crate::{Result, missing, names, required, signed, v1};
@@ -182,11 +182,12 @@ impl NewVolume {
     async fn origin(&self, cluster: &Cluster) -> Result<Option<Origin>> {
         Ok(match &self.source {
             Some(Source::Volume(source)) => {
-                let volume = cluster.volume(&source.volume_id).await?;
+                let volume = cold::local_volume(cluster, &source.volume_id).await?;
                 Some(Origin { volume: volume.name, snapshot: String::new(), size: volume.size })
             }
             Some(Source::Snapshot(source)) => {
                 let snapshot = snapshots::find(cluster, &source.snapshot_id).await?;
+                snapshot.ensure_local(cluster).await?;
                 Some(Origin { volume: snapshot.volume, snapshot: snapshot.name, size: snapshot.size })
             }
             None => None,
@@ -224,6 +225,10 @@ impl NewVolume {
 
 pub async fn delete(cluster: Cluster, request: v1::DeleteVolumeRequest) -> Result<v1::DeleteVolumeResponse> {
     if let Some(volume) = found(cluster.volume(required("volume_id", &request.volume_id)?).await)? {
+        // The snapshots outlive the claim, and a cold volume cannot be retired for them.
+        if cold::may_have_snapshots(&volume) {
+            return Err(cold::recall(&cluster, &volume.name).await);
+        }
         // A leftover snapshot for readers would keep the retired volume forever.
         publications::release_unused_snapshots(&cluster, &volume).await?;
         found(cluster.retire(&volume.name).await)?;

@@ -935,8 +935,9 @@ impl ClusterService for ClusterRpc {
     }
 
     async fn list_snapshots(&self, request: Request<v1::ListSnapshotsRequest>) -> RpcResult<v1::Snapshots> {
-        let volume = non_empty(request.into_inner().volume);
-        Ok(Response::new(v1::Snapshots { snapshots: self.ask(AdminRequest::SnapshotList { volume }).await? }))
+        let v1::ListSnapshotsRequest { volume, include_cold } = request.into_inner();
+        let list = AdminRequest::SnapshotList { volume: non_empty(volume), include_cold };
+        Ok(Response::new(v1::Snapshots { snapshots: self.ask(list).await? }))
     }
 
     async fn show_snapshot(&self, request: Request<v1::ShowSnapshotRequest>) -> RpcResult<v1::Snapshot> {

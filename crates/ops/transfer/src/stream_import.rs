@@ -165,7 +165,7 @@ impl Import<'_> {
     /// Makes the checks of an incremental import that need no data.
     fn prepare(&self, base: &SnapshotRef) -> Result<Target> {
         let (name, Begin { to, size, .. }) = (self.volume, &self.stream.header);
-        let request = v1::ListSnapshotsRequest { volume: name.into() };
+        let request = v1::ListSnapshotsRequest { volume: name.into(), include_cold: false };
         let snapshots = self.cluster.call(request, Rpc::list_snapshots)?.snapshots;
         let volume = self.cluster.volume(name)?;
         let find = |id: &str| snapshots.iter().find(|snapshot| hex::encode(&snapshot.id) == id);

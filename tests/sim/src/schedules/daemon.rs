@@ -93,7 +93,7 @@ impl Daemon {
 }
 
 fn expire_snapshots(cluster: &mut Cluster, volume: String, policy: &Policy) {
-    let list = AdminRequest::SnapshotList { volume: Some(volume) };
+    let list = AdminRequest::SnapshotList { volume: Some(volume), include_cold: false };
     let Ok(AdminResponse::Snapshots(snapshots)) = cluster.admin(list) else { return };
     let keep_local = (!cluster.state.is_paused()).then_some(policy.keep_local);
     for expired in expired_snapshots(&snapshots, REPOSITORY, |_| keep_local) {

@@ -10,7 +10,7 @@ use crate::{Daemon, Error, Job, Outcome, Result};
 use api::dry_run;
 use api::v1::{self, EventKind, HoldKind, Marks, Purpose};
 use backup::tiers::plan::{Inventory, Step};
-use backup::tiers::{Action, ColdState, ColdVolume, Rule, Tier};
+use backup::tiers::{Action, ColdState, ColdVolume, ListedSnapshot, Rule, Tier};
 use backup::{RepositoryConfig, Stored, VolumeStatus, volume_record_name};
 use client::control::{ControlError, Rpc, request_id};
 use client::records::{self, Commit};
@@ -99,7 +99,16 @@ async fn begin(daemon: &Daemon, volume: &v1::VolumeSummary, old: Option<&ColdVol
         ColdPins::fetch(&repo).await?.release(&repo, cold_copy::id_of(old)).await?;
     }
     let (branch, state, since_ms) = (volume.branch, ColdState::Archiving, daemon.now_ms());
-    let record = ColdVolume { volume: name.clone(), branch, repository, state, bytes, since_ms, size: 0 };
+    let record = ColdVolume {
+        volume: name.clone(),
+        branch,
+        repository,
+        state,
+        bytes,
+        since_ms,
+        size: 0,
+        snapshots: None,
+    };
     let pins = ColdPins::fetch(&repositories::open(daemon, &record.repository).await?).await?;
     if old.is_some_and(|old| old.state == ColdState::Conflict) || pins.find(&record, branch).is_some() {
         return Err(refusal(name, "it has a cold copy from before a loss of metadata")
@@ -209,6 +218,7 @@ async fn make_copy(job: &Job, repo: &Repo, volume: &HeldVolume, record: ColdVolu
         held::ensure_snapshot(job, volume, &format!("cold-{}", job.tag()), Marks::for_purpose(Purpose::Cold))
             .await?;
     let (mut backups, mut snapshots) = (Vec::new(), Vec::new());
+    let mut listed = Vec::new();
     for snapshot in
         volumes::snapshots(daemon, name).await?.into_iter().filter(|snapshot| !is_temporary(snapshot))
     {
@@ -221,6 +231,14 @@ async fn make_copy(job: &Job, repo: &Repo, volume: &HeldVolume, record: ColdVolu
             labels: schema::marks::encode(snapshot.labels.clone(), snapshot.marks.as_ref()),
             backup: backup.clone(),
         });
+        if snapshot.policy.is_empty() && snapshot.marks().policy.is_none() {
+            listed.push(ListedSnapshot {
+                name: volumes::names(&snapshot).1.into(),
+                id: snapshot.id.clone(),
+                size: snapshot.size,
+                created_ms: snapshot.created_ms,
+            });
+        }
         backups.push((snapshot, backup));
     }
     let contents = back_up_fully(job, repo, &head).await?;
@@ -234,7 +252,8 @@ async fn make_copy(job: &Job, repo: &Repo, volume: &HeldVolume, record: ColdVolu
     // metad's figure is an estimate, which may not include the latest writes.
     let bytes = record.bytes.max(repo.manifest(&contents).await?.data_bytes);
     job.commit(Commit::new()).await?;
-    let copy = ColdCopy { record: ColdVolume { bytes, ..record }, snapshots, contents };
+    let record = ColdVolume { bytes, snapshots: ListedSnapshot::list(listed), ..record };
+    let copy = ColdCopy { record, snapshots, contents };
     cold_copy::seal(repo, &copy).await.map(|()| copy)
 }
 

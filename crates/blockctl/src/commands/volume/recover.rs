@@ -135,7 +135,7 @@ async fn points(control: &Control, name: &str, volume: Option<&v1::Volume>) -> R
     }
     if volume.is_some_and(|volume| !is_unreadable(volume)) {
         let snapshots = control
-            .call(v1::ListSnapshotsRequest { volume: name.into() }, Rpc::list_snapshots)
+            .call(v1::ListSnapshotsRequest { volume: name.into(), include_cold: false }, Rpc::list_snapshots)
             .await?
             .snapshots;
         let first = points.len();

@@ -87,6 +87,7 @@ fn cold(volume: &str, state: ColdState) -> ColdVolume {
         bytes: 100,
         since_ms: 0,
         size: 0,
+        snapshots: None,
     }
 }
 

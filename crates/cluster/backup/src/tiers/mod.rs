@@ -7,7 +7,7 @@ mod tier;
 
 pub use lifecycle::{Action, AgeReset, LifecycleStatus, Rule};
 pub use standby::{RecoveryPoint, Standby, StandbySource, Start, Update, is_pattern};
-pub use tier::{ColdState, ColdVolume, Tier, TierConfig};
+pub use tier::{ColdState, ColdVolume, ListedSnapshot, Tier, TierConfig};
 
 use crate::volume_lock;
 use schema::v1::JobKind;

@@ -132,4 +132,32 @@ pub struct ColdVolume {
     /// The volume's size in bytes when a recall began, or 0. The recall gives it the size of each snapshot in turn.
     #[serde(default)]
     pub size: u64,
+    /// The snapshots in the copy that no policy has taken. `None` if they are not known: release 0.1.0 did not list
+    /// them, and [`ListedSnapshot::list`] has a limit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub snapshots: Option<Vec<ListedSnapshot>>,
+}
+
+/// A snapshot in a cold copy. Kubernetes still refers to it, so it must be found without the repository.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct ListedSnapshot {
+    /// Its name, without the volume.
+    pub name: String,
+    /// Its ID of 16 bytes.
+    pub id: Vec<u8>,
+    /// The size of the volume in it in bytes, or 0 if that is not known.
+    pub size: u64,
+    /// When it was taken, or else when the volume went cold, in Unix milliseconds.
+    pub created_ms: u64,
+}
+
+impl ListedSnapshot {
+    /// The longest list in bytes. A record can have 256 KiB.
+    const LIST_MAX: usize = 240 << 10;
+
+    /// Returns the value of [`ColdVolume::snapshots`], which is `None` if they would not fit into the record.
+    #[must_use]
+    pub fn list(snapshots: Vec<ListedSnapshot>) -> Option<Vec<ListedSnapshot>> {
+        (serde_json::json!(snapshots).to_string().len() <= Self::LIST_MAX).then_some(snapshots)
+    }
 }

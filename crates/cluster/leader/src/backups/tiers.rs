@@ -4,12 +4,16 @@ use super::context::{Context, Result, invalid};
 use super::plan::Plan;
 use crate::lookup::find_volume;
 use backup::tiers::{AgeReset, ColdState, ColdVolume, Tier, TierConfig, TierWork};
-use backup::{Record, RepositoryConfig, Work};
+use backup::{Record, RepositoryConfig, Task, TaskState, Work};
 use meta::pools::PoolRequest;
 use proto::VolumeId;
 use proto::error::{ErrorCode, Failure};
 use schema::v1;
 use schema::v1::EventKind;
+use tenancy::roles::privileges::ERASE;
+
+/// For how long a provisioner cannot repeat a recall that has failed. Each attempt may download the whole volume.
+const RECALL_BACKOFF_MS: u64 = 15 * 60_000;
 
 fn tier_of(level: v1::TierLevel) -> Result<Tier> {
     Tier::from_api(level).ok_or_else(|| invalid("the request names no tier", "choose hot, warm or cold"))
@@ -146,10 +150,41 @@ pub fn move_to_tier<'a>(cx: &'a Context, request: v1::MoveToTierRequest) -> Resu
 
 pub fn recall_volume<'a>(cx: &'a Context, request: v1::RecallVolumeRequest) -> Result<Plan<'a>> {
     let v1::RecallVolumeRequest { name: volume, abandon, skip_damaged, .. } = request;
-    if !needs_recall(cx, find_volume(cx.state, &volume)?) {
+    let id = find_volume(cx.state, &volume)?;
+    if !needs_recall(cx, id) {
         return Err(Failure::new(ErrorCode::NOT_COLD, format!("volume {volume} is not cold"))
             .fix("blockctl tier list --volumes")
             .into());
     }
+    if cx.require(ERASE).is_err() {
+        return recall_for_provisioner(cx, id, volume);
+    }
     Ok(Plan::new(cx).start([Work::Tier(TierWork::Recall { volume, tier: None, abandon, skip_damaged })]))
+}
+
+/// A provisioner repeats its request until the volume is back, and no person looks at the situation first.
+fn recall_for_provisioner<'a>(cx: &'a Context, id: VolumeId, volume: String) -> Result<Plan<'a>> {
+    let refusal = Failure::new(ErrorCode::VOLUME_HELD, format!("volume {volume} cannot be recalled now"))
+        .fix(format!("blockctl volume move --recall {volume}"));
+    let is_recall =
+        |task: &&Task| task.work.kind() == v1::JobKind::Recall && task.work.volumes().contains(&volume);
+    match cx.records.values::<Task>().filter(is_recall).max_by_key(|task| task.id) {
+        Some(task) if !task.state.has_ended() => {
+            Ok(Plan::new(cx)
+                .respond(format!("Job {} is recalling volume {volume}", cx.records.job_id(task.id))))
+        }
+        _ if cx.records.is_paused() || cx.state.hold(id).is_none() => {
+            Err(refusal.cause("the metadata was restored, so its cold copy may be outdated").into())
+        }
+        Some(task)
+            if task.state != TaskState::Done && cx.now_ms.abs_diff(task.ended_ms) < RECALL_BACKOFF_MS =>
+        {
+            let job = cx.records.job_id(task.id);
+            Err(refusal.cause(format!("its last recall, job {job}, has failed or was cancelled")).into())
+        }
+        _ => {
+            let work = TierWork::Recall { volume, tier: None, abandon: false, skip_damaged: false };
+            Ok(Plan::new(cx).start([Work::Tier(work)]))
+        }
+    }
 }

@@ -65,6 +65,7 @@ fn erases(state: &MetaState, request: &AdminRequest) -> bool {
         AdminRequest::VolumeDelete { skip_trash: true, .. }
         | AdminRequest::VolumeRollback { safety: None, .. }
         | AdminRequest::VolumeResize { shrink: Some(ShrinkOptions { discard: true }), .. } => true,
+        AdminRequest::Backups(request) => request.call.gives_up_cold_data(),
         // Under another name, a safety snapshot would be an ordinary one.
         AdminRequest::SnapshotDelete { name: SnapshotName { volume, snapshot } }
         | AdminRequest::SnapshotRename { name: SnapshotName { volume, snapshot }, .. }
@@ -80,13 +81,12 @@ fn erases(state: &MetaState, request: &AdminRequest) -> bool {
     }
 }
 
-/// Returns whether the request can shorten a rewind history or give up cold data. That needs no privilege beyond the
-/// call, but a fresh login.
+/// Returns whether the request can shorten a rewind history. That needs no privilege beyond the call,
+/// but a fresh login.
 pub(super) fn drops_history(state: &MetaState, request: &AdminRequest) -> bool {
     let sets_window =
         |edits: &Edits| edits.contains_key(&Property::Rewind) || edits.contains_key(&Property::Class);
     match request {
-        AdminRequest::Backups(request) => request.call.gives_up_cold_data(),
         AdminRequest::Catalog(CatalogRequest::Configure { name, config, .. }) => {
             sets_window(&config.properties)
                 && state.volume_named(name).is_some_and(|(id, _)| state.rewind_window_ms(id) > 0)

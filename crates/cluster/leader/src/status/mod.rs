@@ -82,9 +82,13 @@ impl Service {
             AdminRequest::OrphanList => AdminResponse::Orphans(self.orphan_views(state)),
             AdminRequest::FoundList => AdminResponse::Found(state.found_views()),
             AdminRequest::TrashList => AdminResponse::Trash(state.trash_views()),
-            AdminRequest::SnapshotList { volume } => {
+            AdminRequest::SnapshotList { volume, include_cold } => {
                 let volume = volume.map(|name| find_volume(state, &name)).transpose()?;
-                AdminResponse::Snapshots(snapshot_views(state, volume))
+                let mut views = snapshot_views(state, volume);
+                if include_cold {
+                    views.extend(cold_snapshot_views(state, volume));
+                }
+                AdminResponse::Snapshots(views)
             }
             AdminRequest::SnapshotShow { name } => {
                 let (key, _) = find_snapshot(state, &name)?;
@@ -469,6 +473,7 @@ pub(crate) fn snapshot_view(state: &MetaState, key: (BranchId, Generation)) -> O
         branch: key.0.0,
         generation: key.1.0,
         size: s.size,
+        cold: state.hold(s.volume).is_some_and(|hold| matches!(hold.kind.parse(), Ok(v1::HoldKind::Cold))),
         sealed: s.state == SnapshotState::Sealed,
         created_ms: s.created_ms,
         group: s.group.map_or(0, |g| g.0),
@@ -491,6 +496,27 @@ pub(crate) fn snapshot_views(state: &MetaState, volume: Option<VolumeId>) -> Vec
     };
     let keys = volumes.into_iter().flat_map(|v| state.snapshots_of(v)).map(|(key, _)| key);
     keys.filter_map(|key| snapshot_view(state, key)).collect()
+}
+
+/// Lists the snapshots that exist only in the cold tier.
+fn cold_snapshot_views(state: &MetaState, only: Option<VolumeId>) -> Vec<v1::Snapshot> {
+    let mut views = Vec::new();
+    for (id, volume) in state.volumes().iter().filter(|(id, _)| only.is_none_or(|only| only == **id)) {
+        let listed = state.backups().cold_snapshots(*id).unwrap_or_default();
+        // A snapshot is in both places while its volume is being freed or recalled.
+        let is_local = |wanted: &[u8]| state.snapshots_of(*id).any(|(_, row)| wanted == row.id.to_be_bytes());
+        views.extend(listed.iter().filter(|cold| !is_local(&cold.id)).map(|cold| v1::Snapshot {
+            full_name: format!("{}@{}", volume.name, cold.name),
+            name: Some(v1::SnapshotName::new(&volume.name, &cold.name)),
+            id: cold.id.clone(),
+            size: cold.size,
+            created_ms: cold.created_ms,
+            sealed: true,
+            cold: true,
+            ..Default::default()
+        }));
+    }
+    views
 }
 
 fn session_view(state: &MetaState, row: &Branch, status: Option<&SessionStatus>) -> Option<v1::Session> {
@@ -702,6 +728,7 @@ fn hold(state: &MetaState, volume: VolumeId) -> Option<v1::Hold> {
     state.hold(volume).map(|hold| v1::Hold {
         kind: hold.kind.parse::<v1::HoldKind>().unwrap_or_default().into(),
         reason: hold.reason.clone(),
+        cold_snapshots: state.backups().cold_snapshots(volume).map(|cold| cold.len() as u64),
     })
 }
 

@@ -113,7 +113,7 @@ impl Claimant {
         let fenced =
             |message| Err(refusal(ErrorCode::CLAIM_LOST, message, "unmap the volume, and map it again"));
         if let Some(expected) = &self.published.snapshot {
-            let request = v1::ListSnapshotsRequest { volume: self.volume.clone() };
+            let request = v1::ListSnapshotsRequest { volume: self.volume.clone(), include_cold: false };
             let snapshots = metad.control.call(request, Rpc::list_snapshots).await?.snapshots;
             let Some(found) = snapshots.into_iter().find(|snapshot| snapshot.id == expected.id) else {
                 return fenced(format!(

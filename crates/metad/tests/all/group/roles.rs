@@ -16,6 +16,7 @@ const CLUSTER_READERS: &str = "root admin operator viewer provisioner";
 const ALL_ADMINS: &str = "root admin admin:lab";
 const OPERATORS: &str = "root admin operator admin:lab operator:lab";
 const CREATORS: &str = "root admin operator admin:lab operator:lab provisioner provisioner:lab";
+const RECALLERS: &str = "root admin provisioner provisioner:lab";
 const VIEWERS: &str = "root admin operator viewer admin:lab operator:lab viewer:lab";
 const READERS: &str =
     "root admin operator viewer admin:lab operator:lab viewer:lab provisioner provisioner:lab";
@@ -43,7 +44,7 @@ const PLAIN_CALLS: &[(&str, &str)] = &[
     (ADMINS, "ShowRepositoryAccess AddRepository SetRepository RemoveRepository ScanRepository"),
     (ADMINS, "StartDrill VerifyBackups PruneBackups DeleteBackups SetBackupPolicy"),
     (ADMINS, "DeleteBackupPolicy RunBackupPolicy AddStandbys SyncStandbys PromoteStandbys"),
-    (ADMINS, "RemoveStandbys SetTier UnsetTier MoveToTier RecallVolume SetLifecycleRule"),
+    (ADMINS, "RemoveStandbys SetTier UnsetTier MoveToTier SetLifecycleRule"),
     (ADMINS, "EnableLifecycleRule DeleteLifecycleRule RunLifecycle SetCache ClearCache"),
     (ADMINS, "DiscardRecord ShowReview ResumeCluster ReleaseFromBackups"),
     // A job that does not exist is in no project. The end-to-end test has one that does.
@@ -152,6 +153,9 @@ fn volume_calls(volume: &str) -> Vec<Case> {
         StartBackup ADMINS StartBackupRequest { metadata: true }
         StartRestore ADMINS StartRestoreRequest { name: volume, properties: pairs("iops=none") }
         StartRestore ADMINS StartRestoreRequest { name: volume, bwlimit: 0_u64 }
+        RecallVolume RECALLERS RecallVolumeRequest { name: volume }
+        RecallVolume ADMINS RecallVolumeRequest { name: volume, abandon: true }
+        RecallVolume ADMINS RecallVolumeRequest { name: volume, skip_damaged: true }
         PurgeVolume ALL_ADMINS PurgeVolumeRequest { name: volume }
         AcceptLoss ALL_ADMINS AcceptLossRequest { name: volume }
         PlanAcceptStale ALL_ADMINS PlanAcceptStaleRequest { name: volume }

@@ -213,9 +213,13 @@ impl MetaState {
     }
 
     fn has_manual_snapshots(&self, volume: VolumeId) -> bool {
-        self.snapshots_of(volume).any(|(_, snapshot)| {
-            snapshot.policy.is_none() && !snapshot.labels.contains_key(schema::marks::POLICY)
-        })
+        // Voters of an older version overlook the snapshots in the cold tier.
+        let has_cold = self.level() >= FeatureLevel::PROPERTIES
+            && self.backups().cold_snapshots(volume).is_none_or(|cold| !cold.is_empty());
+        has_cold
+            || self.snapshots_of(volume).any(|(_, snapshot)| {
+                snapshot.policy.is_none() && !snapshot.labels.contains_key(schema::marks::POLICY)
+            })
     }
 
     /// Moves a retired volume to the trash if it has lost its last snapshot.

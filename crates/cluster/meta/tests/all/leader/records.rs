@@ -2,6 +2,8 @@
 
 use super::pools::fleet;
 use crate::common::fleet::*;
+use backup::Record;
+use backup::tiers::{ColdState, ColdVolume, ListedSnapshot};
 use leader::AdminRequest;
 use meta::MetaState;
 use meta::records::{Commit, Hold};
@@ -72,4 +74,31 @@ fn a_held_volume_is_open_only_to_its_holder_even_after_the_trash() {
 
     hold(&mut fleet, "v", None).unwrap();
     fleet.guest(1, branch);
+}
+
+#[test]
+fn a_cold_volume_is_retired_only_if_it_is_known_to_have_no_snapshots() {
+    let mut fleet = super::catalog::upgraded_fleet();
+    for (name, snapshots, expected) in [
+        ("listed", Some(vec![ListedSnapshot::default()]), Err(ErrorCode::VOLUME_HELD)),
+        ("unknown", None, Err(ErrorCode::VOLUME_HELD)),
+        ("plain", Some(Vec::new()), Ok(())),
+    ] {
+        let branch = fleet.ready(name, 8).0;
+        hold(&mut fleet, name, Some(1)).unwrap();
+        let record = ColdVolume {
+            volume: name.into(),
+            branch,
+            repository: "r".into(),
+            state: ColdState::Cold,
+            bytes: 0,
+            since_ms: 0,
+            size: 0,
+            snapshots,
+        };
+        let key = ColdVolume::key(&fleet.show(name).id.to_string());
+        write(&mut fleet, &key, 0, Some(&record.encode())).unwrap();
+        let action = meta::provisioning::Action::Retire;
+        assert_eq!(fleet.code(AdminRequest::Provision { name: name.into(), action }), expected, "{name}");
+    }
 }
