@@ -45,6 +45,7 @@ impl v1::identity_server::Identity for Role {
         let kinds = [
             service(service::Type::ControllerService),
             service(service::Type::GroupControllerService),
+            service(service::Type::SnapshotMetadataService),
             service(service::Type::VolumeAccessibilityConstraints),
             plugin_capability::Type::VolumeExpansion(online),
         ];

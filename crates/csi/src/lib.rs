@@ -11,7 +11,7 @@
 //! | --- | --- |
 //! | `server`, `identity` | the command line, the sockets and the health checks |
 //! | `calls` | runs one call per object at a time, and counts calls |
-//! | `controller` | the Controller and GroupController services |
+//! | `controller` | the Controller, GroupController and SnapshotMetadata services |
 //! | `node` | the Node service |
 //! | `names`, `access`, `credential` | identifiers, access modes and the mounted Secret, which both roles need |
 #![deny(unsafe_code)]

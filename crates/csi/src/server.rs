@@ -8,6 +8,7 @@ use crate::v1::controller_server::ControllerServer;
 use crate::v1::group_controller_server::GroupControllerServer;
 use crate::v1::identity_server::IdentityServer;
 use crate::v1::node_server::NodeServer;
+use crate::v1::snapshot_metadata_server::SnapshotMetadataServer;
 use anyhow::{Context, Result};
 use axum::http::StatusCode;
 use axum::routing::get;
@@ -95,6 +96,7 @@ async fn serve(command: Command) -> Result<()> {
         Command::Controller(common) => {
             let controller = Arc::new(Controller::new(calls.clone(), common.credential.clone()));
             let routes = Routes::new(ControllerServer::from_arc(controller.clone()))
+                .add_service(SnapshotMetadataServer::from_arc(controller.clone()))
                 .add_service(GroupControllerServer::from_arc(controller.clone()));
             (common, Role::Controller(controller), routes)
         }

@@ -54,6 +54,13 @@ snapshots:
       default: false
       deletionPolicy: Delete
 
+# Lets backup programs ask which blocks of a snapshot have changed. It needs the SnapshotMetadataService CRD.
+snapshotMetadata:
+  enabled: false
+  # The sidecar's ports for gRPC and for its metrics.
+  port: 9817
+  httpPort: 9818
+
 groupSnapshots:
   # true, false, or "auto" to enable group snapshots if the cluster serves groupsnapshot.storage.k8s.io/v1beta2.
   enabled: auto
@@ -120,6 +127,9 @@ sidecars:
     extraArgs: []
   resizer:
     image: registry.k8s.io/sig-storage/csi-resizer:v2.0.0
+    extraArgs: []
+  snapshotMetadata:
+    image: registry.k8s.io/sig-storage/csi-snapshot-metadata:v1.1.0
     extraArgs: []
   snapshotter:
     image: registry.k8s.io/sig-storage/csi-snapshotter:v8.4.0

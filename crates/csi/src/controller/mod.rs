@@ -1,4 +1,4 @@
-//! The Controller and GroupController services.
+//! The Controller, GroupController and SnapshotMetadata services.
 //!
 //! A handler returns ABORTED if it has lost a race or must wait for the cluster. All handlers are idempotent, so
 //! [`Controller::run`] then starts it again from its beginning.
@@ -6,6 +6,7 @@
 mod cluster;
 mod cold;
 mod labels;
+mod metadata;
 mod page;
 mod parameters;
 mod publications;

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use tonic::Status;
 
 pub struct Snapshot {
-    id: String,
+    pub id: String,
     /// The current name of the volume.
     pub volume: String,
     /// The id by which Kubernetes knows or knew the volume. It differs from `volume` if the volume is retired.

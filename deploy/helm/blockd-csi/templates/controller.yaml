@@ -66,7 +66,16 @@ spec:
         {{- if include "blockd.snapshots" . }}
         {{- include "blockd.sidecar" (dict "root" . "name" "snapshotter" "args" $args) | nindent 8 }}
         {{- end }}
+        {{- if (.Values.snapshotMetadata).enabled }}
+        {{- include "blockd.metadataSidecar" . | nindent 8 }}
+        {{- end }}
       volumes:
+        {{- if (.Values.snapshotMetadata).enabled }}
+        - name: metadata-tls
+          secret:
+            secretName: {{ include "blockd.metadataName" . }}
+            defaultMode: 0440
+        {{- end }}
         - name: socket
           emptyDir: {}
         - name: credential

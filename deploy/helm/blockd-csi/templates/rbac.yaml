@@ -61,6 +61,18 @@ rules:
     resources: [volumesnapshotcontents/status]
     verbs: [update, patch]
   {{- end }}
+  {{- if (.Values.snapshotMetadata).enabled }}
+  - apiGroups: [cbt.storage.k8s.io]
+    resources: [snapshotmetadataservices]
+    verbs: [get]
+  # The sidecar checks that a backup program may read the VolumeSnapshots that it asks about.
+  - apiGroups: [authentication.k8s.io]
+    resources: [tokenreviews]
+    verbs: [create]
+  - apiGroups: [authorization.k8s.io]
+    resources: [subjectaccessreviews]
+    verbs: [create]
+  {{- end }}
   {{- if include "blockd.groupSnapshots" . }}
   - apiGroups: [groupsnapshot.storage.k8s.io]
     resources: [volumegroupsnapshotclasses]
