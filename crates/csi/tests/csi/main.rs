@@ -6,4 +6,5 @@ mod lifecycle;
 mod long;
 mod objects;
 mod projects;
+mod protection;
 mod requests;
