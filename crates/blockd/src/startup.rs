@@ -9,6 +9,7 @@ use crate::control::admin::NodeInfo;
 use crate::control::enrollment::{self, Hosts};
 use crate::control::member::Member;
 use crate::control::metad_client::{CallError, MetadClient};
+use crate::control::nbd_port::NbdPort;
 use crate::control::search::Search;
 use crate::control::thread::{self, Setup};
 use crate::monitoring::{self, METRICS_PORT};
@@ -97,23 +98,24 @@ pub fn run<C: StateMachine>(
     let member = Arc::new(Member::new(metad, request, state.clone(), shards.clone()));
     runtime.spawn(enrollment::keep_renewed(member.clone(), hosts));
     let (to_control, from_shards) = mpsc::unbounded_channel();
-    let nbd_address = nbd_address(config, &listeners, &data_address)?;
+    let bound = data_listener.local_addr().context("cannot read the address of data_address")?;
+    let (tls, encrypt) = (member.metad.tls().clone(), config.encrypt_replication);
+    let handshaker = Handshaker::start(tls, encrypt, data_listener, shards.clone())
+        .context("cannot start the handshake threads")?;
+    let nbd_port = NbdPort::new(config, listeners.nbd_port, bound, handshaker.clone());
     let exports = NodeWide::new(state.clients()?);
     let monitoring = monitoring::Setup {
         metrics_port: bind_metrics(config, &state, &data_address)
             .context("cannot listen on metrics_address")?,
-        data_address: data_listener.local_addr().context("cannot read the address of data_address")?,
+        data_address: bound,
+        nbd_port: Arc::new(nbd_port.context("cannot listen on nbd_tcp")?),
         drive_health_file: config.drive_health_file.clone(),
         orders: Orders::new(member.clone(), config, config_path.clone(), exports.clients(), owns_nbd_socket),
     };
-    let (tls, encrypt) = (member.metad.tls().clone(), config.encrypt_replication);
-    let handshaker = Handshaker::start(tls, encrypt, data_listener, listeners.nbd_port, shards.clone())
-        .context("cannot start the handshake threads")?;
     runtime.spawn(member.clone().report_clients(exports.clients()));
     let launcher = Launcher { config, member: &member, handshaker, exports, to_control, new_machine };
     mount_drives(config, &state, &member)?;
-    let info =
-        Arc::new(NodeInfo { nbd_socket: config.nbd_socket.display().to_string(), nbd_address, started });
+    let info = Arc::new(NodeInfo { nbd_socket: config.nbd_socket.display().to_string(), started });
     let control = runtime.handle().clone();
     let setup = Setup {
         member: member.clone(),
@@ -322,18 +324,6 @@ fn bind_metrics(
         }
         Err(error) => Err(error),
     }
-}
-
-/// Returns the address at which remote NBD clients reach the node, or an empty string. A wildcard is replaced with the
-/// host of `data_address`, which the node's certificate also names.
-fn nbd_address(config: &Config, listeners: &Listeners, data_address: &Address) -> anyhow::Result<String> {
-    let (Some(configured), Some(listener)) = (&config.nbd_tcp, &listeners.nbd_port) else {
-        return Ok(String::new());
-    };
-    let bound = listener.local_addr().context("cannot read the address of nbd_tcp")?;
-    Ok(if bound.ip().is_unspecified() { data_address } else { configured }
-        .with_port(bound.port())
-        .to_string())
 }
 
 /// Builds the registration request, without node id, cluster id and process number.

@@ -29,8 +29,6 @@ use tonic::{Request, Response, Status as RpcStatus};
 pub struct NodeInfo {
     /// Path of the NBD socket.
     pub nbd_socket: String,
-    /// The address at which remote NBD clients reach the node. Empty if its port is closed.
-    pub nbd_address: String,
     /// When the process started.
     pub started: Instant,
 }

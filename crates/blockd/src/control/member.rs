@@ -6,6 +6,7 @@
 use super::change_bases::{lookup_of, resolve_bases};
 use super::metad_client::{CallError, MetadClient};
 use super::mount::Mounts;
+use super::nbd_port::NbdPort;
 use crate::state_dir::{StateDir, StateError};
 use api::v1::{DeviceHealth, RegisterDrive, RegisterRequest, WatchRequest};
 use node::{Combined, Combiner};
@@ -320,12 +321,13 @@ impl Member {
     }
 
     /// Forwards the leader's watch stream to the shards, reconnecting whenever it ends. Never returns. The leader
-    /// learns `nbd_address` from the request.
-    pub async fn watch_loop(self: Arc<Self>, nbd_address: String) {
+    /// learns the address of `nbd_port` from the request.
+    pub async fn watch_loop(self: Arc<Self>, nbd_port: Arc<NbdPort>) {
         // Registration checks the feature level. Before that, the updates might not be decodable.
         self.wait_until_registered().await;
-        let request = WatchRequest { node: self.node.0, process: self.process.0, nbd_address };
         loop {
+            let request =
+                WatchRequest { node: self.node.0, process: self.process.0, nbd_address: nbd_port.address() };
             match self.metad.watch(&request).await {
                 Ok(mut stream) => loop {
                     match stream.message().await {

@@ -17,6 +17,7 @@ mod mappings;
 pub mod member;
 pub mod metad_client;
 pub mod mount;
+pub mod nbd_port;
 pub mod pools;
 mod refusal;
 pub mod search;

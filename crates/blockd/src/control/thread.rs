@@ -70,7 +70,7 @@ pub fn run(runtime: &tokio::runtime::Runtime, setup: Setup) -> io::Result<()> {
     runtime.block_on(async move {
         let Setup { member, info, mut from_shards, admin_socket, .. } = setup;
         tokio::spawn(member.clone().registration_loop());
-        tokio::spawn(member.clone().watch_loop(info.nbd_address.clone()));
+        tokio::spawn(member.clone().watch_loop(setup.monitoring.nbd_port.clone()));
         super::upkeep::spawn(&member, setup.shard_policy);
         monitoring::start(&member, setup.monitoring)?;
         admin_socket.set_nonblocking(true)?;

@@ -13,6 +13,7 @@ mod report;
 mod window;
 
 use crate::control::member::Member;
+use crate::control::nbd_port::NbdPort;
 use crate::orders::Orders;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
@@ -29,6 +30,8 @@ pub struct Setup {
     pub metrics_port: Option<(TcpListener, String)>,
     /// The address to which the data port is bound.
     pub data_address: SocketAddr,
+    /// The port whose address the reports carry, and whose setting their responses carry.
+    pub nbd_port: Arc<NbdPort>,
     /// The file in which `blockd smart` stores its results.
     pub drive_health_file: PathBuf,
     /// Carries out the leader's orders that are not examinations.
@@ -56,7 +59,7 @@ pub fn start(member: &Arc<Member>, setup: Setup) -> io::Result<()> {
     let examiner =
         examination::Examiner::new(member.clone(), windows.clone(), setup.data_address, setup.orders);
     tokio::spawn(Arc::new(examiner).follow_orders(worker));
-    tokio::spawn(report::run(member.clone(), windows, metrics_address.unwrap_or_default()));
+    tokio::spawn(report::run(member.clone(), windows, metrics_address.unwrap_or_default(), setup.nbd_port));
     tokio::spawn(report::follow_drive_health(member.clone(), setup.drive_health_file));
     Ok(())
 }

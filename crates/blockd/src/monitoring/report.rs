@@ -5,6 +5,7 @@
 
 use super::window::Windows;
 use crate::control::member::{ClusterSnapshot, Member};
+use crate::control::nbd_port::NbdPort;
 use crate::control::{cache, pools};
 use api::telemetry::REPORT_INTERVAL;
 use api::v1::{LinkActivity, NodeReport, ShardActivity, SpaceReport};
@@ -29,7 +30,12 @@ const SHARD_VOLUMES_MAX: usize = 32;
 const DRIVE_HEALTH_INTERVAL: Duration = Duration::from_secs(20);
 
 /// Sends reports. Never returns.
-pub async fn run(member: Arc<Member>, windows: Arc<Mutex<Windows>>, metrics_address: String) {
+pub async fn run(
+    member: Arc<Member>,
+    windows: Arc<Mutex<Windows>>,
+    metrics_address: String,
+    nbd_port: Arc<NbdPort>,
+) {
     member.wait_until_registered().await;
     let mut ticks = tokio::time::interval(REPORT_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
@@ -41,9 +47,11 @@ pub async fn run(member: Arc<Member>, windows: Arc<Mutex<Windows>>, metrics_addr
         let mut report = measure(&member, &windows, &status, &snapshot, &mut previous);
         report.metrics_address.clone_from(&metrics_address);
         report.space = space.unsent(&member, &snapshot, status.now).await;
+        report.nbd_address = Some(nbd_port.address());
         report.wall_ms = platform::wall_ms();
         if let Some(response) = member.metad.report(report).await {
             space.is_delivered = !response.needs_space;
+            nbd_port.follow(response.remote_nbd);
             if let Some(settings) = response.cache.filter(|new| cache_settings.as_ref() != Some(new)) {
                 cache::apply(member.shards(), cache_settings.insert(settings));
             }

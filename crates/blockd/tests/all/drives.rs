@@ -41,7 +41,7 @@ fn start(mount_results: Vec<DriveState>) -> TestShard {
         let mut fake = FakeNode::new(mpsc::channel().0, mpsc::channel().0);
         fake.mount_results = mount_results.into();
         let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let handshaker = Handshaker::start(shard_tls, true, port, None, mailbox.sender()).unwrap();
+        let handshaker = Handshaker::start(shard_tls, true, port, mailbox.sender()).unwrap();
         let mut shard = Shard::new(fake, Ring::new().unwrap(), (mailbox, wake), handshaker, |_| {});
         shard.run().unwrap()
     });

@@ -77,7 +77,8 @@ pub fn start_node(credential: api::pki::Credential, encrypt: bool, limits: Limit
             _ => {}
         };
         let tls = api::pki::Tls::new(credential).unwrap();
-        let handshaker = Handshaker::start(tls, encrypt, data_port, Some(nbd_port), mail.clone()).unwrap();
+        let handshaker = Handshaker::start(tls, encrypt, data_port, mail.clone()).unwrap();
+        handshaker.set_nbd_port(Some(nbd_port)).unwrap();
         let mut shard = Shard::new(fake, Ring::new().unwrap(), (mailbox, wake), handshaker, control);
         shard.configure_exports("n5", limits);
         shard.listen(listener::unix(&path, 0o660).unwrap().into());

@@ -286,10 +286,18 @@ impl NodeService for NodeRpc {
     async fn report(&self, request: Request<v1::NodeReport>) -> RpcResult<v1::ReportResponse> {
         self.leadership.check()?;
         let node = gate::node()?;
-        let response = self.observer.record(node, request.into_inner());
-        let read = self.driver.read(move |state| (pools::drive_records(state, node), cache::settings(state)));
-        let (drives, cache) = read.await?;
-        Ok(Response::new(v1::ReportResponse { drives, cache: Some(cache), ..response }))
+        let report = request.into_inner();
+        if let Some(address) = &report.nbd_address {
+            self.nbd_addresses.set(node, address.clone());
+        }
+        let response = self.observer.record(node, report);
+        let read = self.driver.read(move |state| v1::ReportResponse {
+            drives: pools::drive_records(state, node),
+            cache: Some(cache::settings(state)),
+            remote_nbd: state.settings().remote_nbd == Some(true),
+            ..response
+        });
+        Ok(Response::new(read.await?))
     }
 
     type ExaminationsStream = ReceiverStream<Result<v1::ExaminationOrder, Status>>;

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 /// The addresses at which the nodes serve NBD over TCP. They are not replicated, because each node reports its own
-/// whenever it starts watching a leader. Clones share the table.
+/// whenever it starts watching a leader, and in every report. Clones share the table.
 #[derive(Clone, Default)]
 pub struct NbdAddresses(Arc<Mutex<BTreeMap<NodeId, String>>>);
 

@@ -40,7 +40,7 @@ const CLIENTS = {
     'Another host',
     ({ name, grants }, nodes) => {
       const address = nodes.find((node) => node.up && node.nbd_address)?.nbd_address;
-      if (!address) return ['No node serves NBD over TCP. An administrator enables it with nbd_tcp in blockd.toml.'];
+      if (!address) return ['No node serves NBD over TCP. An administrator enables it with the setting remote_nbd.'];
       const users = format.names(grants.map(({ user }) => user)) || 'none';
       return [
         `DIRECTORY holds the certificate of a user with a grant, or of an operator of the volume's project. Grants: ${users}.`,

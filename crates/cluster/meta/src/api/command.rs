@@ -495,9 +495,8 @@ impl Op {
     pub fn level(&self) -> FeatureLevel {
         match self {
             Op::SettingSet { setting: Setting::RebuildPace(_) } => FeatureLevel::SHARDS,
-            Op::SettingSet { setting: Setting::BlockMap(_) } | Op::DriveGrown { .. } => {
-                FeatureLevel::PROPERTIES
-            }
+            Op::SettingSet { setting: Setting::BlockMap(_) | Setting::RemoteNbd(_) }
+            | Op::DriveGrown { .. } => FeatureLevel::PROPERTIES,
             Op::Provision { .. } | Op::Pools(_) => FeatureLevel::PROVISIONING,
             Op::SettingSet { setting: Setting::TrashGivesWay(_) } | Op::TrashEvict { .. } => {
                 FeatureLevel::PROPERTIES

@@ -42,6 +42,8 @@ pub struct Settings {
     pub trash_gives_way: Option<bool>,
     /// `None` until it is first set. See [`Settings::block_map()`].
     pub block_map: Option<u64>,
+    /// Whether every node accepts NBD clients over TCP. `None` until it is first set, which means off.
+    pub remote_nbd: Option<bool>,
 }
 impl Default for Settings {
     fn default() -> Settings {
@@ -60,6 +62,7 @@ impl Default for Settings {
             rebuild_pace: None,
             trash_gives_way: None,
             block_map: None,
+            remote_nbd: None,
         }
     }
 }
@@ -122,6 +125,8 @@ pub enum Setting {
     TrashGivesWay(bool),
     /// See [`Settings::block_map()`].
     BlockMap(u64),
+    /// See [`Settings::remote_nbd`].
+    RemoteNbd(bool),
 }
 
 const MS_PER_DAY: u64 = 86_400_000;
@@ -130,6 +135,7 @@ const AUTO_BALANCE: &str = "auto_balance";
 const HOLD_LEVEL: &str = "hold_level";
 const AUTO_VOTERS: &str = "auto_voters";
 const REBUILD_PACE: &str = "rebuild_pace";
+const REMOTE_NBD: &str = "remote_nbd";
 const TRASH_GIVES_WAY: &str = "trash_gives_way";
 /// The key of the only setting that is a size, and its minimum and maximum in bytes.
 const BLOCK_MAP: &str = "block_map";
@@ -170,11 +176,12 @@ impl Setting {
                 RebuildPace::ALL.into_iter().find(|pace| v1::RebuildPace::from(*pace).to_string() == value);
             return pace.map(Setting::RebuildPace).ok_or_else(bad_word);
         }
-        if [AUTO_BALANCE, AUTO_VOTERS, HOLD_LEVEL, TRASH_GIVES_WAY].contains(&key) {
+        if [AUTO_BALANCE, AUTO_VOTERS, HOLD_LEVEL, TRASH_GIVES_WAY, REMOTE_NBD].contains(&key) {
             return match value {
                 "on" | "off" if key == AUTO_VOTERS => Ok(Setting::AutoVoters(value == "on")),
                 "on" | "off" if key == HOLD_LEVEL => Ok(Setting::HoldLevel(value == "on")),
                 "on" | "off" if key == TRASH_GIVES_WAY => Ok(Setting::TrashGivesWay(value == "on")),
+                "on" | "off" if key == REMOTE_NBD => Ok(Setting::RemoteNbd(value == "on")),
                 "on" | "off" => Ok(Setting::AutoBalance(value == "on")),
                 _ => Err(bad_word()),
             };
@@ -183,7 +190,15 @@ impl Setting {
             let known = LIMITS
                 .iter()
                 .map(|t| t.0)
-                .chain([AUTO_BALANCE, AUTO_VOTERS, HOLD_LEVEL, REBUILD_PACE, TRASH_GIVES_WAY, BLOCK_MAP])
+                .chain([
+                    AUTO_BALANCE,
+                    AUTO_VOTERS,
+                    HOLD_LEVEL,
+                    REBUILD_PACE,
+                    TRASH_GIVES_WAY,
+                    BLOCK_MAP,
+                    REMOTE_NBD,
+                ])
                 .map(str::to_owned)
                 .collect();
             return Err(AdminRefusal::UnknownSetting { key: key.to_owned(), known });
@@ -226,6 +241,7 @@ impl Setting {
             Setting::RebuildPace(_) => REBUILD_PACE,
             Setting::TrashGivesWay(_) => TRASH_GIVES_WAY,
             Setting::BlockMap(_) => BLOCK_MAP,
+            Setting::RemoteNbd(_) => REMOTE_NBD,
         }
     }
     /// Formats the value so that [`Setting::parse`] accepts it.
@@ -241,6 +257,7 @@ impl Setting {
             Setting::AutoBalance(on)
             | Setting::AutoVoters(on)
             | Setting::HoldLevel(on)
+            | Setting::RemoteNbd(on)
             | Setting::TrashGivesWay(on) => if on { "on" } else { "off" }.to_owned(),
             Setting::RebuildPace(pace) => v1::RebuildPace::from(pace).to_string(),
             Setting::BlockMap(bytes) => format_bytes(bytes),
@@ -274,6 +291,7 @@ impl Settings {
             Setting::RebuildPace(pace) => self.rebuild_pace = Some(pace),
             Setting::TrashGivesWay(on) => self.trash_gives_way = Some(on),
             Setting::BlockMap(bytes) => self.block_map = Some(bytes),
+            Setting::RemoteNbd(on) => self.remote_nbd = Some(on),
         }
         Ok(())
     }
@@ -294,6 +312,7 @@ impl Settings {
             Setting::RebuildPace(self.rebuild_pace()),
             Setting::TrashGivesWay(self.trash_gives_way()),
             Setting::BlockMap(self.block_map()),
+            Setting::RemoteNbd(self.remote_nbd == Some(true)),
         ]
     }
     /// Returns how much resyncs may slow down guests.

@@ -59,10 +59,10 @@ pub struct Handshaker {
 }
 
 struct Ports {
-    /// The tasks that accept connections.
-    listeners: Vec<AbortHandle>,
-    /// The NBD port, until [`Handshaker::admit_clients`].
-    nbd: Option<Port>,
+    /// The task that accepts peers, until [`Handshaker::stop_listening`].
+    peers: Option<AbortHandle>,
+    /// The task that owns the NBD port, while that is open.
+    clients: Option<AbortHandle>,
 }
 
 struct Shared {
@@ -75,6 +75,8 @@ struct Shared {
     resolver: Resolver,
     /// The nodes that may probe this one, with the ids of their keys.
     members: watch::Sender<BTreeMap<NodeId, u128>>,
+    /// Whether [`Handshaker::admit_clients`] has been called.
+    admits_clients: watch::Sender<bool>,
 }
 
 /// Returns the ALPN name that selects a shard.
@@ -92,7 +94,6 @@ impl Handshaker {
         tls: Tls,
         encrypt_links: bool,
         data_port: TcpListener,
-        nbd_port: Option<TcpListener>,
         shards: impl Into<Group>,
     ) -> io::Result<Handshaker> {
         let shards = shards.into();
@@ -109,17 +110,17 @@ impl Handshaker {
             failures: Failures::default(),
             resolver: Resolver::default(),
             members: watch::Sender::default(),
+            admits_clients: watch::Sender::default(),
         });
-        let port = |name, listener, shards| {
+        let data = {
             let _context = handle.enter();
-            Port::new(name, listener, shards, shared.failures.clone())
+            Port::new("data", data_port, count, shared.failures.clone())?
         };
-        let (data, nbd) = (port("data", data_port, count)?, nbd_port.map(|l| port("nbd", l, 1)).transpose()?);
         let acceptor = shared.clone();
         let peers = handle.spawn(data.serve(move |socket| acceptor.clone().accept_peer(socket)));
         // Dropping the runtime waits for its name lookups, so a thread of its own does that.
         std::thread::Builder::new().name("handshake".into()).spawn(move || runtime.block_on(stopped))?;
-        let ports = Arc::new(Mutex::new(Ports { listeners: vec![peers.abort_handle()], nbd }));
+        let ports = Arc::new(Mutex::new(Ports { peers: Some(peers.abort_handle()), clients: None }));
         Ok(Handshaker { shared, runtime: handle, ports, _stop: Arc::new(stop) })
     }
 
@@ -134,19 +135,35 @@ impl Handshaker {
 
     /// Starts to accept NBD clients. Until then they wait in the kernel's backlog.
     pub fn admit_clients(&self) {
+        self.shared.admits_clients.send_replace(true);
+    }
+
+    /// Replaces the NBD port, or closes it. Established connections continue. After [`Handshaker::stop_listening`], the
+    /// port stays closed.
+    ///
+    /// # Errors
+    /// Fails if the listener cannot be registered.
+    pub fn set_nbd_port(&self, listener: Option<TcpListener>) -> io::Result<()> {
         let mut ports = self.ports();
-        if let Some(port) = ports.nbd.take() {
-            let shared = self.shared.clone();
-            let task = self.runtime.spawn(port.serve(move |socket| shared.clone().accept_client(socket)));
-            ports.listeners.push(task.abort_handle());
+        if let Some(task) = ports.clients.take() {
+            task.abort();
         }
+        let Some(listener) = listener.filter(|_| ports.peers.is_some()) else { return Ok(()) };
+        let _context = self.runtime.enter();
+        let port = Port::new("nbd", listener, 1, self.shared.failures.clone())?;
+        let shared = self.shared.clone();
+        let task = self.runtime.spawn(async move {
+            let _ = shared.admits_clients.subscribe().wait_for(|admits| *admits).await;
+            port.serve(move |socket| shared.clone().accept_client(socket)).await;
+        });
+        ports.clients = Some(task.abort_handle());
+        Ok(())
     }
 
     /// Closes the ports, and the incoming connections that are not established yet.
     pub fn stop_listening(&self) {
         let mut ports = self.ports();
-        ports.nbd = None;
-        ports.listeners.drain(..).for_each(|task| task.abort());
+        [ports.peers.take(), ports.clients.take()].into_iter().flatten().for_each(|task| task.abort());
     }
 
     /// Connects the local shard `from` to `target`. [`ToShard::Dialled`] follows unless the task is aborted, which is

@@ -161,7 +161,7 @@ impl Claimant {
             refusal(
                 ErrorCode::DEVICE_NOT_OPENED,
                 message,
-                "set nbd_tcp in /etc/blockd/blockd.toml on the nodes, and restart blockd",
+                "run `blockctl config set remote_nbd=on`; if that is on, see blockd's log",
             )
         })
     }

@@ -3,10 +3,11 @@
 use super::mapping::can_map;
 use anyhow::{Context, Result, ensure};
 use client::control::{Control, DEFAULT_TIMEOUT, Rpc, RpcResult, request_id};
-use client::v1::{PublishVolumeRequest, UnpublishVolumeRequest};
+use client::v1::{DescribeStorageRequest, PublishVolumeRequest, UnpublishVolumeRequest};
 use e2e::{Cluster, Host, Json, Process, Run, eventually, wait_until};
 use kernel_devices::host::{Client, Device, Error, ErrorKind, MapRequest, State};
 use std::fs::{self, File};
+use std::net::TcpStream;
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::PathBuf;
 
@@ -39,6 +40,16 @@ fn unpublish(cluster: &Cluster) -> Result<()> {
     let request =
         UnpublishVolumeRequest { name: VOLUME.into(), host: String::new(), request_id: request_id() };
     call(cluster, request, Rpc::unpublish_volume).map(drop)
+}
+
+/// Waits until `count` nodes advertise an NBD port, and returns the addresses.
+fn wait_for_nbd_ports(cluster: &Cluster, count: usize) -> Result<Vec<String>> {
+    eventually(60, || {
+        let nodes = call(cluster, DescribeStorageRequest {}, Rpc::describe_storage)?.nodes;
+        let open = Vec::from_iter(nodes.into_iter().map(|node| node.nbd_address).filter(|at| !at.is_empty()));
+        ensure!(open.len() == count, "the open ports are {open:?}");
+        Ok(open)
+    })
 }
 
 /// A host of the orchestrator, with its service.
@@ -188,8 +199,9 @@ fn published_volume_fails_over_grows_and_moves_between_hosts() -> Result<()> {
     assert_eq!(cluster.path("a/credential").metadata()?.permissions().mode() & 0o777, 0o700);
     assert_eq!(refusal(a.client.get("../v"))?, ErrorKind::Other);
     a.publish(false)?;
-    ensure!(a.try_map(None).is_err_and(|error| error.message.contains("nbd_tcp")));
-    cluster.nodes().iter().try_for_each(|node| cluster.enable_nbd_tcp(node).map(drop))?;
+    ensure!(a.try_map(None).is_err_and(|error| error.message.contains("remote_nbd")));
+    cluster.ctl("config set remote_nbd=on")?;
+    wait_for_nbd_ports(&cluster, 3)?;
     assert_eq!(refusal(b.try_map(None))?, ErrorKind::NotPublished);
     assert_eq!(refusal(n1.try_map(None))?, ErrorKind::NotPublished);
     cluster.wait(VOLUME, "healthy")?;
