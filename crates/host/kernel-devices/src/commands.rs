@@ -63,7 +63,7 @@ pub struct Status {
     pub name: String,
     /// Whether the volume is mapped at every boot.
     pub persistent: bool,
-    /// The mapper's record. Its phase is `Failed` if neither the mapper nor a keeper is running, and never `Stopped`.
+    /// The mapper's record. Its phase is `Failed` if the mapper has exited and nothing will restart it, and never `Stopped`.
     pub record: Record,
 }
 
@@ -72,14 +72,18 @@ pub struct Status {
 /// # Errors
 /// Fails if their files are unreadable.
 pub fn list(admin_socket: &Path) -> Result<Vec<Status>> {
+    all(admin_socket)?.iter().filter_map(|mapping| mapping.status().transpose()).collect()
+}
+
+/// Returns the mappings that have a directory, sorted by name.
+pub(crate) fn all(admin_socket: &Path) -> Result<Vec<Mapping>> {
     let path = directory::root(admin_socket);
     let mut names = Vec::new();
     let name = |entry: std::fs::DirEntry| directory::name_of_instance(&entry.file_name().to_string_lossy());
     let read = path.read_dir().map(|entries| names.extend(entries.flatten().map(name)));
     ignore_missing(read).map_err(|source| Error::Io { path, source })?;
     names.sort();
-    let mappings = names.iter().filter_map(|name| Mapping::new(admin_socket, name).ok());
-    mappings.filter_map(|mapping| mapping.status().transpose()).collect()
+    Ok(names.iter().filter_map(|name| Mapping::new(admin_socket, name).ok()).collect())
 }
 
 /// The mapping of one volume or snapshot on one node, whether it exists or not.
@@ -122,8 +126,10 @@ impl Mapping {
     pub fn status(&self) -> Result<Option<Status>> {
         let Some(mut record) = self.active_record()? else { return Ok(None) };
         if !matches!(record.phase, Phase::Starting | Phase::Fenced) && !self.0.has_mapper() {
-            // Callers remove a failed device without waiting for its flush, but a keeper's device will continue.
-            record.phase = if Keeper::exists(&self.0) { Phase::Reconnecting } else { Phase::Failed };
+            // Callers remove a failed device without waiting for its flush, but these devices will continue.
+            let continues = Keeper::exists(&self.0)
+                || (record.options.is_in_container() && record.phase != Phase::Failed);
+            record.phase = if continues { Phase::Reconnecting } else { Phase::Failed };
             record.problem = Some(Problem::Other("blockd-map is not running".into()));
         }
         Ok(Some(Status { name: self.0.name.clone(), persistent: self.is_persistent(), record }))
@@ -159,6 +165,20 @@ impl Mapping {
             launch::persist(&self.0, &options).map_err(persistence_error)?;
         }
         Ok(Status { name: self.0.name.clone(), persistent: self.is_persistent(), record })
+    }
+
+    /// Starts the mapper of an existing mapping if it has died, unless a command is working on the mapping.
+    pub(crate) fn revive(&self) -> Result<()> {
+        let is_orphan = || self.active_record().map(|record| record.is_some() && !self.0.has_mapper());
+        // An unmap may end before the lock is taken.
+        if is_orphan()?
+            && let Some(_lock) = self.io(self.0.lock(Instant::now()))?
+            && is_orphan()?
+        {
+            tracing::info!(volume = self.0.name, "starting blockd-map for an existing device");
+            self.start_mapper(launch::start_detached, &mut 0)?;
+        }
+        Ok(())
     }
 
     /// Writes the record of a new mapping, once the previous one is completely gone.

@@ -53,17 +53,31 @@ enum Command {
         /// Directory for the driver's credential [default: /run/blockd-map]
         #[arg(long, value_name = "DIR")]
         state_dir: Option<PathBuf>,
+        /// Run as process 1 of a container: use only kernel NBD, continue the devices of the previous container, and
+        /// stand by while another service has the socket
+        #[arg(long, requires = "socket")]
+        container: bool,
+        /// Be the service that --container starts
+        #[arg(long, requires = "container", hide = true)]
+        supervised: bool,
     },
 }
 
-fn serve(Command::Serve { socket, admin_socket, state_dir }: Command) -> anyhow::Result<ExitCode> {
+fn serve(command: Command) -> anyhow::Result<ExitCode> {
+    let Command::Serve { socket, admin_socket, state_dir, container, supervised } = command;
     let admin_socket = admin_socket.or_else(|| Some(state_dir.as_ref()?.join("admin.sock")));
     let link_dir = std::env::var_os("BLOCKD_LINK_DIR").unwrap_or(kernel_devices::DEFAULT_LINK_DIR.into());
     let server = kernel_devices::host::Server {
         admin_socket: std::path::absolute(admin_socket.unwrap_or(kernel_devices::DEFAULT_SOCKET.into()))?,
         state_dir: std::path::absolute(state_dir.unwrap_or("/run/blockd-map".into()))?,
         link_dir: std::path::absolute(link_dir)?,
+        in_container: container,
     };
+    if let Some(socket) = socket.as_deref().filter(|_| container && !supervised) {
+        let mut service = std::process::Command::new(std::env::current_exe()?);
+        service.args(std::env::args_os().skip(1)).arg("--supervised");
+        return kernel_devices::host::supervise(&server, socket, &mut service).map(|()| ExitCode::SUCCESS);
+    }
     match server.run(socket.as_deref())? {}
 }
 

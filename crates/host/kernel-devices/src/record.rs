@@ -54,6 +54,11 @@ impl Options {
     pub(crate) fn is_remote(&self) -> bool {
         self.published.as_ref().is_some_and(|published| published.remote)
     }
+
+    /// Returns whether the mapping service of a container has made the mapping. No other service selects a method.
+    pub(crate) fn is_in_container(&self) -> bool {
+        self.is_remote() && self.method == Some(Method::Nbd)
+    }
 }
 
 /// How a mapping reaches a volume that an orchestrator has published to this host.

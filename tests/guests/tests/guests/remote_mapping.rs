@@ -11,6 +11,7 @@ use std::time::Instant;
 
 const TIMEOUT_SECS: u64 = 300;
 const MAPPING: &str = "/run/blockd/map/v";
+const SERVE: &str = "/root/blockd-map serve --socket /run/blockd-map/service.sock";
 /// The cluster advertises loopback addresses. Without a loopback device of its own, the guest can route them to QEMU,
 /// which connects from the host.
 const NETWORK: &str = "modprobe virtio_net; ip link set lo down; sysctl net.ipv4.conf.all.route_localnet=1; \
@@ -45,9 +46,54 @@ fn wait_for_writes(vm: &mut Vm) -> Result<()> {
     wait_until("writes to the device", TIMEOUT_SECS, || Ok(vm.sh(script)?.parse::<u64>()? > before + 100))
 }
 
-fn scenario(cluster: &Cluster, vm: &mut Vm) -> Result<()> {
-    let program = vm.upload(&cluster.host().bin_dir().join("blockd-map"))?;
-    vm.sh(&format!("{NETWORK}; {program} serve --socket /run/blockd-map/service.sock &"))?;
+/// Starts the service in a PID namespace, all of whose processes end with the first, as those of a container do.
+fn start_container(vm: &mut Vm, name: &str) -> Result<()> {
+    vm.sh(&format!("unshare --pid --fork {SERVE} --container &> {name}.log & echo $! > {name}.pid"))?;
+    wait_for_log(vm, name, "has started")
+}
+
+fn wait_for_log(vm: &mut Vm, name: &str, text: &str) -> Result<()> {
+    eventually(TIMEOUT_SECS, || vm.sh(&format!("grep '{text}' {name}.log"))).map(drop)
+}
+
+fn wait_for_exit(vm: &mut Vm, name: &str) -> Result<()> {
+    eventually(TIMEOUT_SECS, || vm.sh(&format!("! pgrep --parent $(cat {name}.pid)"))).map(drop)
+}
+
+/// Replaces the container in each way that a kubelet does. No call of the CSI driver helps the device to continue.
+fn replace_containers(vm: &mut Vm) -> Result<()> {
+    // In an upgrade, the new pod starts first.
+    start_container(vm, "upgraded")?;
+    wait_for_log(vm, "upgraded", "standby=true")?;
+    vm.sh("kill $(pgrep --parent $(cat first.pid))")?;
+    wait_for_exit(vm, "first")?;
+    wait_for_writes(vm)?;
+
+    // A deleted pod serves until its replacement runs.
+    vm.sh("kill $(pgrep --parent $(cat upgraded.pid))")?;
+    wait_for_log(vm, "upgraded", "stopping")?;
+    wait_for_writes(vm)?;
+    start_container(vm, "replacement")?;
+    wait_for_exit(vm, "upgraded")?;
+    wait_for_writes(vm)?;
+
+    // After a crash, a request waits while the host has no container at all.
+    vm.sh("kill -9 $(pgrep --parent $(cat replacement.pid))")?;
+    wait_for_exit(vm, "replacement")?;
+    vm.sh("dd if=/dev/nbd64 of=/dev/null iflag=direct count=1 &> read.log & echo $! > read.pid")?;
+    eventually(TIMEOUT_SECS, || vm.sh("grep 'disk sleep' /proc/$(cat read.pid)/status"))?;
+    start_container(vm, "restarted")?;
+    wait_for_log(vm, "read", "1+0 records in")
+}
+
+fn scenario(cluster: &Cluster, vm: &mut Vm, in_container: bool) -> Result<()> {
+    vm.upload(&cluster.host().bin_dir().join("blockd-map"))?;
+    vm.sh(NETWORK)?;
+    if in_container {
+        start_container(vm, "first")?;
+    } else {
+        vm.sh(&format!("{SERVE} &"))?;
+    }
     eventually(TIMEOUT_SECS, || call(vm, &json!({"call": "info"})))?;
     call(vm, &json!({"call": "set_credential", "files": publish(cluster)?}))?;
     let map = json!({"call": "map", "volume": "v", "host": "guest"});
@@ -63,8 +109,14 @@ fn scenario(cluster: &Cluster, vm: &mut Vm) -> Result<()> {
     wait_for_writes(vm)?;
     eprintln!("a hundred writes have completed {:.1?} after the kill of {node}", start.elapsed());
 
-    // Without systemd, the next call restarts the mapper.
-    vm.sh(&format!("pid=$(cat {MAPPING}/alive); kill -9 $pid; while [ -e /proc/$pid ]; do sleep 0.2; done"))?;
+    if in_container {
+        replace_containers(vm)?;
+    } else {
+        // Without systemd, the next call restarts the mapper.
+        vm.sh(&format!(
+            "pid=$(cat {MAPPING}/alive); kill -9 $pid; while [ -e /proc/$pid ]; do sleep 0.2; done"
+        ))?;
+    }
     assert_eq!(call(vm, &map)?["path"], "/dev/nbd64");
     wait_for_writes(vm)?;
 
@@ -86,14 +138,24 @@ fn scenario(cluster: &Cluster, vm: &mut Vm) -> Result<()> {
 #[test]
 #[ignore = "boots a guest"]
 fn kernel_nbd_over_tls_survives_the_loss_of_its_node_and_of_its_mapper() -> Result<()> {
+    run(false)
+}
+
+#[test]
+#[ignore = "boots a guest"]
+fn a_mounted_volume_survives_the_replacement_of_the_mapping_container() -> Result<()> {
+    run(true)
+}
+
+fn run(in_container: bool) -> Result<()> {
     let cluster = Host::shared()?.cluster(3).start()?;
-    cluster.nodes().iter().try_for_each(|node| cluster.enable_nbd_tcp(node).map(drop))?;
+    cluster.ctl("config set remote_nbd=on")?;
     cluster.create_volume("v", "32MiB")?;
     let machine = Machine::new(Init::Shell)?.memory_mib(384);
     let mut vm = machine.boot(
         &["-netdev", "user,id=net", "-device", "virtio-net-pci,netdev=net,romfile="].map(String::from),
     )?;
-    scenario(&cluster, &mut vm)
+    scenario(&cluster, &mut vm, in_container)
         .with_context(|| vm.sh(&format!("cat {MAPPING}/log; dmesg | tail")).unwrap_or_default())?;
     vm.quit()?;
     cluster.destroy()

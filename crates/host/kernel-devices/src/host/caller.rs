@@ -85,7 +85,7 @@ impl Client {
         let socket = self.socket.display();
         let response = self.exchange(call).map_err(|error| {
             let fix =
-                "install the blockd package on the host, and check `systemctl status blockd-mapd.socket`";
+                "check the chart's mapping pod on this host, or blockd-mapd.socket if it has the package";
             let message = format!("the mapping service at {socket} does not respond: {error}; {fix}");
             Error::new(ErrorKind::Unavailable, message)
         })?;

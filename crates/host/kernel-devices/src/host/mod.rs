@@ -3,15 +3,18 @@
 //! The orchestrator's plugin runs in a container that can be replaced at any time, so it must not own devices. It asks
 //! `blockd-map serve` on the host instead, with a [`Client`]. The service keeps no state in memory. Like `blockctl
 //! volume attach --device`, it starts one mapper per device, and those outlive it.
+//! On a host without the package, the service has a container of its own: see [`supervise`].
 //!
 //! Each call is one connection with one line of JSON in each direction. The plugin and the host's package are upgraded
 //! separately, so give new fields a default.
 
 mod caller;
+mod container;
 mod server;
 
 pub use crate::record::Phase as State;
 pub use caller::Client;
+pub use container::supervise;
 pub use server::Server;
 
 use serde::{Deserialize, Serialize};

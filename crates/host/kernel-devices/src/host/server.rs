@@ -5,7 +5,7 @@ use crate::commands::{self, Mapping, Status};
 use crate::directory::is_valid_name;
 use crate::program::wait_until;
 use crate::published::{self, Claimant, Store};
-use crate::record::{Options, Problem, Published, Snapshot};
+use crate::record::{Method, Options, Problem, Published, Snapshot};
 use anyhow::{Context, anyhow, ensure};
 use api::v1::BlockdStatusRequest;
 use api::v1::blockd_admin_client::BlockdAdminClient;
@@ -40,6 +40,9 @@ pub struct Server {
     pub state_dir: PathBuf,
     /// The directory for the links to the devices.
     pub link_dir: PathBuf,
+    /// Whether the mappers end with the service's container. Devices then use only kernel NBD, because a FUSE device
+    /// fails once all its processes are gone.
+    pub in_container: bool,
 }
 
 fn bind(path: &Path) -> anyhow::Result<UnixListener> {
@@ -92,7 +95,7 @@ impl Server {
         }
         let call = serde_json::from_str(&line).map_err(|error| {
             let message = format!("the mapping service does not understand the call: {error}");
-            Error::other(message + "; upgrade the blockd package on this host")
+            Error::other(message + "; upgrade its pod, or the blockd package if this host has it")
         });
         let result = call.and_then(|call| self.execute(call));
         if let Err(error) = &result {
@@ -182,11 +185,12 @@ impl Server {
                     found.map(|found| Snapshot { name: name.clone(), id: found.id })
                 };
                 let snapshot = snapshot.as_ref().map(identify).transpose()?;
-                let (read_only, remote) = (snapshot.is_some(), !self.has_blockd());
+                let (read_only, remote) = (snapshot.is_some(), self.in_container || !self.has_blockd());
+                let method = self.in_container.then_some(Method::Nbd);
                 let published =
                     Some(Published { host: host.clone(), credential: self.store().0, remote, snapshot });
                 let link_dir = self.link_dir.clone();
-                Options { method: None, read_only, no_scan: true, link_dir, published, target: None }
+                Options { method, read_only, no_scan: true, link_dir, published, target: None }
             }
         };
         let status = mapping.map(options, false)?;

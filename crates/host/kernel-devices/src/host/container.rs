@@ -1,0 +1,138 @@
+//! Process 1 of the mapping service's container. It does what systemd does for the package.
+//!
+//! The mappers end with the container. The kernel holds the requests of their NBD devices meanwhile, and their records
+//! are in a directory of the host, so the next container continues them. See `docs/decisions/0084-mapping-pod.md`.
+//!
+//! # Invariants
+//!
+//! - Several containers may run at once, also beside the packaged service. A container starts a service only while
+//!   nothing listens on the socket, and a mapper only for a device that has none.
+//! - This process never opens a device, and no error ends it once it has started a child.
+
+use super::server::Server;
+use crate::commands::{self, Mapping};
+use crate::program::wait_until;
+use anyhow::{Context, Result};
+use rustix::process::{Pid, WaitOptions, wait};
+use std::fs::{self, File, TryLockError};
+use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::process::{Child, Command};
+use std::time::Duration;
+use tokio::signal::unix::{SignalKind, signal};
+
+/// The interval between checks. It adds to the pause of a device whose mapper has ended.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// How long a new service may take to listen before it is replaced.
+const START_TIMEOUT: Duration = Duration::from_secs(30);
+/// Each container holds a shared lock on this file in the state directory, until it is asked to stop.
+const PRESENCE_FILE: &str = "containers";
+
+/// Keeps the mappers of `server` running, and runs `service` whenever nothing listens on `socket`.
+///
+/// After SIGTERM, it returns as soon as another container is running or no device is left.
+///
+/// # Errors
+/// Fails if the state directory is inaccessible.
+pub fn supervise(server: &Server, socket: &Path, service: &mut Command) -> Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let mut terminate = runtime.block_on(async { signal(SignalKind::terminate()) })?;
+    let path = server.state_dir.join(PRESENCE_FILE);
+    let mut presence = Some(announce(&path).with_context(|| format!("cannot lock {}", path.display()))?);
+    tracing::info!(standby = UnixStream::connect(socket).is_ok(), "the container has started");
+    let mut child: Option<Child> = None;
+    loop {
+        if UnixStream::connect(socket).is_err() {
+            start_service(service, socket, &mut child);
+        }
+        let has_devices = revive_mappers(&server.admin_socket);
+        if presence.is_none() && (!has_devices || has_successor(&path)) {
+            return Ok(());
+        }
+        // Process 1 inherits the mappers of a service that has crashed.
+        while let Ok(Some((pid, _))) = wait(WaitOptions::NOHANG) {
+            child = child.filter(|child| Pid::from_child(child) != pid);
+        }
+        if runtime.block_on(async { tokio::time::timeout(CHECK_INTERVAL, terminate.recv()).await }).is_ok() {
+            tracing::info!("stopping once another container is running or no device is left");
+            presence = None;
+        }
+    }
+}
+
+fn announce(path: &Path) -> std::io::Result<File> {
+    fs::create_dir_all(path.parent().unwrap_or(path))?;
+    // Any user who could open the file could also lock it, and keep containers from starting.
+    let file = File::options().create(true).append(true).mode(0o600).open(path)?;
+    file.lock_shared()?;
+    Ok(file)
+}
+
+fn has_successor(path: &Path) -> bool {
+    File::open(path).is_ok_and(|file| matches!(file.try_lock(), Err(TryLockError::WouldBlock)))
+}
+
+/// Replaces `child`. It may still be running if its socket was deleted, as the removal of the package does.
+fn start_service(service: &mut Command, socket: &Path, child: &mut Option<Child>) {
+    if let Some(mut previous) = child.take() {
+        let _ = previous.kill();
+    }
+    match service.spawn() {
+        Ok(started) => {
+            let started = child.insert(started);
+            wait_until(START_TIMEOUT, || {
+                UnixStream::connect(socket).is_ok() || !matches!(started.try_wait(), Ok(None))
+            });
+        }
+        Err(error) => tracing::error!(%error, "cannot start the mapping service; retrying"),
+    }
+}
+
+/// Starts the missing mappers. Returns whether any device may depend on a container.
+fn revive_mappers(admin_socket: &Path) -> bool {
+    let revive = |mapping: &Mapping| -> Result<bool, commands::Error> {
+        let is_ours = mapping.status()?.is_some_and(|status| status.record.options.is_in_container());
+        if is_ours {
+            mapping.revive()?;
+        }
+        Ok(is_ours)
+    };
+    let in_doubt = |error: commands::Error| {
+        tracing::error!(%error, "cannot continue a mapping; retrying");
+        true
+    };
+    commands::all(admin_socket).map_or_else(in_doubt, |mappings| {
+        let mut has_devices = false;
+        for mapping in &mappings {
+            has_devices |= revive(mapping).unwrap_or_else(in_doubt);
+        }
+        has_devices
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::directory::Directory;
+    use crate::record::{Phase, Record};
+    use serde_json::json;
+
+    /// The CSI driver removes a failed device without a flush.
+    #[test]
+    fn a_device_between_two_containers_has_not_failed() {
+        let run = tempfile::tempdir().unwrap();
+        let directory = Directory::new(&run.path().join("admin.sock"), "v").unwrap();
+        fs::create_dir_all(&directory.path).unwrap();
+        let without_mapper = |method: Option<&str>, phase: Phase| {
+            let published = json!({"host": "a", "credential": "/", "remote": true});
+            let options = json!({"method": method, "read_only": false, "no_scan": true, "link_dir": "/", "published": published});
+            let record = Record::new(serde_json::from_value(options).unwrap(), false).unwrap();
+            directory.save(&Record { phase, ..record }).unwrap();
+            commands::list(&directory.admin_socket).unwrap()[0].record.phase
+        };
+        assert_eq!(without_mapper(Some("nbd"), Phase::Connected), Phase::Reconnecting);
+        assert_eq!(without_mapper(Some("nbd"), Phase::Failed), Phase::Failed);
+        assert_eq!(without_mapper(None, Phase::Connected), Phase::Failed);
+    }
+}
