@@ -102,7 +102,7 @@ impl Command {
 #[command(after_help = examples!(
     "user create ann --output ann",
     "user create bob --role operator --project lab --output bob",
-    "user create k8s --role provisioner --output k8s",
+    "user create k8s --role provisioner --helm",
     "user create backup --role nbd --output /etc/pki/blockd --ttl 365d",
 ))]
 pub struct Create {
@@ -118,8 +118,12 @@ pub struct Create {
     #[arg(long, value_name = "PROJECT", requires = "role")]
     project: Option<String>,
     /// Directory for the files. It is created if necessary.
-    #[arg(long, value_name = "DIR")]
-    output: PathBuf,
+    #[arg(long, value_name = "DIR", required_unless_present = "helm")]
+    output: Option<PathBuf>,
+    /// Print a provisioner's files as values for the Helm chart instead. For a new user, this also turns on the setting
+    /// `remote_nbd`, which opens port 10809 of the nodes.
+    #[arg(long, conflicts_with = "output")]
+    helm: bool,
     /// Time after which the certificate expires.
     #[arg(long, value_name = "DURATION", default_value = "1825d", value_parser = values::duration)]
     ttl: Duration,
@@ -130,11 +134,10 @@ pub struct Create {
 
 impl Create {
     async fn run(self, context: &Context) -> Result<Output> {
-        let Create { name, role, project, output, ttl, replace } = self;
+        let Create { name, role, project, output, helm, ttl, replace } = self;
         let role = role.map(|role| join_role(&role, project.as_deref())).transpose()?;
-        let io_error = |error| Failure::io(output.display(), &error);
-        let names = || CREDENTIAL_FILES.into_iter().chain([CONFIG_FILE]);
-        if let Some(path) = names().map(|file| output.join(file)).find(|path| !replace && path.exists()) {
+        let mut paths = output.iter().flat_map(|dir| file_names().map(move |file| dir.join(file)));
+        if let Some(path) = paths.find(|path| !replace && path.exists()) {
             return Err(Failure::new(ErrorCode::FILE_EXISTS, format!("{} already exists", path.display()))
                 .fix("choose another directory, or add --replace"));
         }
@@ -144,14 +147,26 @@ impl Create {
         if let Some((role, present)) = role.as_ref().zip(present.as_ref()).filter(|_| replace) {
             confirm_leaving_project(context, &format!("user {name}"), present, role)?;
         }
+        let is_new = present.is_none();
         let role = role.or(present).unwrap_or_else(|| "admin".into());
+        if helm && split_role(&role).0 != Role::Provisioner.as_str() {
+            return Err(Failure::usage(
+                "every Kubernetes host gets this credential, so --helm is only for provisioners",
+                "give --role provisioner",
+            ));
+        }
         // Ask first, because this command may be about to replace the certificate that it uses.
         let metads = change.control().call(v1::ListMetadsRequest {}, Rpc::list_metads).await?.metads;
-        if !context.dry_run {
-            std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&output).map_err(io_error)?;
-            tempfile::tempfile_in(&output).map_err(io_error)?;
+        if let Some(output) = output.as_ref().filter(|_| !context.dry_run) {
+            let io_error = |error| Failure::io(output.display(), &error);
+            std::fs::DirBuilder::new().recursive(true).mode(0o700).create(output).map_err(io_error)?;
+            tempfile::tempfile_in(output).map_err(io_error)?;
         }
-        let invalid = |error| io_error(std::io::Error::other(error));
+        // This comes first, because a failure after the user's creation would lose its key.
+        if helm && is_new {
+            enable_remote_nbd(&change).await?;
+        }
+        let invalid = |error| Failure::io("the credential", &std::io::Error::other(error));
         let key = api::pki::Key::generate().map_err(invalid)?;
         let (public_key, ttl_ms, request_id) = (key.public_key(), values::millis(ttl), request_id());
         let request = v1::CreateUserRequest {
@@ -169,26 +184,44 @@ impl Create {
 
         let authorities = credential.authorities().iter().map(api::pki::Certificate::pem).collect();
         let mut texts = vec![credential.key().pem(), credential.certificate().pem(), authorities];
-        let mut text =
-            format!("Created user {name} with role {} in {}", describe_role(&role), output.display());
-        let (role, project) = split_role(&role);
-        if role != "nbd" {
+        if split_role(&role).0 != "nbd" {
             let endpoints =
                 metads.into_iter().filter(|metad| metad.voter).map(|metad| metad.address).collect();
             texts.push(Config { endpoints, certificates: ".".into() }.to_toml());
         }
-        if ![Role::Nbd, Role::Provisioner].map(Role::as_str).contains(&role) {
-            text +=
-                &format!("\nTo use it, run: blockctl --config {} status", output.join(CONFIG_FILE).display());
+        if let Some(output) = &output {
+            return write_files(&name, &role, output, &texts);
         }
-        for (file, contents) in names().zip(&texts) {
-            let mode = if file == CREDENTIAL_FILES[0] { 0o600 } else { 0o644 };
-            replace_file(&output, file, contents, mode).map_err(io_error)?;
-        }
-        let files: Vec<_> = names().take(texts.len()).collect();
-        let json = json!({"name": name, "role": role, "project": project, "output": output.display().to_string(), "files": files});
-        Ok(Output::new("user.create/1", json, text))
+        let (values, text) = admin::helm::values(&name, &file_names().zip(texts).collect());
+        Ok(Output::new("user.helm/1", json!({"name": name, "values": values}), text))
     }
+}
+
+fn file_names() -> impl Iterator<Item = &'static str> {
+    CREDENTIAL_FILES.into_iter().chain([CONFIG_FILE])
+}
+
+async fn enable_remote_nbd(change: &Change) -> Result<()> {
+    let request =
+        v1::SetConfigRequest { key: "remote_nbd".into(), value: "on".into(), request_id: request_id() };
+    let verb = if change.send(request, Rpc::set_config).await?.is_some() { "Set" } else { "Would set" };
+    eprintln!("{verb} remote_nbd=on, so that Kubernetes hosts can connect to the nodes");
+    Ok(())
+}
+
+fn write_files(name: &str, role: &str, output: &Path, texts: &[String]) -> Result<Output> {
+    let mut text = format!("Created user {name} with role {} in {}", describe_role(role), output.display());
+    let (role, project) = split_role(role);
+    if ![Role::Nbd, Role::Provisioner].map(Role::as_str).contains(&role) {
+        text += &format!("\nTo use it, run: blockctl --config {} status", output.join(CONFIG_FILE).display());
+    }
+    for (file, contents) in file_names().zip(texts) {
+        let mode = if file == CREDENTIAL_FILES[0] { 0o600 } else { 0o644 };
+        replace_file(output, file, contents, mode).map_err(|error| Failure::io(output.display(), &error))?;
+    }
+    let files: Vec<_> = file_names().take(texts.len()).collect();
+    let json = json!({"name": name, "role": role, "project": project, "output": output.display().to_string(), "files": files});
+    Ok(Output::new("user.create/1", json, text))
 }
 
 /// Asks for confirmation before `holder` gets a role in the whole cluster instead of one in a project, which is what a

@@ -11,6 +11,7 @@ pub mod claim;
 pub mod doctor;
 pub mod figures;
 pub mod first_login;
+pub mod helm;
 pub mod tables;
 pub mod top;
 pub mod values;

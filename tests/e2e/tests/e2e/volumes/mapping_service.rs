@@ -188,6 +188,26 @@ fn fail_over(worker: &Worker, device: &Device, signal: &str) -> Result<()> {
 }
 
 #[test]
+fn helm_values_hold_a_working_credential_and_the_nbd_ports_follow_the_setting() -> Result<()> {
+    let cluster = Host::shared()?.cluster(2).start()?;
+    let configured = cluster.enable_nbd_tcp("n1")?.to_string();
+    ensure!(cluster.ctl("user create k8s --helm").is_err(), "the chart has got an administrator's key");
+    let created = cluster.json("user create k8s --role provisioner --helm")?;
+    fs::create_dir(cluster.path(CREDENTIAL))?;
+    for (name, text) in created["values"]["credential"]["files"].as_object().context("no files")? {
+        fs::write(cluster.path(CREDENTIAL).join(name), text.as_str().context("no text")?)?;
+    }
+    let ports = wait_for_nbd_ports(&cluster, 2)?;
+    let automatic = ports.iter().find(|address| **address != configured).context("n2 has no port")?;
+    TcpStream::connect(automatic)?;
+
+    cluster.ctl("config set remote_nbd=off")?;
+    wait_until("the port to close", 60, || Ok(TcpStream::connect(automatic).is_err()))?;
+    assert_eq!(wait_for_nbd_ports(&cluster, 1)?, [configured]);
+    cluster.destroy()
+}
+
+#[test]
 fn published_volume_fails_over_grows_and_moves_between_hosts() -> Result<()> {
     if !can_map()? {
         return Ok(());
