@@ -17,13 +17,13 @@ const PROGRAM: &str = "blockd-csi";
 const REPOSITORY: &str = "localhost/blockd-csi";
 /// Newer mkfs programs enable features that the kernels of older hosts cannot mount.
 const SUITE: &str = "bookworm";
-/// The node plugin runs programs from these packages.
-const PACKAGES: [&str; 4] = ["e2fsprogs", "mount", "util-linux", "xfsprogs"];
+/// The node plugin and the mapping service run programs from these packages.
+const PACKAGES: [&str; 5] = ["e2fsprogs", "kmod", "mount", "util-linux", "xfsprogs"];
 const LAYERS: [&str; 2] = ["debian.tar", "driver.tar"];
 
 #[derive(clap::Args)]
 pub struct Options {
-    /// Take blockd-csi from this directory instead of building it
+    /// Take blockd-csi and blockd-map from this directory instead of building them
     #[arg(long, value_name = "DIR")]
     bin_dir: Option<PathBuf>,
     /// Name of the image, without the tag
@@ -42,7 +42,7 @@ pub fn run(options: &Options) -> Result<()> {
     prerequisites::require(&["mmdebstrap", "strip"])?;
     let architecture = architecture()?;
     let time = package::source_time()?;
-    let program = program(options)?;
+    let bin_dir = bin_dir(options)?;
 
     // The layers take their permissions from the staged files.
     rustix::process::umask(0o022.into());
@@ -50,7 +50,7 @@ pub fn run(options: &Options) -> Result<()> {
     let contents = scratch.path().join("archive");
     fs::create_dir(&contents)?;
     let driver = scratch.path().join("driver");
-    stage_driver(&program, &driver)?;
+    stage_driver(&bin_dir, &driver)?;
     pack(&driver, &["usr"], &contents.join(LAYERS[1]), &time)?;
     build_debian(&contents.join(LAYERS[0]), &time)?;
     write_metadata(&contents, options, architecture, &time)?;
@@ -72,20 +72,26 @@ fn architecture() -> Result<&'static str> {
     }
 }
 
-/// Builds the driver if necessary, and returns its path.
-fn program(options: &Options) -> Result<PathBuf> {
+/// Builds the programs if necessary, and returns their directory.
+fn bin_dir(options: &Options) -> Result<PathBuf> {
     if let Some(dir) = &options.bin_dir {
-        return Ok(dir.join(PROGRAM));
+        return Ok(dir.clone());
     }
-    cargo("build --quiet --bins --profile release -p csi").run_attached()?;
-    Ok(binaries::target_dir().join("release").join(PROGRAM))
+    cargo("build --quiet --bins --profile release -p csi -p kernel-devices").run_attached()?;
+    Ok(binaries::target_dir().join("release"))
 }
 
-fn stage_driver(program: &Path, root: &Path) -> Result<()> {
+fn stage_driver(bin_dir: &Path, root: &Path) -> Result<()> {
     let (bin, doc) = (root.join("usr/bin"), root.join("usr/share/doc").join(PROGRAM));
     fs::create_dir_all(&bin)?;
     fs::create_dir_all(&doc)?;
-    Command::new("strip").words("--strip-unneeded -o").arg(bin.join(PROGRAM)).arg(program).run()?;
+    for program in [PROGRAM, "blockd-map"] {
+        Command::new("strip")
+            .words("--strip-unneeded -o")
+            .arg(bin.join(program))
+            .arg(bin_dir.join(program))
+            .run()?;
+    }
     fs::write(doc.join("LICENSE"), fs::read("LICENSE")?)?;
     Ok(fs::write(doc.join("third-party-licenses"), package::third_party_licenses("-p csi")?)?)
 }

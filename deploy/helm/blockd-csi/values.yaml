@@ -11,7 +11,9 @@ image:
 imagePullSecrets: []
 
 credential:
-  # A Secret in the release's namespace with the four files that `blockctl user create --role provisioner` writes.
+  # `blockctl user create NAME --role provisioner --helm` prints this value, and the chart stores it in a Secret.
+  files: {}
+  # Without `files`: a Secret in the release's namespace with the four files that the option --output writes.
   existingSecret: blockd-credential
 
 # The driver's log filter, such as "debug".
@@ -93,8 +95,11 @@ controller:
 node:
   # The kubelet's --root-dir. RKE2 and K3s use this default.
   kubeletDir: /var/lib/kubelet
-  # The socket of blockd-mapd.socket on the host.
+  # The mapping service's socket on the host. If the blockd package listens there, the mapping pod stands by.
   mappingSocket: /run/blockd-map/service.sock
+  # The resources of the mapping pod, through which all I/O passes. Set no limits: they would stall the node's volumes.
+  mappingResources:
+    requests: {cpu: 100m, memory: 64Mi}
   # The number of volumes that the scheduler allows on one node. 0 means no limit.
   maxVolumes: 0
   hostNetwork: false
@@ -102,7 +107,7 @@ node:
   priorityClassName: system-node-critical
   podAnnotations: {}
   podLabels: {}
-  # Narrow this if only some hosts have the blockd package.
+  # The mapping pod runs on the same nodes. Drain a node before you exclude it.
   nodeSelector:
     kubernetes.io/os: linux
   # The plugin must run wherever a pod has a volume, and must stay to unmount it.

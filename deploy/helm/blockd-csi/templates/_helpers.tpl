@@ -7,6 +7,16 @@ csi.blockd.io
 {{ contains "blockd" .Release.Name | ternary .Release.Name (printf "%s-blockd-csi" .Release.Name) | trunc 52 | trimSuffix "-" }}
 {{- end }}
 
+{{/* The name of the Secret with the credential. */}}
+{{- define "blockd.secret" -}}
+{{ empty .Values.credential.files | ternary .Values.credential.existingSecret (printf "%s-user" (include "blockd.name" .)) }}
+{{- end }}
+
+{{- define "blockd.image" -}}
+image: {{ printf "%s:%s" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion) | quote }}
+imagePullPolicy: {{ .Values.image.pullPolicy }}
+{{- end }}
+
 {{- define "blockd.selector" -}}
 app.kubernetes.io/name: {{ .Chart.Name }}
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
@@ -77,9 +87,7 @@ tolerations: {{- toYaml . | nindent 2 }}
 {{/* The fields of the driver's container that both components have. Takes the same arguments. */}}
 {{- define "blockd.driverContainer" -}}
 {{- $values := get .root.Values .component -}}
-{{- $image := .root.Values.image -}}
-image: {{ printf "%s:%s" $image.repository ($image.tag | default .root.Chart.AppVersion) | quote }}
-imagePullPolicy: {{ $image.pullPolicy }}
+{{ include "blockd.image" .root }}
 ports:
   - name: http
     containerPort: {{ $values.httpPort }}

@@ -80,7 +80,7 @@ spec:
           emptyDir: {}
         - name: credential
           secret:
-            secretName: {{ .Values.credential.existingSecret }}
+            secretName: {{ include "blockd.secret" . }}
             defaultMode: 0440
 {{- if gt (int .Values.controller.replicaCount) 1 }}
 ---

@@ -79,13 +79,13 @@ spec:
           hostPath: {path: {{ printf "%s/plugins_registry" $node.kubeletDir | quote }}, type: Directory}
         - name: kubelet
           hostPath: {path: {{ $node.kubeletDir | quote }}, type: Directory}
-        # The directory is mounted because the socket is replaced when its unit restarts.
+        # The directory is mounted because the socket is replaced when the service restarts.
         - name: mapping-service
-          hostPath: {path: {{ dir $node.mappingSocket | quote }}, type: Directory}
+          hostPath: {path: {{ dir $node.mappingSocket | quote }}, type: DirectoryOrCreate}
         # A container's own /dev lacks the devices that appear after it has started.
         - name: dev
           hostPath: {path: /dev, type: Directory}
         - name: credential
           secret:
-            secretName: {{ .Values.credential.existingSecret }}
+            secretName: {{ include "blockd.secret" . }}
             defaultMode: 0400
