@@ -13,6 +13,8 @@ pub const PURPOSE: &str = "blockd.held";
 const REPOSITORY: &str = "blockd.backup-for";
 /// The stored key of [`Marks::recalled`](field@Marks::recalled).
 pub const RECALLED: &str = "blockd.backup-recalled";
+/// The stored key of [`Marks::quiesced`](field@Marks::quiesced).
+pub const QUIESCED: &str = "blockd.quiesced";
 const JOB: &str = "blockd.task";
 const BACKUP_PREFIX: &str = "blockd.backup.";
 
@@ -21,7 +23,7 @@ type Stored = BTreeMap<String, String>;
 /// Returns whether a key of a stored map belongs to a mark.
 #[must_use]
 pub fn is_mark(key: &str) -> bool {
-    [POLICY, PURPOSE, REPOSITORY, RECALLED, JOB].contains(&key) || key.starts_with(BACKUP_PREFIX)
+    [POLICY, PURPOSE, REPOSITORY, RECALLED, QUIESCED, JOB].contains(&key) || key.starts_with(BACKUP_PREFIX)
 }
 
 /// The start of the name of the snapshot that a rollback takes first.
@@ -57,6 +59,7 @@ pub fn decode(stored: &Stored) -> Option<Marks> {
         repository: stored.get(REPOSITORY).cloned(),
         purpose: purpose.unwrap_or_default().into(),
         recalled: stored.contains_key(RECALLED),
+        quiesced: stored.contains_key(QUIESCED),
         backups: stored.iter().filter_map(backup).collect(),
         job: stored.get(JOB).cloned(),
     })
@@ -71,6 +74,7 @@ pub fn encode(mut labels: Stored, marks: Option<&Marks>) -> Stored {
         (REPOSITORY, marks.repository.clone()),
         (PURPOSE, (marks.purpose != 0).then(|| marks.purpose().to_string())),
         (RECALLED, marks.recalled.then(String::new)),
+        (QUIESCED, marks.quiesced.then(String::new)),
         (JOB, marks.job.clone()),
     ];
     labels.extend(single.into_iter().filter_map(|(key, value)| Some((key.into(), value?))));

@@ -270,6 +270,8 @@ pub enum AdminRequest {
     // Snapshots.
     /// Takes snapshots, atomically if there are several. The response is sent once all are sealed.
     SnapshotCreate { items: Vec<SnapshotSpec>, labels: BTreeMap<String, String>, protect_until_ms: u64 },
+    /// Reports on a freeze of file systems, and waits for the next order.
+    AwaitFreeze(schema::v1::AwaitFreezeRequest),
     /// Lists the snapshots of one volume, or of all volumes.
     SnapshotList { volume: Option<String>, include_cold: bool },
     /// Returns one snapshot.
@@ -368,6 +370,7 @@ pub(crate) fn objects(request: &AdminRequest) -> Option<Vec<Object<'_>>> {
         AdminRequest::VolumeRewind { names, .. } | AdminRequest::RewindCheck { names, .. } => {
             names.iter().map(|name| Volume(name)).collect()
         }
+        AdminRequest::AwaitFreeze(request) => vec![Volume(&request.name)],
         AdminRequest::VolumeCreate { name, .. } => vec![NewName(name)],
         AdminRequest::VolumeRename { name, to } => vec![Volume(name), NewName(to)],
         AdminRequest::VolumeClone { source, name, .. } => vec![Volume(source), NewName(name)],

@@ -13,6 +13,7 @@
 //! | `planner` | placement, healing, draining and balancing |
 //! | `pacing` | the share of the time that resyncs get |
 //! | `snapshot`, `clone`, `space` | requests that take several steps |
+//! | `freeze` | freezing mounted file systems for snapshots |
 //! | `reservations`, `pools` | the space that jobs may take, and checking that a move fits |
 //! | `rewind` | recording and expiring a state of every minute |
 //! | `eviction` | erasing rewind history and the trash when a guest's write needs their space |
@@ -39,6 +40,7 @@ mod corruption;
 mod drive_move;
 mod dry_run;
 mod eviction;
+mod freeze;
 mod ids;
 mod limits;
 mod liveness;

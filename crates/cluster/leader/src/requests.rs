@@ -310,6 +310,9 @@ impl Service {
             return self.respond_to_admin(token, Err(refusal));
         }
         let Some(Arrival { request, .. }) = self.delay_while_closing(state, arrival) else { return };
+        if let AdminRequest::AwaitFreeze(request) = &request {
+            return self.freeze_request(state, token, request);
+        }
         if let AdminRequest::SnapshotCreate { .. } = request {
             return self.snapshot_request(state, token, id, request);
         }

@@ -20,6 +20,7 @@ use crate::closing::{Arrival, DelayedRequests};
 use crate::consolidate::Consolidations;
 use crate::dry_run::DryRuns;
 use crate::eviction::Shortages;
+use crate::freeze::Freezes;
 use crate::ids::{Caller, Proposal, ProposalKey, Token};
 use crate::liveness::Liveness;
 use crate::pacing::Pacing;
@@ -197,6 +198,7 @@ pub struct Service {
     pub(crate) planner: Planner,
     pub(crate) pacing: Pacing,
     pub(crate) seals: SealTracker,
+    pub(crate) freezes: Freezes,
     pub(crate) clones: CloneTracker,
     pub(crate) dry_runs: DryRuns,
     pub(crate) consolidations: Consolidations,
@@ -354,6 +356,7 @@ impl Service {
         let seals = self
             .seals
             .next_wake()
+            .min(self.freezes.next_wake())
             .min(self.clones.next_wake())
             .min(self.consolidations.next_wake())
             .min(self.delayed.next_wake())
@@ -381,6 +384,7 @@ impl Service {
         self.maintain_uptime(state);
         self.maintain_liveness(state);
         self.maintain_delayed(state);
+        self.maintain_freezes(state);
         self.maintain_seals(state);
         self.maintain_clones(state);
         self.maintain_consolidations(state);
@@ -480,6 +484,12 @@ impl Service {
         self.internal.insert(proposal, key);
         self.internal_keys.insert(key);
         true
+    }
+    pub(crate) fn latest_proposal(&self) -> Proposal {
+        Proposal(self.next_proposal)
+    }
+    pub(crate) fn is_pending(&self, proposal: Proposal) -> bool {
+        self.pending.contains_key(&proposal)
     }
     pub(crate) fn is_in_flight(&self, key: ProposalKey) -> bool {
         self.internal_keys.contains(&key)

@@ -881,6 +881,23 @@ impl ClusterService for ClusterRpc {
         self.perform(&args.request_id, AdminRequest::JobCancel { job }).await
     }
 
+    async fn await_freeze(&self, request: Request<v1::AwaitFreezeRequest>) -> RpcResult<v1::FreezeOrder> {
+        // Every device repeats this call, so it must not cost a Raft round trip. A deposed leader can mark no snapshot.
+        self.leadership.check()?;
+        let request = AdminRequest::AwaitFreeze(request.into_inner());
+        let response = self.driver.handle_admin_request(super::dry_run::current(), None, request).await;
+        match response.map_err(shutting_down)? {
+            Some(Ok(AdminResponse::Encoded(order))) => {
+                let order = <v1::FreezeOrder as prost::Message>::decode(order.as_slice());
+                order.map(Response::new).map_err(|error| Status::internal(error.to_string()))
+            }
+            Some(Ok(AdminResponse::DryRunPassed)) => Err(api::dry_run::passed()),
+            Some(Ok(other)) => Err(unexpected(&other)),
+            Some(Err(refusal)) => Err(refused(&refusal)),
+            None => Err(api::error::not_leader(None)),
+        }
+    }
+
     async fn create_snapshots(
         &self,
         request: Request<v1::CreateSnapshotsRequest>,

@@ -246,8 +246,12 @@ impl Service {
                 op,
             };
             self.dry_runs.record(queued.token, command, None);
-        } else {
-            self.propose_internal(ProposalKey::ForkPoint(queued.token), op);
+        } else if self.awaits_freeze(state, volume) {
+            // A freeze has its own timeouts.
+            queued.since = self.now;
+            return Ok(Progress::Wait);
+        } else if self.propose_internal(ProposalKey::ForkPoint(queued.token), op) {
+            self.use_freeze(state, volume, id);
         }
         queued.snapshot_proposed = true;
         Ok(Progress::Wait)

@@ -25,6 +25,9 @@ const RECHECK_INTERVAL: Span = Span::secs(60);
 /// seal.
 const RETRY_INTERVAL: Span = Span::secs(60);
 
+/// The time between checks while a run waits for a host to freeze its file system.
+const FREEZE_INTERVAL: Span = Span::millis(20);
+
 /// A run that is overdue by this long raises a health warning.
 const LATE_MS: u64 = 10 * 60_000;
 
@@ -63,6 +66,11 @@ impl Service {
                     self.runs.next = self.runs.next.min(now + Span::millis(200));
                 }
                 Ok(slot_ms) if !self.runs.tried.contains_key(key) => {
+                    let branch = state.volumes()[&key.0].branch;
+                    if obstacle(state, branch).is_none() && self.awaits_freeze(state, key.0) {
+                        self.runs.next = self.runs.next.min(now + FREEZE_INTERVAL);
+                        continue;
+                    }
                     self.runs.tried.insert(*key, now);
                     self.run(state, *key, policy, slot_ms);
                 }
@@ -89,10 +97,10 @@ impl Service {
         let Some(name) = free.next() else { return };
         let snapshot_id = run_id(state, volume, id, slot_ms, row.generation.0);
         let item = SnapshotItem { volume, branch, name, id: snapshot_id };
-        self.propose_internal(
-            ProposalKey::PolicyRun(volume, id),
-            Op::PolicyRun { policy: id, item, slot_ms },
-        );
+        let op = Op::PolicyRun { policy: id, item, slot_ms };
+        if self.propose_internal(ProposalKey::PolicyRun(volume, id), op) {
+            self.use_freeze(state, volume, snapshot_id);
+        }
     }
 
     /// Translates a policy or quota request into a command.

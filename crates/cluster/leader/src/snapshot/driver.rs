@@ -36,11 +36,16 @@ impl Service {
     ) {
         match response {
             Ok(AdminResponse::SnapshotsStarted { keys }) => match final_response(state, &keys) {
-                Some(response) => self.respond_to_admin(token, response),
-                None => self.seals.waiting.push((token, keys)),
+                Some(response) if !self.awaits_mark(state, &keys) => self.respond_to_admin(token, response),
+                _ => self.seals.waiting.push((token, keys)),
             },
             other => self.respond_to_admin(token, other),
         }
+    }
+
+    fn awaits_mark(&self, state: &MetaState, keys: &[Key]) -> bool {
+        let mut rows = keys.iter().filter_map(|key| state.snapshots().get(key));
+        rows.any(|row| self.freezes.is_undecided(row.volume, row.id))
     }
 
     pub(crate) fn snapshot_request(
@@ -81,10 +86,23 @@ impl Service {
             }
             return Some(queued);
         }
+        let is_real = !self.dry_runs.contains(queued.token);
+        let to_freeze = Vec::from_iter(items.iter().filter(|_| is_real).map(|i| (i.volume, i.id)));
+        let mut must_wait = false;
+        for (volume, _) in &to_freeze {
+            must_wait |= self.awaits_freeze(state, *volume);
+        }
+        if must_wait {
+            // A freeze has its own timeouts.
+            return Some(QueuedRequest { since: self.now, ..queued });
+        }
         let branches = items.iter().map(|i| i.branch).collect();
         let op = Op::SnapshotCreate { items, labels: labels.clone(), protect_until_ms: *protect_until_ms };
         let proposal = self.propose_for_admin(queued.token, queued.id, op);
         self.seals.proposed.insert(proposal, branches);
+        for (volume, id) in to_freeze {
+            self.use_freeze(state, volume, id);
+        }
         None
     }
 
@@ -130,9 +148,9 @@ impl Service {
         if self.seals.seen != state.applied() {
             self.seals.seen = state.applied();
             self.notice_seals(state);
-            for (token, keys) in std::mem::take(&mut self.seals.waiting) {
-                self.on_admin_result(state, token, Ok(AdminResponse::SnapshotsStarted { keys }));
-            }
+        }
+        for (token, keys) in std::mem::take(&mut self.seals.waiting) {
+            self.on_admin_result(state, token, Ok(AdminResponse::SnapshotsStarted { keys }));
         }
         self.abort_overdue_seals(state);
         for queued in std::mem::take(&mut self.seals.queue) {
@@ -171,6 +189,7 @@ impl Service {
 
     /// Fails all waiting requests after leadership was lost. Their clients retry with the next leader.
     pub(crate) fn abandon_seals(&mut self) {
+        self.abandon_freezes();
         let seals = std::mem::take(&mut self.seals);
         for (token, _) in seals.waiting {
             self.respond_to_admin(token, Err(AdminRefusal::OutcomeUnknown));

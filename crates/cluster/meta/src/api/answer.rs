@@ -99,6 +99,6 @@ pub enum AdminResponse {
     Pools(#[serde(skip)] Vec<v1::Pool>),
     /// The version of the records that a commit has written.
     Committed { version: u64 },
-    /// The response to a call about backups, as an encoded message of the API.
+    /// The response to a call about backups or freezes, as an encoded message of the API.
     Encoded(#[serde(skip)] Vec<u8>),
 }

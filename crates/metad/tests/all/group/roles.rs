@@ -121,6 +121,7 @@ fn volume_calls(volume: &str) -> Vec<Case> {
         CreateSnapshots CREATORS CreateSnapshotsRequest { names: [of("lab/w"), of(volume)], request_id: id }
         PublishVolume CREATORS PublishVolumeRequest { name: volume }
         UnpublishVolume CREATORS UnpublishVolumeRequest { name: volume }
+        AwaitFreeze CREATORS AwaitFreezeRequest { name: volume }
         ReserveSpace CREATORS ReserveSpaceRequest { name: volume }
         ClaimVolume CREATORS ClaimVolumeRequest { name: volume }
         RetireVolume CREATORS RetireVolumeRequest { name: volume }

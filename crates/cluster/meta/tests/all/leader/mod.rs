@@ -12,6 +12,7 @@ mod drive_usage;
 mod dry_run;
 mod encryption;
 mod flapping;
+mod freeze;
 mod guests_first;
 mod health;
 mod in_use;
