@@ -396,6 +396,7 @@ fn format_snapshot(snapshot: &v1::Snapshot, usage: Option<&v1::SnapshotSpace>) -
         ),
         ("Deleting frees", usage.map(|usage| format_size(usage.freed_by_delete)).unwrap_or_default()),
         ("Required by", usage.map(space::required_by).unwrap_or_default()),
+        ("Consistency", if snapshot.marks().quiesced { "quiesced" } else { "crash-consistent" }.into()),
         ("Protected until", protection_text(snapshot)),
         ("Labels", labels_text(&snapshot.labels)),
         ("Group", group_text(snapshot)),

@@ -10,6 +10,7 @@
 //! | `wake` | `blockctl` | a FIFO that makes the mapper look for `unmap`, and a remote one ask metad about its volume |
 //! | `keeper` | the mapper | the socket from which the next mapper gets the connection of a FUSE device |
 //! | `keeper.pid` | the mapper | like `alive`, for the process behind that socket |
+//! | `frozen` | `blockd-map --freeze` | names the partitions that must be thawed |
 //! | `log` | the mapper | its log, unless systemd runs it |
 //!
 //! Commands for one name are serialized by a lock on the directory itself.

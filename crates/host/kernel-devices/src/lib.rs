@@ -15,6 +15,7 @@
 //! | `service` | the mapper | signals and requests to unmap |
 //! | `supervisor`, `driver` | the mapper | the life of the device, and the three kernel interfaces |
 //! | `blockd`, `links` | the mapper | connections to blockd; `/dev/blockd` and udev |
+//! | `freeze` | the mapper, and `blockd-map --freeze` | freezes mounted file systems for snapshots |
 //! | `keeper` | `blockd-map --keep` | holds a FUSE connection open while its mapper restarts |
 //! | [`host`] | `blockd-map serve`, and its clients | the mapping service for container orchestrators |
 //! | `published` | the mapper | the mappings of that service: claims, and NBD over TLS with failover |
@@ -25,6 +26,7 @@ mod commands;
 mod context;
 mod directory;
 mod driver;
+mod freeze;
 pub mod host;
 mod keeper;
 mod launch;
@@ -37,6 +39,7 @@ mod supervisor;
 mod usage;
 
 pub use commands::{Error, Mapping, Status, list};
+pub use freeze::freezer::{freeze, thaw};
 pub use keeper::keep;
 pub use launch::DEFAULT_SOCKET;
 pub use record::{DEFAULT_LINK_DIR, Device, Method, Options, Phase, Problem, Published, Record};

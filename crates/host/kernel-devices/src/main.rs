@@ -31,6 +31,12 @@ struct Arguments {
     /// Only flush this device, unless the kernel has claimed it
     #[arg(long, value_name = "DEVICE", conflicts_with = "name", hide = true)]
     flush: Option<PathBuf>,
+    /// Only freeze the file systems of the device that the name describes, until standard input ends
+    #[arg(long, value_name = "NOTE", hide = true)]
+    freeze: Option<PathBuf>,
+    /// Only thaw what a killed --freeze has left frozen
+    #[arg(long, value_name = "NOTE", hide = true)]
+    thaw: Option<PathBuf>,
     /// Only hold the FUSE connection of the blockd-map that has started this process
     #[arg(long, value_name = "INODE", hide = true)]
     keep: Option<u64>,
@@ -85,7 +91,7 @@ fn main() -> ExitCode {
     if let Some(exit) = platform::manual::write_if_requested::<Arguments>() {
         return exit;
     }
-    let Arguments { command, name, socket, flush, keep } = Arguments::parse();
+    let Arguments { command, name, socket, flush, freeze, thaw, keep } = Arguments::parse();
     if let Some(device) = flush {
         return kernel_devices::flush(&device);
     }
@@ -95,9 +101,11 @@ fn main() -> ExitCode {
         return platform::finish(serve(command));
     }
     let name = name.unwrap_or_default();
-    let result = match keep {
-        Some(inode) => kernel_devices::keep(&socket, &name, inode),
-        None => kernel_devices::run(&socket, &name),
+    let result = match (freeze, thaw, keep) {
+        (Some(note), ..) => kernel_devices::freeze(&note, &name),
+        (_, Some(note), _) => kernel_devices::thaw(&note, &name),
+        (.., Some(inode)) => kernel_devices::keep(&socket, &name, inode),
+        _ => kernel_devices::run(&socket, &name),
     };
     platform::finish(result.map(|()| ExitCode::SUCCESS))
 }

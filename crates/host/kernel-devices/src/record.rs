@@ -48,6 +48,9 @@ pub struct Options {
     /// stays with its volume even if the name passes to another.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub target: Option<String>,
+    /// The local sockets of metads, from which a mapping that is not published learns when to freeze for a snapshot.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub metads: Vec<String>,
 }
 
 impl Options {

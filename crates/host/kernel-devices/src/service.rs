@@ -69,6 +69,7 @@ async fn serve(directory: &Directory) -> Result<()> {
     let (stop, stopping) = watch::channel(directory.unmap_requested());
     let export = published::export_name(&directory.name, &record);
     let (id, connector) = (record.id, Arc::new(Connector::new(&export, record.label())));
+    crate::freeze::start(directory, &record)?;
     let mut finished = start_supervisor(directory, record, connector.clone(), stopping.clone());
     let (mut abort, mut stopped) = (Some(connector.clone()), stopping.clone());
     loop {

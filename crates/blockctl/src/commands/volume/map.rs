@@ -60,7 +60,8 @@ impl Map {
         if let Some(preview) = context.preview(&format!("map {name}")) {
             return Ok(preview);
         }
-        let status = mapping.map(self.options(look_up(context, name))?, self.persistent).map_err(failed)?;
+        let status =
+            mapping.map(self.options(context, look_up(context, name))?, self.persistent).map_err(failed)?;
         let text = format!(
             "Mapped {name} at {} ({}, {}, {}{})",
             link(&status).display(),
@@ -72,7 +73,8 @@ impl Map {
         Ok(Output::new("volume.map/1", to_json(&status), text))
     }
 
-    fn options(&self, target: Option<String>) -> Result<Options> {
+    fn options(&self, context: &Context, target: Option<String>) -> Result<Options> {
+        let endpoints = context.control().map(|control| control.endpoints()).unwrap_or_default();
         let link_dir = std::env::var_os(LINK_DIR_VARIABLE).unwrap_or(kernel_devices::DEFAULT_LINK_DIR.into());
         Ok(Options {
             method: match self.method {
@@ -85,6 +87,7 @@ impl Map {
             no_scan: self.no_scan,
             published: None,
             target,
+            metads: endpoints.into_iter().filter(|at| client::control::is_socket(at)).collect(),
             link_dir: std::path::absolute(link_dir)
                 .map_err(|error| Failure::io(LINK_DIR_VARIABLE, &error))?,
         })

@@ -190,7 +190,15 @@ impl Server {
                 let published =
                     Some(Published { host: host.clone(), credential: self.store().0, remote, snapshot });
                 let link_dir = self.link_dir.clone();
-                Options { method, read_only, no_scan: true, link_dir, published, target: None }
+                Options {
+                    method,
+                    read_only,
+                    no_scan: true,
+                    link_dir,
+                    published,
+                    target: None,
+                    metads: Vec::new(),
+                }
             }
         };
         let status = mapping.map(options, false)?;
