@@ -19,6 +19,7 @@
 
 mod access;
 mod calls;
+mod condition;
 mod controller;
 mod credential;
 mod identity;

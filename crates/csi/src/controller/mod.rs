@@ -137,6 +137,7 @@ service! {
             rpc::Type::PublishReadonly,
             rpc::Type::ExpandVolume,
             rpc::Type::ListVolumesPublishedNodes,
+            rpc::Type::VolumeCondition,
             rpc::Type::SingleNodeMultiWriter,
             rpc::Type::ModifyVolume,
         ];

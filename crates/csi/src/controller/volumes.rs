@@ -5,7 +5,7 @@ use super::parameters::{Parameters, Properties, SizeRange, parse_mutable};
 use super::{cold, labels, page, publications, snapshots};
 use crate::access::Access;
 use crate::v1::volume_content_source::Type as Source;
-use crate::{Result, missing, names, required, signed, v1};
+use crate::{Result, condition, missing, names, required, signed, v1};
 use api::v1 as meta;
 use client::control::request_id;
 use std::collections::BTreeMap;
@@ -300,7 +300,9 @@ pub async fn list(cluster: Cluster, request: v1::ListVolumesRequest) -> Result<v
             volume_id: volume.name.clone(),
             ..Default::default()
         };
-        (volume.name, Entry { volume: Some(listed), status: Some(VolumeStatus { published_node_ids }) })
+        let volume_condition = Some(condition::report(condition::of_cluster(&volume.name, volume.state())));
+        let status = Some(VolumeStatus { published_node_ids, volume_condition });
+        (volume.name, Entry { volume: Some(listed), status })
     };
     let volumes = cluster.volumes().await?.into_iter().filter(|volume| volume.retired_name.is_empty());
     let (entries, next_token) =

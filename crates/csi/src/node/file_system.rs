@@ -1,4 +1,4 @@
-//! Creates, mounts and grows the file system on a device.
+//! Creates, checks, mounts and grows the file system on a device.
 //!
 //! A device is formatted only if it is blank, or if it holds the remains of the driver's own interrupted mkfs. To
 //! recognize those from any host, the driver writes *markers* to the blank device before mkfs, and removes them before
@@ -18,10 +18,10 @@ use super::program;
 use crate::access::{FileSystem, MountOptions};
 use anyhow::{Context, Result, bail};
 use std::fs::File;
-use std::io::{Seek, SeekFrom};
+use std::io::{BufRead, BufReader, Seek, SeekFrom};
 use std::os::unix::fs::FileExt;
-use std::path::Path;
-use std::process::Command;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 
 const BLOCK: usize = 4096;
 /// The length of the region at the start of a device that must be zero. It includes the first backup of an ext4
@@ -87,6 +87,10 @@ impl<'a> LockedDevice<'a> {
         read_only: bool,
     ) -> Result<()> {
         let file_system = self.prepare(options.file_system, formatting, read_only)?;
+        // A container may still have the file system mounted, and the new mount then shares it.
+        if file_system == FileSystem::Ext4 && !read_only && !ext4_status_dir(self.path).exists() {
+            self.check_ext4()?;
+        }
         let own_flags = match (file_system, read_only) {
             (FileSystem::Ext4, false) => "rw",
             // A read-only device cannot replay the journal. The kernel then refuses the mount, whereas `noload` or
@@ -94,6 +98,7 @@ impl<'a> LockedDevice<'a> {
             (FileSystem::Ext4, true) => "ro",
             // A clone has the UUID of its source.
             (FileSystem::Xfs, false) => "rw,nouuid",
+            (FileSystem::Xfs, true) if self.is_xfs_log_covered()? => "ro,nouuid,norecovery",
             (FileSystem::Xfs, true) => "ro,nouuid",
         };
         let requested = options.flags.iter().map(String::as_str).filter(|flag| !(read_only && *flag == "rw"));
@@ -103,11 +108,65 @@ impl<'a> LockedDevice<'a> {
         );
         match mounted {
             Err(error) if read_only => bail!(
-                "{error}; if the volume is a copy of a mounted file system, its journal must be replayed: \
+                "{error}; if the volume is a crash-consistent copy, its journal must be replayed: \
                  mount a ReadWriteOnce copy once, stop its pod, and clone that copy instead"
             ),
             result => result,
         }
+    }
+
+    /// Replays the journal. If the file system has recorded errors, makes the repairs that need no human decision.
+    fn check_ext4(&self) -> Result<()> {
+        let output = program::output(self.command("e2fsck")?.arg("-p").arg(self.path))?;
+        let text = [output.stdout, output.stderr].concat();
+        let report = Vec::from_iter(String::from_utf8_lossy(&text).split_whitespace().take(100)).join(" ");
+        // The exit codes are those of e2fsck(8).
+        match output.status.code() {
+            Some(0) => {}
+            Some(1..=3) => tracing::warn!(device = %self.path.display(), report, "repaired the file system"),
+            Some(4..=7) => {
+                return Err(anyhow::Error::msg(Unsuitable(format!(
+                    "its file system has damage that is not safe to repair automatically; take a snapshot, and \
+                     run e2fsck by hand ({report})"
+                ))));
+            }
+            _ => bail!("e2fsck failed ({}): {report}", output.status),
+        }
+        Ok(())
+    }
+
+    /// Returns whether the log of XFS changes nothing but the superblock. A freeze leaves such a log, which the kernel
+    /// wants to replay although all files are complete without it.
+    fn is_xfs_log_covered(&self) -> Result<bool> {
+        // The lines that frame the transactions, and those of a buffer at block 0.
+        const HARMLESS: [&str; 9] = [
+            "xfs_logprint:",
+            "data device:",
+            "log device:",
+            "log tail:",
+            "LOG REC AT",
+            "=====",
+            "TRANS:",
+            "BUF: cnt:",
+            "SUPER Block Buffer:",
+        ];
+        let is_harmless = |line: &str| {
+            line.is_empty()
+                || HARMLESS.iter().any(|start| line.starts_with(start))
+                || (line.starts_with("BUF:") && line.contains(" blkno:0x0 "))
+        };
+        let mut command = self.command("xfs_logprint")?;
+        let mut child = command
+            .arg("-t")
+            .arg(self.path)
+            .stdout(Stdio::piped())
+            .spawn()
+            .context("cannot run xfs_logprint")?;
+        // A full log prints gigabytes. Closing the pipe ends the program.
+        let is_covered = child.stdout.take().is_some_and(|output| {
+            BufReader::new(output).lines().all(|line| line.is_ok_and(|line| is_harmless(line.trim())))
+        });
+        Ok(child.wait()?.success() && is_covered)
     }
 
     /// Grows the file system, which is mounted for writing at `path`, to the size of the device. Unlike growing it
@@ -239,6 +298,11 @@ impl<'a> LockedDevice<'a> {
         };
         write().with_context(|| format!("cannot write to {}", self.path.display()))
     }
+}
+
+/// Returns a directory that exists while the device is mounted as ext4, in any namespace.
+pub fn ext4_status_dir(device: &Path) -> PathBuf {
+    Path::new("/sys/fs/ext4").join(device.file_name().unwrap_or_default())
 }
 
 /// Returns the marker for `offset`. It contains the offset, so that a disk image in a file is not taken for one.

@@ -4,9 +4,10 @@
 //! mount, or the device node, to a pod's target path.
 
 use super::file_system::{Formatting, LockedDevice, Unsuitable};
+use super::health;
 use super::mounts::{self, Mount};
 use crate::access::{Access, FileSystem, MountOptions};
-use crate::{Result, credential, names, required, signed, v1};
+use crate::{Result, condition, credential, names, required, signed, v1};
 use anyhow::Context;
 use kernel_devices::host::{Client, Device, ErrorKind, MapRequest, State};
 use std::collections::HashMap;
@@ -281,8 +282,9 @@ impl Host {
     fn find(&self, volume: &str, path: &str) -> Result<(Device, Mount)> {
         let (volume, path) = (required("volume_id", volume)?, required("volume_path", path)?);
         let found = self.device(volume)?.zip(mounts::at(Path::new(path)).map_err(failure(volume))?);
+        // A failed device may have lost its node.
         found
-            .filter(|(device, mount)| mount.is_of(&device.path))
+            .filter(|(device, mount)| mount.is_of(&device.path) || device.state == State::Failed)
             .ok_or_else(|| Status::not_found(format!("volume {volume} is not mounted at {path}")))
     }
 
@@ -325,8 +327,12 @@ impl Host {
             used: signed(used),
             available: signed(available),
         };
-        let (device, mount) = self.find(&request.volume_id, &request.volume_path)?;
-        let usage = if mount.is_node(&device.path) {
+        let volume = &request.volume_id;
+        let (device, mount) = self.find(volume, &request.volume_path)?;
+        let local =
+            health::of_device(volume, &device).or_else(|| health::of_file_system(volume, &device, &mount));
+        // A dead mount may fail `statvfs`, and the kubelet ignores a condition that comes without a usage.
+        let usage = if matches!(device.state, State::Fenced | State::Failed) || mount.is_node(&device.path) {
             vec![usage(Unit::Bytes, [device.size, 0, 0])]
         } else {
             let counts =
@@ -336,7 +342,8 @@ impl Host {
             let bytes = blocks.map(|blocks| blocks.saturating_mul(counts.f_frsize));
             vec![usage(Unit::Bytes, bytes), usage(Unit::Inodes, inodes)]
         };
-        Ok(v1::NodeGetVolumeStatsResponse { usage })
+        let problems = local.into_iter().chain(health::of_cluster(volume, &self.credential));
+        Ok(v1::NodeGetVolumeStatsResponse { usage, volume_condition: Some(condition::report(problems)) })
     }
 }
 

@@ -1,6 +1,7 @@
 //! The Node service. The work is blocking, and `host.rs` has it.
 
 mod file_system;
+mod health;
 mod host;
 mod mounts;
 mod program;
@@ -60,6 +61,7 @@ service! {
             rpc::Type::StageUnstageVolume,
             rpc::Type::GetVolumeStats,
             rpc::Type::ExpandVolume,
+            rpc::Type::VolumeCondition,
             rpc::Type::SingleNodeMultiWriter,
         ];
         let capabilities = kinds

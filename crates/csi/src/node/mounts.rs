@@ -12,6 +12,11 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::{Duration, Instant};
+
+/// How long a failed unmount is retried. A mount is busy while it is frozen for a snapshot.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(2);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A line of `/proc/self/mountinfo`.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -92,11 +97,15 @@ pub fn at(path: &Path) -> Result<Option<Mount>> {
 
 /// Removes all mounts at `path`.
 pub fn unmount(path: &Path) -> Result<()> {
+    let start = Instant::now();
     while let Some(mount) = at(path)? {
         let result = program::run(Command::new("umount").arg("--no-canonicalize").arg(&mount.path));
         // The umount of a driver that was killed may have been faster.
-        if at(path)?.is_some() {
-            result?;
+        if result.is_err() && at(path)?.is_some() {
+            if start.elapsed() > BUSY_TIMEOUT {
+                return result;
+            }
+            std::thread::sleep(RETRY_INTERVAL);
         }
     }
     Ok(())

@@ -1,0 +1,23 @@
+//! The condition of a volume, which Kubernetes calls its health.
+
+use crate::v1::VolumeCondition;
+use api::v1::VolumeState;
+
+/// Describes the problem of a volume that has this state in the cluster, if it has one.
+pub fn of_cluster(volume: &str, state: VolumeState) -> Option<String> {
+    let problem = match state {
+        VolumeState::Degraded => "degraded, with fewer in-sync replicas than copies",
+        VolumeState::Unavailable | VolumeState::Frozen => "unavailable, and its I/O waits",
+        _ => return None,
+    };
+    Some(format!("volume {volume} is {problem}; `blockctl volume show {volume}` gives the reason"))
+}
+
+/// Returns a condition that is abnormal if there are any problems.
+pub fn report(problems: impl IntoIterator<Item = String>) -> VolumeCondition {
+    let message = Vec::from_iter(problems).join(". ");
+    match message.is_empty() {
+        true => VolumeCondition { abnormal: false, message: "no problem is known".into() },
+        false => VolumeCondition { abnormal: true, message },
+    }
+}

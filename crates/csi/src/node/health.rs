@@ -1,0 +1,43 @@
+//! Finds the problems of a volume that is in use on this host.
+
+use super::file_system::ext4_status_dir;
+use super::mounts::Mount;
+use crate::{condition, credential};
+use client::control::Rpc;
+use kernel_devices::host::{Device, State};
+use std::path::Path;
+use std::time::Duration;
+use tokio::runtime::Handle;
+
+/// The kubelet's statistics must not wait long for metad.
+const METAD_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Asks metad. Its silence is no problem of the volume, whose I/O continues without it.
+pub fn of_cluster(volume: &str, credential_dir: &Path) -> Option<String> {
+    let control = credential::load(credential_dir).ok()?.with_timeout(METAD_TIMEOUT);
+    let request = api::v1::ShowVolumeRequest { name: volume.into(), ..Default::default() };
+    let shown = Handle::current().block_on(control.call(request, Rpc::show_volume)).ok()?.volume?;
+    condition::of_cluster(volume, shown.state())
+}
+
+pub fn of_device(volume: &str, device: &Device) -> Option<String> {
+    let problem = match device.state {
+        State::Connected => return None,
+        State::Fenced => "is fenced, and its I/O fails; delete the pod to get a new device",
+        State::Failed => "has failed; delete the pod to get a new device",
+        _ => "is unavailable, and its I/O waits until this host reaches a storage node",
+    };
+    Some(format!("the device of volume {volume} {problem}"))
+}
+
+pub fn of_file_system(volume: &str, device: &Device, mount: &Mount) -> Option<String> {
+    // ext4 counts its errors until the next check. XFS shuts down instead, and then fails even `stat`.
+    let count = std::fs::read_to_string(ext4_status_dir(&device.path).join("errors_count")).ok();
+    let recorded =
+        count.filter(|count| count.trim() != "0").map(|count| format!("{} recorded", count.trim()));
+    let detail = recorded.or_else(|| mount.path.metadata().err().map(|error| error.to_string()))?;
+    Some(format!(
+        "volume {volume} has file system errors ({detail}); read the host's kernel log, and stop all its pods so \
+         that it is mounted again"
+    ))
+}
