@@ -21,6 +21,7 @@ fn failures_lose_no_data_and_need_no_cleaning() -> Result<()> {
     foreign_data_is_not_formatted(&controller, &node).context("foreign data")?;
     interrupted_mkfs(&controller, &node).context("interrupted mkfs")?;
     forced_move(&controller, &guest, &node).context("forced move")?;
+    crate::health::check(&cluster, &controller, &node).context("health")?;
     check_empty(&cluster, &[&node, &guest])?;
     drop((controller, node, guest));
     cluster.destroy()
@@ -40,6 +41,7 @@ fn forced_move(controller: &Plugin, old: &Worker, new: &Worker) -> Result<()> {
     let second = claim.on(new)?.start(controller)?;
     assert!(first.write(9).is_err(), "the old host can still write");
     old.wait_until_fenced("moving")?;
+    crate::health::wait_for(old, &first, Some("fenced"))?;
     assert_eq!(second.read()?, 1);
     second.write(2)?;
 

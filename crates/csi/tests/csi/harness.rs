@@ -229,6 +229,11 @@ impl<'a> Worker<'a> {
         self.mapper.get(volume)?.with_context(|| format!("{volume} is not mapped on {}", self.name))
     }
 
+    /// Returns the file in which the volume's freezer notes what must be thawed.
+    pub fn freeze_note(&self, volume: &str) -> PathBuf {
+        self.admin_socket.with_file_name("map").join(volume).join("frozen")
+    }
+
     pub fn wait_until_fenced(&self, volume: &str) -> Result<()> {
         wait_until("the device to be fenced", 60, || {
             Ok(self.device(volume)?.state == kernel_devices::host::State::Fenced)

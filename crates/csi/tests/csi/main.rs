@@ -1,7 +1,9 @@
 //! Drives `blockd-csi` over its sockets, against a development cluster, with mapping services and real mounts.
 
+mod consistency;
 mod failures;
 mod harness;
+mod health;
 mod lifecycle;
 mod long;
 mod objects;

@@ -104,6 +104,8 @@ fn readers_need_a_replayed_journal(controller: &Plugin, worker: &Worker) -> Resu
         controller.call(source.create(16))?;
         let writer = source.on(worker)?.start(controller)?;
         writer.write(1)?;
+        // This makes the freeze fail, so that the copy is crash-consistent.
+        std::fs::create_dir(worker.freeze_note(&source.name))?;
         controller.call(copy.copy(&source.name))?;
         writer.stop(controller)?;
 
