@@ -40,6 +40,8 @@ pub struct Access {
     pub read_only: bool,
     /// Whether the volume may be published at only one target path.
     pub single_pod: bool,
+    /// Whether a second host may open the volume for a live migration.
+    pub migratable: bool,
 }
 
 impl Access {
@@ -50,10 +52,13 @@ impl Access {
             Mode::Unknown => return Err(missing("access_mode")),
             Mode::SingleNodeWriter | Mode::SingleNodeSingleWriter | Mode::SingleNodeMultiWriter => false,
             Mode::SingleNodeReaderOnly | Mode::MultiNodeReaderOnly => true,
+            Mode::MultiNodeMultiWriter if matches!(capability.access_type, Some(AccessType::Block(_))) => {
+                false
+            }
             Mode::MultiNodeSingleWriter | Mode::MultiNodeMultiWriter => {
                 return Err(Status::invalid_argument(
-                    "ReadWriteMany is not supported, because a node that writes to a volume must be its only \
-                     user; use ReadWriteOnce, ReadWriteOncePod or ReadOnlyMany",
+                    "ReadWriteMany is supported only with volumeMode Block, for the live migration of a virtual \
+                     machine; otherwise use ReadWriteOnce, ReadWriteOncePod or ReadOnlyMany",
                 ));
             }
         };
@@ -68,7 +73,12 @@ impl Access {
                 Some(MountOptions { file_system, flags: mount.mount_flags.clone() })
             }
         };
-        Ok(Access { mount, read_only, single_pod: mode == Mode::SingleNodeSingleWriter })
+        Ok(Access {
+            mount,
+            read_only,
+            single_pod: mode == Mode::SingleNodeSingleWriter,
+            migratable: mode == Mode::MultiNodeMultiWriter,
+        })
     }
 
     /// Returns the size of the smallest volume that can be used in this way, in bytes.

@@ -9,4 +9,5 @@ pub mod access;
 pub mod audit;
 pub mod catalog;
 pub mod properties;
+pub mod publication;
 pub mod roles;

@@ -166,11 +166,12 @@ impl Cluster {
         self.0.call(request, Rpc::retire_volume).await.map(drop).map_err(status)
     }
 
-    pub async fn publish(&self, name: &str, host: &str, read_only: bool) -> Result<()> {
+    pub async fn publish(&self, name: &str, host: &str, read_only: bool, migratable: bool) -> Result<()> {
         let request = meta::PublishVolumeRequest {
             name: name.into(),
             host: host.into(),
             read_only,
+            migratable,
             request_id: request_id(),
         };
         self.0.call(request, Rpc::publish_volume).await.map(drop).map_err(status)

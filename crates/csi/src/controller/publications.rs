@@ -17,7 +17,8 @@ pub async fn publish(
 ) -> Result<v1::ControllerPublishVolumeResponse> {
     let (name, node_id) =
         (required("volume_id", &request.volume_id)?, required("node_id", &request.node_id)?);
-    let read_only = Access::parse(request.volume_capability.as_ref())?.read_only || request.readonly;
+    let access = Access::parse(request.volume_capability.as_ref())?;
+    let read_only = access.read_only || request.readonly;
     let host = names::host(node_id).ok_or_else(|| {
         Status::not_found(format!("{node_id} is not the id of a node that runs blockd-csi"))
     })?;
@@ -30,7 +31,7 @@ pub async fn publish(
             "volume {name} is already published to {host} for {purpose}"
         )));
     }
-    cluster.publish(name, host, read_only).await?;
+    cluster.publish(name, host, read_only, access.migratable).await?;
     let volume = cluster.volume(name).await?;
     release_idle_snapshots(&cluster, &volume).await?;
     let mut response = v1::ControllerPublishVolumeResponse::default();

@@ -147,6 +147,10 @@ impl Host {
             &request.publish_context,
             &request.volume_context,
         )?;
+        if staging.access.migratable {
+            // The device belongs to its pod. See `map_for_pod`.
+            return Ok(v1::NodeStageVolumeResponse {});
+        }
         let device = self.map(&staging)?;
         self.mount(&staging, &device)?;
         Ok(v1::NodeStageVolumeResponse {})
@@ -168,6 +172,30 @@ impl Host {
             }
             result => result.map_err(status),
         }
+    }
+
+    /// Returns the device of a migratable volume. The first pod on this host gets a new one, because the target of a
+    /// migration is the newer device. A pod's fenced device is not replaced, or two writers would take turns.
+    fn map_for_pod(&self, staging: &Staging) -> Result<Device> {
+        let volume = staging.volume;
+        let mounts = mounts::all().map_err(failure(volume))?;
+        if !self.device(volume)?.is_some_and(|device| mounts.iter().any(|mount| mount.is_node(&device.path)))
+        {
+            self.release(volume, staging.path)?;
+            return self.map(staging);
+        }
+        let request = MapRequest {
+            volume: volume.into(),
+            host: self.name.clone(),
+            snapshot: staging.snapshot.cloned(),
+        };
+        self.mapper.map(&request).map_err(|error| match error.kind {
+            ErrorKind::Fenced => Status::failed_precondition(format!(
+                "volume {volume} is fenced on this host, as happens when a pod on another host writes to it; \
+                 ReadWriteMany allows a live migration but not two writers, so delete its pods on this host"
+            )),
+            _ => status(error),
+        })
     }
 
     fn mount(&self, staging: &Staging, device: &Device) -> Result<()> {
@@ -240,7 +268,8 @@ impl Host {
         )?;
         let (volume, is_block) = (staging.volume, staging.access.mount.is_none());
         // If a host was fenced and gets the volume back, its kubelet may believe that the volume is still staged.
-        let device = self.map(&staging)?;
+        let device =
+            if staging.access.migratable { self.map_for_pod(&staging)? } else { self.map(&staging)? };
         if is_block || staging.mount_of(&device, staging.path)?.is_none() {
             self.mount(&staging, &device)?;
         }

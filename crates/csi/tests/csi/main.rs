@@ -6,6 +6,7 @@ mod harness;
 mod health;
 mod lifecycle;
 mod long;
+mod migration;
 mod objects;
 mod projects;
 mod protection;

@@ -909,12 +909,12 @@ impl ClusterService for ClusterRpc {
     }
 
     async fn publish_volume(&self, request: Request<v1::PublishVolumeRequest>) -> RpcResult<Done> {
-        let v1::PublishVolumeRequest { name, host, read_only, request_id } = request.into_inner();
-        self.perform(
-            &request_id,
-            AdminRequest::Provision { name, action: Action::Publish { host, read_only } },
-        )
-        .await
+        let v1::PublishVolumeRequest { name, host, read_only, migratable, request_id } = request.into_inner();
+        let action = match migratable && !read_only {
+            true => Action::PublishMigratable { host },
+            false => Action::Publish { host, read_only },
+        };
+        self.perform(&request_id, AdminRequest::Provision { name, action }).await
     }
 
     async fn unpublish_volume(&self, request: Request<v1::UnpublishVolumeRequest>) -> RpcResult<Done> {
@@ -924,8 +924,13 @@ impl ClusterService for ClusterRpc {
     }
 
     async fn claim_volume(&self, request: Request<v1::ClaimVolumeRequest>) -> RpcResult<Done> {
-        let v1::ClaimVolumeRequest { name, host, mapping, ticket, resume, request_id } = request.into_inner();
-        let action = Action::Claim { host, mapping, ticket, resume };
+        let v1::ClaimVolumeRequest { name, host, mapping, ticket, resume, release, request_id } =
+            request.into_inner();
+        let action = if release {
+            Action::Unclaim { mapping }
+        } else {
+            Action::Claim { host, mapping, ticket, resume }
+        };
         self.perform(&request_id, AdminRequest::Provision { name, action }).await
     }
 

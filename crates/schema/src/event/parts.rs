@@ -56,6 +56,9 @@ events! {
         Retired { name: String, to: String } as Kind::VolumeRetired => {
             format!("Deleted volume {name}, which remains as {to} until its last snapshot is deleted")
         },
+        Migrated { name: String, from: String, to: String } as Kind::HandedOver => {
+            format!("Host {to} has begun to write volume {name}, so host {from} is fenced: only one host can write")
+        },
     }
 }
 

@@ -33,5 +33,11 @@ proto::refusals! {
             cause: "a host name has 1 to 256 printable ASCII characters",
             fix: "use the name of the Kubernetes node",
         }
+        /// A third host asks for a migratable volume.
+        TwoHosts { name: String, hosts: Vec<String> } => PUBLISHED {
+            message: format!("Volume {name} is already published to the hosts {}", hosts.join(" and ")),
+            cause: "ReadWriteMany admits only the source and the target of one live migration",
+            fix: "wait until that migration has ended, or give each pod its own volume",
+        }
     }
 }

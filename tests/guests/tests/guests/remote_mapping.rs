@@ -32,7 +32,13 @@ fn publish(cluster: &Cluster) -> Result<Map<String, Value>> {
     let (config, tls) = client::discovery::load(&cluster.path("k8s").join(CONFIG_FILE))?;
     let control = Control::with_tls(config.endpoints, tls, DEFAULT_TIMEOUT)?;
     let (name, host) = ("v".into(), "guest".into());
-    let request = client::v1::PublishVolumeRequest { name, host, read_only: false, request_id: request_id() };
+    let request = client::v1::PublishVolumeRequest {
+        name,
+        host,
+        read_only: false,
+        migratable: false,
+        request_id: request_id(),
+    };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(control.call(request, Rpc::publish_volume))?;
     let read = |name: &str| Ok((name.into(), fs::read_to_string(cluster.path("k8s").join(name))?.into()));

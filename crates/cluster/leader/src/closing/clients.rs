@@ -28,6 +28,7 @@ fn obstacle(state: &MetaState, request: &AdminRequest) -> Option<(NodeId, OpenVi
         AdminRequest::VolumeRename { name, .. }
         | AdminRequest::VolumeResize { name, shrink: Some(_), .. }
         | AdminRequest::VolumeRollback { name: SnapshotName { volume: name, .. }, .. }
+        | AdminRequest::Provision { name, action: Action::PublishMigratable { .. } }
         | AdminRequest::Provision { name, action: Action::Publish { .. } } => client(name, Part::Contents),
         AdminRequest::SnapshotDelete { name: SnapshotName { volume, snapshot } }
         | AdminRequest::Provision { name: volume, action: Action::ReleaseSnapshot { name: snapshot } } => {

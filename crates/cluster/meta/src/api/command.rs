@@ -9,6 +9,7 @@
 
 use crate::state::access::{AccessEvent, AccessOp, User, UserRole};
 use crate::state::model::{Class, ClassChange, PolicyId, Quota};
+use crate::state::provisioning::Action;
 use crate::state::settings::Setting;
 use proto::compat::{Build, FeatureLevel, SUPPORTED};
 use proto::control::{ChunkChange, Corruption, SessionKind, StoredReplica, VolumeRef};
@@ -448,7 +449,7 @@ pub enum Op {
     LevelRaise { to: FeatureLevel },
 
     /// Publishes, claims or retires a volume for a container orchestrator.
-    Provision { volume: VolumeId, action: crate::provisioning::Action },
+    Provision { volume: VolumeId, action: Action },
     /// Changes a project, a class, or the properties and labels of a volume.
     Catalog(crate::catalog::CatalogOp),
 
@@ -497,6 +498,9 @@ impl Op {
             Op::SettingSet { setting: Setting::RebuildPace(_) } => FeatureLevel::SHARDS,
             Op::SettingSet { setting: Setting::BlockMap(_) | Setting::RemoteNbd(_) }
             | Op::DriveGrown { .. } => FeatureLevel::PROPERTIES,
+            Op::Provision { action: Action::PublishMigratable { .. } | Action::Unclaim { .. }, .. } => {
+                FeatureLevel::PROPERTIES
+            }
             Op::Provision { .. } | Op::Pools(_) => FeatureLevel::PROVISIONING,
             Op::SettingSet { setting: Setting::TrashGivesWay(_) } | Op::TrashEvict { .. } => {
                 FeatureLevel::PROPERTIES

@@ -5,7 +5,8 @@
 //!
 //! An attachment with open or resuming exports asks for its previous branch and names its previous epoch. It
 //! therefore never gets another volume of the same name, and metad refuses it if another guest has attached in
-//! between.
+//! between. An attachment with a ticket first presents that in place of the branch, because only the ticket tells the
+//! two devices of a migratable publication apart.
 
 use super::remote::{Departure, Remote};
 use super::{Attachment, Attachments, Context, Phase};
@@ -39,6 +40,10 @@ pub(super) struct Attaching {
     resuming: bool,
     /// Whether to take the session from its holder, because a guest is writing and the handover has failed.
     force: bool,
+    /// Whether the attachment was remote.
+    was_remote: bool,
+    /// Whether metad does not know the attachment's ticket. After a metadata restore, the guest may still continue.
+    is_ticket_unknown: bool,
     /// The node that has handed the session over. It may ask for it back.
     handed_over_by: Option<NodeId>,
     /// The remote attachment to return to if metad reports that the session is still held.
@@ -67,6 +72,8 @@ impl Attaching {
             since: cx.now,
             resuming,
             force: false,
+            was_remote: false,
+            is_ticket_unknown: false,
             handed_over_by: None,
             fallback: None,
             refusal: None,
@@ -83,6 +90,7 @@ impl Attaching {
 
     /// Continues from a remote attachment. Only a guest that is writing takes the session by force.
     pub fn continue_from(&mut self, remote: Remote, departure: Departure) {
+        self.was_remote = true;
         self.force = departure == Departure::HolderLost && remote.needs_session();
         self.handed_over_by = (departure == Departure::HandedOver).then_some(remote.holder());
         self.fallback = (!self.force).then(|| Box::new(remote));
@@ -129,9 +137,14 @@ impl Attaching {
         {
             return AfterRefusal::ReturnToRemote(remote);
         }
+        let resumes_by_ticket = matches!(self.target, Some((VolumeRef::Name(_), Some(_))));
         let by_branch = matches!(self.target.take(), Some((VolumeRef::Branch(_), _)));
         match refusal {
             MetaRefusal::Superseded { .. } => AfterRefusal::BreakExports,
+            MetaRefusal::NoSuchVolume if resumes_by_ticket => {
+                self.is_ticket_unknown = true;
+                AfterRefusal::Retry
+            }
             MetaRefusal::NoSuchVolume if by_branch => AfterRefusal::BreakExports,
             MetaRefusal::AttachedElsewhere { .. } if self.resuming => AfterRefusal::GiveUp,
             MetaRefusal::AttachedElsewhere { live: true, in_use_ms_ago, .. }
@@ -166,6 +179,7 @@ impl Attachment {
     /// Sends or resends the request to metad if it is due.
     pub(super) fn request_attach(&mut self, cx: &mut Context, id: AttachmentId) {
         let snapshot = self.snapshot_name();
+        let has_ticket = self.ticket().is_some();
         let resumed = self.last_session.filter(|_| self.has_continuing_exports());
         let Phase::Attaching(attaching) = &mut self.phase else { return };
         if attaching.send_at > cx.now {
@@ -178,7 +192,13 @@ impl Attachment {
             if attaching.target.is_none() {
                 attaching.first_sent = cx.now;
             }
+            let by_ticket = has_ticket && !attaching.is_ticket_unknown;
+            if has_ticket {
+                // metad takes this as the target's first write, which fences the source of the migration.
+                attaching.force = by_ticket && attaching.was_remote && self.requests.has_queued_write();
+            }
             let target = attaching.target.get_or_insert_with(|| match resumed {
+                Some((_, epoch)) if by_ticket => (self.volume.clone(), Some(epoch)),
                 Some((branch, epoch)) => (VolumeRef::Branch(branch), Some(epoch)),
                 None => (self.volume.clone(), None),
             });

@@ -275,10 +275,14 @@ impl Attachments {
     /// An attachment in a later session is not shared, because only metad knows what happened in between. If metad
     /// lets the client resume, the new session displaces that one and takes over its exports.
     fn find_or_resume(&mut self, cx: &mut Context, name: String, session: (BranchId, Epoch)) -> AttachmentId {
+        let ticket = name.split_once(':').map(|(_, ticket)| ticket);
         let continues = |attachment: &Attachment| {
             // An attachment that waits for metad has named its last session only if it has continuing exports.
             let checked = attachment.session().is_some() || attachment.has_continuing_exports();
-            attachment.kind == SessionKind::Guest && attachment.last_session == Some(session) && checked
+            attachment.kind == SessionKind::Guest
+                && attachment.last_session == Some(session)
+                && checked
+                && attachment.ticket() == ticket
         };
         if let Some((id, _)) = self.all.iter().find(|(_, attachment)| continues(attachment)) {
             return *id;

@@ -14,6 +14,9 @@
 //!
 //! The two nodes form a pair. If any other session takes the volume, for example by force, the remote side's exports
 //! break. See `docs/internals/consistency.md#live-migration`.
+//!
+//! A volume that was opened with a ticket moves only one way, and metad decides by the ticket whether a guest may
+//! continue. See `docs/decisions/0087-read-write-many.md`.
 
 use super::attach::Attaching;
 use super::handover::Claim;
@@ -44,7 +47,8 @@ impl LocalSession {
 }
 
 impl Attachment {
-    pub(super) fn become_remote(&mut self, cx: &mut Context, remote: Remote) {
+    pub(super) fn become_remote(&mut self, cx: &mut Context, mut remote: Remote) {
+        remote.has_ticket = self.ticket().is_some();
         (self.phase, self.idle_since) = (Phase::Remote(remote), None);
         cx.outbox.needs_maintenance = true;
         self.start_serving(cx);

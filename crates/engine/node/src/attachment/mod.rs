@@ -131,6 +131,12 @@ impl Attachment {
         name.split_once('@').map(|(volume, snapshot)| (volume.to_owned(), snapshot.to_owned()))
     }
 
+    /// Returns the ticket of a volume that was opened as `NAME:TICKET`.
+    fn ticket(&self) -> Option<&str> {
+        let VolumeRef::Name(name) = &self.volume else { return None };
+        name.split_once(':').map(|(_, ticket)| ticket)
+    }
+
     /// Returns whether no export is open, and new ones must wait for the writes of a disconnected client.
     fn is_blocked(&self) -> bool {
         self.requests.abandoned_writes() > 0 && !self.has_open_exports()

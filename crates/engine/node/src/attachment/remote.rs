@@ -25,6 +25,8 @@ const RETRY_INTERVAL: Span = Span::millis(200);
 const HOLDER_TIMEOUT_WRITING: Span = Span::secs(5);
 /// The same for a guest that has only read. It is long enough for the holder to restart and its guest to reconnect.
 const HOLDER_TIMEOUT_READING: Span = Span::secs(30);
+/// The same for a reading guest with a ticket. It can ask early, because metad never lets it displace the writer.
+const HOLDER_TIMEOUT_WITH_TICKET: Span = Span::secs(1);
 /// How long a read is repeated that the holder refuses as invalid. Only a growth that the holder has not learned of yet
 /// can change that response.
 const INVALID_READ_TIMEOUT: Span = Span::secs(5);
@@ -72,6 +74,8 @@ pub(super) struct Remote {
     info: ExportInfo,
     /// Whether this node had the session and handed it over.
     handed_over: bool,
+    /// Whether the volume was opened as `NAME:TICKET`.
+    pub has_ticket: bool,
     reads: BTreeMap<Ticket, Read>,
     /// Unanswered requests by token.
     outstanding: BTreeMap<u64, Purpose>,
@@ -94,6 +98,7 @@ impl Remote {
             holder,
             info,
             handed_over: false,
+            has_ticket: false,
             reads: BTreeMap::new(),
             outstanding: BTreeMap::new(),
             paused_until: None,
@@ -148,7 +153,11 @@ impl Remote {
     }
 
     fn holder_timeout(&self) -> Span {
-        if self.needs_session { HOLDER_TIMEOUT_WRITING } else { HOLDER_TIMEOUT_READING }
+        match (self.needs_session, self.has_ticket) {
+            (true, _) => HOLDER_TIMEOUT_WRITING,
+            (false, true) => HOLDER_TIMEOUT_WITH_TICKET,
+            (false, false) => HOLDER_TIMEOUT_READING,
+        }
     }
 
     fn on_unavailable(&mut self, now: Time) {

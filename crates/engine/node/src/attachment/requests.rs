@@ -48,6 +48,10 @@ impl Requests {
         self.queued.len()
     }
 
+    pub fn has_queued_write(&self) -> bool {
+        self.queued.iter().any(|request| request.op.writes())
+    }
+
     pub fn abandoned_writes(&self) -> usize {
         self.abandoned_writes.len()
     }

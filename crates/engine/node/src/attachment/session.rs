@@ -262,13 +262,15 @@ impl Attachments {
         }
         // The previous holder is paired only with the guest that had the volume open at the time of the handover.
         let migration_peer = match &attachment.phase {
+            // A published volume never returns to the device that has handed it over.
+            _ if attachment.ticket().is_some() => None,
             Phase::Attaching(attaching) => attaching.handed_over_by().zip(resumed.map(|(_, epoch)| epoch)),
             _ => None,
         };
         let displaced = match self.local_session(branch) {
             // The response is late, and a newer session is already running.
             Some(running) if running.epoch >= epoch => return self.remove(cx, id),
-            Some(running) => self.displace(cx, running.attachment, epoch),
+            Some(running) => self.displace(cx, running.attachment, id, epoch),
             None => Displaced::default(),
         };
         let (instance, keys) = (self.instances.allocate(id), attached.keys.clone());
@@ -308,7 +310,14 @@ impl Attachments {
 
     /// Ends the session of the attachment `id` in favour of a local session with the newer `epoch`. This happens
     /// when a guest displaces a maintenance session, or opens a renamed volume under its new name.
-    fn displace(&mut self, cx: &mut Context, id: AttachmentId, epoch: Epoch) -> Displaced {
+    fn displace(
+        &mut self,
+        cx: &mut Context,
+        id: AttachmentId,
+        successor: AttachmentId,
+        epoch: Epoch,
+    ) -> Displaced {
+        let has_same_ticket = self.all[&id].ticket() == self.all[&successor].ticket();
         let attachment = self.all.get_mut(&id).expect("the displaced attachment exists");
         let local = attachment.session().expect("the displaced attachment has a session");
         let (branch, migration_peer) = (local.branch, local.migration_peer);
@@ -318,10 +327,10 @@ impl Attachments {
         let mut attachment = self.all.remove(&id).expect("ending a session keeps its attachment");
         attachment.requeue_requests(cx);
         let (mut exports, requests) = (attachment.exports, attachment.requests.take_queued());
-        if consecutive {
+        if consecutive && has_same_ticket {
             return Displaced { exports, requests, migration_peer };
         }
-        // Another session held the volume in between, and may have written to it.
+        // Another device has the volume now, or another session held it in between and may have written to it.
         self.break_exports(cx, exports::take_continuing(&mut exports), requests);
         Displaced { exports, ..Displaced::default() }
     }

@@ -227,8 +227,10 @@ impl Server {
 
     fn unmap(&self, volume: &str, force: bool) -> Result<()> {
         let mapping = self.mapping(volume)?;
-        if mapping.status()?.is_some_and(|status| status.record.options.published.is_none()) {
-            return Ok(());
+        let mut claimant = None;
+        if let Some(Status { record, .. }) = mapping.status()? {
+            let Some(published) = &record.options.published else { return Ok(()) };
+            claimant = Some(Claimant::new(volume, &record, published));
         }
         let is_fenced =
             || self.get(volume).is_ok_and(|found| found.is_some_and(|d| d.state == State::Fenced));
@@ -239,6 +241,12 @@ impl Server {
             }
             result => result,
         };
+        if let Some(claimant) = claimant.filter(|_| result.is_ok()) {
+            // Unmapping must not wait for metad. If this fails, unpublishing ends the claim a little later.
+            let release =
+                move || block_on(async { claimant.release(&claimant.metad(DEFAULT_TIMEOUT)?).await });
+            let _ = std::thread::Builder::new().spawn(release);
+        }
         match result {
             Err(commands::Error::NotMapped) => Ok(()),
             result => Ok(result?),

@@ -36,6 +36,8 @@ pub struct Standing {
     pub is_growing: bool,
     /// The new name of the device's snapshot, if that was renamed.
     pub renamed_to: Option<String>,
+    /// The node of a migration's target. The target cannot read while this device uses the same node.
+    pub wanted_node: Option<u32>,
 }
 
 /// One device, as metad knows it.
@@ -97,15 +99,19 @@ impl Claimant {
         if self.is_read_only() {
             return Ok(());
         }
-        let request = v1::ClaimVolumeRequest {
+        Ok(metad.control.call(self.request(ticket), Rpc::claim_volume).await.map(drop)?)
+    }
+
+    fn request(&self, ticket: u64) -> v1::ClaimVolumeRequest {
+        v1::ClaimVolumeRequest {
             name: self.volume.clone(),
             host: self.published.host.clone(),
             mapping: self.mapping,
             ticket,
             resume: self.resume,
+            release: false,
             request_id: request_id(),
-        };
-        Ok(metad.control.call(request, Rpc::claim_volume).await.map(drop)?)
+        }
     }
 
     /// Fails unless the device has the claim, or unless its snapshot still exists under any name.
@@ -122,20 +128,39 @@ impl Claimant {
                 ));
             };
             let renamed_to = found.name.map(|name| name.snapshot).filter(|name| *name != expected.name);
-            return Ok(Standing { has_ticket: true, size: found.size, is_growing: false, renamed_to });
+            return Ok(Standing {
+                has_ticket: true,
+                size: found.size,
+                is_growing: false,
+                renamed_to,
+                wanted_node: None,
+            });
         }
         let v1::Volume { publication, size, state, .. } = self.show(metad).await?;
-        match publication.filter(|publication| publication.mapping == self.mapping) {
-            Some(own) => Ok(Standing {
-                has_ticket: own.ticket == ticket,
-                size,
-                is_growing: state == i32::from(v1::VolumeState::Growing),
-                renamed_to: None,
-            }),
-            None => {
-                fenced(format!("volume {} was taken from this device, or has changed behind it", self.volume))
+        let publication = publication.unwrap_or_default();
+        let (current, wanted_node) = match publication.target {
+            Some(target) if target.mapping == self.mapping => (target.ticket, None),
+            target if publication.mapping == self.mapping => {
+                (publication.ticket, target.map(|target| target.node))
             }
+            _ => {
+                return fenced(format!(
+                    "volume {} was taken from this device, or has changed behind it",
+                    self.volume
+                ));
+            }
+        };
+        let is_growing = state == i32::from(v1::VolumeState::Growing);
+        Ok(Standing { has_ticket: current == ticket, size, is_growing, renamed_to: None, wanted_node })
+    }
+
+    /// Tells metad that the device was removed, if another host may be waiting for that.
+    pub async fn release(&self, metad: &Metad) -> Result<(), Problem> {
+        if !self.show(metad).await?.publication.is_some_and(|publication| publication.migratable) {
+            return Ok(());
         }
+        let request = v1::ClaimVolumeRequest { release: true, ..self.request(0) };
+        Ok(metad.control.call(request, Rpc::claim_volume).await.map(drop)?)
     }
 
     /// Checks that the export that `ticket` has opened may be used.
@@ -154,9 +179,19 @@ impl Claimant {
 
     /// Returns the best node to connect to. `failed` lists the nodes that have failed, with the latest last.
     pub async fn choose_node(&self, metad: &Metad, failed: &[u32]) -> Result<StorageNode, Problem> {
-        let shares = self.show(metad).await?.shares;
+        let v1::Volume { shares, session, publication, .. } = self.show(metad).await?;
+        // The two devices of a migration need different nodes, so the other one's counts as having failed long ago.
+        let taken =
+            publication.filter(|publication| publication.migratable).and_then(
+                |publication| match publication.mapping == self.mapping {
+                    true => publication.target.map(|target| target.node),
+                    false => session.map(|session| session.node),
+                },
+            );
+        let failed =
+            Vec::from_iter(taken.filter(|id| !failed.contains(id)).into_iter().chain(failed.iter().copied()));
         let nodes = metad.control.call(v1::DescribeStorageRequest {}, Rpc::describe_storage).await?.nodes;
-        best_node(nodes, &shares, failed, self.mapping).ok_or_else(|| {
+        best_node(nodes, &shares, &failed, self.mapping).ok_or_else(|| {
             let message = format!("cannot open volume {}: no storage node accepts NBD over TCP", self.volume);
             refusal(
                 ErrorCode::DEVICE_NOT_OPENED,

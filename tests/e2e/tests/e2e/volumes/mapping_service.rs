@@ -86,7 +86,8 @@ impl<'a> Worker<'a> {
 
     fn publish(&self, read_only: bool) -> Result<()> {
         let (name, host) = (VOLUME.into(), self.name.into());
-        let request = PublishVolumeRequest { name, host, read_only, request_id: request_id() };
+        let request =
+            PublishVolumeRequest { name, host, read_only, migratable: false, request_id: request_id() };
         call(self.cluster, request, Rpc::publish_volume).map(drop)
     }
 

@@ -86,27 +86,27 @@ impl MetaState {
     /// Consumes the node's permit, if it has one, and returns the location of the current session.
     pub(crate) fn admit_remote_attachment(&mut self, branch: BranchId, node: NodeId) -> Option<MetaResponse> {
         let uptime_ms = self.uptime_ms();
-        let name = self.branch_name(branch);
+        let session = self.remote_session(branch);
         let row = self.branches.get_mut(&branch)?;
-        row.migration.filter(|m| m.to == node && uptime_ms <= m.until_uptime_ms)?;
-        let holder = row.guest()?.node;
-        if row.phase != Phase::Ready {
-            // The session does not expose the new size yet.
-            return Some(MetaResponse::Refused(MetaRefusal::NotReady));
-        }
+        row.migration.filter(|m| m.to == node && uptime_ms <= m.until_uptime_ms).and(row.guest())?;
+        let Some(session) = session else { return Some(MetaResponse::Refused(MetaRefusal::NotReady)) };
         row.migration = None;
-        let (volume, geometry, epoch) = (row.volume, row.geometry, row.epoch);
-        let elsewhere = RemoteSession {
-            volume,
-            branch,
-            name,
-            geometry,
-            node: holder,
-            epoch,
-            keys: self.keys_to_read(branch),
-        };
         self.mark_dirty(Key::Branch(branch));
-        Some(MetaResponse::RemoteSession(Box::new(elsewhere)))
+        Some(MetaResponse::RemoteSession(session))
+    }
+
+    /// Returns the location of the guest's session, unless that does not expose the volume's new size yet.
+    pub(crate) fn remote_session(&self, branch: BranchId) -> Option<Box<RemoteSession>> {
+        let row = self.branches.get(&branch).filter(|row| row.phase == Phase::Ready)?;
+        Some(Box::new(RemoteSession {
+            volume: row.volume,
+            branch,
+            name: self.branch_name(branch),
+            geometry: row.geometry,
+            node: row.guest()?.node,
+            epoch: row.epoch,
+            keys: self.keys_to_read(branch),
+        }))
     }
 
     /// Returns whether the node has a valid forced permit.

@@ -111,7 +111,8 @@ impl MetaState {
         if request.process < node.process {
             return refused(MetaRefusal::OldEpoch { epoch: current });
         }
-        if let Some((node, epoch)) = row.superseded(request.node, request.after) {
+        let is_migratable = self.publication(row.volume).is_some_and(|own| own.migration.is_some());
+        if !is_migratable && let Some((node, epoch)) = row.superseded(request.node, request.after) {
             return refused(MetaRefusal::Superseded { epoch, node });
         }
         if let Some(job) = self.shrinking(branch).filter(|_| request.kind == SessionKind::Guest) {
@@ -128,6 +129,9 @@ impl MetaState {
             Ok(has_ticket) => has_ticket,
             Err(refusal) => return refused(refusal),
         };
+        if is_migratable && request.kind == SessionKind::Guest {
+            return self.attach_migratable(at, branch, request);
+        }
         // A takeover permit applies only to a guest that starts fresh, not to one that resumes an earlier
         // attachment.
         let permitted = has_ticket || (request.after.is_none() && self.may_take_over(branch, request.node));
@@ -149,6 +153,18 @@ impl MetaState {
             self.end_session(branch);
         }
         self.grant_session(at, branch, request, permitted, forced)
+    }
+
+    /// Admits a guest by its ticket alone. Epochs cannot tell the two devices of a migration apart.
+    fn attach_migratable(&mut self, at: u64, branch: BranchId, request: &AttachRequest<'_>) -> MetaResponse {
+        let row = &self.branches[&branch];
+        let export = match request.volume {
+            VolumeRef::Name(export) if self.resolve_ticket(export).is_some() => export,
+            _ => return refused(MetaRefusal::Superseded { epoch: row.epoch, node: NO_NODE }),
+        };
+        let forced = row.guest().is_some_and(|session| session.node != request.node);
+        self.admit_target(at, branch, export, request.node, request.force)
+            .unwrap_or_else(|| self.grant_session(at, branch, request, true, forced))
     }
 
     /// Returns whether a new guest has presented the ticket of a published or held volume, and refuses one that has not.
@@ -286,6 +302,13 @@ impl MetaState {
         let refusal =
             MetaRefusal::AttachedElsewhere { node, name, epoch: row.epoch, live, in_use_ms_ago: None };
         (is_new && !is_local && (live || !request.holder_unreachable)).then_some(refusal)
+    }
+
+    /// Keeps a guest from resuming even if its session has detached cleanly, which leaves the epoch unchanged.
+    pub(crate) fn supersede_current_epoch(&mut self, branch: BranchId) {
+        let row = self.branches.get_mut(&branch).expect("the caller looked it up");
+        row.note_guest(NO_NODE, row.epoch.next().unwrap_or(row.epoch));
+        self.mark_dirty(Key::Branch(branch));
     }
 
     /// Records a newer process number of the node.

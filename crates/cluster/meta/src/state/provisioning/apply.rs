@@ -7,8 +7,9 @@ use crate::state::apply::Decision;
 use crate::state::in_use::Part;
 use crate::state::rows::Key;
 use proto::compat::FeatureLevel;
+use proto::control::{MetaRefusal, MetaResponse};
 use proto::limits::NAME_MAX;
-use proto::{BranchId, VolumeId};
+use proto::{BranchId, NodeId, VolumeId};
 use schema::event::EventKind;
 use schema::refusal::{AdminRefusal, ObjectKind};
 use tenancy::properties::{Property, Value};
@@ -16,12 +17,18 @@ use tenancy::properties::{Property, Value};
 /// The longest name of a host, in bytes. It is CSI's limit for a node ID.
 const HOST_MAX: usize = 256;
 
+fn split_ticket(export: &str) -> Option<(&str, u64)> {
+    let (name, ticket) = export.split_once(':')?;
+    Some((name, u64::from_str_radix(ticket, 16).ok()?))
+}
+
 impl MetaState {
     /// Returns the hosts that may use the volume, if any. A claim that a rollback has ended is omitted.
     pub fn publication(&self, volume: VolumeId) -> Option<Publication> {
         let Usage::Published(publication) = self.usages.get(&volume)? else { return None };
-        let claim = publication.claim.filter(|claim| self.volumes[&volume].branch == claim.branch);
-        Some(Publication { claim, ..publication.clone() })
+        let mut publication = publication.clone();
+        publication.end_claims_if(|branch| branch != self.volumes[&volume].branch);
+        Some(publication)
     }
 
     /// Returns the name under which the volume was deleted, if it is retired.
@@ -31,11 +38,41 @@ impl MetaState {
 
     /// Returns the branch that `NAME:TICKET` denotes, if that ticket is current.
     pub(crate) fn resolve_ticket(&self, export: &str) -> Option<BranchId> {
-        let (name, ticket) = export.split_once(':')?;
+        let (name, ticket) = split_ticket(export)?;
         let (volume, row) = self.volume_named(name)?;
-        let claimed = || Some(self.publication(volume)?.claim?.ticket);
-        let current = self.hold(volume).map(|hold| hold.ticket).or_else(claimed)?;
-        (u64::from_str_radix(ticket, 16) == Ok(current)).then_some(row.branch)
+        let is_current = match self.hold(volume) {
+            Some(hold) => hold.ticket == ticket,
+            None => self.publication(volume)?.claims().any(|claim| claim.ticket == ticket),
+        };
+        is_current.then_some(row.branch)
+    }
+
+    /// Returns the response for a migration's target that has only read, or `None` if `export` is the writer's. A
+    /// target that `writes` becomes the writer, which ends the previous writer's claim for good.
+    pub(crate) fn admit_target(
+        &mut self,
+        at: u64,
+        branch: BranchId,
+        export: &str,
+        node: NodeId,
+        writes: bool,
+    ) -> Option<MetaResponse> {
+        let volume = self.branches[&branch].volume;
+        let (name, ticket) = split_ticket(export)?;
+        let mut publication = self.publication(volume)?;
+        let to = publication.target().filter(|target| target.claim.ticket == ticket)?.host.clone();
+        if writes {
+            let from = publication.writer().cloned().unwrap_or_default();
+            self.log_provisioning(at, ProvisioningEvent::Migrated { name: name.into(), from, to });
+            publication.promote_target();
+        }
+        publication.locate_target(node);
+        self.set_usage(volume, Some(Usage::Published(publication)));
+        // A writer without a session may be reconnecting, and a node cannot forward reads to itself.
+        let session = self.remote_session(branch).filter(|session| session.node != node);
+        (!writes).then(|| {
+            session.map_or(MetaResponse::Refused(MetaRefusal::NotReady), MetaResponse::RemoteSession)
+        })
     }
 
     /// Returns a host to which the volume is published, if that keeps other guests out.
@@ -63,7 +100,7 @@ impl MetaState {
     pub(crate) fn end_claim(&mut self, branch: BranchId) {
         let volume = self.branches[&branch].volume;
         if let Some(Usage::Published(publication)) = self.usages.get_mut(&volume)
-            && publication.claim.take_if(|claim| claim.branch == branch).is_some()
+            && publication.end_claims_if(|seen| seen == branch)
         {
             self.mark_dirty(Key::Usage(volume));
         }
@@ -82,7 +119,16 @@ impl MetaState {
     pub(crate) fn dispatch_provisioning(&mut self, at: u64, volume: VolumeId, action: &Action) -> Decision {
         let name = self.live_name(volume)?;
         match action {
-            Action::Publish { host, read_only } => self.apply_publish(at, volume, name, host, *read_only)?,
+            Action::Publish { host, read_only } => {
+                self.apply_publish(at, volume, name, host, *read_only, false)?
+            }
+            Action::PublishMigratable { host } => self.apply_publish(at, volume, name, host, false, true)?,
+            Action::Unclaim { mapping } => {
+                if let Some(mut publication) = self.publication(volume) {
+                    publication.unclaim(*mapping);
+                    self.set_usage(volume, Some(Usage::Published(publication)));
+                }
+            }
             Action::Unpublish { host } => self.apply_unpublish(at, volume, &name, host.as_ref())?,
             Action::Claim { host, mapping, ticket, resume } => {
                 let claim =
@@ -109,6 +155,7 @@ impl MetaState {
         name: String,
         host: &str,
         read_only: bool,
+        migratable: bool,
     ) -> Result<(), AdminRefusal> {
         if !(1..=HOST_MAX).contains(&host.len()) || !host.bytes().all(|byte| (b' '..=b'~').contains(&byte)) {
             return Err(ProvisioningRefusal::BadHost.into());
@@ -120,8 +167,16 @@ impl MetaState {
         let mut publication = match self.publication(volume) {
             Some(current) if current.read_only == read_only && current.hosts.contains(host) => return Ok(()),
             Some(current) if current.read_only && read_only => current,
+            Some(current) if migratable && current.migration.is_some() => match current.hosts.len() {
+                1 => current,
+                _ => {
+                    return Err(
+                        ProvisioningRefusal::TwoHosts { name, hosts: Vec::from_iter(current.hosts) }.into()
+                    );
+                }
+            },
             Some(_) => return self.check_unpublished(volume),
-            None => Publication { hosts: Default::default(), read_only, round: self.applied(), claim: None },
+            None => Publication::new(read_only, migratable, self.applied()),
         };
         // The writer's ticket would take the volume from a guest that the orchestrator knows nothing about.
         // A further reader joins a publication that already keeps such guests out.
@@ -143,9 +198,10 @@ impl MetaState {
         host: Option<&String>,
     ) -> Result<(), AdminRefusal> {
         let Some(mut publication) = self.publication(volume) else { return Ok(()) };
+        let is_writer = publication.writer().is_none_or(|writer| host.is_none_or(|host| host == writer));
         let removed =
             Vec::from_iter(publication.hosts.extract_if(.., |known| host.is_none_or(|host| host == known)));
-        if !publication.read_only && !removed.is_empty() {
+        if is_writer && !publication.read_only && !removed.is_empty() {
             let branch = self.volumes[&volume].branch;
             self.check_not_frozen(branch)?;
             let row = &self.branches[&branch];
@@ -153,7 +209,12 @@ impl MetaState {
                 self.apply_release(at, branch, row.epoch);
             }
             self.invalidate_earlier_guests(branch);
+            if self.level() >= FeatureLevel::PROPERTIES {
+                self.supersede_current_epoch(branch);
+            }
         }
+        // This copy still has the claim of a migration's target, which has seen every write and continues.
+        removed.iter().for_each(|host| publication.end_claim_of(host));
         self.set_usage(volume, (!publication.hosts.is_empty()).then_some(Usage::Published(publication)));
         for host in removed {
             self.restart_age(volume);
@@ -172,14 +233,15 @@ impl MetaState {
     ) -> Result<(), AdminRefusal> {
         let is_writer =
             |publication: &Publication| !publication.read_only && publication.hosts.contains(host);
-        let Some(publication) = self.publication(volume).filter(is_writer) else {
+        let Some(mut publication) = self.publication(volume).filter(is_writer) else {
             let host = host.chars().take(HOST_MAX).collect();
             return Err(ProvisioningRefusal::NotPublished { name, host }.into());
         };
-        if resume && publication.claim.is_none_or(|current| current.mapping != claim.mapping) {
+        if resume && publication.claims().all(|current| current.mapping != claim.mapping) {
             return Err(ProvisioningRefusal::Fenced { name }.into());
         }
-        self.set_usage(volume, Some(Usage::Published(Publication { claim: Some(claim), ..publication })));
+        publication.set_claim(host, claim);
+        self.set_usage(volume, Some(Usage::Published(publication)));
         Ok(())
     }
 

@@ -8,7 +8,7 @@
 //! **Retired volumes.** A volume that is deleted while it has snapshots stays under another name, so that they remain
 //! usable. It goes to the trash with its last snapshot.
 //!
-//! See `docs/decisions/0037-publications.md`.
+//! See `docs/decisions/0037-publications.md`, and [`Migration`] for the volumes that two hosts may have open.
 //!
 //! # Invariants
 //!
@@ -19,10 +19,9 @@ mod apply;
 
 pub use schema::event::ProvisioningEvent;
 pub use schema::refusal::ProvisioningRefusal;
+pub use tenancy::publication::{Claim, Migration, Publication};
 
-use proto::{BranchId, LogIndex};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
 
 /// The row of a volume that is published or retired.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -31,30 +30,6 @@ pub enum Usage {
     Published(Publication),
     /// The volume was deleted under this name, and remains only for its snapshots.
     Retired(String),
-}
-
-/// The hosts that may use a volume.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Publication {
-    /// The hosts' names. There is exactly one unless `read_only` is set.
-    pub hosts: BTreeSet<String>,
-    /// Whether the hosts only read.
-    pub read_only: bool,
-    /// The log index at which the first of the hosts was added.
-    pub round: LogIndex,
-    /// The writer's block device, once it has claimed the volume.
-    pub claim: Option<Claim>,
-}
-
-/// A block device's right to write a published volume.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Claim {
-    /// Identifies the device.
-    pub mapping: u64,
-    /// Identifies its latest attempt to connect.
-    pub ticket: u64,
-    /// The branch that the device has seen. A rollback replaces it, and so ends the claim.
-    pub branch: BranchId,
 }
 
 /// A change to one volume. Each can be repeated without further effect, unless it has removed its object.
@@ -71,4 +46,8 @@ pub enum Action {
     Retire,
     /// Deletes the snapshot with this name, even if it has clones.
     ReleaseSnapshot { name: String },
+    /// Lets a host write the volume, and lets a second host join for a live migration.
+    PublishMigratable { host: String },
+    /// Ends the claim of the device `mapping` on a migratable volume, because its host has removed it.
+    Unclaim { mapping: u64 },
 }

@@ -50,6 +50,7 @@ impl MetaState {
             | Op::ForkPoint { volume, .. }
             | Op::Migrate { volume, .. }
             | Op::Catalog(CatalogOp::Expire { volume })
+            | Op::Provision { volume, action: Action::PublishMigratable { .. } }
             | Op::Provision { volume, action: Action::Publish { .. } | Action::ReleaseSnapshot { .. } } => {
                 Some((*volume, Never))
             }
@@ -81,6 +82,7 @@ impl MetaState {
             // `Attach` and `SnapshotCreate` recognize the holder by themselves. The others leave the volume's contents
             // and snapshots alone, concern the trash, or keep the volume available.
             Op::Provision { action: Action::Unpublish { .. } | Action::Claim { .. }, .. }
+            | Op::Provision { action: Action::Unclaim { .. }, .. }
             | Op::Catalog(CatalogOp::Define { .. } | CatalogOp::Delete { .. } | CatalogOp::Create { .. })
             | Op::Pools(
                 PoolOp::Assign { .. } | PoolOp::Delete { .. } | PoolOp::Register(_) | PoolOp::SetMedia { .. },

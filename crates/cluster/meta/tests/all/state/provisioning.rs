@@ -146,6 +146,48 @@ fn unpublished_host_stays_fenced_even_if_it_gets_the_volume_back() {
 }
 
 #[test]
+fn unpublishing_fences_a_host_whose_node_has_detached_cleanly() {
+    let (mut world, volume, branch) = claimed();
+    assert!(world.internal(Op::LevelRaise { to: proto::compat::FeatureLevel::PROPERTIES }));
+    let epoch = open(&mut world, "v:1", 1).expect("the ticket is current");
+    world.detach(branch, epoch);
+    assert_eq!(provision(&mut world, volume, unpublish("a")), Ok(()));
+    assert!(!is_attached(&world.resume(branch, 1, epoch.0)));
+    let epoch = world.guest(branch, 2).epoch;
+    assert!(is_attached(&world.resume(branch, 2, epoch.0)), "the next guest is fenced too");
+    world.compare();
+}
+
+#[test]
+fn migratable_volume_admits_two_hosts_and_lost_writes_fence_both() {
+    let (mut world, volume, branch) = claimed();
+    assert!(world.internal(Op::LevelRaise { to: proto::compat::FeatureLevel::PROPERTIES }));
+    let join = |host: &str| Action::PublishMigratable { host: host.into() };
+    for (action, expected) in [
+        (join("b"), Err(ErrorCode::PUBLISHED)),
+        (unpublish("a"), Ok(())),
+        (join("a"), Ok(())),
+        (publish("b", false), Err(ErrorCode::PUBLISHED)),
+        (join("b"), Ok(())),
+        (join("b"), Ok(())),
+        (join("c"), Err(ErrorCode::PUBLISHED)),
+        (claim("a", 7, 1, false), Ok(())),
+        (claim("b", 8, 2, false), Ok(())),
+        (claim("b", 8, 3, true), Ok(())),
+    ] {
+        assert_eq!(provision(&mut world, volume, action.clone()), expected, "{action:?}");
+    }
+    assert_eq!(open(&mut world, "v:3", 2), Err(MetaRefusal::NotReady));
+    assert!(matches!(open(&mut world, "v", 2), Err(MetaRefusal::AttachedElsewhere { .. })));
+    let epoch = open(&mut world, "v:1", 1).expect("it is the writer");
+    world.compare();
+    world.node(Op::UnflushedLost { branch, epoch });
+    for action in [claim("a", 7, 4, true), claim("b", 8, 5, true)] {
+        assert_eq!(provision(&mut world, volume, action), Err(ErrorCode::CLAIM_LOST));
+    }
+}
+
+#[test]
 fn lost_writes_and_rollbacks_end_the_claim() {
     let (mut world, volume, branch) = claimed();
     let epoch = open(&mut world, "v:1", 1).expect("the ticket is current");

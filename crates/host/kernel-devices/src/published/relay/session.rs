@@ -60,6 +60,7 @@ pub struct Session {
     check: Option<Check>,
     check_at: Instant,
     no_check_before: Instant,
+    connected_at: Instant,
 }
 
 impl Session {
@@ -76,6 +77,7 @@ impl Session {
             check: None,
             check_at: now,
             no_check_before: now,
+            connected_at: now,
         }
     }
 
@@ -193,6 +195,10 @@ impl Session {
         };
         if !standing.has_ticket {
             return Err(End::Lost(self.problem("the connection's ticket has been replaced")));
+        }
+        // The delay keeps the device working if it can reach no other node.
+        if standing.wanted_node == Some(self.link.node.id) && now >= self.connected_at + CHECK_INTERVAL {
+            return Err(End::Lost(self.problem("the target of a live migration needs this node")));
         }
         if self.silence_deadline().is_some_and(|deadline| deadline <= now) {
             let silence = format!("no reply for {} seconds", (now - self.received_at).as_secs());
