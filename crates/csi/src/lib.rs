@@ -13,6 +13,7 @@
 //! | `calls` | runs one call per object at a time, and counts calls |
 //! | `controller` | the Controller, GroupController and SnapshotMetadata services |
 //! | `node` | the Node service |
+//! | `failover` | moves the pods of dead nodes, through the Kubernetes API |
 //! | `names`, `access`, `credential` | identifiers, access modes and the mounted Secret, which both roles need |
 #![deny(unsafe_code)]
 #![warn(missing_docs)]
@@ -22,6 +23,7 @@ mod calls;
 mod condition;
 mod controller;
 mod credential;
+mod failover;
 mod identity;
 mod names;
 mod node;

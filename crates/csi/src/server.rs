@@ -36,7 +36,13 @@ pub struct Arguments {
 #[derive(clap::Subcommand)]
 enum Command {
     /// Create, publish, snapshot and delete volumes
-    Controller(Common),
+    Controller {
+        #[command(flatten)]
+        common: Common,
+        /// Move the pods of dead nodes, as the Kubernetes service account whose token and ca.crt are in this directory
+        #[arg(long, value_name = "DIR")]
+        failover: Option<PathBuf>,
+    },
     /// Format and mount volumes on this host
     Node {
         #[command(flatten)]
@@ -80,7 +86,7 @@ fn parse_endpoint(text: &str) -> Result<PathBuf, &'static str> {
 ///
 /// Fails if the credential is unusable or a socket cannot be opened.
 pub fn run(arguments: Arguments) -> Result<()> {
-    let (Command::Controller(common) | Command::Node { common, .. }) = &arguments.command;
+    let (Command::Controller { common, .. } | Command::Node { common, .. }) = &arguments.command;
     platform::logging::start(&common.log, platform::LogFormat::Logfmt);
     crate::credential::load(&common.credential).context("cannot load the credential")?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -93,7 +99,11 @@ pub fn run(arguments: Arguments) -> Result<()> {
 async fn serve(command: Command) -> Result<()> {
     let calls = Arc::new(Calls::new());
     let (common, role, routes) = match command {
-        Command::Controller(common) => {
+        Command::Controller { common, failover } => {
+            if let Some(account) = failover {
+                crate::failover::start(account, common.credential.clone())
+                    .context("cannot start the failover")?;
+            }
             let controller = Arc::new(Controller::new(calls.clone(), common.credential.clone()));
             let routes = Routes::new(ControllerServer::from_arc(controller.clone()))
                 .add_service(SnapshotMetadataServer::from_arc(controller.clone()))

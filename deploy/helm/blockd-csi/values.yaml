@@ -75,6 +75,11 @@ groupSnapshots:
 # volumes are thin, and may be larger than the free capacity.
 storageCapacity: false
 
+failover:
+  # Move the pods of a node that is not ready and has lost contact with blockd. This allows the controller to delete
+  # pods in all namespaces, and to change the status of nodes.
+  enabled: false
+
 controller:
   replicaCount: 2
   # Use the host's network if pods cannot reach the metads from the pod network.

@@ -191,6 +191,10 @@ pub enum AdminRequest {
 
     /// Publishes, claims or retires a volume for a container orchestrator.
     Provision { name: String, action: meta::provisioning::Action },
+    /// Records that an orchestrator's host is running.
+    HostReport { host: String },
+    /// Unpublishes a volume from a host, unless that host may be running.
+    HostFence { name: String, host: String },
 
     /// Lists or changes pools, or moves a volume.
     Pools(meta::pools::PoolRequest),
@@ -331,6 +335,7 @@ pub(crate) fn objects(request: &AdminRequest) -> Option<Vec<Object<'_>>> {
         | AdminRequest::Catalog(CatalogRequest::List { .. })
         | AdminRequest::VolumeList
         | AdminRequest::TrashList
+        | AdminRequest::HostReport { .. }
         | AdminRequest::JobList
         | AdminRequest::PolicyList { .. }
         | AdminRequest::SnapshotList { volume: None, .. } => Vec::new(),
@@ -350,6 +355,7 @@ pub(crate) fn objects(request: &AdminRequest) -> Option<Vec<Object<'_>>> {
         | AdminRequest::VolumeReserve { name, .. }
         | AdminRequest::VolumeFlatten { name }
         | AdminRequest::VolumeQuota { name, .. }
+        | AdminRequest::HostFence { name, .. }
         | AdminRequest::Provision { name, .. }
         | AdminRequest::Pools(PoolRequest::Move { name, .. })
         | AdminRequest::Catalog(

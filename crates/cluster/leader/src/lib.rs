@@ -8,6 +8,7 @@
 //! | `service`, `requests` | the event loop, and translating requests into commands |
 //! | `scope` | confining callers to their project or their volumes |
 //! | `liveness`, `corruption` | conclusions drawn from heartbeats |
+//! | `presence` | whether a host of a container orchestrator is still running |
 //! | `clocks` | the uptime, and checking the wall clock |
 //! | `watch`, `limits` | pushing changes to nodes |
 //! | `planner` | placement, healing, draining and balancing |
@@ -49,6 +50,7 @@ mod pacing;
 mod planner;
 mod policy;
 mod pools;
+mod presence;
 mod recovery;
 mod requests;
 mod reservations;

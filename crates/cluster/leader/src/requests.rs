@@ -443,6 +443,11 @@ impl Service {
                 self.reserve_for_writer(state, token, find_volume(state, &name)?, bytes)?;
                 return Ok(Decided::Answer(AdminResponse::Done));
             }
+            AdminRequest::HostReport { host } => {
+                self.note_host(token, host)?;
+                return Ok(Decided::Answer(AdminResponse::Done));
+            }
+            AdminRequest::HostFence { name, host } => self.fence_host(state, token, name, host)?,
             AdminRequest::RewindCheck { names, minute_ms } => {
                 crate::rewind::find_points(state, &names, minute_ms)?;
                 return Ok(Decided::Answer(AdminResponse::Done));

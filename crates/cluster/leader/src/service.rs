@@ -26,6 +26,7 @@ use crate::liveness::Liveness;
 use crate::pacing::Pacing;
 use crate::planner::Planner;
 use crate::policy::PolicyScheduler;
+use crate::presence::Presence;
 use crate::recovery::InventoryRequests;
 use crate::reservations::Reservations;
 use crate::rewind::Recorder;
@@ -193,6 +194,7 @@ pub struct Service {
     pub(crate) callers: BTreeMap<Token, Caller>,
     effects: VecDeque<ServiceEffect>,
     pub(crate) liveness: Liveness,
+    pub(crate) presence: Presence,
     pub(crate) resyncs: Resyncs,
     pub(crate) watch: Watch,
     pub(crate) planner: Planner,

@@ -9,6 +9,9 @@ use proto::{BranchId, LogIndex, NodeId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
+/// The longest name of a host, in bytes. It is CSI's limit for a node ID.
+pub const HOST_MAX: usize = 256;
+
 /// The hosts that may use a volume.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Publication {

@@ -123,6 +123,22 @@ impl Plugin {
         Service::start(Plugin::command(cluster, "controller", &socket), socket).map(Plugin)
     }
 
+    /// Starts a controller that moves pods through the API server on this port of the loopback interface.
+    pub fn with_failover(cluster: &Cluster, port: u16, account: &Path) -> Result<Plugin> {
+        let socket = cluster.path("controller.sock");
+        let mut command = Plugin::command(cluster, "controller", &socket);
+        command.arg("--failover").arg(account);
+        command.env("KUBERNETES_SERVICE_HOST", "127.0.0.1").env("KUBERNETES_SERVICE_PORT", port.to_string());
+        Service::start(command, socket).map(Plugin)
+    }
+
+    /// Waits until the process has logged `phrase` another `times` times.
+    pub fn await_log(&self, phrase: &str, times: usize) -> Result<()> {
+        let count = || anyhow::Ok(fs::read_to_string(&self.0.log)?.matches(phrase).count());
+        let goal = count()? + times;
+        wait_until(phrase, 120, || Ok(count()? >= goal))
+    }
+
     fn command(cluster: &Cluster, role: &str, socket: &Path) -> Command {
         let mut command = cluster.host().command("blockd-csi");
         command.arg(role).arg(format!("--endpoint=unix://{}", socket.display())).words("--http 127.0.0.1:0");

@@ -923,6 +923,15 @@ impl ClusterService for ClusterRpc {
         self.perform(&request_id, AdminRequest::Provision { name, action }).await
     }
 
+    async fn report_host(&self, request: Request<v1::ReportHostRequest>) -> RpcResult<Done> {
+        self.perform(&[], AdminRequest::HostReport { host: request.into_inner().host }).await
+    }
+
+    async fn fence_host(&self, request: Request<v1::FenceHostRequest>) -> RpcResult<Done> {
+        let v1::FenceHostRequest { name, host, request_id } = request.into_inner();
+        self.perform(&request_id, AdminRequest::HostFence { name, host }).await
+    }
+
     async fn claim_volume(&self, request: Request<v1::ClaimVolumeRequest>) -> RpcResult<Done> {
         let v1::ClaimVolumeRequest { name, host, mapping, ticket, resume, release, request_id } =
             request.into_inner();

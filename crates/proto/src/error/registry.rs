@@ -191,6 +191,11 @@ error_codes! {
     /// old device may have outdated data in its cache, so it cannot continue. Delete the pod.
     CLAIM_LOST = 2502, STATE, "Device has lost its claim on the volume"
 
+    /// Kubernetes reports a node as not ready, but its host is still in contact with blockd, or the metad leader is
+    /// too new to know. Its pods may be working, so they keep their volumes. To move them anyway, give the node the
+    /// taint `node.kubernetes.io/out-of-service`.
+    HOST_ALIVE = 2509, STATE, "Host may still be running"
+
     /// The URL of a webhook starts with `http://` or `https://` and a host name. Quote it if it contains characters
     /// that the shell interprets, or pass it on standard input with `blockctl webhook set -`.
     INVALID_WEBHOOK = 2600, USAGE, "Invalid webhook URL"

@@ -39,5 +39,11 @@ proto::refusals! {
             cause: "ReadWriteMany admits only the source and the target of one live migration",
             fix: "wait until that migration has ended, or give each pod its own volume",
         }
+        /// The host that is to be fenced may be running.
+        HostAlive { name: String, host: String } => HOST_ALIVE {
+            message: format!("Host {host} keeps volume {name}, because it may still be running"),
+            cause: "it has a volume open, or the leader has not yet seen it silent for 30 seconds",
+            fix: "wait, or give its node the taint node.kubernetes.io/out-of-service",
+        }
     }
 }

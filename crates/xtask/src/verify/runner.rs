@@ -286,8 +286,12 @@ fn install_tool(program: &str) -> Result<()> {
     let advice =
         format!("`{program}` is missing; put it on the PATH, or install micromamba, which can download it");
     eprintln!("Installing {program} from conda-forge in {}", prefix.display());
-    // The package `minio` is a client library.
-    let package = if program == "minio" { "minio-server" } else { program };
+    let package = match program {
+        // The package `minio` is a client library.
+        "minio" => "minio-server",
+        "kube-apiserver" => "kubernetes-server",
+        same_name => same_name,
+    };
     let mut create = Command::new(installer.context(advice)?);
     create
         .words(&format!("create --yes --channel conda-forge {package} --prefix"))

@@ -188,7 +188,7 @@ pub const SUITES: &[Suite] = &[
         name: "csi",
         description: "The CSI driver with each file system, with PostgreSQL and with 200 volumes",
         needs_root: true,
-        needs: &[Need::Programs],
+        needs: &[Need::Programs, Need::Tool("etcd"), Need::Tool("kube-apiserver")],
         queue: Queue::Platforms,
         work: Work::Tests(&["csi::"]),
     },

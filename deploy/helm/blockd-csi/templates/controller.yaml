@@ -46,6 +46,9 @@ spec:
             - controller
             - --endpoint=unix:///csi/csi.sock
             - --credential=/etc/blockd-csi
+            {{- if .Values.failover.enabled }}
+            - --failover=/var/run/secrets/kubernetes.io/serviceaccount
+            {{- end }}
             - --http=0.0.0.0:{{ .Values.controller.httpPort }}
             - {{ printf "--log=%s" .Values.logLevel | quote }}
           {{- include "blockd.driverContainer" $component | nindent 10 }}

@@ -47,6 +47,15 @@ rules:
   - apiGroups: [storage.k8s.io]
     resources: [volumeattachments/status]
     verbs: [patch]
+  {{- if .Values.failover.enabled }}
+  # The driver deletes the pods of a dead node, and removes their volumes from its status.volumesInUse.
+  - apiGroups: [""]
+    resources: [pods]
+    verbs: [list, delete]
+  - apiGroups: [""]
+    resources: [nodes/status]
+    verbs: [patch]
+  {{- end }}
   {{- if include "blockd.snapshots" . }}
   - apiGroups: [snapshot.storage.k8s.io]
     resources: [volumesnapshots]

@@ -7,11 +7,12 @@ use crate::program::wait_until;
 use crate::published::{self, Claimant, Store};
 use crate::record::{Method, Options, Problem, Published, Snapshot};
 use anyhow::{Context, anyhow, ensure};
-use api::v1::BlockdStatusRequest;
 use api::v1::blockd_admin_client::BlockdAdminClient;
-use client::control::DEFAULT_TIMEOUT;
+use api::v1::{BlockdStatusRequest, ReportHostRequest};
+use client::control::{DEFAULT_TIMEOUT, Rpc};
 use proto::ErrorCode;
 use serde_json::{Value, json};
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::fd::FromRawFd;
@@ -27,6 +28,8 @@ const CLIENT_TIMEOUT: Duration = Duration::from_secs(30);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a mapper may take to report that it is fenced, after it has failed a request for that reason.
 const FENCE_GRACE: Duration = Duration::from_secs(2);
+/// The pause between reports that this host is running. The leader tolerates 30 seconds of silence.
+const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 type Result<T, E = Error> = std::result::Result<T, E>;
@@ -73,6 +76,8 @@ impl Server {
             Some(path) => bind(path).with_context(|| format!("cannot listen on {}", path.display()))?,
             None => inherit()?,
         };
+        let reporter = self.clone();
+        std::thread::Builder::new().name("report".into()).spawn(move || reporter.keep_reporting())?;
         platform::notify_ready();
         loop {
             let server = self.clone();
@@ -84,6 +89,31 @@ impl Server {
                 std::thread::sleep(ACCEPT_RETRY_INTERVAL);
             }
         }
+    }
+
+    /// Keeps the orchestrator's automatic failover from taking this host's volumes. It never returns.
+    fn keep_reporting(&self) {
+        let mut was_failing = false;
+        loop {
+            let problem = block_on(self.report_host()).err();
+            if !was_failing && let Some(problem) = &problem {
+                tracing::warn!(%problem, "cannot report to metad that this host is running; retrying");
+            }
+            was_failing = problem.is_some();
+            std::thread::sleep(REPORT_INTERVAL);
+        }
+    }
+
+    async fn report_host(&self) -> Result<(), Problem> {
+        let mappings =
+            commands::list(&self.admin_socket).map_err(|error| Problem::Other(error.to_string()))?;
+        let hosts = mappings.into_iter().filter_map(|status| Some(status.record.options.published?.host));
+        for host in BTreeSet::from_iter(hosts) {
+            let metad = self.store().metad(DEFAULT_TIMEOUT)?;
+            metad.control.call(ReportHostRequest { host }, Rpc::report_host).await?;
+            self.store().learn_metads(&metad).await;
+        }
+        Ok(())
     }
 
     fn respond(&self, mut stream: &UnixStream) -> io::Result<()> {

@@ -33,6 +33,7 @@ const PLAIN_CALLS: &[(&str, &str)] = &[
     (VIEWERS, "WatchStatus WatchJobs ExportConfig"),
     (CLUSTER_VIEWERS, "Diagnose"),
     (OPERATORS, "ApplyConfig"),
+    (CREATORS, "ReportHost"),
     (ADMINS, "RotateKeys ExportKeys ImportKeys EraseKey"),
     ("root metad", "ListRecords CommitRecords SubmitWork DeleteByRule"),
     (VIEWERS, "ListBackups ShowCoverage"),
@@ -122,6 +123,7 @@ fn volume_calls(volume: &str) -> Vec<Case> {
         PublishVolume CREATORS PublishVolumeRequest { name: volume }
         UnpublishVolume CREATORS UnpublishVolumeRequest { name: volume }
         AwaitFreeze CREATORS AwaitFreezeRequest { name: volume }
+        FenceHost CREATORS FenceHostRequest { name: volume }
         ReserveSpace CREATORS ReserveSpaceRequest { name: volume }
         ClaimVolume CREATORS ClaimVolumeRequest { name: volume }
         RetireVolume CREATORS RetireVolumeRequest { name: volume }

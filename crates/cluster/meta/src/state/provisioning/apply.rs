@@ -13,9 +13,7 @@ use proto::{BranchId, NodeId, VolumeId};
 use schema::event::EventKind;
 use schema::refusal::{AdminRefusal, ObjectKind};
 use tenancy::properties::{Property, Value};
-
-/// The longest name of a host, in bytes. It is CSI's limit for a node ID.
-const HOST_MAX: usize = 256;
+use tenancy::publication::HOST_MAX;
 
 fn split_ticket(export: &str) -> Option<(&str, u64)> {
     let (name, ticket) = export.split_once(':')?;

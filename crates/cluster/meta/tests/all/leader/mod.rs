@@ -20,6 +20,7 @@ mod limits;
 mod maintenance;
 mod ok_to_stop;
 mod pools;
+mod presence;
 mod rebuild;
 mod records;
 mod rewind;

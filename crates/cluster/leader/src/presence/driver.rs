@@ -1,0 +1,64 @@
+//! Handles the reports of hosts, and the requests to fence them.
+
+use super::SILENCE;
+use crate::ids::Token;
+use crate::lookup::find_volume;
+use crate::service::Service;
+use meta::provisioning::{Action, ProvisioningRefusal};
+use meta::{AdminRefusal, MetaState, Op};
+use proto::VolumeId;
+use proto::control::SessionState;
+use tenancy::publication::HOST_MAX;
+
+fn is_granted(state: &MetaState, caller: &str, volume: VolumeId) -> bool {
+    caller.strip_prefix("user/").is_some_and(|user| state.access().may_write(user, volume))
+}
+
+impl Service {
+    fn name_of_caller(&self, token: Token) -> String {
+        self.callers.get(&token).map(|caller| caller.entry.caller.clone()).unwrap_or_default()
+    }
+
+    pub(crate) fn note_host(&mut self, token: Token, host: String) -> Result<(), AdminRefusal> {
+        if host.len() > HOST_MAX {
+            return Err(ProvisioningRefusal::BadHost.into());
+        }
+        let caller = self.name_of_caller(token);
+        self.presence.record(self.now, host, caller);
+        Ok(())
+    }
+
+    /// Returns the command that takes the volume from the host, unless the host may be running.
+    pub(crate) fn fence_host(
+        &mut self,
+        state: &MetaState,
+        token: Token,
+        name: String,
+        host: String,
+    ) -> Result<Op, AdminRefusal> {
+        let volume = find_volume(state, &name)?;
+        let caller = self.name_of_caller(token);
+        // Devices keep working without their mapping service, and without a route to metad.
+        let mut own = state.volumes().keys().filter(|id| **id == volume || is_granted(state, &caller, **id));
+        if own.any(|id| self.has_session_for_host(state, *id, &host)) {
+            self.presence.record(self.now, host.clone(), caller.clone());
+        }
+        let counts = |witness: &str| witness == caller || is_granted(state, witness, volume);
+        if self.now.since(self.since) < SILENCE || self.presence.is_recent(self.now, &host, counts) {
+            return Err(ProvisioningRefusal::HostAlive { name, host }.into());
+        }
+        Ok(Op::Provision { volume, action: Action::Unpublish { host: Some(host) } })
+    }
+
+    /// Returns whether the host's device is connected to a running node. TCP keepalives end the connection of a dead
+    /// host after about 20 seconds.
+    fn has_session_for_host(&self, state: &MetaState, volume: VolumeId, host: &str) -> bool {
+        let branch = state.volumes()[&volume].branch;
+        let row = &state.branches()[&branch];
+        let Some((session, publication)) = row.guest().zip(state.publication(volume)) else { return false };
+        let status = self.liveness.session(session.node, branch, row.epoch);
+        publication.writer().is_some_and(|writer| writer == host)
+            && status.is_none_or(|status| status.state != SessionState::Closing)
+            && (!state.node_down(session.node) || self.liveness.is_reached(self.now, state, session.node))
+    }
+}

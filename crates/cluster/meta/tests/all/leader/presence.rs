@@ -1,0 +1,62 @@
+//! A host of an orchestrator loses its volumes automatically only if nothing shows that it is running.
+
+use super::guests_first::fleet;
+use crate::common::fleet::{Fleet, Purpose};
+use leader::AdminRequest;
+use meta::provisioning::Action;
+use proto::control::{MetaRequest, SessionKind, VolumeRef};
+use proto::{ErrorCode, NodeId, ProcessNumber, RequestId, Span};
+
+fn published() -> Fleet {
+    let mut fleet = fleet();
+    fleet.ready("v", 16);
+    for action in [
+        Action::Publish { host: "a".into(), read_only: false },
+        Action::Claim { host: "a".into(), mapping: 1, ticket: 1, resume: false },
+    ] {
+        fleet.admin(AdminRequest::Provision { name: "v".into(), action }).expect("the volume is free");
+    }
+    fleet
+}
+
+fn is_fenced_after(fleet: &mut Fleet, secs: u64) -> bool {
+    fleet.run(Span::secs(secs));
+    let result = fleet.admin(AdminRequest::HostFence { name: "v".into(), host: "a".into() });
+    let is_fenced = fleet.show("v").publication.is_none();
+    assert_eq!(result.err().map(|refusal| refusal.code()), (!is_fenced).then_some(ErrorCode::HOST_ALIVE));
+    is_fenced
+}
+
+#[test]
+fn one_leader_must_miss_the_reports_for_a_whole_period() {
+    let mut fleet = published();
+    for _ in 0..3 {
+        fleet.admin(AdminRequest::HostReport { host: "a".into() }).expect("the name is valid");
+        assert!(!is_fenced_after(&mut fleet, 25));
+    }
+    fleet.restart_metads();
+    assert!(!is_fenced_after(&mut fleet, 25));
+    fleet.admin(AdminRequest::HostReport { host: "b".into() }).expect("the name is valid");
+    assert!(is_fenced_after(&mut fleet, 10));
+}
+
+#[test]
+fn host_without_reports_keeps_its_volume_while_it_has_a_session() {
+    let mut fleet = published();
+    let attach = MetaRequest::Attach {
+        keys: None,
+        shard: None,
+        request: RequestId(u128::MAX),
+        volume: VolumeRef::Name("v:1".into()),
+        node: NodeId(1),
+        process: ProcessNumber(fleet.node_mut(1).process),
+        kind: SessionKind::Guest,
+        force: false,
+        resume_epoch: None,
+    };
+    fleet.send(NodeId(1), Purpose::Attach, attach);
+    assert!(!is_fenced_after(&mut fleet, 60));
+    fleet.kill(1);
+    assert!(!is_fenced_after(&mut fleet, 20), "the host may be moving to another node");
+    assert!(is_fenced_after(&mut fleet, 15));
+}
