@@ -1007,7 +1007,8 @@ pub mod cluster_service_client {
         ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/MoveToTier", request.into_request()).await
         }
-        /// Brings a cold volume back into the pool that it has left.
+        /// Brings a cold volume back into the pool that it has left. A provisioner can give up no data, and its request
+        /// joins a recall that is under way.
         pub async fn recall_volume(
             &mut self,
             request: impl tonic::IntoRequest<super::RecallVolumeRequest>,
@@ -1575,6 +1576,28 @@ pub mod cluster_service_client {
             request: impl tonic::IntoRequest<super::UnpublishVolumeRequest>,
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/UnpublishVolume", request.into_request()).await
+        }
+        /// Waits until the host of a block device must freeze or thaw its file systems for a snapshot.
+        pub async fn await_freeze(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AwaitFreezeRequest>,
+        ) -> std::result::Result<tonic::Response<super::FreezeOrder>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/AwaitFreeze", request.into_request()).await
+        }
+        /// Tells the leader that a host is running. A mapping service that has devices calls it every 5 seconds.
+        pub async fn report_host(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReportHostRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ReportHost", request.into_request()).await
+        }
+        /// Takes a volume from a host that is dead. Unlike `UnpublishVolume`, it fails with error E2509 if the host has
+        /// reported within 30 seconds, or still has the session of a volume.
+        pub async fn fence_host(
+            &mut self,
+            request: impl tonic::IntoRequest<super::FenceHostRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
+            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/FenceHost", request.into_request()).await
         }
         /// Sets the ticket with which the host that writes opens a published volume.
         pub async fn claim_volume(
@@ -2254,7 +2277,8 @@ pub mod cluster_service_server {
             &self,
             request: tonic::Request<super::MoveToTierRequest>,
         ) -> std::result::Result<tonic::Response<super::Accepted>, tonic::Status>;
-        /// Brings a cold volume back into the pool that it has left.
+        /// Brings a cold volume back into the pool that it has left. A provisioner can give up no data, and its request
+        /// joins a recall that is under way.
         async fn recall_volume(
             &self,
             request: tonic::Request<super::RecallVolumeRequest>,
@@ -2652,6 +2676,22 @@ pub mod cluster_service_server {
         async fn unpublish_volume(
             &self,
             request: tonic::Request<super::UnpublishVolumeRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
+        /// Waits until the host of a block device must freeze or thaw its file systems for a snapshot.
+        async fn await_freeze(
+            &self,
+            request: tonic::Request<super::AwaitFreezeRequest>,
+        ) -> std::result::Result<tonic::Response<super::FreezeOrder>, tonic::Status>;
+        /// Tells the leader that a host is running. A mapping service that has devices calls it every 5 seconds.
+        async fn report_host(
+            &self,
+            request: tonic::Request<super::ReportHostRequest>,
+        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
+        /// Takes a volume from a host that is dead. Unlike `UnpublishVolume`, it fails with error E2509 if the host has
+        /// reported within 30 seconds, or still has the session of a volume.
+        async fn fence_host(
+            &self,
+            request: tonic::Request<super::FenceHostRequest>,
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
         /// Sets the ticket with which the host that writes opens a published volume.
         async fn claim_volume(
@@ -4136,6 +4176,24 @@ pub mod cluster_service_server {
                     let inner = Arc::clone(&self.inner);
                     let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
                     let handler = |request| async move { <T as ClusterService>::unpublish_volume(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
+                }
+                "/blockd.v1.ClusterService/AwaitFreeze" => {
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::await_freeze(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
+                }
+                "/blockd.v1.ClusterService/ReportHost" => {
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::report_host(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
+                }
+                "/blockd.v1.ClusterService/FenceHost" => {
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as ClusterService>::fence_host(&inner, request).await };
                     crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/ClaimVolume" => {

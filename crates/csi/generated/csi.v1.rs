@@ -249,6 +249,7 @@ pub mod plugin_capability {
             ControllerService = 1,
             VolumeAccessibilityConstraints = 2,
             GroupControllerService = 3,
+            SnapshotMetadataService = 4,
         }
         impl Type {
             /// String value of the enum field names used in the ProtoBuf definition.
@@ -263,6 +264,7 @@ pub mod plugin_capability {
                         "VOLUME_ACCESSIBILITY_CONSTRAINTS"
                     }
                     Self::GroupControllerService => "GROUP_CONTROLLER_SERVICE",
+                    Self::SnapshotMetadataService => "SNAPSHOT_METADATA_SERVICE",
                 }
             }
             /// Creates an enum from field names used in the ProtoBuf definition.
@@ -274,6 +276,7 @@ pub mod plugin_capability {
                         Some(Self::VolumeAccessibilityConstraints)
                     }
                     "GROUP_CONTROLLER_SERVICE" => Some(Self::GroupControllerService),
+                    "SNAPSHOT_METADATA_SERVICE" => Some(Self::SnapshotMetadataService),
                     _ => None,
                 }
             }
@@ -482,6 +485,8 @@ pub mod list_volumes_response {
     pub struct VolumeStatus {
         #[prost(string, repeated, tag = "1")]
         pub published_node_ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+        #[prost(message, optional, tag = "2")]
+        pub volume_condition: ::core::option::Option<super::VolumeCondition>,
     }
     #[derive(Clone, PartialEq, ::prost::Message)]
     pub struct Entry {
@@ -553,6 +558,7 @@ pub mod controller_service_capability {
             PublishReadonly = 8,
             ExpandVolume = 9,
             ListVolumesPublishedNodes = 10,
+            VolumeCondition = 11,
             SingleNodeMultiWriter = 13,
             ModifyVolume = 14,
         }
@@ -574,6 +580,7 @@ pub mod controller_service_capability {
                     Self::PublishReadonly => "PUBLISH_READONLY",
                     Self::ExpandVolume => "EXPAND_VOLUME",
                     Self::ListVolumesPublishedNodes => "LIST_VOLUMES_PUBLISHED_NODES",
+                    Self::VolumeCondition => "VOLUME_CONDITION",
                     Self::SingleNodeMultiWriter => "SINGLE_NODE_MULTI_WRITER",
                     Self::ModifyVolume => "MODIFY_VOLUME",
                 }
@@ -594,6 +601,7 @@ pub mod controller_service_capability {
                     "LIST_VOLUMES_PUBLISHED_NODES" => {
                         Some(Self::ListVolumesPublishedNodes)
                     }
+                    "VOLUME_CONDITION" => Some(Self::VolumeCondition),
                     "SINGLE_NODE_MULTI_WRITER" => Some(Self::SingleNodeMultiWriter),
                     "MODIFY_VOLUME" => Some(Self::ModifyVolume),
                     _ => None,
@@ -794,6 +802,54 @@ pub struct GetVolumeGroupSnapshotResponse {
     #[prost(message, optional, tag = "1")]
     pub group_snapshot: ::core::option::Option<VolumeGroupSnapshot>,
 }
+/// A range of a snapshot. The ranges of one stream ascend and do not overlap.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BlockMetadata {
+    #[prost(int64, tag = "1")]
+    pub byte_offset: i64,
+    #[prost(int64, tag = "2")]
+    pub size_bytes: i64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetMetadataAllocatedRequest {
+    #[prost(string, tag = "1")]
+    pub snapshot_id: ::prost::alloc::string::String,
+    /// Every range of the response ends after this offset.
+    #[prost(int64, tag = "2")]
+    pub starting_offset: i64,
+    /// The most ranges in one message, or 0 if the driver may choose.
+    #[prost(int32, tag = "3")]
+    pub max_results: i32,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GetMetadataAllocatedResponse {
+    #[prost(enumeration = "BlockMetadataType", tag = "1")]
+    pub block_metadata_type: i32,
+    #[prost(int64, tag = "2")]
+    pub volume_capacity_bytes: i64,
+    #[prost(message, repeated, tag = "3")]
+    pub block_metadata: ::prost::alloc::vec::Vec<BlockMetadata>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetMetadataDeltaRequest {
+    #[prost(string, tag = "1")]
+    pub base_snapshot_id: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub target_snapshot_id: ::prost::alloc::string::String,
+    #[prost(int64, tag = "3")]
+    pub starting_offset: i64,
+    #[prost(int32, tag = "4")]
+    pub max_results: i32,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GetMetadataDeltaResponse {
+    #[prost(enumeration = "BlockMetadataType", tag = "1")]
+    pub block_metadata_type: i32,
+    #[prost(int64, tag = "2")]
+    pub volume_capacity_bytes: i64,
+    #[prost(message, repeated, tag = "3")]
+    pub block_metadata: ::prost::alloc::vec::Vec<BlockMetadata>,
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct NodeStageVolumeRequest {
     #[prost(string, tag = "1")]
@@ -872,6 +928,16 @@ pub struct NodeGetVolumeStatsRequest {
 pub struct NodeGetVolumeStatsResponse {
     #[prost(message, repeated, tag = "1")]
     pub usage: ::prost::alloc::vec::Vec<VolumeUsage>,
+    #[prost(message, optional, tag = "2")]
+    pub volume_condition: ::core::option::Option<VolumeCondition>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct VolumeCondition {
+    #[prost(bool, tag = "1")]
+    pub abnormal: bool,
+    /// Never empty.
+    #[prost(string, tag = "2")]
+    pub message: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct VolumeUsage {
@@ -981,6 +1047,7 @@ pub mod node_service_capability {
             StageUnstageVolume = 1,
             GetVolumeStats = 2,
             ExpandVolume = 3,
+            VolumeCondition = 4,
             SingleNodeMultiWriter = 5,
         }
         impl Type {
@@ -994,6 +1061,7 @@ pub mod node_service_capability {
                     Self::StageUnstageVolume => "STAGE_UNSTAGE_VOLUME",
                     Self::GetVolumeStats => "GET_VOLUME_STATS",
                     Self::ExpandVolume => "EXPAND_VOLUME",
+                    Self::VolumeCondition => "VOLUME_CONDITION",
                     Self::SingleNodeMultiWriter => "SINGLE_NODE_MULTI_WRITER",
                 }
             }
@@ -1004,6 +1072,7 @@ pub mod node_service_capability {
                     "STAGE_UNSTAGE_VOLUME" => Some(Self::StageUnstageVolume),
                     "GET_VOLUME_STATS" => Some(Self::GetVolumeStats),
                     "EXPAND_VOLUME" => Some(Self::ExpandVolume),
+                    "VOLUME_CONDITION" => Some(Self::VolumeCondition),
                     "SINGLE_NODE_MULTI_WRITER" => Some(Self::SingleNodeMultiWriter),
                     _ => None,
                 }
@@ -1027,6 +1096,35 @@ pub struct NodeGetInfoResponse {
     pub max_volumes_per_node: i64,
     #[prost(message, optional, tag = "3")]
     pub accessible_topology: ::core::option::Option<Topology>,
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum BlockMetadataType {
+    Unknown = 0,
+    FixedLength = 1,
+    VariableLength = 2,
+}
+impl BlockMetadataType {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unknown => "UNKNOWN",
+            Self::FixedLength => "FIXED_LENGTH",
+            Self::VariableLength => "VARIABLE_LENGTH",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "UNKNOWN" => Some(Self::Unknown),
+            "FIXED_LENGTH" => Some(Self::FixedLength),
+            "VARIABLE_LENGTH" => Some(Self::VariableLength),
+            _ => None,
+        }
+    }
 }
 /// Generated client implementations.
 pub mod identity_client {
@@ -3291,6 +3389,414 @@ pub mod group_controller_server {
     /// Generated gRPC service name
     pub const SERVICE_NAME: &str = "csi.v1.GroupController";
     impl<T> tonic::server::NamedService for GroupControllerServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+/// Generated client implementations.
+pub mod snapshot_metadata_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Tells a backup program which parts of a snapshot it must read.
+    #[derive(Debug, Clone)]
+    pub struct SnapshotMetadataClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl SnapshotMetadataClient<tonic::transport::Channel> {
+        /// Attempt to create a new client by connecting to a given endpoint.
+        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
+        where
+            D: TryInto<tonic::transport::Endpoint>,
+            D::Error: Into<StdError>,
+        {
+            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
+            Ok(Self::new(conn))
+        }
+    }
+    impl<T> SnapshotMetadataClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> SnapshotMetadataClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            SnapshotMetadataClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        pub async fn get_metadata_allocated(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetMetadataAllocatedRequest>,
+        ) -> std::result::Result<
+            tonic::Response<
+                tonic::codec::Streaming<super::GetMetadataAllocatedResponse>,
+            >,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/csi.v1.SnapshotMetadata/GetMetadataAllocated",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("csi.v1.SnapshotMetadata", "GetMetadataAllocated"),
+                );
+            self.inner.server_streaming(req, path, codec).await
+        }
+        pub async fn get_metadata_delta(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetMetadataDeltaRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::GetMetadataDeltaResponse>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/csi.v1.SnapshotMetadata/GetMetadataDelta",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("csi.v1.SnapshotMetadata", "GetMetadataDelta"));
+            self.inner.server_streaming(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod snapshot_metadata_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with SnapshotMetadataServer.
+    #[async_trait]
+    pub trait SnapshotMetadata: std::marker::Send + std::marker::Sync + 'static {
+        /// Server streaming response type for the GetMetadataAllocated method.
+        type GetMetadataAllocatedStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<
+                    super::GetMetadataAllocatedResponse,
+                    tonic::Status,
+                >,
+            >
+            + std::marker::Send
+            + 'static;
+        async fn get_metadata_allocated(
+            &self,
+            request: tonic::Request<super::GetMetadataAllocatedRequest>,
+        ) -> std::result::Result<
+            tonic::Response<Self::GetMetadataAllocatedStream>,
+            tonic::Status,
+        >;
+        /// Server streaming response type for the GetMetadataDelta method.
+        type GetMetadataDeltaStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<
+                    super::GetMetadataDeltaResponse,
+                    tonic::Status,
+                >,
+            >
+            + std::marker::Send
+            + 'static;
+        async fn get_metadata_delta(
+            &self,
+            request: tonic::Request<super::GetMetadataDeltaRequest>,
+        ) -> std::result::Result<
+            tonic::Response<Self::GetMetadataDeltaStream>,
+            tonic::Status,
+        >;
+    }
+    /// Tells a backup program which parts of a snapshot it must read.
+    #[derive(Debug)]
+    pub struct SnapshotMetadataServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> SnapshotMetadataServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for SnapshotMetadataServer<T>
+    where
+        T: SnapshotMetadata,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/csi.v1.SnapshotMetadata/GetMetadataAllocated" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetMetadataAllocatedSvc<T: SnapshotMetadata>(pub Arc<T>);
+                    impl<
+                        T: SnapshotMetadata,
+                    > tonic::server::ServerStreamingService<
+                        super::GetMetadataAllocatedRequest,
+                    > for GetMetadataAllocatedSvc<T> {
+                        type Response = super::GetMetadataAllocatedResponse;
+                        type ResponseStream = T::GetMetadataAllocatedStream;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetMetadataAllocatedRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as SnapshotMetadata>::get_metadata_allocated(
+                                        &inner,
+                                        request,
+                                    )
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetMetadataAllocatedSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.server_streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/csi.v1.SnapshotMetadata/GetMetadataDelta" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetMetadataDeltaSvc<T: SnapshotMetadata>(pub Arc<T>);
+                    impl<
+                        T: SnapshotMetadata,
+                    > tonic::server::ServerStreamingService<
+                        super::GetMetadataDeltaRequest,
+                    > for GetMetadataDeltaSvc<T> {
+                        type Response = super::GetMetadataDeltaResponse;
+                        type ResponseStream = T::GetMetadataDeltaStream;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetMetadataDeltaRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as SnapshotMetadata>::get_metadata_delta(&inner, request)
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetMetadataDeltaSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.server_streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for SnapshotMetadataServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "csi.v1.SnapshotMetadata";
+    impl<T> tonic::server::NamedService for SnapshotMetadataServer<T> {
         const NAME: &'static str = SERVICE_NAME;
     }
 }

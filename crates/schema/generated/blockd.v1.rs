@@ -414,6 +414,10 @@ pub struct Marks {
     /// Identifies the job that has created the volume, while that job does not hold it.
     #[prost(string, optional, tag = "6")]
     pub job: ::core::option::Option<::prost::alloc::string::String>,
+    /// metad sets this if a host kept the volume's file systems frozen while the snapshot was taken. Without it, a
+    /// snapshot counts as crash-consistent.
+    #[prost(bool, tag = "10")]
+    pub quiesced: bool,
 }
 impl ::prost::Name for Marks {
     const NAME: &'static str = "Marks";
@@ -1524,6 +1528,9 @@ pub struct Hold {
     /// See `HoldChange`.
     #[prost(string, tag = "2")]
     pub reason: ::prost::alloc::string::String,
+    /// The number of manual snapshots in the volume's cold copy. Unset if the cluster does not know them.
+    #[prost(uint64, optional, tag = "13")]
+    pub cold_snapshots: ::core::option::Option<u64>,
 }
 impl ::prost::Name for Hold {
     const NAME: &'static str = "Hold";
@@ -1841,6 +1848,9 @@ pub struct VolumeBackup {
     /// Whether it is the backup of an earlier volume, whose name now belongs to another.
     #[prost(bool, tag = "14")]
     pub predecessor: bool,
+    /// The Kubernetes claim that the volume had, as `NAMESPACE/NAME`. Empty if it had none.
+    #[prost(string, tag = "25")]
+    pub claim: ::prost::alloc::string::String,
 }
 impl ::prost::Name for VolumeBackup {
     const NAME: &'static str = "VolumeBackup";
@@ -5122,6 +5132,10 @@ pub struct PublishVolumeRequest {
     /// Request id, 16 random bytes. A retry with the same id returns the original response.
     #[prost(bytes = "vec", tag = "4")]
     pub request_id: ::prost::alloc::vec::Vec<u8>,
+    /// Whether a second host may join for a live migration. Both must be published with this field, which needs feature
+    /// level 4 and is ignored with `read_only`. The newer device reads until its first write fences the older one.
+    #[prost(bool, tag = "11")]
+    pub migratable: bool,
 }
 impl ::prost::Name for PublishVolumeRequest {
     const NAME: &'static str = "PublishVolumeRequest";
@@ -5156,6 +5170,46 @@ impl ::prost::Name for UnpublishVolumeRequest {
         "/blockd.v1.UnpublishVolumeRequest".into()
     }
 }
+/// Request of the `ReportHost` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReportHostRequest {
+    /// Name under which volumes are published to the host, with at most 256 bytes.
+    #[prost(string, tag = "1")]
+    pub host: ::prost::alloc::string::String,
+}
+impl ::prost::Name for ReportHostRequest {
+    const NAME: &'static str = "ReportHostRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ReportHostRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ReportHostRequest".into()
+    }
+}
+/// Request of the `FenceHost` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FenceHostRequest {
+    /// Volume name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Name of the host.
+    #[prost(string, tag = "2")]
+    pub host: ::prost::alloc::string::String,
+    /// Request id, 16 random bytes.
+    #[prost(bytes = "vec", tag = "3")]
+    pub request_id: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for FenceHostRequest {
+    const NAME: &'static str = "FenceHostRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.FenceHostRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.FenceHostRequest".into()
+    }
+}
 /// Request of the `ClaimVolume` call. A host opens a volume that is published to it for writing in three steps:
 ///
 /// 1. It calls `ClaimVolume` with a new random `ticket`.
@@ -5186,6 +5240,10 @@ pub struct ClaimVolumeRequest {
     /// Request id, 16 random bytes.
     #[prost(bytes = "vec", tag = "6")]
     pub request_id: ::prost::alloc::vec::Vec<u8>,
+    /// Ends the claim on a migratable volume instead, because the device was removed. The other host's device then need
+    /// not wait until this host is unpublished.
+    #[prost(bool, tag = "13")]
+    pub release: bool,
 }
 impl ::prost::Name for ClaimVolumeRequest {
     const NAME: &'static str = "ClaimVolumeRequest";
@@ -5200,7 +5258,7 @@ impl ::prost::Name for ClaimVolumeRequest {
 /// The hosts that may use a volume.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Publication {
-    /// Names of the hosts, sorted. There is exactly one unless `read_only` is set.
+    /// Names of the hosts, sorted. There is exactly one unless `read_only` or `migratable` is set.
     #[prost(string, repeated, tag = "1")]
     pub hosts: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Whether the hosts only read. Only one node can attach a volume, so they must read a snapshot instead.
@@ -5215,6 +5273,12 @@ pub struct Publication {
     /// The current ticket of that device.
     #[prost(uint64, tag = "5")]
     pub ticket: u64,
+    /// Whether a second host may join for a live migration.
+    #[prost(bool, tag = "12")]
+    pub migratable: bool,
+    /// The second device, until it writes.
+    #[prost(message, optional, tag = "13")]
+    pub target: ::core::option::Option<MigrationTarget>,
 }
 impl ::prost::Name for Publication {
     const NAME: &'static str = "Publication";
@@ -5224,6 +5288,85 @@ impl ::prost::Name for Publication {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.v1.Publication".into()
+    }
+}
+/// A device that has a migratable volume open beside its writer.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MigrationTarget {
+    /// Name of its host.
+    #[prost(string, tag = "1")]
+    pub host: ::prost::alloc::string::String,
+    /// The number that identifies the device.
+    #[prost(uint64, tag = "2")]
+    pub mapping: u64,
+    /// Its current ticket.
+    #[prost(uint64, tag = "3")]
+    pub ticket: u64,
+    /// Id of the node through which it opens the volume, or 0. It waits while the writer uses the same node.
+    #[prost(uint32, tag = "4")]
+    pub node: u32,
+}
+impl ::prost::Name for MigrationTarget {
+    const NAME: &'static str = "MigrationTarget";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.MigrationTarget".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.MigrationTarget".into()
+    }
+}
+/// Request of the `AwaitFreeze` call, which a host repeats for as long as it has a writable device. The leader holds
+/// the response back for up to three seconds while its order equals `round`.
+///
+/// When a response names a round, the host reports `FREEZING`, freezes, and reports `FROZEN` until a response no longer
+/// names that round. It then thaws, and reports `THAWED`. It may thaw and report `FAILED` at any time.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AwaitFreezeRequest {
+    /// Volume name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// If the volume with that name has another id, it counts as not found. With 0, the leader responds at once.
+    #[prost(uint64, tag = "2")]
+    pub volume_id: u64,
+    /// Identifies the block device, as in `ClaimVolumeRequest`.
+    #[prost(uint64, tag = "3")]
+    pub mapping: u64,
+    /// The round that `state` is about, or 0.
+    #[prost(uint64, tag = "4")]
+    pub round: u64,
+    /// The host's progress in that round.
+    #[prost(enumeration = "FreezeState", tag = "5")]
+    pub state: i32,
+}
+impl ::prost::Name for AwaitFreezeRequest {
+    const NAME: &'static str = "AwaitFreezeRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.AwaitFreezeRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.AwaitFreezeRequest".into()
+    }
+}
+/// Response of the `AwaitFreeze` call.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FreezeOrder {
+    /// Id of the volume.
+    #[prost(uint64, tag = "1")]
+    pub volume_id: u64,
+    /// Identifies the freeze that the leader wants now. It is 0 if the leader wants none.
+    #[prost(uint64, tag = "2")]
+    pub round: u64,
+}
+impl ::prost::Name for FreezeOrder {
+    const NAME: &'static str = "FreezeOrder";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.FreezeOrder".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.FreezeOrder".into()
     }
 }
 /// Request of the `RetireVolume` call.
@@ -5311,7 +5454,7 @@ pub struct StorageNode {
     /// Whether the node is up.
     #[prost(bool, tag = "3")]
     pub up: bool,
-    /// The `host:port` of its `nbd_tcp`. Empty if that is off, or if the node has not reached this leader yet.
+    /// The `host:port` of its NBD port. Empty if that is closed, or if the node has not reached this leader yet.
     #[prost(string, tag = "4")]
     pub nbd_address: ::prost::alloc::string::String,
     /// Raw bytes that new replicas can still use on this node, up to the cluster setting `full_percent`. It is 0 for a
@@ -5330,6 +5473,47 @@ impl ::prost::Name for StorageNode {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.v1.StorageNode".into()
+    }
+}
+/// A host's progress with an order to freeze.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum FreezeState {
+    /// The host has no order.
+    Unspecified = 0,
+    /// The host is about to freeze. The leader responds at once.
+    Freezing = 1,
+    /// The file systems are frozen.
+    Frozen = 2,
+    /// They stayed frozen until the leader withdrew the order.
+    Thawed = 3,
+    /// None is mounted, or the freeze has failed or has ended early.
+    Failed = 4,
+}
+impl FreezeState {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "FREEZE_STATE_UNSPECIFIED",
+            Self::Freezing => "FREEZE_STATE_FREEZING",
+            Self::Frozen => "FREEZE_STATE_FROZEN",
+            Self::Thawed => "FREEZE_STATE_THAWED",
+            Self::Failed => "FREEZE_STATE_FAILED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "FREEZE_STATE_UNSPECIFIED" => Some(Self::Unspecified),
+            "FREEZE_STATE_FREEZING" => Some(Self::Freezing),
+            "FREEZE_STATE_FROZEN" => Some(Self::Frozen),
+            "FREEZE_STATE_THAWED" => Some(Self::Thawed),
+            "FREEZE_STATE_FAILED" => Some(Self::Failed),
+            _ => None,
+        }
     }
 }
 /// Totals of one kind of operation over some period.
@@ -5418,6 +5602,9 @@ pub struct NodeReport {
     /// blockd's resident memory in bytes.
     #[prost(uint64, tag = "9")]
     pub memory_bytes: u64,
+    /// The `host:port` at which the node serves NBD over TCP, or empty. Unset for a release in which it cannot change.
+    #[prost(string, optional, tag = "10")]
+    pub nbd_address: ::core::option::Option<::prost::alloc::string::String>,
     /// The state of its read cache.
     #[prost(message, optional, tag = "200")]
     pub cache: ::core::option::Option<CacheStats>,
@@ -5470,6 +5657,9 @@ pub struct ReportResponse {
     /// If true, the leader has no `space` from this node, and the next report should include it.
     #[prost(bool, tag = "1")]
     pub needs_space: bool,
+    /// The cluster setting `remote_nbd`.
+    #[prost(bool, tag = "2")]
+    pub remote_nbd: bool,
     /// The node's drives, from feature level 2 on.
     #[prost(message, repeated, tag = "185")]
     pub drives: ::prost::alloc::vec::Vec<DriveRecord>,
@@ -9639,6 +9829,9 @@ pub struct TrashedVolume {
     /// Names of the clones that depend on it.
     #[prost(string, repeated, tag = "7")]
     pub clones: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The Kubernetes claim that the volume had, as `NAMESPACE/NAME`. Empty if it had none.
+    #[prost(string, tag = "18")]
+    pub claim: ::prost::alloc::string::String,
 }
 impl ::prost::Name for TrashedVolume {
     const NAME: &'static str = "TrashedVolume";
@@ -10116,6 +10309,9 @@ pub struct Snapshot {
     /// Number of drives that have not confirmed the volume's latest retention list.
     #[prost(uint32, tag = "12")]
     pub unconfirmed: u32,
+    /// Whether its volume is in the cold tier or on its way, and must be recalled before the snapshot can be used.
+    #[prost(bool, tag = "23")]
+    pub cold: bool,
     /// Name of the policy that created the snapshot. Empty if it was created manually.
     #[prost(string, tag = "40")]
     pub policy: ::prost::alloc::string::String,
@@ -10194,6 +10390,10 @@ pub struct ListSnapshotsRequest {
     /// Volume name. If empty, the snapshots of all volumes are returned.
     #[prost(string, tag = "1")]
     pub volume: ::prost::alloc::string::String,
+    /// Whether to include the manual snapshots that are in the cold tier with their volume. Only their names, ids, sizes
+    /// and creation times are known.
+    #[prost(bool, tag = "12")]
+    pub include_cold: bool,
 }
 impl ::prost::Name for ListSnapshotsRequest {
     const NAME: &'static str = "ListSnapshotsRequest";
@@ -13493,6 +13693,7 @@ words!(Stage);
 words!(ConfigAction);
 words!(ConfigKind);
 words!(LoginMethod);
+words!(FreezeState);
 words!(TierLevel);
 words!(ColdState);
 words!(LifecycleAction);
