@@ -168,6 +168,26 @@ fn reconciliation_does_not_spread_outdated_data() {
     assert_reads(&mut cluster, 2, 2, NEW);
 }
 
+/// The first reconciliation makes the extent look recent on the lying drive, and the second one believes that.
+#[test]
+fn a_repeated_reconciliation_does_not_bring_back_discarded_data() {
+    let (mut cluster, branch) = with_old_data();
+    ignore_flushes(&mut cluster, &[1]);
+    discard_old_data(&mut cluster);
+    cluster.run(Span::secs(60));
+    cluster.write(3, 1, 2 * EXTENT + 4096, &[2; 4096]);
+    flush(&mut cluster);
+    cycle_power(&mut cluster, &[1]);
+    cluster.wait_for(Span::secs(30), |cluster| {
+        cluster.node(1).stores().any(|(_, store)| store.is_serving())
+            && cluster.block(1, branch, ChunkIndex(0), 33) != BlockView::Absent
+    });
+    cycle_power(&mut cluster, &[]);
+    cluster.open(2, 2, "v");
+    assert_heals(&mut cluster, branch);
+    assert_reads(&mut cluster, 2, 2, [OLD[0], NEW[1], (2 * EXTENT + 4096, 2)]);
+}
+
 #[test]
 fn a_snapshot_is_compared_even_if_the_heads_agree() {
     for pause_ms in [0, 5000] {

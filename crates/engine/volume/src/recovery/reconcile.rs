@@ -46,6 +46,22 @@ struct Block {
     older: Option<Content>,
     /// A replica has the block in this generation, but it is corrupt there.
     bad: bool,
+    /// The number of replicas that do not have the block in this generation.
+    absent: u8,
+    /// The number of replicas that have data for it in this generation, but may be outdated.
+    outdated: u8,
+}
+
+impl Block {
+    /// Returns what is written to all replicas, if anything.
+    fn into_content(self) -> Option<Content> {
+        // A flushed discard leaves no trace on the replicas that have it. The rewrite gives the whole extent a new
+        // version, so the next session would take the discarded data of an outdated replica for a recent write.
+        let discard_lost =
+            (1..=self.absent).contains(&self.outdated) && matches!(self.older, Some(Content::Zero));
+        // An unacknowledged write with no intact copy is undone. Otherwise the replicas would differ forever.
+        self.content.or(self.older.filter(|_| self.bad || discard_lost))
+    }
 }
 
 /// An extent that is being read from one replica after another.
@@ -196,7 +212,9 @@ impl Reconciler {
             candidates().max_by_key(|replica| {
                 let (current, sound) =
                     (!self.may_be_outdated(cx, key, replica.slot), !cx.peers[replica.drive].in_doubt);
-                (current, sound, version(replica.slot), !cx.peers.is_uncompared(replica))
+                // An interrupted rewrite leaves equal versions. Only the watermark then shows which drive is behind.
+                let compared = !cx.peers.is_uncompared(replica);
+                (current, sound, version(replica.slot), compared, self.durable[replica.drive])
             })
         };
         let Some(&source) = source.filter(|_| reading.blocks.iter().any(|block| block.content.is_none()))
@@ -265,13 +283,13 @@ impl Reconciler {
                 BlockState::Absent => (!self.has_parents).then_some(Content::Zero),
                 BlockState::Bad => None,
             };
-            if only_for_bad_blocks && !block.bad {
-                continue;
-            }
             let takes_older = key.generation == self.oldest || Bug::ReconcileIntoNew.is_enabled();
             let in_this_generation =
                 if takes_older { run.generation > self.sealed } else { run.generation == key.generation };
-            if in_this_generation {
+            block.absent += u8::from(!in_this_generation);
+            if only_for_bad_blocks && !block.bad {
+                block.outdated += u8::from(in_this_generation && run.state == BlockState::Data);
+            } else if in_this_generation {
                 block.bad |= run.state == BlockState::Bad;
                 block.content = block.content.take().or(content);
             } else if proves_absence {
@@ -285,8 +303,7 @@ impl Reconciler {
 
 /// Writes the blocks that were found to all replicas, with one write per run of zeroes or of data.
 fn rewrite(cx: &mut Context, window: &mut WriteWindow, key: ExtentKey, reading: Reading) {
-    // An unacknowledged write with no intact copy is undone. Otherwise the replicas would differ forever.
-    let blocks = reading.blocks.map(|block| block.content.or(block.older.filter(|_| block.bad)));
+    let blocks = reading.blocks.map(Block::into_content);
     let kind = |block: &Option<Content>| block.as_ref().map(std::mem::discriminant);
     let mut first = key.range().first;
     for run in blocks.chunk_by(|left, right| kind(left) == kind(right)) {
