@@ -23,7 +23,7 @@ pub enum Command {
     #[command(visible_alias = "ls")]
     List(listing::List),
     Show(listing::Show),
-    Restore(restore::Restore),
+    Restore(Box<restore::Restore>),
     /// The old name of `backup show --uri`.
     #[command(hide = true)]
     Uri(listing::Uri),
