@@ -18,10 +18,10 @@ use super::program;
 use crate::access::{FileSystem, MountOptions};
 use anyhow::{Context, Result, bail};
 use std::fs::File;
-use std::io::{BufRead, BufReader, Seek, SeekFrom};
+use std::io::{Seek, SeekFrom};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 const BLOCK: usize = 4096;
 /// The length of the region at the start of a device that must be zero. It includes the first backup of an ext4
@@ -93,26 +93,18 @@ impl<'a> LockedDevice<'a> {
         }
         let own_flags = match (file_system, read_only) {
             (FileSystem::Ext4, false) => "rw",
-            // A read-only device cannot replay the journal. The kernel then refuses the mount, whereas `noload` or
-            // `norecovery` would hide files that were flushed.
+            // Never add `noload` or `norecovery`, which would hide files that were flushed.
             (FileSystem::Ext4, true) => "ro",
             // A clone has the UUID of its source.
             (FileSystem::Xfs, false) => "rw,nouuid",
-            (FileSystem::Xfs, true) if self.is_xfs_log_covered()? => "ro,nouuid,norecovery",
             (FileSystem::Xfs, true) => "ro,nouuid",
         };
-        let requested = options.flags.iter().map(String::as_str).filter(|flag| !(read_only && *flag == "rw"));
+        // The last of `rw` and `ro` applies, and a device with an overlay would accept `rw`.
+        let requested = options.flags.iter().map(String::as_str).chain(read_only.then_some("ro"));
         let flags = [own_flags].into_iter().chain(requested).collect::<Vec<_>>().join(",");
-        let mounted = program::run(
+        program::run(
             self.command("mount")?.args(["-t", file_system.name(), "-o", &flags]).arg(self.path).arg(target),
-        );
-        match mounted {
-            Err(error) if read_only => bail!(
-                "{error}; if the volume is a crash-consistent copy, its journal must be replayed: \
-                 mount a ReadWriteOnce copy once, stop its pod, and clone that copy instead"
-            ),
-            result => result,
-        }
+        )
     }
 
     /// Replays the journal. If the file system has recorded errors, makes the repairs that need no human decision.
@@ -133,40 +125,6 @@ impl<'a> LockedDevice<'a> {
             _ => bail!("e2fsck failed ({}): {report}", output.status),
         }
         Ok(())
-    }
-
-    /// Returns whether the log of XFS changes nothing but the superblock. A freeze leaves such a log, which the kernel
-    /// wants to replay although all files are complete without it.
-    fn is_xfs_log_covered(&self) -> Result<bool> {
-        // The lines that frame the transactions, and those of a buffer at block 0.
-        const HARMLESS: [&str; 9] = [
-            "xfs_logprint:",
-            "data device:",
-            "log device:",
-            "log tail:",
-            "LOG REC AT",
-            "=====",
-            "TRANS:",
-            "BUF: cnt:",
-            "SUPER Block Buffer:",
-        ];
-        let is_harmless = |line: &str| {
-            line.is_empty()
-                || HARMLESS.iter().any(|start| line.starts_with(start))
-                || (line.starts_with("BUF:") && line.contains(" blkno:0x0 "))
-        };
-        let mut command = self.command("xfs_logprint")?;
-        let mut child = command
-            .arg("-t")
-            .arg(self.path)
-            .stdout(Stdio::piped())
-            .spawn()
-            .context("cannot run xfs_logprint")?;
-        // A full log prints gigabytes. Closing the pipe ends the program.
-        let is_covered = child.stdout.take().is_some_and(|output| {
-            BufReader::new(output).lines().all(|line| line.is_ok_and(|line| is_harmless(line.trim())))
-        });
-        Ok(child.wait()?.success() && is_covered)
     }
 
     /// Grows the file system, which is mounted for writing at `path`, to the size of the device. Unlike growing it

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
-use tonic::Status;
+use tonic::{Code, Status};
 
 /// How often the credential is checked for changes.
 const CREDENTIAL_INTERVAL: Duration = Duration::from_secs(10);
@@ -27,6 +27,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// The number of devices that are created at once. Each starts a process that connects to metad, and hundreds of those
 /// would slow each other down until all of them time out.
 const CONCURRENT_MAPS: usize = 4;
+
+type MapCall = fn(&Client, &MapRequest) -> std::result::Result<Device, kernel_devices::host::Error>;
 
 pub struct Host {
     /// The name under which volumes are published to this host.
@@ -151,18 +153,21 @@ impl Host {
             // The device belongs to its pod. See `map_for_pod`.
             return Ok(v1::NodeStageVolumeResponse {});
         }
-        let device = self.map(&staging)?;
-        self.mount(&staging, &device)?;
+        self.prepare(&staging, self.map(&staging)?)?;
         Ok(v1::NodeStageVolumeResponse {})
     }
 
     /// Returns a working device, after replacing one that is left from an earlier publication.
     fn map(&self, staging: &Staging) -> Result<Device> {
+        self.map_by(staging, Client::map)
+    }
+
+    fn map_by(&self, staging: &Staging, call: MapCall) -> Result<Device> {
         let (volume, host, snapshot) = (staging.volume.into(), self.name.clone(), staging.snapshot.cloned());
         let request = MapRequest { volume, host, snapshot };
         let map = || {
             let _permit = Handle::current().block_on(self.map_permits.acquire());
-            self.mapper.set_credential(&self.credential).and_then(|()| self.mapper.map(&request))
+            self.mapper.set_credential(&self.credential).and_then(|()| call(&self.mapper, &request))
         };
         match map() {
             Err(error) if matches!(error.kind, ErrorKind::Fenced | ErrorKind::InUse) => {
@@ -196,6 +201,24 @@ impl Host {
             )),
             _ => status(error),
         })
+    }
+
+    /// Mounts the device unless it is used raw, and returns it or its replacement.
+    fn prepare(&self, staging: &Staging, device: Device) -> Result<Device> {
+        match self.mount(staging, &device) {
+            // The kernel refuses a read-only device if it must replay the journal. The failure has removed the device.
+            Err(error) if error.code() == Code::Internal && device.read_only && !device.has_overlay => {
+                tracing::info!(volume = staging.volume, cause = error.message(), "mounting with an overlay");
+                let device = self.map_by(staging, Client::map_with_overlay)?;
+                self.mount(staging, &device).map(|()| device)
+            }
+            // A pod could write to the raw device that an interrupted mount has left.
+            Ok(()) if device.has_overlay && staging.access.mount.is_none() => {
+                self.release(staging.volume, staging.path)?;
+                self.map(staging)
+            }
+            result => result.map(|()| device),
+        }
     }
 
     fn mount(&self, staging: &Staging, device: &Device) -> Result<()> {
@@ -268,10 +291,10 @@ impl Host {
         )?;
         let (volume, is_block) = (staging.volume, staging.access.mount.is_none());
         // If a host was fenced and gets the volume back, its kubelet may believe that the volume is still staged.
-        let device =
+        let mut device =
             if staging.access.migratable { self.map_for_pod(&staging)? } else { self.map(&staging)? };
         if is_block || staging.mount_of(&device, staging.path)?.is_none() {
-            self.mount(&staging, &device)?;
+            device = self.prepare(&staging, device)?;
         }
         let is_staged_read_only =
             device.read_only || staging.mount_of(&device, staging.path)?.is_some_and(|mount| mount.read_only);

@@ -95,6 +95,41 @@ impl Scenario<'_> {
         Ok(())
     }
 
+    /// Restores a crash-consistent snapshot as ReadOnlyMany. Only its journal has the name of the flushed file.
+    fn readers_replay_the_journal(&self, pod: &Use, hosts: [&Worker; 2]) -> Result<()> {
+        // This makes the freeze fail.
+        let note = self.writer.freeze_note(&pod.claim.name);
+        fs::remove_file(&note)?;
+        fs::create_dir(&note)?;
+        pod.write(1)?;
+        let name = &format!("{}-dirty", pod.claim.name);
+        let snapshot = self
+            .controller
+            .call(requests::create_snapshot(name, &pod.claim.name))?
+            .snapshot
+            .context("none")?;
+        let shown = self.cluster.ctl(&format!("snapshot show {}@{name}", pod.claim.name))?;
+        ensure!(shown.contains("crash-consistent"), "{shown}");
+        let copy = Claim::new(name, pod.claim.kind).with_mode(Mode::MultiNodeReaderOnly);
+        self.controller.call(copy.restore(&snapshot, 300))?;
+        let readers =
+            [copy.on(hosts[0])?.start(self.controller)?, copy.on(hosts[1])?.start(self.controller)?];
+        for (reader, host) in readers.iter().zip(hosts) {
+            let device = host.device(name)?;
+            ensure!(device.has_overlay);
+            host.kill_mapper(name)?;
+            host.plugin.call(reader.stage())?;
+            // Otherwise the replayed blocks would come from the kernel's cache.
+            self.cluster.program("blockdev").arg("--flushbufs").arg(&device.path).run()?;
+            ensure!(reader.read()? == 1 && reader.write(9).is_err());
+            reader.stop(self.controller)?;
+            let overlay = host.freeze_note(name).with_file_name("overlay");
+            wait_until("the overlay to be deleted", 60, || Ok(!overlay.exists()))?;
+        }
+        self.controller.call(copy.delete())?;
+        self.controller.call(requests::delete_snapshot(&snapshot)).map(drop)
+    }
+
     /// Starts the freezer as the mapper does, and checks that the file system is thawed after `ending`.
     fn freeze_ends(&self, pod: &Use, ending: Ending) -> Result<()> {
         let note = self.writer.freeze_note(&pod.claim.name);
@@ -148,6 +183,7 @@ fn run(snapshots: usize, endings: [Ending; 2]) -> Result<()> {
         let pod = eventually(60, || claim.on(writer)?.start(&controller))?;
         scenario.snapshots_under_a_writer(&pod, snapshots)?;
         scenario.freeze_ends(&pod, ending)?;
+        scenario.readers_replay_the_journal(&pod, [&node, &guest])?;
         pod.stop(&controller)?;
         controller.call(claim.delete())?;
     }

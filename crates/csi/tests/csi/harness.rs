@@ -250,6 +250,15 @@ impl<'a> Worker<'a> {
         self.admin_socket.with_file_name("map").join(volume).join("frozen")
     }
 
+    /// Kills the volume's mapper. The next call that maps the volume starts another.
+    pub fn kill_mapper(&self, volume: &str) -> Result<()> {
+        let pid = fs::read_to_string(self.freeze_note(volume).with_file_name("alive"))?;
+        self.cluster.program("kill").args(["-KILL", pid.trim()]).run()?;
+        wait_until("the mapper to exit", 60, || {
+            Ok(self.device(volume)?.state != kernel_devices::host::State::Connected)
+        })
+    }
+
     pub fn wait_until_fenced(&self, volume: &str) -> Result<()> {
         wait_until("the device to be fenced", 60, || {
             Ok(self.device(volume)?.state == kernel_devices::host::State::Fenced)

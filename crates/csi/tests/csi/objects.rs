@@ -19,7 +19,6 @@ fn objects_behave_as_kubernetes_expects() -> Result<()> {
     let (first, second) = (Worker::start(&cluster, "n1")?, Worker::start(&cluster, "n2")?);
     deletion_in_any_order(&cluster, &controller, &first).context("deletion")?;
     access_modes(&cluster, &controller, &first, &second).context("access modes")?;
-    readers_need_a_replayed_journal(&controller, &first).context("journal")?;
     parameters_and_topology(&cluster, &controller, &second).context("parameters")?;
     crate::projects::check(&cluster, &controller, &first)?;
     check_empty(&cluster, &[&first, &second])?;
@@ -96,32 +95,6 @@ fn access_modes(cluster: &Cluster, controller: &Plugin, first: &Worker, second: 
     second.plugin.refuses(raw.unstage(), Code::FailedPrecondition, "still published")?;
     raw.stop(controller)?;
     controller.call(claim.delete()).map(drop)
-}
-
-fn readers_need_a_replayed_journal(controller: &Plugin, worker: &Worker) -> Result<()> {
-    for kind in ["ext4", "xfs"] {
-        let [source, copy] = ["source", "copy"].map(|name| Claim::new(&format!("{name}-{kind}"), kind));
-        controller.call(source.create(16))?;
-        let writer = source.on(worker)?.start(controller)?;
-        writer.write(1)?;
-        // This makes the freeze fail, so that the copy is crash-consistent.
-        std::fs::create_dir(worker.freeze_note(&source.name))?;
-        controller.call(copy.copy(&source.name))?;
-        writer.stop(controller)?;
-
-        let readers = copy.with_mode(Mode::MultiNodeReaderOnly);
-        let error = readers.on(worker)?.start(controller).err().context("the journal was ignored")?;
-        assert!(format!("{error:#}").contains("its journal must be replayed"), "{error:#}");
-        controller.call(readers.on(worker)?.detach())?;
-
-        copy.on(worker)?.start(controller)?.stop(controller)?;
-        let reader = readers.on(worker)?.start(controller)?;
-        assert_eq!(reader.read()?, 1);
-        reader.stop(controller)?;
-        controller.call(copy.delete())?;
-        controller.call(source.delete())?;
-    }
-    Ok(())
 }
 
 fn parameters_and_topology(cluster: &Cluster, controller: &Plugin, worker: &Worker) -> Result<()> {

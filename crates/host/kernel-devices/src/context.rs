@@ -3,6 +3,7 @@
 use crate::blockd::{Blockd, Connector};
 use crate::directory::Directory;
 use crate::links;
+use crate::overlay::Overlay;
 use crate::record::{Device, Record};
 use anyhow::Context as _;
 use anyhow::Result;
@@ -23,6 +24,14 @@ impl Context {
         self.directory
             .save(&self.record)
             .with_context(|| format!("cannot write to {}", self.directory.path.display()))
+    }
+
+    /// Opens the mapping's overlay, if it has one.
+    pub fn overlay(&self) -> Result<Option<Overlay>> {
+        let overlay = self.record.options.has_overlay().then(|| Overlay::open(&self.directory.path));
+        overlay
+            .transpose()
+            .with_context(|| format!("cannot open the overlay in {}", self.directory.path.display()))
     }
 
     /// Records the device that is about to start, so that udev knows it and a successor can remove it.

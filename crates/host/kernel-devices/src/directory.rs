@@ -11,6 +11,7 @@
 //! | `keeper` | the mapper | the socket from which the next mapper gets the connection of a FUSE device |
 //! | `keeper.pid` | the mapper | like `alive`, for the process behind that socket |
 //! | `frozen` | `blockd-map --freeze` | names the partitions that must be thawed |
+//! | `overlay`, `overlay.states` | the mapper | the writes to a snapshot's device |
 //! | `log` | the mapper | its log, unless systemd runs it |
 //!
 //! Commands for one name are serialized by a lock on the directory itself.
@@ -141,9 +142,10 @@ impl Directory {
         self.path.join("unmap").exists()
     }
 
-    /// Deletes the record, and then the request to unmap it.
+    /// Deletes the record, and then its overlay and the request to unmap it.
     pub fn clear(&self) -> io::Result<()> {
-        [STATE, "unmap"].iter().try_for_each(|name| ignore_missing(fs::remove_file(self.path.join(name))))
+        let mut names = [STATE].into_iter().chain(crate::overlay::FILES).chain(["unmap"]);
+        names.try_for_each(|name| ignore_missing(fs::remove_file(self.path.join(name))))
     }
 
     pub fn log(&self) -> PathBuf {

@@ -58,7 +58,12 @@ impl Options {
         self.published.as_ref().is_some_and(|published| published.remote)
     }
 
-    /// Returns whether the mapping service of a container has made the mapping. No other service selects a method.
+    /// Returns whether the device shows a snapshot, and keeps writes on this host.
+    pub(crate) fn has_overlay(&self) -> bool {
+        matches!(self.published, Some(Published { snapshot: Some(Snapshot { has_overlay: true, .. }), .. }))
+    }
+
+    /// Returns whether the mapping service of a container has made the mapping. No other service selects NBD.
     pub(crate) fn is_in_container(&self) -> bool {
         self.is_remote() && self.method == Some(Method::Nbd)
     }
@@ -82,6 +87,9 @@ pub struct Published {
 pub(crate) struct Snapshot {
     pub name: String,
     pub id: Vec<u8>,
+    /// Whether the device accepts writes, which stay on this host.
+    #[serde(default)]
+    pub has_overlay: bool,
 }
 
 /// The lifecycle state of a mapping.
@@ -192,7 +200,7 @@ pub struct Record {
     pub device: Option<Device>,
     /// The device's size in bytes.
     pub size: u64,
-    /// Whether the device refuses writes.
+    /// Whether the device cannot change the volume.
     pub read_only: bool,
     /// Whether the kernel can change the device's size.
     pub resizable: bool,
@@ -216,6 +224,11 @@ impl Record {
             recovering_for: None,
             problem: None,
         })
+    }
+
+    /// Returns whether the kernel must refuse writes to the device.
+    pub(crate) fn is_write_protected(&self) -> bool {
+        self.read_only && !self.options.has_overlay()
     }
 
     /// Returns the text by which blockd and the kernel know this mapping (see `devices.proto`).

@@ -132,13 +132,28 @@ fn scenario(cluster: &Cluster, vm: &mut Vm, in_container: bool) -> Result<()> {
     vm.sh("dd if=/dev/blockd/v iflag=direct bs=1M skip=47 | cmp -n 1M - /dev/zero")?;
     wait_for_writes(vm)?;
 
+    snapshot_with_a_dirty_journal(cluster, vm)?;
     vm.sh("kill -INT $(cat fio.pid); until [ -e fio.exited ]; do sleep 0.2; done; umount /mnt")?;
     vm.sh("e2fsck -fn /dev/blockd/v; mount -r /dev/blockd/v /mnt; cmp /mnt/file /usr/bin/bash; umount /mnt")?;
     let complaints = vm.sh("dmesg | grep -E 'I/O error|WARNING|BUG' || true")?;
     ensure!(complaints.is_empty(), "the kernel has complained:\n{complaints}");
     eprintln!("{}", vm.sh(&format!("cat {MAPPING}/log"))?);
     call(vm, &json!({"call": "unmap", "volume": "v", "force": false}))?;
-    cluster.wait("v", "detached")
+    cluster.wait("v", "detached")?;
+
+    let device =
+        call(vm, &json!({"call": "map_with_overlay", "volume": "v", "host": "guest", "snapshot": "dirty"}))?;
+    vm.sh(&format!("mount -r {} /mnt; grep flushed /mnt/last; umount /mnt", device["path"]))?;
+    vm.sh("dmesg | grep 'recovery complete'")?;
+    call(vm, &json!({"call": "unmap", "volume": "v", "force": false})).map(drop)
+}
+
+fn snapshot_with_a_dirty_journal(cluster: &Cluster, vm: &mut Vm) -> Result<()> {
+    // A directory in place of the note makes the freeze fail.
+    vm.sh(&format!(
+        "rm -f {MAPPING}/frozen; mkdir {MAPPING}/frozen; echo flushed > /mnt/last; sync /mnt/last"
+    ))?;
+    cluster.ctl("snapshot create v@dirty").map(drop)
 }
 
 #[test]

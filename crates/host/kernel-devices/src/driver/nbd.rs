@@ -142,7 +142,7 @@ impl KernelNbd {
 impl Driver for KernelNbd {
     fn create(&mut self, context: &mut Context) -> Result<Device> {
         let (socket, flags) = handshake(context)?;
-        let flags = flags | if context.record.read_only { nbd::wire::tflag::READ_ONLY } else { 0 };
+        let flags = flags | if context.record.is_write_protected() { nbd::wire::tflag::READ_ONLY } else { 0 };
         let _numbers = links::lock_numbers()?;
         let devices = (FIRST_INDEX..).map(|index| Device { method: Method::Nbd, index });
         for device in devices.filter(|device| !device.sysfs().exists()).take(ATTEMPTS_MAX) {

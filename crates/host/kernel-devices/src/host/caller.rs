@@ -57,6 +57,15 @@ impl Client {
         self.call(&Call::Map(request.clone()))
     }
 
+    /// Like [`Client::map`], but a new device of a snapshot accepts writes, so that a mount can replay a journal. They
+    /// stay in this host's memory until the device is removed.
+    ///
+    /// # Errors
+    /// See [`ErrorKind`]. The service of release 0.1.0 does not know this call.
+    pub fn map_with_overlay(&self, request: &MapRequest) -> Result<Device, Error> {
+        self.call(&Call::MapWithOverlay(request.clone()))
+    }
+
     /// Returns the volume's device, or `None` if it is not mapped.
     ///
     /// # Errors

@@ -52,8 +52,11 @@ pub struct Device {
     pub path: PathBuf,
     /// The size in bytes.
     pub size: u64,
-    /// Whether the device refuses writes.
+    /// Whether the device cannot change the volume. It then refuses writes, unless it has an overlay.
     pub read_only: bool,
+    /// Whether [`Client::map_with_overlay`] has created the device.
+    #[serde(default)]
+    pub has_overlay: bool,
     /// The lifecycle state. It is never `Stopped`.
     pub state: State,
 }
@@ -102,6 +105,7 @@ enum Call {
     SetCredential { files: BTreeMap<String, String> },
     Info,
     Map(MapRequest),
+    MapWithOverlay(MapRequest),
     Get { volume: String },
     Resize { volume: String, size: u64 },
     Unmap { volume: String, force: bool },

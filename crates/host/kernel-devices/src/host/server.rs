@@ -144,7 +144,10 @@ impl Server {
                 json!(self.store().save(&files).map_err(|error| Error::other(format!("{error:#}")))?)
             }
             Call::Info => json!(self.info()?),
-            Call::Map(request) => json!(self.map(&request).map_err(failed("map", &request.volume))?),
+            Call::Map(request) => json!(self.map(&request, false).map_err(failed("map", &request.volume))?),
+            Call::MapWithOverlay(request) => {
+                json!(self.map(&request, true).map_err(failed("map", &request.volume))?)
+            }
             Call::Get { volume } => json!(self.get(&volume).map_err(failed("look up", &volume))?),
             Call::Resize { volume, size } => {
                 json!(self.resize(&volume, size).map_err(failed("resize", &volume))?)
@@ -197,7 +200,7 @@ impl Server {
         Ok(self.own_status(volume)?.as_ref().map(describe))
     }
 
-    fn map(&self, request: &MapRequest) -> Result<Device> {
+    fn map(&self, request: &MapRequest, has_overlay: bool) -> Result<Device> {
         let MapRequest { volume, host, snapshot } = request;
         let mapping = self.mapping(volume)?;
         snapshot.as_deref().map(|name| check_name(name, &['@', '/'])).transpose()?;
@@ -212,11 +215,14 @@ impl Server {
                 // This also checks the grant, which a node's own socket would not.
                 let identify = |name: &String| {
                     let found = block_on(published::find_snapshot(&metad, volume, name));
-                    found.map(|found| Snapshot { name: name.clone(), id: found.id })
+                    found.map(|found| Snapshot { name: name.clone(), id: found.id, has_overlay })
                 };
                 let snapshot = snapshot.as_ref().map(identify).transpose()?;
                 let (read_only, remote) = (snapshot.is_some(), self.in_container || !self.has_blockd());
-                let method = self.in_container.then_some(Method::Nbd);
+                // With a local blockd, only FUSE passes the requests through the mapper, which has the overlay.
+                let needs_fuse = has_overlay && read_only && !remote;
+                let method =
+                    if needs_fuse { Some(Method::Fuse) } else { self.in_container.then_some(Method::Nbd) };
                 let published =
                     Some(Published { host: host.clone(), credential: self.store().0, remote, snapshot });
                 let link_dir = self.link_dir.clone();
@@ -330,6 +336,7 @@ fn describe(Status { record, .. }: &Status) -> Device {
         path: path.unwrap_or_default(),
         size: record.size,
         read_only: record.read_only,
+        has_overlay: record.options.has_overlay(),
         state: record.phase,
     }
 }

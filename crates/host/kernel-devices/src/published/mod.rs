@@ -36,7 +36,8 @@ pub fn open(context: &Context) -> Result<(MappingState, Changes), Problem> {
     match &record.options.published {
         Some(published @ Published { remote: true, .. }) => {
             let claimant = Claimant::new(&directory.name, record, published);
-            let mut status = connector.relay_or(|| Relay::start(claimant, record))?.status;
+            let mut status =
+                connector.relay_or(|| Relay::start(claimant, record, context.overlay()?))?.status;
             status.mark_changed();
             Ok((blockd.wait(next_state(&mut status))?, Changes::Relay(status)))
         }

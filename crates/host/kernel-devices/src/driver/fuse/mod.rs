@@ -65,6 +65,12 @@ fn detach_mount(path: &Path) {
 }
 
 impl FuseLoop {
+    fn disk(&self, context: &Context) -> Result<Disk> {
+        // The relay of a remote mapping applies the overlay itself.
+        let overlay = if context.record.options.is_remote() { None } else { context.overlay()? };
+        Ok(Disk { size: self.size.clone(), connector: context.connector.clone(), client: None, overlay })
+    }
+
     /// Starts a keeper, unless one is running.
     fn ensure_keeper(&mut self, context: &Context) -> Result<()> {
         if let Some(descriptors) = &self.descriptors
@@ -103,7 +109,7 @@ impl FuseLoop {
             // Without direct I/O, the loop driver would split each request into pages.
             let mut losetup = Command::new("losetup");
             losetup.args(["--direct-io=on", "--sector-size=512"]);
-            losetup.args(context.record.read_only.then_some("--read-only"));
+            losetup.args(context.record.is_write_protected().then_some("--read-only"));
             losetup.args((!context.record.options.no_scan).then_some("--partscan"));
             let Err(error) = program::run(losetup.arg(device.path()).arg(file)) else { return Ok(device) };
             let next = find_free()?;
@@ -120,7 +126,7 @@ impl Driver for FuseLoop {
     fn create(&mut self, context: &mut Context) -> Result<Device> {
         self.size.store(context.record.size, Ordering::Relaxed);
         let client = Some(context.connector.connect(server::settings())?);
-        let disk = Disk { size: self.size.clone(), connector: context.connector.clone(), client };
+        let disk = Disk { client, ..self.disk(context)? };
         let directory = context.directory.path.join(MOUNT_POINT);
         // A predecessor may have died while the file system was mounted.
         detach_mount(&directory);
@@ -146,7 +152,7 @@ impl Driver for FuseLoop {
         let sectors = fs::read_to_string(device.sysfs().join("size")).unwrap_or_default();
         let size = sectors.trim().parse::<u64>().unwrap_or(0) * 512;
         self.size.store(size.max(context.record.size), Ordering::Relaxed);
-        let disk = Disk { size: self.size.clone(), connector: context.connector.clone(), client: None };
+        let disk = self.disk(context)?;
         disk.spawn(&descriptors.connection, &descriptors.inbox)?;
         self.descriptors = Some(descriptors);
         self.keeper = Some(keeper);

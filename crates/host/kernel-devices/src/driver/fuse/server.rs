@@ -5,6 +5,7 @@
 //! executes it again. The server has no other state, so the successor needs no `FUSE_INIT`.
 
 use crate::blockd::Connector;
+use crate::overlay::Overlay;
 use client::nbd_client::{self, Client, Settings};
 use nbd::client::{Command, Outcome};
 use rustix::fs::{MemfdFlags, memfd_create};
@@ -150,6 +151,7 @@ pub struct Disk {
     pub size: Arc<AtomicU64>,
     pub connector: Arc<Connector>,
     pub client: Option<Client>,
+    pub overlay: Option<Overlay>,
 }
 
 impl Disk {
@@ -242,8 +244,19 @@ impl Disk {
         Ok(())
     }
 
-    /// Executes a request, and repeats it on a new connection for as long as blockd goes away.
     fn call(&mut self, command: Command<'_>) -> Result<Outcome, Errno> {
+        if let Some(result) = self.overlay.as_ref().and_then(|overlay| overlay.absorb(command)) {
+            return result.map_err(|_| Errno::IO);
+        }
+        let outcome = self.forward(command)?;
+        match &self.overlay {
+            Some(overlay) => overlay.patch(command, outcome).map_err(|_| Errno::IO),
+            None => Ok(outcome),
+        }
+    }
+
+    /// Sends a request to blockd, and repeats it on a new connection for as long as blockd goes away.
+    fn forward(&mut self, command: Command<'_>) -> Result<Outcome, Errno> {
         while !self.connector.is_aborted() {
             match self.client.as_mut().map(|client| client.call(command)) {
                 Some(Ok(outcome)) => return Ok(outcome),

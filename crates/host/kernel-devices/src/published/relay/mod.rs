@@ -9,7 +9,7 @@
 //!
 //! - A request is sent only on a connection whose ticket metad has confirmed after the export was opened. Opening has
 //!   fenced the writes of all earlier connections, so a repeated write is never overtaken by its original.
-//! - A fenced relay stays fenced, and fails every request.
+//! - A fenced relay stays fenced, and fails every request that needs the volume.
 //! - A connection is given up for its silence only while metad responds, because no other could be made without it.
 
 mod device;
@@ -17,6 +17,7 @@ mod session;
 
 use super::claim::Claimant;
 use super::link::Link;
+use crate::overlay::Overlay;
 use crate::record::{Phase, Problem, Record};
 use anyhow::{Context, Result};
 use api::v1::MappingState;
@@ -61,14 +62,21 @@ pub struct Relay {
 
 impl Relay {
     /// Starts to connect, unless the record says that the device is fenced.
-    pub fn start(claimant: Claimant, record: &Record) -> Result<Relay> {
+    pub fn start(claimant: Claimant, record: &Record, overlay: Option<Overlay>) -> Result<Relay> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let ((orders, inbox), (reporter, status)) = (mpsc::unbounded_channel(), watch::channel(None));
         let (size, phase) = (record.size, record.phase);
         std::thread::Builder::new().name("relay".into()).spawn(move || {
             let upstream = Upstream::Fenced;
-            let mut worker =
-                Worker { claimant, reporter, size, device: None, upstream, silence_limit: SILENCE_LIMITS[0] };
+            let mut worker = Worker {
+                claimant,
+                reporter,
+                size,
+                device: None,
+                overlay,
+                upstream,
+                silence_limit: SILENCE_LIMITS[0],
+            };
             match phase {
                 Phase::Fenced => worker.report_state(),
                 Phase::Starting => worker.connect(None),
@@ -128,6 +136,7 @@ struct Worker {
     /// The size in bytes up to which the node is known to accept requests.
     size: u64,
     device: Option<Device>,
+    overlay: Option<Overlay>,
     upstream: Upstream,
     silence_limit: Duration,
 }
@@ -167,7 +176,7 @@ impl Worker {
     }
 
     fn serve(&mut self, socket: UnixStream) {
-        let device = Device::new(socket, self.size, self.claimant.is_read_only());
+        let device = Device::new(socket, self.size, self.claimant.is_read_only() && self.overlay.is_none());
         self.device = device.inspect_err(|error| tracing::error!(%error, "cannot serve the device")).ok();
         // The device will repeat the requests of its previous socket, so those must not complete any more.
         if let Upstream::Connected(session) = &self.upstream
@@ -181,6 +190,11 @@ impl Worker {
     fn take_requests(&mut self) {
         let Some(device) = &mut self.device else { return };
         while let Some(id) = device.next_request() {
+            if let Some(result) = self.overlay.as_ref().and_then(|overlay| overlay.absorb(device.command(id)))
+            {
+                device.complete(id, result);
+                continue;
+            }
             match &mut self.upstream {
                 Upstream::Connected(session) => session.submit(id, device.command(id)),
                 Upstream::Connecting(_) => {}
@@ -213,6 +227,10 @@ impl Worker {
                 {
                     (self.silence_limit, session.silence_limit) = (SILENCE_LIMITS[0], SILENCE_LIMITS[0]);
                 }
+                let result = match &self.overlay {
+                    Some(overlay) => result.and_then(|outcome| overlay.patch(device.command(id), outcome)),
+                    None => result,
+                };
                 device.complete(id, result);
             }
             (Notice::Completed(..), None) => {}
