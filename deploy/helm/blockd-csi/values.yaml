@@ -102,7 +102,8 @@ node:
   kubeletDir: /var/lib/kubelet
   # The mapping service's socket on the host. If the blockd package listens there, the mapping pod stands by.
   mappingSocket: /run/blockd-map/service.sock
-  # The resources of the mapping pod, through which all I/O passes. Set no limits: they would stall the node's volumes.
+  # The resources of each of the two containers of the mapping pod, through which all I/O passes.
+  # Set no limits: they would stall the node's volumes.
   mappingResources:
     requests: {cpu: 100m, memory: 64Mi}
   # The number of volumes that the scheduler allows on one node. 0 means no limit.

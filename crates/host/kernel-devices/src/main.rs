@@ -63,6 +63,9 @@ enum Command {
         /// stand by while another service has the socket
         #[arg(long, requires = "socket")]
         container: bool,
+        /// Stay idle while another container holds the lock on this file, which the containers of one pod share
+        #[arg(long, value_name = "PATH", requires = "container")]
+        pod_lock: Option<PathBuf>,
         /// Be the service that --container starts
         #[arg(long, requires = "container", hide = true)]
         supervised: bool,
@@ -70,7 +73,7 @@ enum Command {
 }
 
 fn serve(command: Command) -> anyhow::Result<ExitCode> {
-    let Command::Serve { socket, admin_socket, state_dir, container, supervised } = command;
+    let Command::Serve { socket, admin_socket, state_dir, container, pod_lock, supervised } = command;
     let admin_socket = admin_socket.or_else(|| Some(state_dir.as_ref()?.join("admin.sock")));
     let link_dir = std::env::var_os("BLOCKD_LINK_DIR").unwrap_or(kernel_devices::DEFAULT_LINK_DIR.into());
     let server = kernel_devices::host::Server {
@@ -82,7 +85,8 @@ fn serve(command: Command) -> anyhow::Result<ExitCode> {
     if let Some(socket) = socket.as_deref().filter(|_| container && !supervised) {
         let mut service = std::process::Command::new(std::env::current_exe()?);
         service.args(std::env::args_os().skip(1)).arg("--supervised");
-        return kernel_devices::host::supervise(&server, socket, &mut service).map(|()| ExitCode::SUCCESS);
+        return kernel_devices::host::supervise(&server, socket, pod_lock.as_deref(), &mut service)
+            .map(|()| ExitCode::SUCCESS);
     }
     match server.run(socket.as_deref())? {}
 }

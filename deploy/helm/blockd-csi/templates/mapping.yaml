@@ -37,12 +37,16 @@ spec:
       terminationGracePeriodSeconds: 300
       containers:
         # There is no liveness probe, because process 1 restarts the others, and killing it would pause all volumes.
-        - name: mapping
-          {{- include "blockd.image" . | nindent 10 }}
+        # Either container is idle until the other dies. A killed container cannot exit, and so is not restarted, until
+        # another has completed its requests to the devices.
+        {{- range list "mapping" "mapping-2" }}
+        - name: {{ . }}
+          {{- include "blockd.image" $ | nindent 10 }}
           command: [/usr/bin/blockd-map]
           args:
             - serve
             - --container
+            - --pod-lock=/run/pod/active
             - --socket=/run/blockd-map/{{ base $node.mappingSocket }}
           securityContext:
             privileged: true
@@ -51,6 +55,7 @@ spec:
           {{- end }}
           terminationMessagePolicy: FallbackToLogsOnError
           volumeMounts:
+            - {name: pod, mountPath: /run/pod}
             - {name: service, mountPath: /run/blockd-map}
             - {name: mappings, mountPath: /run/blockd/map}
             - {name: dev, mountPath: /dev}
@@ -60,7 +65,10 @@ spec:
             - name: kubelet
               mountPath: {{ $node.kubeletDir }}
               mountPropagation: HostToContainer
+        {{- end }}
       volumes:
+        - name: pod
+          emptyDir: {medium: Memory}
         - name: service
           hostPath: {path: {{ dir $node.mappingSocket | quote }}, type: DirectoryOrCreate}
         # Like the devices, their records must outlive the pod and vanish at a reboot.

@@ -53,8 +53,14 @@ fn wait_for_writes(vm: &mut Vm) -> Result<()> {
 }
 
 /// Starts the service in a PID namespace, all of whose processes end with the first, as those of a container do.
+fn spawn_container(vm: &mut Vm, name: &str, pod: &str) -> Result<()> {
+    vm.sh(&format!("unshare --pid --fork {SERVE} --container --pod-lock /run/{pod}.lock &> {name}.log & echo $! > {name}.pid"))?;
+    wait_for_log(vm, name, "idle while")
+}
+
+/// Starts the first container of the pod `name`.
 fn start_container(vm: &mut Vm, name: &str) -> Result<()> {
-    vm.sh(&format!("unshare --pid --fork {SERVE} --container &> {name}.log & echo $! > {name}.pid"))?;
+    spawn_container(vm, name, name)?;
     wait_for_log(vm, name, "has started")
 }
 
@@ -76,11 +82,15 @@ fn replace_containers(vm: &mut Vm) -> Result<()> {
     wait_for_writes(vm)?;
 
     // A deleted pod serves until its replacement runs.
+    spawn_container(vm, "idle", "upgraded")?;
     vm.sh("kill $(pgrep --parent $(cat upgraded.pid))")?;
     wait_for_log(vm, "upgraded", "stopping")?;
     wait_for_writes(vm)?;
+    vm.sh("pgrep --parent $(cat upgraded.pid)").context("the idle container has passed for a successor")?;
+    vm.sh("kill $(pgrep --parent $(cat idle.pid))")?;
     start_container(vm, "replacement")?;
     wait_for_exit(vm, "upgraded")?;
+    wait_for_exit(vm, "idle")?;
     wait_for_writes(vm)?;
 
     // After a crash, a request waits while the host has no container at all.
@@ -89,7 +99,16 @@ fn replace_containers(vm: &mut Vm) -> Result<()> {
     vm.sh("dd if=/dev/nbd64 of=/dev/null iflag=direct count=1 &> read.log & echo $! > read.pid")?;
     eventually(TIMEOUT_SECS, || vm.sh("grep 'disk sleep' /proc/$(cat read.pid)/status"))?;
     start_container(vm, "restarted")?;
-    wait_for_log(vm, "read", "1+0 records in")
+    wait_for_log(vm, "read", "1+0 records in")?;
+
+    // A container that is killed during a flush can exit only with the help of the pod's other container.
+    spawn_container(vm, "second", "restarted")?;
+    let enter = "nsenter --pid --target $(pgrep --parent $(cat restarted.pid))";
+    vm.sh(&format!("{enter} sh -c 'kill -STOP $(cat {MAPPING}/alive); exec sync -f /mnt' &> sync.log &"))?;
+    eventually(TIMEOUT_SECS, || vm.sh("pgrep --runstates D --exact sync"))?;
+    vm.sh("kill -9 $(pgrep --parent $(cat restarted.pid))")?;
+    wait_for_exit(vm, "restarted")?;
+    wait_for_writes(vm)
 }
 
 fn scenario(cluster: &Cluster, vm: &mut Vm, in_container: bool) -> Result<()> {

@@ -103,6 +103,10 @@ impl KernelNbd {
     /// Those requests may need a new socket, so another thread does the waiting.
     fn set_resend_timer(&mut self, device: Device) -> bool {
         let write = move || {
+            // SIGKILL does not end the wait. If this thread shared the mapper's descriptors, it would then hold the
+            // mapper's lock and socket against the successor that must complete the requests.
+            // SAFETY: other threads keep their descriptors, and this one uses no earlier one but standard error.
+            unsafe { libc::syscall(libc::SYS_close_range, 3_u32, u32::MAX, libc::CLOSE_RANGE_UNSHARE) };
             if let Err(error) = std::fs::write(device.sysfs().join("queue/io_timeout"), RESEND_AFTER_MS) {
                 tracing::warn!(%error, "requests will pause for 30 seconds when blockd restarts");
             }

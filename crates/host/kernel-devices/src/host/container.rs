@@ -7,6 +7,8 @@
 //!
 //! - Several containers may run at once, also beside the packaged service. A container starts a service only while
 //!   nothing listens on the socket, and a mapper only for a device that has none.
+//! - Only one container of a pod is active. A killed container cannot exit while one of its processes waits for a
+//!   device, so the kubelet does not restart it. The idle one has no such process, and continues the devices.
 //! - This process never opens a device, and no error ends it once it has started a child.
 
 use super::server::Server;
@@ -24,49 +26,68 @@ use tokio::signal::unix::{SignalKind, signal};
 
 /// The interval between checks. It adds to the pause of a device whose mapper has ended.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// How long the runtime gets to deliver a signal that has already arrived.
+const SIGNAL_DELAY: Duration = Duration::from_millis(10);
 /// How long a new service may take to listen before it is replaced.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
-/// Each container holds a shared lock on this file in the state directory, until it is asked to stop.
+/// Each active container holds a shared lock on this file in the state directory, until it is asked to stop.
 const PRESENCE_FILE: &str = "containers";
 
 /// Keeps the mappers of `server` running, and runs `service` whenever nothing listens on `socket`.
 ///
-/// After SIGTERM, it returns as soon as another container is running or no device is left.
+/// It first waits for the lock on the file `pod_lock`. After SIGTERM, it returns as soon as another pod is running or no
+/// device is left.
 ///
 /// # Errors
-/// Fails if the state directory is inaccessible.
-pub fn supervise(server: &Server, socket: &Path, service: &mut Command) -> Result<()> {
+/// Fails if the state directory or `pod_lock` is inaccessible.
+pub fn supervise(
+    server: &Server,
+    socket: &Path,
+    pod_lock: Option<&Path>,
+    service: &mut Command,
+) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let mut terminate = runtime.block_on(async { signal(SignalKind::terminate()) })?;
+    let mut await_sigterm = |timeout: Duration| {
+        runtime.block_on(async { tokio::time::timeout(timeout, terminate.recv()).await }).is_ok()
+    };
+    tracing::info!("idle while another container of this pod is active");
+    let _active = pod_lock.map(|path| lock(path, File::lock)).transpose()?;
     let path = server.state_dir.join(PRESENCE_FILE);
-    let mut presence = Some(announce(&path).with_context(|| format!("cannot lock {}", path.display()))?);
+    // A container that was asked to stop while it was idle must not pass for another pod's successor.
+    let mut presence = if await_sigterm(SIGNAL_DELAY) { None } else { Some(lock(&path, File::lock_shared)?) };
     tracing::info!(standby = UnixStream::connect(socket).is_ok(), "the container has started");
     let mut child: Option<Child> = None;
-    loop {
+    while presence.is_some() || !has_successor(&path) {
         if UnixStream::connect(socket).is_err() {
             start_service(service, socket, &mut child);
         }
         let has_devices = revive_mappers(&server.admin_socket);
-        if presence.is_none() && (!has_devices || has_successor(&path)) {
-            return Ok(());
+        if presence.is_none() && !has_devices {
+            break;
         }
         // Process 1 inherits the mappers of a service that has crashed.
         while let Ok(Some((pid, _))) = wait(WaitOptions::NOHANG) {
             child = child.filter(|child| Pid::from_child(child) != pid);
         }
-        if runtime.block_on(async { tokio::time::timeout(CHECK_INTERVAL, terminate.recv()).await }).is_ok() {
-            tracing::info!("stopping once another container is running or no device is left");
+        if await_sigterm(CHECK_INTERVAL) {
+            tracing::info!("stopping once another pod is running or no device is left");
             presence = None;
         }
     }
+    Ok(())
 }
 
-fn announce(path: &Path) -> std::io::Result<File> {
-    fs::create_dir_all(path.parent().unwrap_or(path))?;
-    // Any user who could open the file could also lock it, and keep containers from starting.
-    let file = File::options().create(true).append(true).mode(0o600).open(path)?;
-    file.lock_shared()?;
-    Ok(file)
+fn lock(path: &Path, acquire: fn(&File) -> std::io::Result<()>) -> Result<File> {
+    let open = || -> std::io::Result<File> {
+        fs::create_dir_all(path.parent().unwrap_or(path))?;
+        // Any user who could open the file could also lock it, and keep containers from starting.
+        let file = File::options().create(true).append(true).mode(0o600).open(path)?;
+        // SIGTERM does not end the wait, because tokio's handler has `SA_RESTART`.
+        acquire(&file)?;
+        Ok(file)
+    };
+    open().with_context(|| format!("cannot lock {}", path.display()))
 }
 
 fn has_successor(path: &Path) -> bool {
