@@ -21,9 +21,31 @@ const PROPERTIES_DIR: &str = "/run/blockd/map/.udev";
 const LOCK_TIMEOUT: Duration = Duration::from_secs(45);
 /// How often a link is created again because another mapper or udev has just removed its empty directory.
 const LINK_ATTEMPTS: usize = 5;
+const RULES: &str = include_str!("../../../../deploy/debian/blockd.rules");
+const RULES_DIR: &str = "/run/udev/rules.d";
+/// With the name of the package's file, this one would override it.
+const RULES_FILE: &str = "55-blockd-pod.rules";
+/// udev looks for new rules before an event, unless it has done so within three seconds.
+const RELOAD_DELAY: Duration = Duration::from_secs(4);
 
 fn has_udev() -> bool {
     Path::new("/run/udev/control").exists()
+}
+
+/// Gives a host without the package its udev rules until it reboots, and returns once they apply to new devices.
+pub fn install_rules() -> Result<()> {
+    if !has_udev() {
+        return Ok(());
+    }
+    let path = Path::new(RULES_DIR).join(RULES_FILE);
+    if fs::read_to_string(&path).ok().as_deref() != Some(RULES) {
+        fs::create_dir_all(RULES_DIR)
+            .and_then(|()| platform::files::replace(Path::new(RULES_DIR), RULES_FILE, RULES))
+            .with_context(|| format!("cannot write {}", path.display()))?;
+    }
+    let age = path.metadata()?.modified()?.elapsed().unwrap_or_default();
+    std::thread::sleep(RELOAD_DELAY.saturating_sub(age));
+    Ok(())
 }
 
 /// Keeps other mappers from choosing a device number until the result is dropped. Two that chose the same number
@@ -44,11 +66,16 @@ pub fn announce(name: &str, record: &Record, device: Device) -> Result<()> {
         return Ok(());
     }
     let mut properties = format!("BLOCKD_MAPPING={}\nBLOCKD_VOLUME={name}\n", record.label());
-    if record.options.link_dir == Path::new(DEFAULT_LINK_DIR) {
+    // A container has no udevadm for `settle`, so udev must leave its links alone.
+    if record.options.link_dir == Path::new(DEFAULT_LINK_DIR) && !record.options.is_in_container() {
         properties += &format!("BLOCKD_LINK=blockd/{name}\n");
     }
     if record.options.no_scan {
         properties += "UDEV_DISABLE_PERSISTENT_STORAGE_RULES_FLAG=1\n";
+    }
+    // bcache probes devices by itself. This flag can also hide a device from systemd, which `/etc/fstab` needs.
+    if record.options.published.is_some() {
+        properties += "DM_UDEV_DISABLE_OTHER_RULES_FLAG=1\n";
     }
     fs::create_dir_all(PROPERTIES_DIR).context(PROPERTIES_DIR)?;
     fs::write(Path::new(PROPERTIES_DIR).join(device.name()), properties).context(PROPERTIES_DIR)

@@ -58,6 +58,7 @@ spec:
             - {name: pod, mountPath: /run/pod}
             - {name: service, mountPath: /run/blockd-map}
             - {name: mappings, mountPath: /run/blockd/map}
+            - {name: udev, mountPath: /run/udev}
             - {name: dev, mountPath: /dev}
             - {name: sys, mountPath: /sys}
             - {name: modules, mountPath: /lib/modules, readOnly: true}
@@ -74,6 +75,9 @@ spec:
         # Like the devices, their records must outlive the pod and vanish at a reboot.
         - name: mappings
           hostPath: {path: /run/blockd/map, type: DirectoryOrCreate}
+        # For the rules that keep the host from activating the LVM volumes and RAID arrays on a guest's disk.
+        - name: udev
+          hostPath: {path: /run/udev, type: DirectoryOrCreate}
         - name: dev
           hostPath: {path: /dev, type: Directory}
         - name: sys

@@ -39,7 +39,7 @@ const PRESENCE_FILE: &str = "containers";
 /// device is left.
 ///
 /// # Errors
-/// Fails if the state directory or `pod_lock` is inaccessible.
+/// Fails if the state directory, udev's directory or `pod_lock` is inaccessible.
 pub fn supervise(
     server: &Server,
     socket: &Path,
@@ -53,6 +53,8 @@ pub fn supervise(
     };
     tracing::info!("idle while another container of this pod is active");
     let _active = pod_lock.map(|path| lock(path, File::lock)).transpose()?;
+    // Without the rules, the host would activate the LVM volumes and RAID arrays of a guest's disk.
+    crate::links::install_rules()?;
     let path = server.state_dir.join(PRESENCE_FILE);
     // A container that was asked to stop while it was idle must not pass for another pod's successor.
     let mut presence = if await_sigterm(SIGNAL_DELAY) { None } else { Some(lock(&path, File::lock_shared)?) };
