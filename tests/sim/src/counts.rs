@@ -106,6 +106,9 @@ counted! {
         SharedCache = "LIN and VIEWS, blocks from the shared cache",
         Cleaned = "WAL, drives whose cleaner had moved blocks",
         BadCopy = "WAL, bad copies of metadata that a store found",
+        Ticket = "TICKET",
+        Claim = "CLAIM",
+        Quiesced = "QUIESCED",
     }
 }
 
@@ -153,6 +156,9 @@ counted! {
         Encrypted = "encrypted volumes requested",
         EncryptedClone = "encrypted clones requested",
         DriveGrown = "drives grown",
+        HostFenced = "silent Kubernetes hosts fenced",
+        MigrationCancelled = "ReadWriteMany migrations cancelled",
+        TwoWriters = "ReadWriteMany migrations with two writers",
     }
 }
 

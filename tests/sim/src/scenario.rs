@@ -89,6 +89,8 @@ pub struct Scenario {
     pub block_map: Option<u64>,
     /// How often the operator tries to grow a drive.
     pub drive_growths: u64,
+    /// The guests are Kubernetes pods, which open their volumes by ticket.
+    pub publications: bool,
 }
 
 /// The parameters of a scenario with pools.
@@ -210,6 +212,8 @@ pub enum Focus {
     Full,
     /// There are two pools, unless the drives are small or can be lost.
     Pools,
+    /// The volumes are published to Kubernetes hosts. There are no clones, shrinks or metadata restores.
+    Publications,
 }
 
 impl Focus {
@@ -217,7 +221,7 @@ impl Focus {
     fn adjust(self, small_drives: bool, snapshots: u64, clones: u64) -> (u64, u64) {
         // Small drives have no capacity for additional volumes.
         let clones = match (small_drives, snapshots) {
-            _ if self == Focus::Restores => 0,
+            _ if matches!(self, Focus::Restores | Focus::Publications) => 0,
             (true, _) => 0,
             _ if self == Focus::Clones => 700,
             (_, 0) => 0,
@@ -225,7 +229,9 @@ impl Focus {
         };
         let snapshots = if clones > 0 { snapshots.max(12) } else { snapshots };
         match self {
-            Focus::Any | Focus::Restores | Focus::Full | Focus::Pools => (snapshots, clones),
+            Focus::Any | Focus::Restores | Focus::Full | Focus::Pools | Focus::Publications => {
+                (snapshots, clones)
+            }
             Focus::Snapshots | Focus::Clones => (snapshots.max(4), clones),
         }
     }
@@ -250,6 +256,9 @@ impl Scenario {
         scenario.add_shards(shards);
         scenario.add_map_limit();
         scenario.add_drive_growths();
+        if focus == Focus::Publications {
+            scenario.add_publications();
+        }
         scenario
     }
 
@@ -325,6 +334,7 @@ impl Scenario {
             scripted_snapshots: false,
             block_map: None,
             drive_growths: 0,
+            publications: false,
         }
     }
 
@@ -354,6 +364,15 @@ impl Scenario {
         if rng.permille(if self.small_drives { 400 } else { 150 }) {
             self.drive_growths = rng.pick(&[2, 5, 12]);
         }
+    }
+
+    /// Hands the volumes to Kubernetes. metad refuses an operator's migration of such a volume, and both a shrink and a
+    /// metadata restore may end a claim that CLAIM expects to stand.
+    fn add_publications(&mut self) {
+        self.publications = true;
+        self.operator.migrations = 0;
+        self.operator.resizes = 0;
+        self.faults.retain(|(fault, _)| *fault != Fault::MetadRestored);
     }
 
     /// Makes some volumes of some scenarios encrypted.
@@ -468,6 +487,7 @@ impl Scenario {
             scripted_snapshots: false,
             block_map: None,
             drive_growths: 0,
+            publications: false,
             operator: OperatorMix {
                 snapshots,
                 groups,

@@ -19,13 +19,14 @@ pub const CLEAN_ROOM: &str = "clean-room";
 /// The distance between the first simulator seeds of two consecutive days.
 const SEEDS_PER_DAY: u64 = 1_000_000;
 /// The simulator's runs: the number of seeds, and the option that forces one kind of scenario.
-const SIMULATOR_RUNS: [(u32, &str); 7] = [
+const SIMULATOR_RUNS: [(u32, &str); 8] = [
     (1000, ""),
     (200, "--snapshots"),
     (200, "--pools"),
     (200, "--shards"),
     (200, "--restores"),
     (200, "--full"),
+    (200, "--publications"),
     (200, "--schedules"),
 ];
 
@@ -114,7 +115,7 @@ pub const SUITES: &[Suite] = &[
     },
     Suite {
         name: "simulator",
-        description: "2,200 simulator seeds that differ every day",
+        description: "2,400 simulator seeds that differ every day",
         needs_root: false,
         needs: &[],
         queue: Queue::Background,

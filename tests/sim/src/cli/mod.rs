@@ -5,7 +5,7 @@ mod schedules;
 
 use clap::{Parser, ValueEnum};
 use proto::bugs::Bug;
-use sim::counts::{Fault, Guest, Operator};
+use sim::counts::{Fault, Guest, Operator, Property};
 use sim::{Counts, Focus, Options, Outcome};
 use std::num::NonZero;
 use std::ops::Range;
@@ -19,6 +19,16 @@ const SEEDS_DEFAULT: u64 = 200;
 
 /// Batches of at least this many seeds must exercise every coverage counter.
 const COVERAGE_SEEDS: u64 = 150;
+
+/// The counters that only `--publications` exercises.
+const PUBLICATION_COUNTERS: [&str; 6] = [
+    Property::Ticket.name(),
+    Property::Claim.name(),
+    Property::Quiesced.name(),
+    Operator::HostFenced.name(),
+    Operator::MigrationCancelled.name(),
+    Operator::TwoWriters.name(),
+];
 
 #[derive(Clone, Copy, ValueEnum)]
 enum BugsMode {
@@ -79,6 +89,9 @@ pub struct Cli {
     /// Move volumes between two pools in every scenario that neither fills nor loses drives
     #[arg(long, group = "focus")]
     pools: bool,
+    /// Publish the volumes to Kubernetes hosts, which fail over, migrate and freeze, in every scenario
+    #[arg(long, group = "focus")]
+    publications: bool,
     /// Run several shards per node in every scenario
     #[arg(long)]
     shards: bool,
@@ -120,6 +133,7 @@ impl Cli {
             (self.restores, Focus::Restores),
             (self.full, Focus::Full),
             (self.pools, Focus::Pools),
+            (self.publications, Focus::Publications),
         ];
         flags.into_iter().find_map(|(set, focus)| set.then_some(focus)).unwrap_or_default()
     }
@@ -147,6 +161,7 @@ impl Cli {
             Focus::Restores => " --restores",
             Focus::Full => " --full",
             Focus::Pools => " --pools",
+            Focus::Publications => " --publications",
         };
         let shards = if options.shards { " --shards" } else { "" };
         format!("{command} --seed {seed}{nodes}{focus}{shards}{scenario}{bug} --steps")
@@ -267,6 +282,7 @@ impl Cli {
 
     fn check_coverage(&self, counts: &Counts, done: u64) -> bool {
         let mut zeroes = counts.zeroes();
+        zeroes.retain(|z| PUBLICATION_COUNTERS.contains(z) == self.publications);
         // These scenarios exclude clones, so require only the event that they focus on.
         match self.focus() {
             Focus::Restores => zeroes.retain(|z| *z == Fault::MetadRestored.name()),

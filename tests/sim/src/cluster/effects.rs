@@ -48,12 +48,13 @@ impl World {
             }
             Effect::SharedCacheGet { token, names } => self.shared_cache_get(host, run_id, token, &names),
             Effect::SharedCachePut { entries } => self.shared_cache_put(entries),
-            Effect::ExportOpened { export, info } => self.export_opened(host, run_id, export, info.geometry),
+            Effect::ExportOpened { export, info } => self.export_opened(host, run_id, export, &info),
             Effect::ExportRefused { export, error } => self.export_refused(host, run_id, export, &error),
             Effect::ExportClosed { export } => self.export_closed(host, run_id, export),
             Effect::ExportBroken { export } => self.export_broken(host, run_id, export),
             Effect::ExportResized { export, geometry } => self.export_sized((host, run_id, export), geometry),
-            Effect::ExportContinued { .. } | Effect::ExportReconnect { .. } => {}
+            Effect::ExportContinued { export, point } => self.export_continued(export, point),
+            Effect::ExportReconnect { .. } => {}
             Effect::Complete { export, ticket, result } => {
                 self.completed(host, run_id, export, ticket, &result)
             }

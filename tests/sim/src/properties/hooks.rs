@@ -30,6 +30,9 @@ impl World {
         }
         let now = self.now;
         self.properties.times.entry((volume, ticket)).and_modify(|t| t.1 = Some(now));
+        if let Some(claimed) = request.ticket.filter(|_| request.op.writes()) {
+            self.check_ticket(volume, claimed, request.at);
+        }
         self.check_one(volume, &request);
         if matches!(request.op, GuestOp::Write { .. } | GuestOp::Discard { .. } | GuestOp::WriteZeroes { .. })
         {

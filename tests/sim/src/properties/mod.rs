@@ -20,6 +20,7 @@ mod one;
 mod placed;
 mod same;
 mod space;
+mod tickets;
 mod views;
 mod wal;
 
@@ -34,6 +35,8 @@ pub use wal::Wal;
 pub struct IssuedRequest {
     pub at: Time,
     pub client: u32,
+    /// The ticket with which the client has opened a published volume.
+    pub ticket: Option<u64>,
     pub op: GuestOp,
 }
 
@@ -43,6 +46,8 @@ pub struct PropertyState {
     in_flight: BTreeMap<(usize, Ticket), IssuedRequest>,
     /// The times at which each request was issued and successfully completed.
     times: BTreeMap<(usize, Ticket), (Time, Option<Time>)>,
+    /// When the first write with each ticket of a published volume was acknowledged.
+    first_writes: BTreeMap<(usize, u64), Time>,
     pub one: one::One,
     pub evidence: evidence::Evidence,
     pub ackset: ackset::AckSet,
@@ -55,10 +60,10 @@ impl PropertyState {
         &mut self,
         now: Time,
         (volume, key): (usize, Option<proto::keys::DataKeyId>),
-        client: u32,
+        (client, ticket): (u32, Option<u64>),
         request: &GuestRequest,
     ) {
-        let a = IssuedRequest { at: now, client, op: request.op.clone() };
+        let a = IssuedRequest { at: now, client, ticket, op: request.op.clone() };
         self.ackset.record_request(volume, key, request);
         self.in_flight.insert((volume, request.ticket), a);
         self.times.insert((volume, request.ticket), (now, None));

@@ -7,7 +7,7 @@ use crate::cluster::host::Input;
 use crate::cluster::net::HostIndex;
 use crate::workload::guest::{Client, ClientState};
 use crate::world::{Phase, Scheduled, World};
-use node::{Event, ExportError};
+use node::{Event, ExportError, ExportInfo};
 use oracle::OpId;
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT};
 use proto::{ExportId, Generation, Geometry, Span, Ticket};
@@ -90,8 +90,9 @@ impl World {
         };
         let c = &v.clients[client];
         let (host, run_id, export, client) = (c.host, c.run_id, c.export, c.number);
+        let ticket = c.ticket;
         let key = self.key_named(&self.volumes[volume].name);
-        self.properties.record_request(self.now, (volume, key), client, &request);
+        self.properties.record_request(self.now, (volume, key), (client, ticket), &request);
         if let GuestOp::Write { offset, fua: true, .. } = request.op
             && self.rng.permille(500)
         {
@@ -198,10 +199,10 @@ impl World {
         }
     }
 
-    /// Attaches a volume's guest on `host`, or on a random host, unless it is already attached.
+    /// Attaches a volume's guest on `host`, or on a random host, unless it is attached or Kubernetes does that.
     pub fn guest_attach(&mut self, volume: usize, host: Option<HostIndex>, force: bool) {
         let v = &self.volumes[volume];
-        if v.current_client().is_some() || !v.is_live() || v.keep_detached {
+        if v.current_client().is_some() || !v.is_live() || v.keep_detached || self.scenario.publications {
             return;
         }
         // A migration in progress ends together with its source attachment.
@@ -235,14 +236,17 @@ impl World {
         }
     }
 
-    pub fn export_opened(&mut self, host: HostIndex, run_id: u64, export: ExportId, geometry: Geometry) {
+    pub fn export_opened(&mut self, host: HostIndex, run_id: u64, export: ExportId, info: &ExportInfo) {
         if self.reader_opened((host, run_id, export)) {
             return;
         }
         let Some(v) = self.volume_of(host, run_id, export) else { return };
         let v = self.resolve_client_volume(v, host, run_id, export);
         self.check_owning_shard(v, host);
-        self.export_sized((host, run_id, export), geometry);
+        self.export_sized((host, run_id, export), info.geometry);
+        if self.device_opened(host, export, info.point) {
+            return;
+        }
         let epoch = self.branch_of(v).and_then(|b| self.session_epoch(host, b));
         let standby = self.volumes[v].client(host, run_id, export).is_some_and(|c| c.standby);
         // A target that starts a session of its own after a loss is a new guest to blockd, which is a known limit.
@@ -280,6 +284,12 @@ impl World {
 
     /// Closes an export on which every further request would fail.
     pub fn export_broken(&mut self, host: HostIndex, run_id: u64, export: ExportId) {
+        if let Some(v) = self.volume_of(host, run_id, export)
+            && let Some(ticket) = self.volumes[v].client(host, run_id, export).and_then(|c| c.ticket)
+        {
+            self.check_broken_ticket(v, ticket);
+            self.device_broken(export);
+        }
         let after = Span::micros(self.rng.within(1, 5000));
         self.schedule_event(after, host, run_id, Event::CloseExport { export });
         self.export_closed(host, run_id, export);

@@ -15,7 +15,8 @@ use oracle::{Entry, OpId, OpKind, Outcome, VolumeNumber, ZERO};
 use proto::limits::{BLOCK, SECTOR};
 use proto::message::{BlockState, Run};
 use proto::{BranchId, Epoch, ExportId, Generation, Level, Ticket, Time};
-use std::collections::BTreeMap;
+use schema::v1::FreezeState;
+use std::collections::{BTreeMap, BTreeSet};
 use volume::{GuestData, GuestError, GuestOp, GuestReply, GuestRequest};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -53,6 +54,8 @@ pub struct Client {
     pub displaced: bool,
     /// This is the end of a live migration on which the guest is not running. It only reads.
     pub standby: bool,
+    /// The ticket with which a published volume was opened.
+    pub ticket: Option<u64>,
     /// The volume size in blocks, as last reported to this export.
     pub size: u64,
     pending: BTreeMap<Ticket, Pending>,
@@ -65,6 +68,20 @@ impl Client {
     pub fn alive(&self) -> bool {
         self.state != ClientState::Closed
     }
+}
+
+/// The freezes of one volume. See the `freeze` module.
+#[derive(Debug, Default)]
+pub struct Freezer {
+    /// The round that the leader has last ordered, or 0.
+    pub order: u64,
+    pub mapping: u64,
+    pub round: u64,
+    pub state: FreezeState,
+    /// The snapshots that existed when the latest freeze began.
+    pub earlier: BTreeSet<u128>,
+    /// The snapshots that may be marked as quiesced.
+    pub covered: BTreeSet<u128>,
 }
 
 /// A volume and the guest that uses it.
@@ -88,6 +105,7 @@ pub struct Volume {
     pub keep_detached: bool,
     /// The guest issues no requests because it is about to migrate.
     pub frozen: bool,
+    pub freezer: Freezer,
     pub clients: Vec<Client>,
     /// The number of the newest client that was served.
     served: u32,
@@ -125,6 +143,7 @@ impl Volume {
             trashed: false,
             keep_detached: false,
             frozen: false,
+            freezer: Freezer::default(),
             clients: vec![],
             served: 0,
             served_epoch: Epoch(0),
@@ -165,6 +184,7 @@ impl Volume {
             since: now,
             displaced: false,
             standby: false,
+            ticket: None,
             size: 0,
             pending: BTreeMap::new(),
         });
@@ -183,6 +203,16 @@ impl Volume {
     /// grow.
     pub fn must_grow(&self, client: &Client) -> bool {
         client.size < self.layout.first + self.layout.blocks
+    }
+
+    pub fn newest_client(&self) -> u32 {
+        self.served
+    }
+
+    /// Allocates the next client number, and returns the checker's entry.
+    pub fn begin_client(&mut self) -> Entry {
+        self.served += 1;
+        Entry::Attached { volume: self.number, client: self.served }
     }
 
     fn is_shared(&self) -> bool {

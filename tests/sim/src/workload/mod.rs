@@ -2,12 +2,14 @@
 //!
 //! `guest` generates requests within the region that `layout` defines, and `driver` submits them and keeps the
 //! guests attached. `migration` moves guests between nodes. `operator`, `offline`, `rewind` and `pools` issue admin requests,
-//! `lineage` follows the resulting clones and rollbacks, and `readers` reads snapshots.
+//! `lineage` follows the resulting clones and rollbacks, and `readers` reads snapshots. `publications` and `freeze` play
+//! Kubernetes and its hosts.
 
 pub mod cipher;
 mod drive_growth;
 pub mod driver;
 pub mod encryption;
+mod freeze;
 pub mod guest;
 pub mod layout;
 mod lineage;
@@ -15,5 +17,6 @@ mod migration;
 mod offline;
 pub mod operator;
 mod pools;
+pub mod publications;
 pub mod readers;
 mod rewind;

@@ -26,6 +26,7 @@ use crate::rng::Rng;
 use crate::scenario::Scenario;
 use crate::workload::guest::Volume;
 use crate::workload::operator::Snapshots;
+use crate::workload::publications::Device;
 use crate::workload::readers::Readers;
 use crate::world::queue::Queue;
 use crate::world::trace::Trace;
@@ -104,6 +105,8 @@ pub enum Scheduled {
     Migration {
         volume: usize,
     },
+    /// Kubernetes and its hosts act.
+    Publications,
     /// The script of a directed scenario continues, unless it has already left this position.
     Script {
         position: usize,
@@ -187,6 +190,8 @@ pub struct World {
     pub properties: PropertyState,
     pub snapshots: Snapshots,
     pub readers: Readers,
+    /// Every block device that a Kubernetes host has had in this run.
+    pub devices: Vec<Device>,
     pub counts: Counts,
     pub trace: Trace,
     pub phase: Phase,
@@ -241,6 +246,7 @@ impl World {
             properties: PropertyState::default(),
             snapshots: Snapshots::default(),
             readers: Readers::default(),
+            devices: vec![],
             counts: Counts::default(),
             trace: Trace::new(print),
             phase: Phase::Setup,
@@ -345,6 +351,7 @@ impl World {
             Scheduled::Operator => self.operator_step(),
             Scheduled::OfflineOp { volume } => self.offline_op_step(volume),
             Scheduled::Migration { volume } => self.migration_step(volume),
+            Scheduled::Publications => self.publication_step(),
             Scheduled::Script { position } => self.continue_script(position),
             Scheduled::Fault => self.inject_fault(),
             Scheduled::FollowUpFault { host } => self.follow_up_fault(host),

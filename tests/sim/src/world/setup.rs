@@ -28,7 +28,7 @@ impl World {
             self.create_drives(i);
             self.schedule(Span::millis(1), Scheduled::Start { host: i });
         }
-        if self.scenario.shards != [1] || self.scenario.drive_growths > 0 {
+        if self.scenario.shards != [1] || self.scenario.drive_growths > 0 || self.scenario.publications {
             self.metad.apply_directly(Op::LevelRaise { to: proto::compat::FeatureLevel::NEWEST });
         }
         self.create_pools();
@@ -157,6 +157,9 @@ impl World {
                 if self.scenario.operator.migrations > 0 {
                     self.schedule(after_surge(Span::secs(1)), Scheduled::Migration { volume });
                 }
+            }
+            if self.scenario.publications {
+                self.schedule(Span(1), Scheduled::Publications);
             }
             self.start_script(after_surge(Span(0)));
             if self.scenario.operator.snapshots > 0 {

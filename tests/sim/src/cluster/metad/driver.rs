@@ -1,7 +1,7 @@
 //! Delivers requests to the simulated metad, and carries out its effects.
 
 use crate::cluster::host::Input;
-use crate::cluster::metad::{MetadEvent, Requester, Stream};
+use crate::cluster::metad::{HostCall, MetadEvent, Requester, Stream};
 use crate::cluster::net::{HostIndex, index_of, node_of};
 use crate::counts::{Fault, Operator};
 use crate::faults::FaultStep;
@@ -10,6 +10,7 @@ use leader::service::{Service, ServiceEffect, ServiceEvent};
 use leader::{Proposal, Token};
 use meta::{Command, MetaState, Op, Response};
 use node::Event;
+use prost::Message;
 use proto::control::{MetaRequest, MetaResponse, WatchUpdate};
 use proto::{LogIndex, NodeId, ProcessNumber, RequestId, Span, Time};
 use std::collections::BTreeSet;
@@ -512,6 +513,18 @@ impl World {
         self.serve(ServiceEvent::Admin { token, id, request });
     }
 
+    /// Submits a request of a Kubernetes host, if there is a leader. Repetitions of a claim have the same request ID.
+    pub fn call_from_host(&mut self, call: HostCall, request: leader::AdminRequest) {
+        if !self.metad.leader {
+            return;
+        }
+        self.metad.next_token += 1;
+        let token = Token(self.metad.next_token);
+        self.metad.host_calls.insert(token, call);
+        let id = if let HostCall::Claim { ticket } = call { Some(RequestId(ticket.into())) } else { None };
+        self.serve(ServiceEvent::Admin { token, id, request });
+    }
+
     /// Forces a volume's migration to `host`. The guest attaches there once the request succeeds.
     pub fn force_migration(&mut self, volume: usize, host: HostIndex) {
         let name = self.volumes[volume].name.clone();
@@ -527,6 +540,15 @@ impl World {
         response: Option<Result<meta::AdminResponse, meta::AdminRefusal>>,
     ) {
         self.trace.note(self.now, || format!("operator <- {response:?}"));
+        match (self.metad.host_calls.remove(&token), &response) {
+            (Some(HostCall::Claim { ticket }), Some(_)) => self.claim_answered(ticket),
+            (Some(HostCall::AwaitFreeze { volume }), Some(Ok(meta::AdminResponse::Encoded(bytes)))) => {
+                let order =
+                    schema::v1::FreezeOrder::decode(bytes.as_slice()).expect("the leader sends an order");
+                self.volumes[volume].freezer.order = order.round;
+            }
+            _ => {}
+        }
         if let Some((volume, host)) = self.metad.forced_starts.remove(&token) {
             let done = matches!(response, Some(Ok(_)));
             let after = if done { Span(1) } else { Span::millis(300) };

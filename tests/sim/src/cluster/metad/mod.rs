@@ -77,6 +77,13 @@ struct Requester {
     token: u64,
 }
 
+/// The purpose of a request from a Kubernetes host.
+#[derive(Clone, Copy, Debug)]
+pub enum HostCall {
+    Claim { ticket: u64 },
+    AwaitFreeze { volume: usize },
+}
+
 /// The state of one node's watch stream.
 #[derive(Clone, Copy, Debug, Default)]
 struct Stream {
@@ -104,6 +111,8 @@ pub struct Metad {
     tokens: BTreeMap<Token, Requester>,
     /// Pending forced migrations, each with the volume and the host on which its guest waits to start.
     forced_starts: BTreeMap<Token, (usize, HostIndex)>,
+    /// Pending requests of Kubernetes hosts that need their response.
+    host_calls: BTreeMap<Token, HostCall>,
     next_token: u64,
     /// Requests for which a node still awaits a response, as (host, run ID, token).
     waiting: BTreeSet<(HostIndex, u64, u64)>,
@@ -156,6 +165,7 @@ impl Metad {
             term: 0,
             index: LogIndex(0),
             tokens: BTreeMap::new(),
+            host_calls: BTreeMap::new(),
             forced_starts: BTreeMap::new(),
             next_token: 0,
             waiting: BTreeSet::new(),

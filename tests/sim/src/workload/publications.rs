@@ -1,0 +1,384 @@
+//! Plays Kubernetes and its mapping services, so that guests open their volumes by ticket.
+//!
+//! Each device has a Kubernetes host of its own. A *local* device keeps its ticket and its node, and resumes its export
+//! there. A *relay* claims a new ticket for each connection, through any node. Every second volume is ReadWriteMany.
+//!
+//! The hosts' commands suffer metad's faults. Their reads do not: they look at the committed state.
+
+use crate::cluster::host::Input;
+use crate::cluster::metad::HostCall;
+use crate::cluster::net::HostIndex;
+use crate::counts::Operator;
+use crate::workload::guest::{Client, ClientState};
+use crate::world::{Phase, Scheduled, World};
+use leader::AdminRequest;
+use meta::provisioning::{Action, Publication};
+use node::{Event, ResumePoint};
+use proto::{ExportId, Span, Time};
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Role {
+    Guest,
+    /// The target of a live migration. It only reads.
+    Target,
+    /// The guest runs elsewhere, but the device keeps reconnecting and issuing requests.
+    Abandoned {
+        writes: bool,
+        until: Time,
+    },
+    Removed,
+}
+
+/// A block device. Its index in `World::devices` is its mapping ID, so a successor has a higher one.
+#[derive(Clone, Copy, Debug)]
+pub struct Device {
+    volume: usize,
+    role: Role,
+    /// The node of a local device.
+    local: Option<HostIndex>,
+    /// Counts the device's tickets.
+    attempt: u64,
+    /// The latest export that was opened with the current ticket.
+    export: Option<ExportId>,
+    /// Set once the device has been open, and may have cached data.
+    point: Option<ResumePoint>,
+    /// The checker's newest client while the device still had its claim.
+    number: u32,
+    /// When Kubernetes begins to take the volume from the host.
+    unpublish_at: Time,
+    /// Whether that is left to `FenceHost`.
+    awaits_fence: bool,
+}
+
+/// The position of the mapping ID in a ticket. Later tickets of a volume are therefore higher.
+const MAPPING_SHIFT: u32 = 32;
+
+fn host_name(device: usize) -> String {
+    format!("k{device}")
+}
+
+impl World {
+    /// Lets Kubernetes and all its hosts act once.
+    pub fn publication_step(&mut self) {
+        for device in 0..self.devices.len() {
+            self.update_role(device);
+            self.update_publication(device);
+            self.connect_device(device);
+        }
+        for volume in self.live_volumes() {
+            match self.device_in(volume, Role::Guest) {
+                Some(guest) => {
+                    self.freeze_step(volume, guest as u64);
+                    self.migrate_pod(volume, guest);
+                }
+                None if self.volumes[volume].keep_detached => {}
+                None => self.add_device(volume, Role::Guest),
+            }
+        }
+        let after = Span::millis(self.rng.within(1, 150));
+        self.schedule(after, Scheduled::Publications);
+    }
+
+    fn publication_of(&self, volume: usize) -> Option<Publication> {
+        self.metad.state.publication(self.metad.state.volume_named(&self.volumes[volume].name)?.0)
+    }
+
+    fn is_migratable(&self, volume: usize) -> bool {
+        (self.scenario.seed ^ volume as u64).is_multiple_of(2)
+    }
+
+    /// Returns whether metad would accept the ticket.
+    pub fn is_current_ticket(&self, volume: usize, ticket: u64) -> bool {
+        self.publication_of(volume).is_some_and(|own| own.claims().any(|claim| claim.ticket == ticket))
+    }
+
+    fn ticket_of(&self, device: usize) -> u64 {
+        (device as u64) << MAPPING_SHIFT | self.devices[device].attempt
+    }
+
+    fn device_in(&self, volume: usize, role: Role) -> Option<usize> {
+        self.devices.iter().position(|device| (device.volume, device.role) == (volume, role))
+    }
+
+    fn client_of(&mut self, device: usize) -> Option<&mut Client> {
+        let Device { volume, export, .. } = self.devices[device];
+        self.volumes[volume].clients.iter_mut().find(|client| client.alive() && Some(client.export) == export)
+    }
+
+    fn add_device(&mut self, volume: usize, role: Role) {
+        self.devices.push(Device {
+            volume,
+            role,
+            local: self.rng.permille(500).then(|| self.rng.index(self.hosts.len())),
+            attempt: 1,
+            export: None,
+            point: None,
+            number: 0,
+            unpublish_at: Time::NEVER,
+            awaits_fence: false,
+        });
+    }
+
+    fn set_role(&mut self, device: usize, role: Role) {
+        self.devices[device].role = role;
+        self.trace.note(self.now, || format!("device {device} is {:?}", self.devices[device]));
+        if let Some(client) = self.client_of(device) {
+            client.displaced = role != Role::Guest;
+            client.standby = matches!(role, Role::Target | Role::Abandoned { writes: false, .. });
+        }
+    }
+
+    fn abandon_device(&mut self, device: usize, writes: bool) {
+        let until = self.now + Span::millis(self.rng.pick(&[1, 500, 4000, 11_000]));
+        self.devices[device].unpublish_at = self.now + Span::millis(self.rng.pick(&[0, 0, 300, 2000]));
+        // The guest may have to wait 30 seconds for a fence, which is most of a run.
+        self.devices[device].awaits_fence = self.rng.permille(50);
+        self.set_role(device, Role::Abandoned { writes, until });
+    }
+
+    fn remove_device(&mut self, device: usize) {
+        let Device { volume, unpublish_at, .. } = self.devices[device];
+        self.devices[device].unpublish_at = unpublish_at.min(self.now);
+        self.set_role(device, Role::Removed);
+        self.disconnect_device(device);
+        if self.is_migratable(volume) && self.rng.permille(500) {
+            self.submit_admin(self.provision(volume, Action::Unclaim { mapping: device as u64 }));
+        }
+    }
+
+    fn disconnect_device(&mut self, device: usize) {
+        let volume = self.devices[device].volume;
+        let is_own = |client: &Client| {
+            client.alive() && client.ticket.is_some_and(|ticket| ticket >> MAPPING_SHIFT == device as u64)
+        };
+        while let Some(index) = self.volumes[volume].clients.iter().position(is_own) {
+            let Client { host, run_id, export, .. } = self.volumes[volume].clients[index];
+            self.end_client(volume, index);
+            self.schedule_event(Span(1), host, run_id, Event::CloseExport { export });
+        }
+    }
+
+    fn provision(&self, volume: usize, action: Action) -> AdminRequest {
+        AdminRequest::Provision { name: self.volumes[volume].name.clone(), action }
+    }
+
+    /// Reacts to a lost claim, and to the faults that displace a guest.
+    fn update_role(&mut self, device: usize) {
+        let Device { volume, role, local, point, .. } = self.devices[device];
+        let has_claim = self
+            .publication_of(volume)
+            .is_some_and(|own| own.claims().any(|claim| claim.mapping == device as u64));
+        if has_claim {
+            self.devices[device].number = self.volumes[volume].newest_client();
+        }
+        let is_displaced = self.client_of(device).map(|client| client.displaced);
+        let has_faults = self.phase == Phase::Faults && !self.in_surge();
+        match role {
+            Role::Abandoned { until, .. } if until <= self.now => self.remove_device(device),
+            Role::Abandoned { .. } | Role::Removed => {}
+            _ if self.volumes[volume].keep_detached || !self.volumes[volume].is_live() => {
+                self.remove_device(device)
+            }
+            Role::Target if !has_faults || self.device_in(volume, Role::Guest).is_none() => {
+                self.remove_device(device)
+            }
+            _ if point.is_none() => {}
+            _ if !has_claim => {
+                self.check_lost_claim(volume, device);
+                self.abandon_device(device, role == Role::Guest);
+            }
+            _ if point == Some(ResumePoint::Fenced) => self.remove_device(device),
+            Role::Target => {}
+            Role::Guest => match is_displaced {
+                // The relay fails over, while requests still arrive on its old connection.
+                Some(true) if local.is_none() && self.rng.permille(500) => self.renew_ticket(device),
+                Some(true) => self.abandon_device(device, true),
+                None if has_faults && self.rng.permille(30) => self.abandon_device(device, true),
+                _ => {}
+            },
+        }
+    }
+
+    /// Repeats the controller's request for a host until it has taken effect.
+    fn update_publication(&mut self, device: usize) {
+        let Device { volume, unpublish_at, awaits_fence, .. } = self.devices[device];
+        let name = self.volumes[volume].name.clone();
+        let host = host_name(device);
+        let is_published = self.publication_of(volume).is_some_and(|own| own.hosts.contains(&host));
+        let is_wanted = unpublish_at == Time::NEVER;
+        if is_wanted {
+            self.submit_admin(AdminRequest::HostReport { host: host.clone() });
+        }
+        let request = match (is_wanted, is_published) {
+            _ if self.rng.permille(500) => return,
+            (true, false) if self.is_migratable(volume) => {
+                self.provision(volume, Action::PublishMigratable { host })
+            }
+            (true, false) => self.provision(volume, Action::Publish { host, read_only: false }),
+            // Only the kubelet is silent, so the leader must refuse.
+            (true, true) if self.rng.permille(50) => AdminRequest::HostFence { name, host },
+            (false, true) if awaits_fence => AdminRequest::HostFence { name, host },
+            (false, true) if unpublish_at <= self.now => {
+                self.provision(volume, Action::Unpublish { host: Some(host) })
+            }
+            (false, false) if awaits_fence => {
+                self.devices[device].awaits_fence = false;
+                return self.counts.operator(Operator::HostFenced);
+            }
+            _ => return,
+        };
+        self.submit_admin(request);
+    }
+
+    fn renew_ticket(&mut self, device: usize) {
+        self.devices[device].attempt += 1;
+        self.devices[device].export = None;
+    }
+
+    /// Takes the next step toward an open export: claiming a ticket, or presenting it to a node.
+    fn connect_device(&mut self, device: usize) {
+        let Device { volume, role, local, point, export, .. } = self.devices[device];
+        if role == Role::Removed || point == Some(ResumePoint::Fenced) || self.client_of(device).is_some() {
+            return;
+        }
+        let resumes = local.and(point);
+        if resumes.is_none() && export.is_some() {
+            self.renew_ticket(device);
+        }
+        let ticket = self.ticket_of(device);
+        if resumes.is_none() && !self.is_current_ticket(volume, ticket) {
+            return self.claim_ticket(device, ticket);
+        }
+        let host = local.unwrap_or_else(|| self.rng.index(self.hosts.len()));
+        if !self.hosts[host].runs() {
+            return;
+        }
+        let run_id = self.hosts[host].run_id;
+        let export = ExportId(self.rng.next() >> 1);
+        self.volumes[volume].add_client(host, run_id, export, self.now);
+        self.devices[device].export = Some(export);
+        self.client_of(device).expect("the client was just added").ticket = Some(ticket);
+        self.set_role(device, role);
+        let volume = format!("{}:{ticket:016x}", self.volumes[volume].name);
+        let event = match resumes {
+            Some(from) => Event::ResumeExport { export, volume, from },
+            None => Event::OpenExport { export, volume },
+        };
+        self.input(host, run_id, Input::Event(event));
+    }
+
+    fn claim_ticket(&mut self, device: usize, ticket: u64) {
+        let Device { volume, point, .. } = self.devices[device];
+        let host = host_name(device);
+        let resume = point.is_some();
+        let is_published = self.publication_of(volume).is_some_and(|own| own.hosts.contains(&host));
+        if resume || is_published {
+            let action = Action::Claim { host, mapping: device as u64, ticket, resume };
+            self.call_from_host(HostCall::Claim { ticket }, self.provision(volume, action));
+        }
+    }
+
+    /// Handles metad's response to a claim. Repeating the request would not bring back a ticket that has ended since.
+    pub fn claim_answered(&mut self, ticket: u64) {
+        let device = (ticket >> MAPPING_SHIFT) as usize;
+        let Device { volume, export, .. } = self.devices[device];
+        if export.is_none() && ticket == self.ticket_of(device) && !self.is_current_ticket(volume, ticket) {
+            self.renew_ticket(device);
+        }
+    }
+
+    /// Sometimes begins, cancels or completes a live migration.
+    fn migrate_pod(&mut self, volume: usize, guest: usize) {
+        if !self.is_migratable(volume) || self.phase != Phase::Faults || self.in_surge() {
+            return;
+        }
+        let Some(target) = self.device_in(volume, Role::Target) else {
+            if self.devices[guest].point.is_some() && self.rng.permille(40) {
+                self.counts.operator(Operator::Migrate);
+                self.add_device(volume, Role::Target);
+            }
+            return;
+        };
+        let is_open = self.devices[target].point.is_some();
+        let is_idle = self.client_of(guest).is_some_and(|client| client.pending_count() == 0);
+        let outcome = match self.rng.below(60) {
+            0 => {
+                self.counts.operator(Operator::MigrationCancelled);
+                return self.abandon_target(target);
+            }
+            1 if is_open => Operator::TwoWriters,
+            2..5 if is_open && is_idle => Operator::Migrated,
+            _ => return,
+        };
+        self.counts.operator(outcome);
+        self.abandon_device(guest, outcome == Operator::TwoWriters);
+        self.set_role(target, Role::Guest);
+    }
+
+    fn abandon_target(&mut self, target: usize) {
+        match self.devices[target].point {
+            Some(_) => self.abandon_device(target, false),
+            None => self.remove_device(target),
+        }
+    }
+
+    /// Records the point from which a device that has been open would resume this export.
+    pub fn export_continued(&mut self, export: ExportId, point: ResumePoint) {
+        if let Some(device) = self.devices.iter_mut().find(|device| device.export == Some(export)) {
+            device.point = device.point.and(Some(point));
+            self.share_client(point);
+        }
+    }
+
+    /// Marks a local device whose export is broken, because its node would never let it resume.
+    pub fn device_broken(&mut self, export: ExportId) {
+        let is_fenced = |device: &Device| device.export == Some(export) && device.local.is_some();
+        if let Some(device) = self.devices.iter().position(is_fenced) {
+            self.devices[device].point = Some(ResumePoint::Fenced);
+        }
+    }
+
+    /// Handles an export that has opened. Returns false if it is not a device's.
+    pub fn device_opened(&mut self, host: HostIndex, export: ExportId, point: ResumePoint) -> bool {
+        let Some(device) = self.devices.iter().position(|device| device.export == Some(export)) else {
+            return false;
+        };
+        let Device { volume, local, point: previous, .. } = self.devices[device];
+        let ticket = self.ticket_of(device);
+        let is_current = self.is_current_ticket(volume, ticket);
+        // A device confirms its claim after opening, unless it has resumed.
+        if !is_current && local.and(previous).is_none() {
+            self.disconnect_device(device);
+            return true;
+        }
+        // The checker treats both ends of a migration as one client.
+        let is_alone = self.publication_of(volume).is_some_and(|own| own.target().is_none());
+        let has_session = matches!(point, ResumePoint::Volume { branch, epoch } if self.session_epoch(host, branch) == Some(epoch));
+        if is_current && is_alone && has_session {
+            let entry = self.volumes[volume].begin_client();
+            self.first_service(volume, host);
+            self.record(entry);
+        }
+        if is_current {
+            self.devices[device].number = self.volumes[volume].newest_client();
+        }
+        self.devices[device].point = Some(point);
+        self.client_of(device).expect("the caller has found the client").state = ClientState::Open;
+        self.share_client(point);
+        true
+    }
+
+    /// Makes all devices of one session the same client for the checker. A target may join a session that is still
+    /// recovering, and reads through it even after losing its claim.
+    fn share_client(&mut self, point: ResumePoint) {
+        let sharing = Vec::from_iter(
+            (0..self.devices.len()).filter(|device| self.devices[*device].point == Some(point)),
+        );
+        let number = sharing.iter().map(|device| self.devices[*device].number).max().unwrap_or_default();
+        for device in sharing {
+            if let Some(client) = self.client_of(device) {
+                client.number = number;
+            }
+        }
+    }
+}
