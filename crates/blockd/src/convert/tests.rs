@@ -157,6 +157,7 @@ impl Fixture {
         let params = MountParams {
             size: self.medium.size(),
             boot_id: self.boot_id,
+            has_failed: false,
             cluster,
             node,
             mount_id: MountId(1),

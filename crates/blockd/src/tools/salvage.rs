@@ -284,6 +284,7 @@ impl Source {
         let params = MountParams {
             size: drive.reach,
             boot_id,
+            has_failed: false,
             cluster: header.cluster,
             node: header.node,
             mount_id: MountId(0),

@@ -116,7 +116,8 @@ impl Drives {
         assert!(!self.by_handle.contains_key(&params.handle), "drive handle {} is in use", params.handle);
         let store = Store::new(MountParams {
             size: params.size,
-            boot_id: self.effective_boot_id(node, &params),
+            boot_id: Self::effective_boot_id(node, &params),
+            has_failed: self.has_failed(&params),
             cluster: node.cluster,
             node: node.node,
             mount_id: params.mount_id,
@@ -144,17 +145,17 @@ impl Drives {
     /// Returns the boot id to pass to a drive's store.
     ///
     /// A store that finds the same boot id as at its last mount assumes that unflushed writes have survived. That
-    /// does not hold if the disk was unplugged, or if it failed under this or an earlier process. The disk's
-    /// sequence number, and after a failure the mount id, are mixed in so that these cases look like a power loss.
-    fn effective_boot_id(&self, node: &NodeParams, params: &DriveParams) -> [u8; 16] {
+    /// does not hold if the disk was unplugged. Its sequence number is mixed in, so that this looks like a power loss.
+    fn effective_boot_id(node: &NodeParams, params: &DriveParams) -> [u8; 16] {
         let mut boot_id = node.boot_id;
-        let (high, low) = boot_id.split_at_mut(8);
-        high.iter_mut().zip(params.disk_sequence.to_le_bytes()).for_each(|(byte, mask)| *byte ^= mask);
-        let failed_earlier = params.previously_failed && !Bug::TrustFailedDrive.fires();
-        if failed_earlier || self.all.iter().any(|drive| drive.failed_while_mounted(&params.path)) {
-            low.iter_mut().zip(params.mount_id.0.to_le_bytes()).for_each(|(byte, mask)| *byte ^= mask);
-        }
+        boot_id.iter_mut().zip(params.disk_sequence.to_le_bytes()).for_each(|(byte, mask)| *byte ^= mask);
         boot_id
+    }
+
+    /// Returns whether a drive has failed under this or an earlier process.
+    fn has_failed(&self, params: &DriveParams) -> bool {
+        let failed_earlier = params.previously_failed && !Bug::TrustFailedDrive.fires();
+        failed_earlier || self.all.iter().any(|drive| drive.failed_while_mounted(&params.path))
     }
 
     /// Puts a newly mounted drive into service. Returns `false`, and fails the drive, if its id is already in use.

@@ -128,7 +128,7 @@ impl Recovery {
                 let superblock = self.choose_superblock([first.bytes(), bytes.bytes()])?;
                 let crash = match self.may_have_lost_writes(&superblock) {
                     true => Crash::CacheLost,
-                    false if superblock.boot_id == self.params.boot_id => Crash::Process,
+                    false if self.params.is_same_boot(superblock.boot_id) => Crash::Process,
                     false => Crash::Reboot,
                 };
                 self.continue_walk(cx, Box::new((Walk::new(&superblock, crash), superblock)))?
@@ -216,7 +216,7 @@ impl Recovery {
     /// mount counts too, because the cache may have been disabled since.
     fn may_have_lost_writes(&self, old: &Superblock) -> bool {
         let cached = self.params.volatile_cache || !old.write_through;
-        decide(DOUBT, [old.clean, old.boot_id == self.params.boot_id, cached])
+        decide(DOUBT, [old.clean, self.params.is_same_boot(old.boot_id), cached])
     }
 
     /// Starts the checkpoint that records this mount.
@@ -233,7 +233,7 @@ impl Recovery {
             next.unclean_at = next_seq;
         }
         next.clean = false;
-        next.trusted &= next.boot_id == self.params.boot_id;
+        next.trusted &= self.params.is_same_boot(next.boot_id);
         next.boot_id = self.params.boot_id;
         next.write_through = !self.params.volatile_cache;
         next.mount_count += 1;
@@ -309,6 +309,8 @@ pub struct MountParams {
     pub size: u64,
     /// The kernel's boot id. A change since the last mount means that the drive's cache may have been lost.
     pub boot_id: [u8; 16],
+    /// Whether the drive has failed since its last mount. That counts as a power loss, even within one boot.
+    pub has_failed: bool,
     /// The cluster that the drive must belong to.
     pub cluster: ClusterId,
     /// The node that the drive must belong to.
@@ -319,4 +321,11 @@ pub struct MountParams {
     pub volatile_cache: bool,
     /// The current time.
     pub now: Time,
+}
+
+impl MountParams {
+    /// Returns whether the drive has kept working, and has kept its power, since a mount with `boot_id`.
+    fn is_same_boot(&self, boot_id: [u8; 16]) -> bool {
+        boot_id == self.boot_id && !self.has_failed
+    }
 }

@@ -32,6 +32,7 @@ pub fn mount_params(size: u64, boot: u8, mount: u64) -> MountParams {
     MountParams {
         size,
         boot_id: [boot; 16],
+        has_failed: false,
         cluster: CLUSTER,
         node: NODE,
         mount_id: MountId(mount),

@@ -219,6 +219,17 @@ fn a_power_loss_causes_doubt_unless_the_drive_was_closed_cleanly() {
     assert!(bench.opened().in_doubt.is_empty());
 }
 
+#[test]
+fn a_drive_failure_causes_doubt_only_once() {
+    let mut bench =
+        Bench::open(Bench::with_replica().medium, MountParams { has_failed: true, ..params(1, 11) });
+    assert_eq!(bench.opened().in_doubt, [BRANCH]);
+    bench.event(Event::Confirmed);
+    assert_eq!(bench.request(5, scope(), Request::ClearDoubt), [Reply::Done]);
+    let bench = Bench::open(bench.medium, params(1, 12));
+    assert!(bench.opened().in_doubt.is_empty(), "only the process has crashed");
+}
+
 /// The cache's battery may have failed since, or an operator may have disabled the cache.
 #[test]
 fn doubt_considers_the_cache_setting_of_the_previous_mount() {
