@@ -140,8 +140,10 @@ impl MetaState {
         labels.retain(|k, _| !remove.contains(k));
         labels.extend(set.iter().map(|(k, v)| (k.clone(), v.clone())));
         check_labels(&labels)?;
-        self.snapshots.get_mut(&key).expect("looked up above").labels = labels;
-        self.mark_dirty(Key::Snapshot(key.0, key.1));
+        if self.snapshots[&key].labels != labels {
+            self.snapshots.get_mut(&key).expect("looked up above").labels = labels;
+            self.mark_dirty(Key::Snapshot(key.0, key.1));
+        }
         Ok(AdminResponse::Done)
     }
 
