@@ -116,6 +116,16 @@ fn trash_and_backups(cluster: &Cluster, controller: &Plugin) -> Result<()> {
         assert!(list_volumes(controller)?.contains(&volume.to_owned()));
         assert_eq!(first_byte(cluster, volume)?, 7);
     }
+
+    cluster.ctl("project create brief expires_after=1h")?;
+    cluster.ctl("volume create brief/v --size 8MiB")?;
+    let expires = || {
+        let shown = cluster.ctl("volume show --properties brief/v")?;
+        anyhow::Ok(shown.lines().any(|line| line.trim().starts_with("expires ") && !line.contains("none")))
+    };
+    assert!(expires()?);
+    cluster.ctl("volume grant brief/v k8s")?;
+    assert!(!expires()?, "a claim must not expire before its first pod starts");
     Ok(())
 }
 

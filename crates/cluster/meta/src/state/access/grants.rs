@@ -25,17 +25,26 @@ impl MetaState {
         let Some((id, _)) = self.volume_named(&volume) else {
             return Err(AdminRefusal::NotFound { noun: ObjectKind::Volume, name: volume });
         };
-        Ok(self.access.set_grant(user.clone(), id, read_only)?.then_some(match read_only {
+        let is_change = self.access.set_grant(user.clone(), id, read_only)?;
+        // The volume becomes a Kubernetes claim, which may wait long for its first pod.
+        if read_only.is_some() && self.is_provisioner(&user) {
+            self.end_unintended_expiry(id);
+        }
+        Ok(is_change.then_some(match read_only {
             Some(read_only) => AccessEvent::Granted { volume, user, read_only },
             None => AccessEvent::Revoked { volume, user },
         }))
+    }
+
+    fn is_provisioner(&self, name: &str) -> bool {
+        self.access.users().get(name).is_some_and(|user| user.role.rights().role == Role::Provisioner)
     }
 
     /// Grants a new volume to the provisioner that has created it.
     pub(crate) fn grant_to_creator(&mut self, command: &Command, response: &Response) {
         if let Response::Admin(Ok(AdminResponse::VolumeCreated { volume })) = response
             && let Some(name) = command.caller.as_deref().and_then(|caller| caller.strip_prefix("user/"))
-            && self.access.users().get(name).is_some_and(|user| user.role.rights().role == Role::Provisioner)
+            && self.is_provisioner(name)
         {
             self.access.set_grant(name.into(), *volume, Some(false)).expect("the user exists");
             self.mark_dirty(Key::Access);
