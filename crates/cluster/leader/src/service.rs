@@ -514,6 +514,14 @@ impl Service {
         if let (Some(ProposalKey::HistoryRecord(volume)), Response::Internal(true)) = (internal, &response) {
             self.recorder.begun(volume);
         }
+        let response = match response {
+            Response::Node(MetaResponse::RemoteSession(session))
+                if self.must_target_wait(state, &session) =>
+            {
+                Response::Node(MetaResponse::Refused(MetaRefusal::NotReady))
+            }
+            response => response,
+        };
         match (self.pending.remove(&proposal), response) {
             (Some(Waiter::Node(token)), Response::Node(response)) => self.respond_to_node(token, response),
             (Some(Waiter::Attach(token, age)), Response::Node(mut response)) => {

@@ -26,7 +26,7 @@ use meta::refusal::{AdminRefusal, ObjectKind};
 use meta::state::in_use::Part;
 use meta::state::survey::{Fault, Survey};
 use meta::{AdminResponse, MetaState, total};
-use proto::control::{JobBlocker, SessionKind, SessionState, SessionStatus};
+use proto::control::{JobBlocker, RemoteSession, SessionKind, SessionState, SessionStatus};
 use proto::{BranchId, DriveId, Generation, JobId, NodeId, Span, VolumeId};
 use schema::marks;
 use schema::v1::{self, DriveState, VolumeState, WaitFor};
@@ -383,6 +383,16 @@ impl Service {
     pub(crate) fn session_status(&self, branch: BranchId, row: &Branch) -> Option<&SessionStatus> {
         let session = row.session?;
         self.liveness.session(session.node, branch, row.epoch)
+    }
+
+    /// Returns whether the second host of a published volume may not read through `session` yet. A session that is
+    /// still opening may find that writes were lost. That ends the host's claim, but would not end its reads.
+    pub(crate) fn must_target_wait(&self, state: &MetaState, session: &RemoteSession) -> bool {
+        let status = self.liveness.session(session.node, session.branch, session.epoch);
+        state.publication(session.volume).is_some_and(|publication| {
+            publication.target().is_none()
+                || status.is_none_or(|status| status.state != SessionState::Serving)
+        })
     }
 
     /// Describes each fault of a branch and what is being done about it.
