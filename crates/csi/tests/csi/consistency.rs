@@ -110,6 +110,7 @@ impl Scenario<'_> {
             .context("none")?;
         let shown = self.cluster.ctl(&format!("snapshot show {}@{name}", pod.claim.name))?;
         ensure!(shown.contains("crash-consistent"), "{shown}");
+        fs::remove_dir(&note)?;
         let copy = Claim::new(name, pod.claim.kind).with_mode(Mode::MultiNodeReaderOnly);
         self.controller.call(copy.restore(&snapshot, 300))?;
         let readers =
@@ -128,6 +129,16 @@ impl Scenario<'_> {
         }
         self.controller.call(copy.delete())?;
         self.controller.call(requests::delete_snapshot(&snapshot)).map(drop)
+    }
+
+    /// Leaves what remains if the freezer is killed and the file system is unmounted before anything thaws it.
+    fn an_unmounted_freeze_ends(&self, pod: &Use) -> Result<()> {
+        let device = self.writer.device(&pod.claim.name)?.path;
+        self.cluster.program("fsfreeze").arg("--freeze").arg(&pod.target).run()?;
+        self.cluster.program("umount").arg("--all-targets").arg(&device).run()?;
+        let name = device.file_name().context("no name")?.display();
+        fs::write(self.writer.freeze_note(&pod.claim.name), format!("{name}\n"))?;
+        pod.stop(self.controller)
     }
 
     /// Starts the freezer as the mapper does, and checks that the file system is thawed after `ending`.
@@ -184,7 +195,7 @@ fn run(snapshots: usize, endings: [Ending; 2]) -> Result<()> {
         scenario.snapshots_under_a_writer(&pod, snapshots)?;
         scenario.freeze_ends(&pod, ending)?;
         scenario.readers_replay_the_journal(&pod, [&node, &guest])?;
-        pod.stop(&controller)?;
+        scenario.an_unmounted_freeze_ends(&pod)?;
         controller.call(claim.delete())?;
     }
     check_empty(&cluster, &[&node, &guest])?;

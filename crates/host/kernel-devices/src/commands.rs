@@ -4,6 +4,7 @@
 //! the state of blockd and of the device.
 
 use crate::directory::{self, Directory, ignore_missing};
+use crate::freeze;
 use crate::keeper::Keeper;
 use crate::launch;
 use crate::program::{POLL_INTERVAL, wait_until};
@@ -181,6 +182,20 @@ impl Mapping {
         Ok(())
     }
 
+    /// Ends a freeze whose process has died. `mapper` is the path of `blockd-map`.
+    fn thaw(&self, mapper: &Path) {
+        if let Err(error) = freeze::thaw_leftovers(&self.0, mapper) {
+            tracing::warn!(volume = self.0.name, error = format!("{error:#}"), "cannot thaw the file system");
+        }
+    }
+
+    /// Ends a freeze that no mapper is left to end. Only `blockd-map` may call this.
+    pub(crate) fn thaw_if_orphaned(&self) {
+        if !self.0.has_mapper() {
+            self.thaw(freeze::OWN_PROGRAM.as_ref());
+        }
+    }
+
     /// Writes the record of a new mapping, once the previous one is completely gone.
     fn replace_record(&self, options: Options, deadline: Instant) -> Result<()> {
         if self.0.unmap_requested() {
@@ -246,6 +261,7 @@ impl Mapping {
         if lock.is_none() && !force {
             return Err(self.unfinished("another command is working on the mapping"));
         }
+        self.thaw(&launch::mapper_program());
         let status = self.status()?;
         if let Some(status) = status.as_ref().filter(|_| !force && !self.0.unmap_requested()) {
             prepare_removal(&status.record)?;

@@ -5,8 +5,10 @@
 
 use crate::record::Device;
 use anyhow::{Context, Result, ensure};
+use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 use rustix::ioctl::{NoArg, Opcode, opcode};
+use rustix::mount::{self, FsMountFlags, FsOpenFlags, MountAttrFlags};
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -16,7 +18,7 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 /// The longest freeze, unless the device itself does not respond.
-const LIMIT: Duration = Duration::from_secs(10);
+pub const LIMIT: Duration = Duration::from_secs(10);
 /// From `linux/fs.h`, like [`FITHAW`].
 const FIFREEZE: Opcode = opcode::read_write::<libc::c_int>(b'X', 119);
 const FITHAW: Opcode = opcode::read_write::<libc::c_int>(b'X', 120);
@@ -35,9 +37,21 @@ fn set_frozen(mount: &File, is_frozen: bool) -> rustix::io::Result<()> {
 pub fn mounted_parts(device: Device) -> Vec<String> {
     let parts = device.sysfs_with_partitions();
     let names = parts.iter().filter_map(|part| part.file_name()?.to_str());
-    let is_mounted =
-        |name: &&str| ["/sys/fs/ext4", "/sys/fs/xfs"].iter().any(|dir| Path::new(dir).join(name).exists());
-    names.filter(is_mounted).map(String::from).collect()
+    names.filter(|name| mounted_type(name).is_some()).map(String::from).collect()
+}
+
+fn mounted_type(part: &str) -> Option<&'static str> {
+    ["ext4", "xfs"].into_iter().find(|kind| Path::new("/sys/fs").join(kind).join(part).exists())
+}
+
+/// Opens the root of a file system that was unmounted while it was frozen. The kernel keeps such a file system, and
+/// its device busy, until it is thawed. The new mount has no path, and ends when the directory is closed.
+fn open_unmounted(part: &str) -> rustix::io::Result<File> {
+    let context = mount::fsopen(mounted_type(part).ok_or(Errno::NOENT)?, FsOpenFlags::FSOPEN_CLOEXEC)?;
+    mount::fsconfig_set_string(&context, "source", format!("/dev/{part}"))?;
+    mount::fsconfig_create(&context)?;
+    let root = mount::fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())?;
+    rustix::fs::openat(&root, ".", OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty()).map(File::from)
 }
 
 /// Opens a directory of the file system on `part`. That also keeps it from being unmounted while it is frozen.
@@ -74,9 +88,9 @@ fn recover(path: &Path, device: Device) -> Result<File> {
     note.lock()?;
     let names = io::read_to_string(&note)?;
     for part in mounted_parts(device).iter().filter(|part| names.lines().any(|name| name == part.as_str())) {
-        match set_frozen(&open_mount(part)?, false) {
-            Ok(()) => tracing::warn!(%part, "thawed a file system that a killed process had left frozen"),
-            Err(Errno::INVAL) => {}
+        let mount = open_mount(part).or_else(|error| open_unmounted(part).context(error))?;
+        match set_frozen(&mount, false) {
+            Ok(()) | Err(Errno::INVAL) => {}
             Err(error) => return Err(error).with_context(|| format!("cannot thaw {part}")),
         }
     }

@@ -9,12 +9,14 @@
 //! | metad or the mapper stops responding | the freezer, at its time limit |
 //! | the mapper dies | the freezer, because its standard input ends |
 //! | the freezer dies | the mapper, which finds the freezer's note |
-//! | both die | the next mapper, likewise |
+//! | the freezer stops responding | the mapper, after killing it |
+//! | both die | the next mapper, the mapping service or the command that unmaps, likewise |
 
 pub mod freezer;
 
 use crate::directory::Directory;
 use crate::launch::DEFAULT_SOCKET;
+use crate::program::{self, wait_until};
 use crate::published::Store;
 use crate::record::{Device, Options, Phase, Record};
 use anyhow::{Context, Result};
@@ -24,6 +26,7 @@ use proto::ErrorCode;
 use std::io::Read;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
+use std::sync::mpsc;
 use std::time::Duration;
 use tokio::runtime::Runtime;
 
@@ -35,6 +38,40 @@ const START_INTERVAL: Duration = Duration::from_millis(50);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause after a refusal, which metad may write to its audit log.
 const REFUSED_INTERVAL: Duration = Duration::from_secs(30);
+
+/// This path works even after an upgrade has replaced the program.
+pub const OWN_PROGRAM: &str = "/proc/self/exe";
+
+/// Thaws the file systems that a killed freezer has left frozen. `mapper` is the path of `blockd-map`.
+pub fn thaw_leftovers(directory: &Directory, mapper: &Path) -> Result<()> {
+    if directory.path.join(NOTE).metadata().is_ok_and(|note| note.len() > 0)
+        && let Some(device) = mounted_device(directory)?
+    {
+        program::run(&mut command(mapper, "--thaw", directory, device)?)?;
+        tracing::warn!(volume = directory.name, "ended a freeze that another process had begun");
+    }
+    Ok(())
+}
+
+fn mounted_device(directory: &Directory) -> Result<Option<Device>> {
+    let device = directory.load()?.and_then(|record| record.device);
+    Ok(device.filter(|device| !freezer::mounted_parts(*device).is_empty()))
+}
+
+fn command(mapper: &Path, action: &str, directory: &Directory, device: Device) -> Result<Command> {
+    let mut command = Command::new(mapper);
+    command.arg(action).arg(directory.path.join(NOTE)).arg(serde_json::to_string(&device)?);
+    Ok(command)
+}
+
+/// Returns whether the freezer reports in time that the file systems are frozen.
+fn await_frozen(freezer: &mut Child) -> bool {
+    let Some(mut output) = freezer.stdout.take() else { return false };
+    let (sender, report) = mpsc::channel();
+    std::thread::spawn(move || sender.send(output.read_exact(&mut [0]).is_ok()));
+    // The limit applies first to the writeback, and then to the freeze.
+    report.recv_timeout(2 * freezer::LIMIT) == Ok(true)
+}
 
 /// Starts the thread, which runs until the process exits.
 pub fn start(directory: &Directory, record: &Record) -> Result<()> {
@@ -88,7 +125,7 @@ impl Listener {
 
     /// Waits briefly for an order, and carries it out.
     fn step(&mut self) -> Result<()> {
-        self.thaw_leftovers()?;
+        thaw_leftovers(&self.directory, OWN_PROGRAM.as_ref())?;
         let phase = self.directory.load()?.map_or(Phase::Stopped, |record| record.phase);
         // Without a publication, metad cannot tell which of several devices has the volume.
         let is_listening = match phase {
@@ -103,7 +140,7 @@ impl Listener {
         let round = self.report(0, FreezeState::Unspecified)?;
         if round != 0 {
             let has_held = self.freeze(round);
-            self.thaw_leftovers()?;
+            thaw_leftovers(&self.directory, OWN_PROGRAM.as_ref())?;
             let outcome =
                 if matches!(has_held, Ok(true)) { FreezeState::Thawed } else { FreezeState::Failed };
             self.report(round, outcome)?;
@@ -114,12 +151,16 @@ impl Listener {
 
     /// Returns whether the file systems were frozen, and stayed so until the leader withdrew the order.
     fn freeze(&mut self, round: u64) -> Result<bool> {
-        let Some(device) = self.mounted_device()? else { return Ok(false) };
+        let Some(device) = mounted_device(&self.directory)? else { return Ok(false) };
         if self.report(round, FreezeState::Freezing)? != round {
             return Ok(false);
         }
-        let mut child = self.spawn("--freeze", device)?;
-        let is_frozen = child.stdout.take().is_some_and(|mut output| output.read_exact(&mut [0]).is_ok());
+        let mut child = command(OWN_PROGRAM.as_ref(), "--freeze", &self.directory, device)?
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .context("cannot run blockd-map")?;
+        let is_frozen = await_frozen(&mut child);
         let mut order = Ok(round);
         while is_frozen
             && order.as_ref().is_ok_and(|order| *order == round)
@@ -127,30 +168,12 @@ impl Listener {
         {
             order = self.report(round, FreezeState::Frozen);
         }
-        // This closes the freezer's standard input first.
+        drop(child.stdin.take());
+        if !wait_until(freezer::LIMIT, || !matches!(child.try_wait(), Ok(None))) {
+            child.kill()?;
+        }
         let status = child.wait()?;
         Ok(order? != round && status.success())
-    }
-
-    fn mounted_device(&self) -> Result<Option<Device>> {
-        let device = self.directory.load()?.and_then(|record| record.device);
-        Ok(device.filter(|device| !freezer::mounted_parts(*device).is_empty()))
-    }
-
-    fn thaw_leftovers(&self) -> Result<()> {
-        if self.directory.path.join(NOTE).metadata().is_ok_and(|note| note.len() > 0)
-            && let Some(device) = self.mounted_device()?
-        {
-            self.spawn("--thaw", device)?.wait()?;
-        }
-        Ok(())
-    }
-
-    fn spawn(&self, action: &str, device: Device) -> Result<Child> {
-        // This path works even after an upgrade has replaced the program.
-        let mut command = Command::new("/proc/self/exe");
-        command.arg(action).arg(self.directory.path.join(NOTE)).arg(serde_json::to_string(&device)?);
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().context("cannot run blockd-map")
     }
 
     /// Sends a report, and returns the round for which the leader wants a freeze, or 0.

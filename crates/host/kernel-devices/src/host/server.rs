@@ -30,6 +30,7 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 const FENCE_GRACE: Duration = Duration::from_secs(2);
 /// The pause between reports that this host is running. The leader tolerates 30 seconds of silence.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+const THAW_INTERVAL: Duration = Duration::from_secs(5);
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 type Result<T, E = Error> = std::result::Result<T, E>;
@@ -78,6 +79,8 @@ impl Server {
         };
         let reporter = self.clone();
         std::thread::Builder::new().name("report".into()).spawn(move || reporter.keep_reporting())?;
+        let thawer = self.clone();
+        std::thread::Builder::new().name("thaw".into()).spawn(move || thawer.keep_thawing())?;
         platform::notify_ready();
         loop {
             let server = self.clone();
@@ -101,6 +104,14 @@ impl Server {
             }
             was_failing = problem.is_some();
             std::thread::sleep(REPORT_INTERVAL);
+        }
+    }
+
+    /// Ends the freezes of failed devices, whose writers could otherwise not even be killed. It never returns.
+    fn keep_thawing(&self) {
+        loop {
+            commands::all(&self.admin_socket).iter().flatten().for_each(Mapping::thaw_if_orphaned);
+            std::thread::sleep(THAW_INTERVAL);
         }
     }
 
