@@ -3,6 +3,7 @@
 use super::file_system::ext4_status_dir;
 use super::mounts::Mount;
 use crate::{condition, credential};
+use api::v1::VolumeState;
 use client::control::Rpc;
 use kernel_devices::host::{Device, State};
 use std::path::Path;
@@ -17,7 +18,8 @@ pub fn of_cluster(volume: &str, credential_dir: &Path) -> Option<String> {
     let control = credential::load(credential_dir).ok()?.with_timeout(METAD_TIMEOUT);
     let request = api::v1::ShowVolumeRequest { name: volume.into(), ..Default::default() };
     let shown = Handle::current().block_on(control.call(request, Rpc::show_volume)).ok()?.volume?;
-    condition::of_cluster(volume, shown.state())
+    let do_writes_wait = shown.state() == VolumeState::Degraded && shown.lowest_in_sync < shown.min_in_force;
+    condition::of_cluster(volume, if do_writes_wait { VolumeState::Unavailable } else { shown.state() })
 }
 
 pub fn of_device(volume: &str, device: &Device) -> Option<String> {
