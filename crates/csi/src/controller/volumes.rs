@@ -242,7 +242,14 @@ pub async fn expand(
 ) -> Result<v1::ControllerExpandVolumeResponse> {
     let name = required("volume_id", &request.volume_id)?;
     let range = SizeRange::parse(Some(request.capacity_range.ok_or_else(|| missing("capacity_range"))?))?;
-    if cluster.volume(name).await?.size < range.required {
+    let volume = cluster.volume(name).await?;
+    if volume.size < range.required {
+        // The device of a migration's target would keep its size.
+        if volume.publication.is_some_and(|publication| publication.target.is_some()) {
+            return Err(Status::unavailable(format!(
+                "volume {name} is open on two hosts; it will grow when the migration has ended"
+            )));
+        }
         cluster.grow(name, range.choose(0)?).await?;
     }
     let capacity_bytes = signed(cluster.ready_volume(name).await?.size);
