@@ -2,7 +2,7 @@
 //!
 //! A node with `nbd_tcp` keeps that port open. Any other node follows the cluster setting `remote_nbd`, which metad
 //! sends with each response to a report. The node does not store the setting, because it admits no remote client before
-//! it has heard from metad anyway.
+//! it has reached metad anyway.
 
 use crate::config::Config;
 use platform::{Address, locked};
