@@ -21,11 +21,13 @@ pub fn block_on<T>(handler: impl Future<Output = Result<T>>) -> Result<T> {
 
 fn block_on_erased<T>(handler: Pin<&mut dyn Future<Output = Result<T>>>) -> Result<T> {
     runtime()?.block_on(async {
-        let mut terminate =
-            signal(SignalKind::terminate()).map_err(|e| Failure::io("signal handling", &e))?;
+        // Both signals must be caught before the handler first runs, because it may create files before it yields.
+        let listen = |kind| signal(kind).map_err(|error| Failure::io("signal handling", &error));
+        let mut terminate = listen(SignalKind::terminate())?;
+        let mut interrupt = listen(SignalKind::interrupt())?;
         tokio::select! {
             result = handler => return result,
-            _ = tokio::signal::ctrl_c() => {}
+            _ = interrupt.recv() => {}
             _ = terminate.recv() => {}
         }
         Err(Failure::interrupted()

@@ -1,21 +1,23 @@
 //! An interrupted `blockctl dev up` leaves neither processes nor files behind.
 
 use anyhow::{Result, ensure};
-use e2e::{Host, Run, eventually};
+use e2e::{Host, Run, eventually, wait_until};
 use rustix::process::Signal;
 use std::path::Path;
-use std::time::Duration;
 
 #[test]
 fn interrupted_dev_up_leaves_nothing_behind() -> Result<()> {
-    // The delays select a phase of the startup, which works only on an otherwise idle machine.
-    let host = Host::exclusive()?;
+    let host = Host::shared()?;
     let parent = tempfile::tempdir()?;
-    for (delay_ms, signal) in [(150, Signal::INT), (600, Signal::KILL), (1500, Signal::INT)] {
-        let dir = parent.path().join(format!("after-{delay_ms}ms"));
+    // Each file marks a phase of the startup.
+    let phases = [("m1/pid", Signal::INT), ("n1/drive0", Signal::INT), ("n3/pid", Signal::KILL)];
+    for (index, (file, signal)) in phases.into_iter().enumerate() {
+        let dir = parent.path().join(index.to_string());
         let blockctl = |args| host.command("blockctl").arg("--dir").arg(&dir).words(args).start();
         let mut up = blockctl("dev up --nodes 3 --drive-size 512MiB")?;
-        std::thread::sleep(Duration::from_millis(delay_ms));
+        wait_until("the phase to begin", 60, || {
+            Ok(dir.join(file).metadata().is_ok_and(|file| file.len() > 0))
+        })?;
         up.signal(signal)?;
         up.wait()?;
 
@@ -25,7 +27,7 @@ fn interrupted_dev_up_leaves_nothing_behind() -> Result<()> {
             blockctl("dev down --wipe --yes")?.wait()?.success()?;
         }
         assert!(!dir.exists(), "{} is left", dir.display());
-        // A `blockd format` that SIGKILL has orphaned exits by itself a little later.
+        // Orphaned daemons may take a moment to disappear.
         eventually(if killed { 10 } else { 0 }, || ensure_no_process_uses(&dir))?;
     }
     Ok(())
