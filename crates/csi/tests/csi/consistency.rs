@@ -4,7 +4,8 @@ use crate::harness::{Plugin, Worker, can_mount, check_empty, start_cluster};
 use crate::requests::{self, Claim, Use};
 use anyhow::{Context, Result, ensure};
 use csi::v1::volume_capability::access_mode::Mode;
-use e2e::{Cluster, Host, Run, eventually, wait_until};
+use e2e::{Cluster, Host, Run, eventually, send_signal, wait_until};
+use rustix::process::Signal;
 use std::fs;
 use std::io::Read;
 use std::path::Path;
@@ -212,4 +213,51 @@ fn a_snapshot_has_every_closed_file_and_a_freeze_ends_without_its_process() -> R
 #[ignore = "takes minutes"]
 fn two_hundred_snapshots_under_a_writer_are_complete_and_clean() -> Result<()> {
     run(100, [Ending::TimeLimit, Ending::Killed])
+}
+
+#[test]
+#[ignore = "waits for the time limits of a freeze"]
+fn a_freeze_ends_if_its_process_is_stopped_or_its_device_has_failed() -> Result<()> {
+    if !can_mount()? {
+        return Ok(());
+    }
+    let cluster = start_cluster(&Host::shared()?, "2GiB")?;
+    let controller = Plugin::controller(&cluster)?;
+    let worker = Worker::start(&cluster, "n1")?;
+    let claim = Claim::new("v", "ext4");
+    controller.call(claim.create(300))?;
+    let pod = claim.on(&worker)?.start(&controller)?;
+    let note = worker.freeze_note("v");
+    let is_noted = || note.metadata().is_ok_and(|note| note.len() > 0);
+    let pid_in = |file| anyhow::Ok(fs::read_to_string(note.with_file_name(file))?.trim().parse::<u32>()?);
+    let mapper = pid_in("alive")?;
+
+    // A freeze is short, so it may take several snapshots to stop the freezer in the middle of one.
+    let mut number = 0;
+    eventually(120, || {
+        number += 1;
+        std::thread::scope(|scope| {
+            let snapshot = scope.spawn(|| cluster.ctl(&format!("snapshot create v@s{number}")));
+            while !is_noted() && !snapshot.is_finished() {
+                std::thread::yield_now();
+            }
+            cluster.program("pkill").words(&format!("-STOP -P {mapper} -f -- --freeze")).run()?;
+            ensure!(is_noted(), "the freeze was over before its process stopped");
+            Ok(())
+        })
+    })?;
+    wait_until("the mapper to end the freeze", 60, || Ok(!is_noted()))?;
+    pod.write(1)?;
+
+    let device = worker.device("v")?.path;
+    let fsfreeze = |option: &str| cluster.program("fsfreeze").arg(option).arg(&pod.target).run();
+    fsfreeze("--freeze")?;
+    send_signal(mapper, Signal::STOP)?;
+    // Only a FUSE device has a keeper, which would start another mapper.
+    pid_in("keeper.pid").into_iter().chain([mapper]).try_for_each(|pid| send_signal(pid, Signal::KILL))?;
+    fs::write(&note, format!("{}\n", device.file_name().context("no name")?.display()))?;
+    wait_until("the mapping service to end the freeze", 60, || Ok(!is_noted()))?;
+    ensure!(fsfreeze("--unfreeze").is_err(), "the file system was still frozen");
+    drop((controller, worker));
+    cluster.destroy()
 }
