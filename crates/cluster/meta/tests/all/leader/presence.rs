@@ -4,7 +4,7 @@ use super::guests_first::fleet;
 use crate::common::fleet::{Fleet, Purpose};
 use leader::AdminRequest;
 use meta::provisioning::Action;
-use proto::control::{MetaRequest, SessionKind, VolumeRef};
+use proto::control::{MetaRefusal, MetaRequest, MetaResponse, SessionKind, SessionState, VolumeRef};
 use proto::{ErrorCode, NodeId, ProcessNumber, RequestId, Span};
 
 fn published() -> Fleet {
@@ -17,6 +17,21 @@ fn published() -> Fleet {
         fleet.admin(AdminRequest::Provision { name: "v".into(), action }).expect("the volume is free");
     }
     fleet
+}
+
+fn open(fleet: &mut Fleet, node: u32, ticket: u64) -> leader::Token {
+    let attach = MetaRequest::Attach {
+        keys: None,
+        shard: None,
+        request: RequestId(u128::MAX - u128::from(fleet.state.applied().0)),
+        volume: VolumeRef::Name(format!("v:{ticket}")),
+        node: NodeId(node),
+        process: ProcessNumber(fleet.node_mut(node).process),
+        kind: SessionKind::Guest,
+        force: false,
+        resume_epoch: None,
+    };
+    fleet.send(NodeId(node), Purpose::Attach, attach)
 }
 
 fn is_fenced_after(fleet: &mut Fleet, secs: u64) -> bool {
@@ -43,20 +58,33 @@ fn one_leader_must_miss_the_reports_for_a_whole_period() {
 #[test]
 fn host_without_reports_keeps_its_volume_while_it_has_a_session() {
     let mut fleet = published();
-    let attach = MetaRequest::Attach {
-        keys: None,
-        shard: None,
-        request: RequestId(u128::MAX),
-        volume: VolumeRef::Name("v:1".into()),
-        node: NodeId(1),
-        process: ProcessNumber(fleet.node_mut(1).process),
-        kind: SessionKind::Guest,
-        force: false,
-        resume_epoch: None,
-    };
-    fleet.send(NodeId(1), Purpose::Attach, attach);
+    open(&mut fleet, 1, 1);
     assert!(!is_fenced_after(&mut fleet, 60));
     fleet.kill(1);
     assert!(!is_fenced_after(&mut fleet, 20), "the host may be moving to another node");
     assert!(is_fenced_after(&mut fleet, 15));
+}
+
+#[test]
+fn target_of_a_migration_reads_only_through_a_serving_session() {
+    let mut fleet = fleet();
+    let branch = fleet.ready("v", 16);
+    for (host, device) in [("a", 1), ("b", 2)] {
+        for action in [
+            Action::PublishMigratable { host: host.into() },
+            Action::Claim { host: host.into(), mapping: device, ticket: device, resume: false },
+        ] {
+            fleet.admin(AdminRequest::Provision { name: "v".into(), action }).expect("two hosts may join");
+        }
+    }
+    open(&mut fleet, 1, 1);
+    fleet.run(Span::secs(1));
+    let mut response_in = |state| {
+        fleet.node_mut(1).sessions.get_mut(&branch).expect("the writer is attached").state = state;
+        fleet.run(Span::secs(2));
+        let token = open(&mut fleet, 2, 2);
+        fleet.responses[&token].clone()
+    };
+    assert_eq!(response_in(SessionState::Opening), MetaResponse::Refused(MetaRefusal::NotReady));
+    assert!(matches!(response_in(SessionState::Serving), MetaResponse::RemoteSession(_)));
 }
