@@ -5159,6 +5159,10 @@ pub struct UnpublishVolumeRequest {
     /// Request id, 16 random bytes.
     #[prost(bytes = "vec", tag = "3")]
     pub request_id: ::prost::alloc::vec::Vec<u8>,
+    /// The `revision` of the publication as the caller has just read it. If that has changed, the call fails with error
+    /// E2810, so a delayed request cannot fence a host to which the volume was published again.
+    #[prost(uint64, optional, tag = "4")]
+    pub revision: ::core::option::Option<u64>,
 }
 impl ::prost::Name for UnpublishVolumeRequest {
     const NAME: &'static str = "UnpublishVolumeRequest";
@@ -5212,7 +5216,7 @@ impl ::prost::Name for FenceHostRequest {
 }
 /// Request of the `ClaimVolume` call. A host opens a volume that is published to it for writing in three steps:
 ///
-/// 1. It calls `ClaimVolume` with a new random `ticket`.
+/// 1. It calls `ClaimVolume` with a new random `ticket`, and the `revision` that `ShowVolume` reports.
 /// 1. It opens the export `NAME:TICKET` on any node, with the ticket as 16 lower-case hexadecimal digits. That takes
 ///    the volume over from any earlier connection, whose requests then fail.
 /// 1. Before its first request, it checks with `ShowVolume` that `publication` still has its `mapping` and `ticket`.
@@ -5244,6 +5248,10 @@ pub struct ClaimVolumeRequest {
     /// not wait until this host is unpublished.
     #[prost(bool, tag = "13")]
     pub release: bool,
+    /// The `revision` of the publication as the device has just read it. If that has changed, a claim without `resume`
+    /// fails with error E2810, so a delayed claim cannot replace a newer device.
+    #[prost(uint64, optional, tag = "14")]
+    pub revision: ::core::option::Option<u64>,
 }
 impl ::prost::Name for ClaimVolumeRequest {
     const NAME: &'static str = "ClaimVolumeRequest";
@@ -5279,6 +5287,9 @@ pub struct Publication {
     /// The second device, until it writes.
     #[prost(message, optional, tag = "13")]
     pub target: ::core::option::Option<MigrationTarget>,
+    /// A number that rises whenever a host or a device is added. It is absent below feature level 4.
+    #[prost(uint64, optional, tag = "14")]
+    pub revision: ::core::option::Option<u64>,
 }
 impl ::prost::Name for Publication {
     const NAME: &'static str = "Publication";

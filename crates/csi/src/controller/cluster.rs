@@ -38,6 +38,7 @@ fn status(error: ControlError) -> Status {
         // These pass within seconds.
         ErrorCode::VOLUME_NOT_READY
         | ErrorCode::VOLUME_CHANGED
+        | ErrorCode::RECORD_CHANGED
         | ErrorCode::PLACEMENT_OUTDATED
         | ErrorCode::SNAPSHOT_BUSY
         | ErrorCode::SNAPSHOT_ABORTED
@@ -177,9 +178,13 @@ impl Cluster {
         self.0.call(request, Rpc::publish_volume).await.map(drop).map_err(status)
     }
 
-    pub async fn unpublish(&self, name: &str, host: &str) -> Result<()> {
-        let request =
-            meta::UnpublishVolumeRequest { name: name.into(), host: host.into(), request_id: request_id() };
+    pub async fn unpublish(&self, name: &str, host: &str, revision: Option<u64>) -> Result<()> {
+        let request = meta::UnpublishVolumeRequest {
+            name: name.into(),
+            host: host.into(),
+            revision,
+            request_id: request_id(),
+        };
         self.0.call(request, Rpc::unpublish_volume).await.map(drop).map_err(status)
     }
 

@@ -60,7 +60,7 @@ pub async fn unpublish(
             if !publication.read_only {
                 cluster.wait(name, meta::WaitFor::Detached).await?;
             }
-            cluster.unpublish(name, host).await?;
+            cluster.unpublish(name, host, publication.revision).await?;
         }
     }
     if publication.read_only {

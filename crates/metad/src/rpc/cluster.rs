@@ -918,8 +918,8 @@ impl ClusterService for ClusterRpc {
     }
 
     async fn unpublish_volume(&self, request: Request<v1::UnpublishVolumeRequest>) -> RpcResult<Done> {
-        let v1::UnpublishVolumeRequest { name, host, request_id } = request.into_inner();
-        let action = Action::Unpublish { host: non_empty(host) };
+        let v1::UnpublishVolumeRequest { name, host, request_id, revision } = request.into_inner();
+        let action = Action::Unpublish { host: non_empty(host) }.at(revision.map(proto::LogIndex));
         self.perform(&request_id, AdminRequest::Provision { name, action }).await
     }
 
@@ -933,12 +933,12 @@ impl ClusterService for ClusterRpc {
     }
 
     async fn claim_volume(&self, request: Request<v1::ClaimVolumeRequest>) -> RpcResult<Done> {
-        let v1::ClaimVolumeRequest { name, host, mapping, ticket, resume, release, request_id } =
+        let v1::ClaimVolumeRequest { name, host, mapping, ticket, resume, release, request_id, revision } =
             request.into_inner();
         let action = if release {
             Action::Unclaim { mapping }
         } else {
-            Action::Claim { host, mapping, ticket, resume }
+            Action::Claim { host, mapping, ticket, resume }.at(revision.map(proto::LogIndex))
         };
         self.perform(&request_id, AdminRequest::Provision { name, action }).await
     }

@@ -45,5 +45,11 @@ proto::refusals! {
             cause: "it has a volume open, or the leader has not yet seen it silent for 30 seconds",
             fix: "wait, or give its node the taint node.kubernetes.io/out-of-service",
         }
+        /// The request names an earlier revision of the publication.
+        Outdated { name: String } => RECORD_CHANGED {
+            message: format!("The publication of volume {name} has changed since the request was made"),
+            cause: "a host or a device was added, which the request might fence",
+            fix: "read the publication again, and repeat the request if it still applies",
+        }
     }
 }

@@ -1,9 +1,10 @@
 //! Plays Kubernetes and its mapping services, so that guests open their volumes by ticket.
 //!
-//! Each device has a Kubernetes host of its own. A *local* device keeps its ticket and its node, and resumes its export
+//! A Kubernetes host has one device at a time. A *local* device keeps its ticket and its node, and resumes its export
 //! there. A *relay* claims a new ticket for each connection, through any node. Every second volume is ReadWriteMany.
 //!
-//! The hosts' commands suffer metad's faults. Their reads do not: they look at the committed state.
+//! The hosts' commands suffer metad's faults, and some arrive seconds after their sender has given up. The hosts' reads
+//! look at the committed state.
 
 use crate::cluster::host::Input;
 use crate::cluster::metad::HostCall;
@@ -34,6 +35,8 @@ enum Role {
 pub struct Device {
     volume: usize,
     role: Role,
+    /// The first device of the same Kubernetes host.
+    host: usize,
     /// The node of a local device.
     local: Option<HostIndex>,
     /// Counts the device's tickets.
@@ -53,13 +56,43 @@ pub struct Device {
 /// The position of the mapping ID in a ticket. Later tickets of a volume are therefore higher.
 const MAPPING_SHIFT: u32 = 32;
 
-fn host_name(device: usize) -> String {
-    format!("k{device}")
-}
-
 impl World {
+    fn host_name(&self, device: usize) -> String {
+        format!("k{}", self.devices[device].host)
+    }
+
+    fn is_latest_of_its_host(&self, device: usize) -> bool {
+        self.devices[device + 1..].iter().all(|later| later.host != self.devices[device].host)
+    }
+
+    /// Returns a host that has had the volume, and from which Kubernetes has taken it completely.
+    fn former_host(&self, volume: usize) -> Option<usize> {
+        let published = self.publication_of(volume).map(|own| own.hosts).unwrap_or_default();
+        let (_, device) = self.devices.iter().enumerate().rfind(|(index, device)| {
+            (device.volume, device.role) == (volume, Role::Removed)
+                && !device.awaits_fence
+                && self.is_latest_of_its_host(*index)
+                && !published.contains(&self.host_name(*index))
+        })?;
+        Some(device.host)
+    }
+
+    /// Returns the request for `action` at the current revision, and sometimes keeps a copy to deliver it late.
+    fn revised_request(&mut self, volume: usize, action: Action) -> AdminRequest {
+        let revision = self.publication_of(volume).and_then(|own| own.revision);
+        let request = self.provision(volume, action.at(revision));
+        if self.rng.permille(300) {
+            let due = self.now + Span::millis(self.rng.within(100, 15_000));
+            self.late_requests.push((due, request.clone()));
+        }
+        request
+    }
+
     /// Lets Kubernetes and all its hosts act once.
     pub fn publication_step(&mut self) {
+        for (_, request) in Vec::from_iter(self.late_requests.extract_if(.., |(due, _)| *due <= self.now)) {
+            self.submit_admin(request);
+        }
         for device in 0..self.devices.len() {
             self.update_role(device);
             self.update_publication(device);
@@ -106,7 +139,9 @@ impl World {
     }
 
     fn add_device(&mut self, volume: usize, role: Role) {
+        let host = self.former_host(volume).filter(|_| self.rng.permille(700)).unwrap_or(self.devices.len());
         self.devices.push(Device {
+            host,
             volume,
             role,
             local: self.rng.permille(500).then(|| self.rng.index(self.hosts.len())),
@@ -203,14 +238,14 @@ impl World {
     fn update_publication(&mut self, device: usize) {
         let Device { volume, unpublish_at, awaits_fence, .. } = self.devices[device];
         let name = self.volumes[volume].name.clone();
-        let host = host_name(device);
+        let host = self.host_name(device);
         let is_published = self.publication_of(volume).is_some_and(|own| own.hosts.contains(&host));
         let is_wanted = unpublish_at == Time::NEVER;
         if is_wanted {
             self.submit_admin(AdminRequest::HostReport { host: host.clone() });
         }
         let request = match (is_wanted, is_published) {
-            _ if self.rng.permille(500) => return,
+            _ if self.rng.permille(500) || !self.is_latest_of_its_host(device) => return,
             (true, false) if self.is_migratable(volume) => {
                 self.provision(volume, Action::PublishMigratable { host })
             }
@@ -219,7 +254,7 @@ impl World {
             (true, true) if self.rng.permille(50) => AdminRequest::HostFence { name, host },
             (false, true) if awaits_fence => AdminRequest::HostFence { name, host },
             (false, true) if unpublish_at <= self.now => {
-                self.provision(volume, Action::Unpublish { host: Some(host) })
+                self.revised_request(volume, Action::Unpublish { host: Some(host) })
             }
             (false, false) if awaits_fence => {
                 self.devices[device].awaits_fence = false;
@@ -269,12 +304,15 @@ impl World {
 
     fn claim_ticket(&mut self, device: usize, ticket: u64) {
         let Device { volume, point, .. } = self.devices[device];
-        let host = host_name(device);
+        let host = self.host_name(device);
         let resume = point.is_some();
         let is_published = self.publication_of(volume).is_some_and(|own| own.hosts.contains(&host));
         if resume || is_published {
             let action = Action::Claim { host, mapping: device as u64, ticket, resume };
-            self.call_from_host(HostCall::Claim { ticket }, self.provision(volume, action));
+            // A late claim with `resume` only replaces the ticket, and the checker orders connections by ticket.
+            let request =
+                if resume { self.provision(volume, action) } else { self.revised_request(volume, action) };
+            self.call_from_host(HostCall::Claim { ticket }, request);
         }
     }
 

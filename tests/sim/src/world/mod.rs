@@ -192,6 +192,8 @@ pub struct World {
     pub readers: Readers,
     /// Every block device that a Kubernetes host has had in this run.
     pub devices: Vec<Device>,
+    /// Requests of Kubernetes that a hung metad holds, each with the time at which it forwards them.
+    pub late_requests: Vec<(Time, leader::AdminRequest)>,
     pub counts: Counts,
     pub trace: Trace,
     pub phase: Phase,
@@ -247,6 +249,7 @@ impl World {
             snapshots: Snapshots::default(),
             readers: Readers::default(),
             devices: vec![],
+            late_requests: vec![],
             counts: Counts::default(),
             trace: Trace::new(print),
             phase: Phase::Setup,

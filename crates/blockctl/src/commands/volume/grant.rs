@@ -82,8 +82,14 @@ impl Unpublish {
     pub async fn run(self, context: &Context) -> Result<Output> {
         let object = format!("volume {} from all hosts", self.volume);
         let change = context.destructive_change(&format!("unpublish {object}"), &self.volume)?;
-        let request =
-            v1::UnpublishVolumeRequest { name: self.volume, host: String::new(), request_id: request_id() };
+        let revision =
+            context.control()?.volume(&self.volume).await?.publication.and_then(|own| own.revision);
+        let request = v1::UnpublishVolumeRequest {
+            name: self.volume,
+            host: String::new(),
+            revision,
+            request_id: request_id(),
+        };
         change.send(request, Rpc::unpublish_volume).await?;
         Ok(change.done("volume.unpublish/1", format!("Unpublished {object}")))
     }

@@ -116,7 +116,10 @@ impl AdminRequest {
                 words(copies.into_iter().chain(minimum).chain([settings(config)]))
             }
             // The ticket lets its holder take the volume over.
-            AdminRequest::Provision { action: Action::Claim { host, .. }, .. } => format!("host={host}"),
+            AdminRequest::Provision {
+                action: Action::Claim { host, .. } | Action::ClaimAt { host, .. },
+                ..
+            } => format!("host={host}"),
             AdminRequest::Provision { action, .. } => format!("{action:?}"),
             AdminRequest::Keys(KeyOp::Rewrap(keys) | KeyOp::Import(keys)) => format!("keys={}", keys.len()),
             AdminRequest::Backups(request) => request.call.describe().1,

@@ -749,12 +749,13 @@ fn publication(publication: Publication) -> v1::Publication {
         ticket: target.claim.ticket,
         node: target.node.map_or(0, |node| node.0),
     });
-    let Publication { hosts, read_only, round, claim, migration } = publication;
+    let Publication { hosts, read_only, round, claim, migration, revision } = publication;
     let (mapping, ticket) = claim.map_or((0, 0), |claim| (claim.mapping, claim.ticket));
     v1::Publication {
         hosts: hosts.into_iter().collect(),
         read_only,
         round: round.0,
+        revision: revision.map(|index| index.0),
         mapping,
         ticket,
         migratable: migration.is_some(),

@@ -498,7 +498,8 @@ impl Op {
             Op::SettingSet { setting: Setting::RebuildPace(_) } => FeatureLevel::SHARDS,
             Op::SettingSet { setting: Setting::BlockMap(_) | Setting::RemoteNbd(_) }
             | Op::DriveGrown { .. } => FeatureLevel::PROPERTIES,
-            Op::Provision { action: Action::PublishMigratable { .. } | Action::Unclaim { .. }, .. } => {
+            Op::Provision { action: Action::PublishMigratable { .. } | Action::Unclaim { .. }, .. }
+            | Op::Provision { action: Action::ClaimAt { .. } | Action::UnpublishAt { .. }, .. } => {
                 FeatureLevel::PROPERTIES
             }
             Op::Provision { .. } | Op::Pools(_) => FeatureLevel::PROVISIONING,

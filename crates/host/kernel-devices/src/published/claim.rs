@@ -99,7 +99,26 @@ impl Claimant {
         if self.is_read_only() {
             return Ok(());
         }
-        Ok(metad.control.call(self.request(ticket), Rpc::claim_volume).await.map(drop)?)
+        loop {
+            let mut request = self.request(ticket);
+            if !self.resume {
+                let Some(publication) = self.show(metad).await?.publication else {
+                    let message =
+                        format!("Volume {} is not published to host {}", self.volume, self.published.host);
+                    return Err(refusal(
+                        ErrorCode::NOT_PUBLISHED,
+                        message,
+                        "delete the pod, so that the volume is attached again",
+                    ));
+                };
+                request.revision = publication.revision;
+            }
+            match metad.control.call(request, Rpc::claim_volume).await {
+                // The other host of a migration was added just now, or an earlier attempt has arrived late.
+                Err(error) if error.is(ErrorCode::RECORD_CHANGED) => {}
+                result => return Ok(result.map(drop)?),
+            }
+        }
     }
 
     fn request(&self, ticket: u64) -> v1::ClaimVolumeRequest {
@@ -110,6 +129,7 @@ impl Claimant {
             ticket,
             resume: self.resume,
             release: false,
+            revision: None,
             request_id: request_id(),
         }
     }

@@ -37,8 +37,12 @@ fn call<R: Clone, T>(
 }
 
 fn unpublish(cluster: &Cluster) -> Result<()> {
-    let request =
-        UnpublishVolumeRequest { name: VOLUME.into(), host: String::new(), request_id: request_id() };
+    let request = UnpublishVolumeRequest {
+        name: VOLUME.into(),
+        host: String::new(),
+        revision: None,
+        request_id: request_id(),
+    };
     call(cluster, request, Rpc::unpublish_volume).map(drop)
 }
 

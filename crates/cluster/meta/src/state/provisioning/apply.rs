@@ -26,6 +26,9 @@ impl MetaState {
         let Usage::Published(publication) = self.usages.get(&volume)? else { return None };
         let mut publication = publication.clone();
         publication.end_claims_if(|branch| branch != self.volumes[&volume].branch);
+        if self.level() >= FeatureLevel::PROPERTIES {
+            publication.revision.get_or_insert(publication.round);
+        }
         Some(publication)
     }
 
@@ -127,11 +130,24 @@ impl MetaState {
                     self.set_usage(volume, Some(Usage::Published(publication)));
                 }
             }
-            Action::Unpublish { host } => self.apply_unpublish(at, volume, &name, host.as_ref())?,
-            Action::Claim { host, mapping, ticket, resume } => {
+            Action::ClaimAt { revision, .. } | Action::UnpublishAt { revision, .. }
+                if self.publication(volume).is_some_and(|current| current.revision != Some(*revision)) =>
+            {
+                return Err(ProvisioningRefusal::Outdated { name }.into());
+            }
+            Action::Unpublish { host } | Action::UnpublishAt { host, .. } => {
+                self.apply_unpublish(at, volume, &name, host.as_ref())?
+            }
+            Action::Claim { host, mapping, ticket, .. } | Action::ClaimAt { host, mapping, ticket, .. } => {
                 let claim =
                     Claim { mapping: *mapping, ticket: *ticket, branch: self.volumes[&volume].branch };
-                self.apply_claim(volume, name, host, claim, *resume)?;
+                self.apply_claim(
+                    volume,
+                    name,
+                    host,
+                    claim,
+                    matches!(action, Action::Claim { resume: true, .. }),
+                )?;
             }
             Action::Retire => self.apply_retire(at, volume, name)?,
             Action::ReleaseSnapshot { name: snapshot } => {
@@ -182,6 +198,7 @@ impl MetaState {
             self.check_unused(volume, Part::Contents)?;
         }
         publication.hosts.insert(host.into());
+        publication.revise(self.applied());
         self.end_unintended_expiry(volume);
         self.set_usage(volume, Some(Usage::Published(publication)));
         self.log_provisioning(at, ProvisioningEvent::Published { name, host: host.into(), read_only });
@@ -235,7 +252,9 @@ impl MetaState {
             let host = host.chars().take(HOST_MAX).collect();
             return Err(ProvisioningRefusal::NotPublished { name, host }.into());
         };
-        if resume && publication.claims().all(|current| current.mapping != claim.mapping) {
+        if !resume {
+            publication.revise(self.applied());
+        } else if publication.claims().all(|current| current.mapping != claim.mapping) {
             return Err(ProvisioningRefusal::Fenced { name }.into());
         }
         publication.set_claim(host, claim);

@@ -21,6 +21,7 @@ pub use schema::event::ProvisioningEvent;
 pub use schema::refusal::ProvisioningRefusal;
 pub use tenancy::publication::{Claim, Migration, Publication};
 
+use proto::LogIndex;
 use serde::{Deserialize, Serialize};
 
 /// The row of a volume that is published or retired.
@@ -50,4 +51,22 @@ pub enum Action {
     PublishMigratable { host: String },
     /// Ends the claim of the device `mapping` on a migratable volume, because its host has removed it.
     Unclaim { mapping: u64 },
+    /// Like `Claim` without `resume`, but is refused unless the publication still has `revision`.
+    ClaimAt { host: String, mapping: u64, ticket: u64, revision: LogIndex },
+    /// Like `Unpublish`, but is refused if the volume has a publication with another revision.
+    UnpublishAt { host: Option<String>, revision: LogIndex },
+}
+
+impl Action {
+    /// Makes an action that can fence a device conditional on the revision that its sender has read, if any.
+    #[must_use]
+    pub fn at(self, revision: Option<LogIndex>) -> Action {
+        match (self, revision) {
+            (Action::Claim { host, mapping, ticket, resume: false }, Some(revision)) => {
+                Action::ClaimAt { host, mapping, ticket, revision }
+            }
+            (Action::Unpublish { host }, Some(revision)) => Action::UnpublishAt { host, revision },
+            (action, _) => action,
+        }
+    }
 }

@@ -83,6 +83,7 @@ impl MetaState {
             // and snapshots alone, concern the trash, or keep the volume available.
             Op::Provision { action: Action::Unpublish { .. } | Action::Claim { .. }, .. }
             | Op::Provision { action: Action::Unclaim { .. }, .. }
+            | Op::Provision { action: Action::ClaimAt { .. } | Action::UnpublishAt { .. }, .. }
             | Op::Catalog(CatalogOp::Define { .. } | CatalogOp::Delete { .. } | CatalogOp::Create { .. })
             | Op::Pools(
                 PoolOp::Assign { .. } | PoolOp::Delete { .. } | PoolOp::Register(_) | PoolOp::SetMedia { .. },

@@ -244,3 +244,27 @@ fn snapshot_of_a_retired_volume_can_be_cloned_and_its_name_reused() {
     assert_eq!(provision(&mut world, volume, publish("a", false)), Err(ErrorCode::NOT_FOUND));
     world.admin(clone_op(branch, 1, "v", MIB)).expect("the snapshot exists, and the name is free");
 }
+
+#[test]
+fn late_request_neither_fences_a_newer_device_nor_revives_an_older_one() {
+    let (mut world, volume, _) = claimed();
+    let revision = |world: &World| world.state.publication(volume).and_then(|own| own.revision);
+    assert_eq!(revision(&world), None, "an older voter could not read the row");
+    assert!(world.internal(Op::LevelRaise { to: proto::compat::FeatureLevel::PROPERTIES }));
+    let mut late = Vec::new();
+    for (device, is_published_again) in [(8, false), (9, false), (10, true)] {
+        late.push(unpublish("a").at(revision(&world)));
+        if is_published_again {
+            assert_eq!(provision(&mut world, volume, late[late.len() - 1].clone()), Ok(()));
+            assert_eq!(provision(&mut world, volume, publish("a", false)), Ok(()));
+        }
+        let first_claim = claim("a", device, device, false).at(revision(&world));
+        assert_eq!(provision(&mut world, volume, first_claim.clone()), Ok(()));
+        late.push(first_claim);
+        for action in &late {
+            assert_eq!(provision(&mut world, volume, action.clone()), Err(ErrorCode::RECORD_CHANGED));
+        }
+        assert_eq!(provision(&mut world, volume, claim("a", device, 1, true)), Ok(()));
+    }
+    world.compare();
+}
