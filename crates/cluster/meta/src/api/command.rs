@@ -10,7 +10,6 @@
 use crate::state::access::{AccessEvent, AccessOp, User, UserRole};
 use crate::state::model::{Class, ClassChange, PolicyId, Quota};
 use crate::state::provisioning::Action;
-use crate::state::settings::Setting;
 use proto::compat::{Build, FeatureLevel, SUPPORTED};
 use proto::control::{ChunkChange, Corruption, SessionKind, StoredReplica, VolumeRef};
 use proto::inventory::BranchInventory;
@@ -20,6 +19,7 @@ use proto::{
 };
 use schedule::{Retention, Schedule};
 use schema::event::{DownCause, Fill};
+use schema::settings::Setting;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
