@@ -8479,6 +8479,9 @@ pub struct Volume {
     /// Its rewind history, if it has one or is meant to.
     #[prost(message, optional, tag = "321")]
     pub rewind: ::core::option::Option<RewindHistory>,
+    /// How far its replicas have followed its guest. Unset without a guest or without the property `follow_after`.
+    #[prost(message, optional, tag = "322")]
+    pub locality: ::core::option::Option<Locality>,
 }
 impl ::prost::Name for Volume {
     const NAME: &'static str = "Volume";
@@ -8488,6 +8491,29 @@ impl ::prost::Name for Volume {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.v1.Volume".into()
+    }
+}
+/// The part of a volume that its guest can read without the network.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Locality {
+    /// Number of chunks that follow the guest. It includes those from before a rollback, but not those of a clone's parent.
+    #[prost(uint32, tag = "1")]
+    pub chunks: u32,
+    /// Number of these that have an in-sync replica on the guest's node.
+    #[prost(uint32, tag = "2")]
+    pub local_chunks: u32,
+    /// Why the others are not moving. Empty if they are, or if there are none.
+    #[prost(string, tag = "3")]
+    pub waiting: ::prost::alloc::string::String,
+}
+impl ::prost::Name for Locality {
+    const NAME: &'static str = "Locality";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.Locality".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.Locality".into()
     }
 }
 /// Permission for a node to open a volume that is attached elsewhere.

@@ -11,7 +11,7 @@
 //! | `presence` | whether a host of a container orchestrator is still running |
 //! | `clocks` | the uptime, and checking the wall clock |
 //! | `watch`, `limits` | pushing changes to nodes |
-//! | `planner` | placement, healing, draining and balancing |
+//! | `planner` | placement, healing, draining, balancing and following guests |
 //! | `pacing` | the share of the time that resyncs get |
 //! | `snapshot`, `clone`, `space` | requests that take several steps |
 //! | `freeze` | freezing mounted file systems for snapshots |

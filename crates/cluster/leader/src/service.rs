@@ -396,6 +396,7 @@ impl Service {
         self.maintain_history(state);
         self.maintain_backups(state);
         self.maintain_auto_balance(state);
+        self.maintain_following(state);
         self.maintain_planner(state);
         self.maintain_spaces(state);
         self.maintain_watch(state);

@@ -153,6 +153,11 @@ fn session_text(session: &v1::Session) -> String {
     format!("on {node}{}, epoch {epoch}{state}{down}", lasting(Some(session.since_ms)))
 }
 
+fn locality_text(locality: &v1::Locality) -> String {
+    let waiting = text_if(!locality.waiting.is_empty(), format!("; {}", locality.waiting));
+    format!("{} of {}{waiting}", locality.local_chunks, count(locality.chunks, "chunk"))
+}
+
 fn migration_text(migration: &v1::Migration) -> String {
     let (node, until) = (&migration.node_name, format_date(migration.until_ms));
     format!("to {node}{}, permitted until {until}", text_if(migration.force, " by force"))
@@ -220,6 +225,7 @@ fn to_text(volume: &v1::Volume) -> String {
         ("Labels", labels_text(&volume.labels)),
         ("Pool", pool::placement_text(volume)),
         ("Attached", session(v1::SessionKind::Guest).unwrap_or_else(|| "no".into())),
+        ("Local", volume.locality.as_ref().map(locality_text).unwrap_or_default()),
         ("Migration", volume.migration.as_ref().map(migration_text).unwrap_or_default()),
         ("Maintenance", session(v1::SessionKind::Maintenance).unwrap_or_default()),
         (

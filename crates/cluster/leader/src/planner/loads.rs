@@ -11,6 +11,9 @@
 //!   future growth of thin volumes. It never makes the target so full that a move for space would undo it.
 //!
 //! A replica moves between the slices of one drive only for space, and only off a slice that is filling up.
+//!
+//! The moves towards a guest (`follow`) are chosen here too. They may leave the copysets, and balancing undoes them only
+//! on a drive that is nearly full.
 
 use crate::planner::balance::ReplicaMove;
 use crate::planner::placement::Candidate;
@@ -37,6 +40,9 @@ const START_MARGIN: u64 = 10 * PERCENT;
 /// Replicas may leave their copysets from a drive that is this close to `full_percent`. With the default thresholds,
 /// that is before the drive raises a warning.
 const NEARLY_FULL: u64 = 20 * PERCENT;
+/// A move towards a guest leaves its target this far below `full_percent`. It exceeds `NEARLY_FULL`, so that a replica
+/// that balancing has taken from its guest does not return at once.
+const FOLLOW_HEADROOM: u64 = 30 * PERCENT;
 
 /// Returns the margin for a drive at the level `fill`. It shrinks to a tenth as the drive approaches the level `full`,
 /// because the margin is space on other drives that guests could otherwise never use.
@@ -224,28 +230,23 @@ impl<'a> Loads<'a> {
             return;
         }
         let (state, drives) = (self.state, &self.drives);
+        let source = drives[&from];
         let placement = state.branch_placement(branch);
         let entry = self.sets.entry((placement.clone(), copies));
         let sets = &*entry.or_insert_with(|| copysets(state, drives, &placement, copies));
-        let others =
-            || config.members.iter().map(|member| member.location).filter(|other| other.drive != from);
         let keeps_copyset = |target: &Load| {
-            let mut set: Vec<NodeId> = others().map(|other| other.node).chain([target.node]).collect();
-            set.sort_unstable();
-            target.node == drives[&from].node || sets.contains(&set)
+            target.node == source.node || sets.contains(&nodes_after(config, from, target.node))
         };
-        // The chunk must stay on as many nodes and in as many zones as before.
-        let stays_apart = |target: &Load| {
-            let zone = state.zone_of(target.drive);
-            others().all(|other| other.node != target.node)
-                && (zone == state.zone_of(from) || others().all(|other| state.zone_of(other.drive) != zone))
-        };
+        let guest = state.followed_guest(state.branches()[&branch].volume);
+        let stays_with_guest = guest.is_some_and(|(node, _)| node == source.node)
+            && source.fill_with(0) + NEARLY_FULL < self.full;
         let fits = |target: &Load| {
             config.member(target.drive).is_none()
                 && state.pool_of(target.drive) == state.pool_of(from)
                 && state.allows(&placement, target.drive)
+                && (target.node == source.node || !stays_with_guest)
                 && !balance.has_left(branch, chunk, target.drive)
-                && (keeps_copyset(target) || (may_leave_copysets && stays_apart(target)))
+                && (keeps_copyset(target) || (may_leave_copysets && stays_apart(state, config, from, target)))
         };
         let ranked =
             drives.values().filter(|load| load.accepts_replicas).filter_map(|load| Some((rank(load)?, load)));
@@ -256,14 +257,82 @@ impl<'a> Loads<'a> {
         let Some(to) = best.map(|(_, load)| load.drive).filter(|to| !balance.may_understate(*to)) else {
             return;
         };
-        self.drives.entry(from).and_modify(|load| {
+        self.add_move(ReplicaMove { branch, chunk, from, to }, bytes);
+    }
+
+    /// Chooses moves that give each chunk of the branch a replica on `node`, until there are `max` moves in all.
+    /// Returns false if the node has no drive for the next one.
+    pub fn choose_for_guest(&mut self, branch: BranchId, node: NodeId, max: usize) -> bool {
+        let state = self.state;
+        let Some(chunks) = state.chunks(branch).filter(|_| !state.is_frozen(branch)) else { return true };
+        let copies = state.branches()[&branch].class.copies;
+        let placement = state.branch_placement(branch);
+        for (chunk, config) in chunks.iter() {
+            if self.chosen.len() >= max {
+                break;
+            }
+            let locations = || config.members.iter().map(|member| member.location);
+            if !is_healthy(&config, copies)
+                || locations().any(|at| at.node == node || !self.drives.contains_key(&at.drive))
+            {
+                continue;
+            }
+            let bytes =
+                locations().map(|at| self.drives[&at.drive].size_of(branch, chunk)).max().unwrap_or(0);
+            let Some(target) = self.target_on(node, &placement, bytes) else { return false };
+            let entry = self.sets.entry((placement.clone(), copies));
+            let sets = &*entry.or_insert_with(|| copysets(state, &self.drives, &placement, copies));
+            // Unlike the fullest drive, the newest replica is the same choice for adjacent chunks, which stay together.
+            let source = locations()
+                .filter(|at| stays_apart(state, &config, at.drive, &target))
+                .max_by_key(|at| (sets.contains(&nodes_after(&config, at.drive, node)), at.incarnation));
+            if let Some(source) = source {
+                self.add_move(ReplicaMove { branch, chunk, from: source.drive, to: target.drive }, bytes);
+            }
+        }
+        true
+    }
+
+    /// Returns the node's emptiest drive that can take `bytes` for a guest, beside the space that jobs have reserved.
+    fn target_on(&self, node: NodeId, placement: &Placement, bytes: u64) -> Option<Load<'a>> {
+        let fill =
+            |load: &Load| load.fill_with(bytes.saturating_add(self.service.granted(self.state, load.drive)));
+        self.drives
+            .values()
+            .copied()
+            .filter(|load| {
+                load.node == node && load.accepts_replicas && self.state.allows(placement, load.drive)
+            })
+            .filter(|load| fill(load) + FOLLOW_HEADROOM <= self.full)
+            .min_by_key(|load| (fill(load), load.replicas))
+    }
+
+    /// Records a move, and its effect on both drives.
+    fn add_move(&mut self, chosen: ReplicaMove, bytes: u64) {
+        self.drives.entry(chosen.from).and_modify(|load| {
             (load.used, load.replicas) = (load.used.saturating_sub(bytes), load.replicas.saturating_sub(1));
         });
-        self.drives.entry(to).and_modify(|load| {
+        self.drives.entry(chosen.to).and_modify(|load| {
             (load.used, load.replicas) = (load.used.saturating_add(bytes), load.replicas + 1);
         });
-        self.chosen.push(ReplicaMove { branch, chunk, from, to });
+        self.chosen.push(chosen);
     }
+}
+
+/// Returns the sorted nodes of a chunk after its replica on `from` has moved to the node `to`.
+fn nodes_after(config: &Configuration, from: DriveId, to: NodeId) -> Vec<NodeId> {
+    let others = config.members.iter().map(|member| member.location).filter(|other| other.drive != from);
+    let mut nodes: Vec<NodeId> = others.map(|other| other.node).chain([to]).collect();
+    nodes.sort_unstable();
+    nodes
+}
+
+/// Returns whether the chunk is on as many nodes and in as many zones after its replica on `from` has moved.
+fn stays_apart(state: &MetaState, config: &Configuration, from: DriveId, target: &Load) -> bool {
+    let others = || config.members.iter().map(|member| member.location).filter(|other| other.drive != from);
+    let zone = state.zone_of(target.drive);
+    others().all(|other| other.node != target.node)
+        && (zone == state.zone_of(from) || others().all(|other| state.zone_of(other.drive) != zone))
 }
 
 /// Returns the copysets of the placement's drives in service. Full drives take part, because the other replicas of a chunk

@@ -13,6 +13,7 @@
 mod balance;
 pub(super) mod capacity;
 mod driver;
+mod follow;
 mod loads;
 pub mod placement;
 mod priority;
@@ -21,6 +22,7 @@ pub(super) mod relocate;
 mod versions;
 
 use crate::planner::balance::Balance;
+use crate::planner::follow::Follow;
 use crate::planner::priority::SessionQueue;
 use crate::status::progress::ResyncWatchdog;
 use meta::MetaState;
@@ -58,6 +60,7 @@ pub(crate) struct Planner {
     wanted: BTreeMap<BranchId, Time>,
     sessions: SessionQueue,
     pub(crate) balance: Balance,
+    follow: Follow,
     watchdog: ResyncWatchdog,
     versions: MixedVersions,
 }

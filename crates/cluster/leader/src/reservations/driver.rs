@@ -88,9 +88,14 @@ impl Service {
         }))
     }
 
+    /// Returns the bytes that jobs other than moves have reserved on the drive.
+    pub(crate) fn granted(&self, state: &MetaState, drive: DriveId) -> u64 {
+        self.granted_except(state, drive, None)
+    }
+
     /// Returns the bytes below the drive's ceiling that no job other than a move has reserved.
     pub(crate) fn ungranted(&self, state: &MetaState, drive: DriveId) -> u64 {
-        self.below_ceiling(state, drive).saturating_sub(self.granted_except(state, drive, None))
+        self.below_ceiling(state, drive).saturating_sub(self.granted(state, drive))
     }
 
     /// Returns what the jobs other than `holder` have reserved. A move needs no grant, because the state shows what it

@@ -313,6 +313,7 @@ impl Service {
         v1::Volume {
             id: id.0,
             rewind: self.history_view(state, id),
+            locality: self.locality_view(state, id),
             branch: volume.branch.0,
             name: volume.name.clone(),
             size: row.geometry.size,

@@ -23,6 +23,8 @@ const BURST_MAX_MS: u64 = 3_600_000;
 const EXPIRY_MAX_MS: u64 = 36_500 * 86_400_000;
 /// A resync compares each minute of a chunk separately, so a longer history would delay redundancy too much.
 const REWIND_MAX_MS: u64 = 48 * 3_600_000;
+/// Each new metad leader starts the wait again, so a much longer one might never end.
+const FOLLOW_MAX_MS: u64 = 24 * 3_600_000;
 
 /// The kinds of object that have properties.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -332,6 +334,12 @@ properties! {
         syntax: Syntax::Duration(0..=BURST_MAX_MS),
         values: "a duration of at most an hour, such as 10s, or none",
         owners: &[Volume],
+        level: FeatureLevel::PROPERTIES,
+    }
+    /// Once a guest has stayed on a node for this long, one replica of each chunk moves there, so that reads are local.
+    FollowAfter = "follow_after" {
+        syntax: Syntax::Duration(1000..=FOLLOW_MAX_MS),
+        values: "a duration from 1s to 24h, such as 15m, or none",
         level: FeatureLevel::PROPERTIES,
     }
 }

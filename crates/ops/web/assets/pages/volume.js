@@ -54,6 +54,7 @@ const SETTINGS = {
   grow_up_to: 'Grows up to',
   rewind: 'Rewind history',
   rewind_group: 'Rewind group',
+  follow_after: 'Follows its guest after',
   expires: 'Expires',
 };
 

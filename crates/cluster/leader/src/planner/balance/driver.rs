@@ -2,7 +2,7 @@
 
 use crate::ids::ProposalKey;
 use crate::planner::DriveConditions;
-use crate::planner::balance::{ReplicaMove, Run};
+use crate::planner::balance::{CHECK_INTERVAL, ReplicaMove, Run, check_interval};
 use crate::planner::loads::Loads;
 use crate::service::Service;
 use meta::MetaState;
@@ -19,11 +19,6 @@ const BRANCHES_MAX: usize = 64;
 
 /// Moves start only while the cluster has fewer unhealthy chunks than this per node that is up.
 const PER_NODE: usize = 2;
-
-/// The interval between checks whether a job is needed. In a large cluster it grows by drive, like their cost.
-const CHECK_INTERVAL: Span = Span::millis(500);
-
-const CHECK_INTERVAL_PER_DRIVE: Span = Span::millis(50);
 
 /// Chosen moves are given up if their branch gets no session within this time.
 const SESSION_WAIT: Span = Span::secs(30);
@@ -56,8 +51,7 @@ impl Service {
         {
             return;
         }
-        let by_size = Span(CHECK_INTERVAL_PER_DRIVE.0 * state.drives().len() as u64);
-        balance.next_check = self.now + CHECK_INTERVAL.max(by_size);
+        balance.next_check = self.now + check_interval(state);
         if self.move_budget(state, &self.conditions(state)) > 0 && Loads::of(self, state).needs_balancing() {
             self.propose_internal(ProposalKey::Balance, Op::Balance);
         }
@@ -74,9 +68,10 @@ impl Service {
         let is_running = state.running_move(JobKind::Balance).is_some();
         let may_start = state.settings().auto_balance && now >= balance.paused_until;
         // While replicas are moving, the reports do not show which further moves are possible.
+        let is_moving = is_running || self.planner.follow.is_in_round();
         let may_relieve = (is_running || may_start)
             && !is_balancing_paused(state, &self.conditions(state))
-            && ((is_running && !balance.is_settled()) || Loads::of(self, state).can_relieve(drive));
+            && ((is_moving && !balance.is_settled()) || Loads::of(self, state).can_relieve(drive));
         self.planner.balance.reliefs.insert(drive, (now, may_relieve));
         may_relieve
     }
@@ -130,8 +125,8 @@ impl Service {
         budget
     }
 
-    /// Chooses the next moves. Returns true if the cluster is balanced and all moves have completed.
-    fn find_moves(&mut self, state: &MetaState, conditions: &DriveConditions) -> bool {
+    /// Returns whether the state shows all moves that were chosen, and all nodes have reported their usage.
+    fn can_choose_moves(&mut self, state: &MetaState) -> bool {
         let run = &mut self.planner.balance.run;
         let expired = self.now.since(run.wanted_at) >= SESSION_WAIT;
         run.wanted.retain(|branch, _| !expired && state.branches().contains_key(branch));
@@ -141,7 +136,30 @@ impl Service {
             .nodes()
             .iter()
             .any(|(id, node)| node.down.is_none() && !self.liveness.heartbeats.contains_key(id));
-        if !run.wanted.is_empty() || uncommitted || unreported {
+        run.wanted.is_empty() && !uncommitted && !unreported
+    }
+
+    /// Returns how many moves may start outside a job. Returns `None` unless all earlier moves have settled.
+    pub(in crate::planner) fn idle_move_budget(&mut self, state: &MetaState) -> Option<usize> {
+        if !self.can_choose_moves(state) || !state.index().moves.is_empty() {
+            return None;
+        }
+        let budget = self.move_budget(state, &self.conditions(state));
+        (budget > 0 && self.planner.balance.is_settled()).then_some(budget)
+    }
+
+    /// Queues moves until their branches have a session.
+    pub(in crate::planner) fn want_moves(&mut self, moves: Vec<ReplicaMove>) {
+        self.planner.balance.run.wanted_at = self.now;
+        for chosen in moves {
+            self.planner.balance.run.wanted.entry(chosen.branch).or_default().push(chosen);
+            self.planner.enqueue(&[chosen.branch], self.now);
+        }
+    }
+
+    /// Chooses the next moves. Returns true if the cluster is balanced and all moves have completed.
+    fn find_moves(&mut self, state: &MetaState, conditions: &DriveConditions) -> bool {
+        if !self.can_choose_moves(state) {
             return false;
         }
         let budget = self.move_budget(state, conditions);
@@ -162,13 +180,10 @@ impl Service {
         let chosen = loads.chosen().to_vec();
         let idle = chosen.is_empty() && self.planner.balance.is_settled();
         let run = &mut self.planner.balance.run;
-        (run.cursor, run.wanted_at) = (cursor, self.now);
+        run.cursor = cursor;
         run.scanned_without_result = if idle { run.scanned_without_result + scanned } else { 0 };
         let done = idle && run.scanned_without_result >= state.branches().len();
-        for chosen in chosen {
-            self.planner.balance.run.wanted.entry(chosen.branch).or_default().push(chosen);
-            self.planner.enqueue(&[chosen.branch], self.now);
-        }
+        self.want_moves(chosen);
         done
     }
 
@@ -183,7 +198,9 @@ impl Service {
                 && config.member(to).is_none()
             {
                 items.push(PlaceItem { chunk, from: config.number, drive: to, replaces: Some(from) });
-                balance.run.left.insert((branch, chunk, from));
+                if balance.run.job.is_some() {
+                    balance.run.left.insert((branch, chunk, from));
+                }
                 // A small replica may be moved between two scans, so that the state never shows it in flight.
                 balance.shrinking.reliable_from.insert(from, Time::NEVER);
                 balance.growing.reliable_from.insert(to, Time::NEVER);

@@ -13,9 +13,18 @@
 
 mod driver;
 
+use meta::MetaState;
 use proto::limits::HEARTBEAT_INTERVAL;
-use proto::{BranchId, ChunkIndex, DriveId, JobId, Time};
+use proto::{BranchId, ChunkIndex, DriveId, JobId, Span, Time};
 use std::collections::{BTreeMap, BTreeSet};
+
+const CHECK_INTERVAL: Span = Span::millis(500);
+const CHECK_INTERVAL_PER_DRIVE: Span = Span::millis(50);
+
+/// Returns the interval between checks whether moves are needed. In a large cluster it grows by drive, like their cost.
+pub(super) fn check_interval(state: &MetaState) -> Span {
+    CHECK_INTERVAL.max(Span(CHECK_INTERVAL_PER_DRIVE.0 * state.drives().len() as u64))
+}
 
 /// The drives whose usage is changing in one direction, or whose reports may not show that change yet.
 #[derive(Debug, Default)]
@@ -38,7 +47,7 @@ impl Unsettled {
     }
 }
 
-/// The progress of the running balance job.
+/// The progress of the running balance job. Without a job, it holds only the moves that follow guests.
 #[derive(Debug, Default)]
 struct Run {
     job: Option<JobId>,

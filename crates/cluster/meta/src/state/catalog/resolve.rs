@@ -5,11 +5,11 @@ use super::{CatalogRefusal, Owner, Properties, Property, Resolved, Value};
 use crate::state::MetaState;
 use crate::state::keys::KeyRefusal;
 use crate::state::model::{Branch, Class, ClassChange};
-use proto::VolumeId;
 use proto::limits::CHUNK_SHIFT_DEFAULT;
 use proto::names::project_of;
 use proto::qos::Limits;
 use proto::text::format_date;
+use proto::{NodeId, Span, VolumeId};
 use schema::placement::{FailureDomain, Placement};
 use schema::refusal::AdminRefusal;
 use schema::v1;
@@ -63,6 +63,13 @@ impl MetaState {
         let layers = self.layers_of(volume);
         let limit = layers.number(Property::MaxVolumeSize).map_or(u64::MAX, |(limit, _)| limit);
         Some(layers.number(Property::GrowUpTo)?.0.min(limit))
+    }
+
+    /// Returns the node of the volume's guest and the value of `follow_after`, if the volume has both.
+    pub fn followed_guest(&self, volume: VolumeId) -> Option<(NodeId, Span)> {
+        let node = self.branches.get(&self.volumes.get(&volume)?.branch)?.guest()?.node;
+        let (wait_ms, _) = self.layers_of(volume).number(Property::FollowAfter)?;
+        Some((node, Span::millis(wait_ms)))
     }
 
     /// Returns the volumes outside the trash that expire, each with its deadline in uptime.

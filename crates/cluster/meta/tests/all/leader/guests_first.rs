@@ -15,9 +15,14 @@ const CEILING: u64 = (90 << 40) / 100;
 
 /// Returns three nodes at the newest feature level.
 pub fn fleet() -> Fleet {
-    let mut fleet = Fleet::new(3);
+    fleet_of(3)
+}
+
+/// Like [`fleet`], with any number of nodes.
+pub fn fleet_of(nodes: u32) -> Fleet {
+    let mut fleet = Fleet::new(nodes);
     let build = Build { version: "test".into(), levels: SUPPORTED };
-    for node in (1..=3).map(NodeId) {
+    for node in (1..=nodes).map(NodeId) {
         fleet.admin(AdminRequest::NodeBuild { node, build: build.clone() }).expect("it supports level 1");
     }
     fleet.admin(AdminRequest::Versions { metads: [(1, Some(build))].into() }).expect("the level rises");

@@ -12,6 +12,7 @@ mod drive_usage;
 mod dry_run;
 mod encryption;
 mod flapping;
+mod follow;
 mod freeze;
 mod guests_first;
 mod health;

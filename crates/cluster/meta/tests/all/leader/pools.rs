@@ -55,7 +55,7 @@ fn by_zone() -> Placement {
 }
 
 /// Gives node 1 the first letter of `zones` as its zone, and so on.
-fn set_zones(fleet: &mut Fleet, zones: &str) {
+pub fn set_zones(fleet: &mut Fleet, zones: &str) {
     for (n, zone) in (1..).zip(zones.chars()) {
         let (node, zone, address) = (NodeId(n), zone.to_string(), format!("h{n}:1"));
         let process = ProcessNumber(fleet.nodes[&node].process);
@@ -115,7 +115,7 @@ fn is_misplaced(fleet: &mut Fleet) -> bool {
 }
 
 /// Sends a request that waits for a session, and runs until all sessions have ended.
-fn complete(fleet: &mut Fleet, id: u128, request: AdminRequest) {
+pub fn complete(fleet: &mut Fleet, id: u128, request: AdminRequest) {
     let token = fleet.submit(id << 32, request);
     fleet.response(token, 20).expect("the request succeeds");
     fleet.run(Span::secs(3));
