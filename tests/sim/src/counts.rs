@@ -159,6 +159,7 @@ counted! {
         HostFenced = "silent Kubernetes hosts fenced",
         MigrationCancelled = "ReadWriteMany migrations cancelled",
         TwoWriters = "ReadWriteMany migrations with two writers",
+        Followed = "moves of replicas towards their guest",
     }
 }
 

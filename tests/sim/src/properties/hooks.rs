@@ -65,6 +65,7 @@ impl World {
         self.complete_images();
         self.check_some_views();
         self.check_caches();
+        self.follow_step();
         match self.phase {
             Phase::Recovery { until } => {
                 self.use_all_drives();

@@ -57,6 +57,9 @@ impl World {
         {
             return Some(reason);
         }
+        if let Some(reason) = self.pending_follow() {
+            return Some(reason);
+        }
         let mut stores = (0..self.hosts.len()).flat_map(|host| self.stores(host));
         if let Some((drive, store)) = stores.find(|(_, store)| !store.uncompared().is_empty()) {
             return Some(format!("{drive}: {:?} have not been compared", store.uncompared()));

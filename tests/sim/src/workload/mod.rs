@@ -1,7 +1,7 @@
 //! The simulated users of the cluster.
 //!
 //! `guest` generates requests within the region that `layout` defines, and `driver` submits them and keeps the
-//! guests attached. `migration` moves guests between nodes. `operator`, `offline`, `rewind` and `pools` issue admin requests,
+//! guests attached. `migration` moves guests between nodes. `operator`, `offline`, `rewind`, `follow` and `pools` issue admin requests,
 //! `lineage` follows the resulting clones and rollbacks, and `readers` reads snapshots. `publications` and `freeze` play
 //! Kubernetes and its hosts.
 
@@ -9,6 +9,7 @@ pub mod cipher;
 mod drive_growth;
 pub mod driver;
 pub mod encryption;
+mod follow;
 mod freeze;
 pub mod guest;
 pub mod layout;

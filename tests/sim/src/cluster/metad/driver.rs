@@ -260,6 +260,9 @@ impl World {
             Op::HistoryRecord { heads, .. } if outcome.response == Response::Internal(true) => {
                 self.points_begun(heads.len())
             }
+            Op::Place { branch, items, .. } if outcome.response == Response::Internal(true) => {
+                self.replicas_placed(*branch, items)
+            }
             Op::VolumeResize { .. } => self.counts.operator(Operator::Grown),
             Op::MoveFinished { job } if outcome.response == Response::Internal(true) => {
                 self.check_placed(*job)
