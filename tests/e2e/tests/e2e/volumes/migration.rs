@@ -1,8 +1,10 @@
 //! Live migration of a volume between nodes. See `docs/internals/consistency.md#live-migration`.
 
-use anyhow::Result;
+use crate::{MIB, random_bytes};
+use anyhow::{Context, Result, ensure};
+use client::nbd_client::{Client, Settings};
 use e2e::qemu::{self, StorageDaemon};
-use e2e::{Cluster, Host, Json, prerequisites};
+use e2e::{Cluster, Host, Json, eventually, prerequisites, wait_until};
 use std::time::Duration;
 
 /// Longer than the 2 s for which blockd keeps an attachment after its last client has disconnected.
@@ -55,5 +57,58 @@ fn session_follows_the_writer_while_two_qemus_have_the_volume_open() -> Result<(
     assert_eq!(session_node(&cluster)?, "n3");
     assert!(target.io(&["write -P 8 24k 4k"]).is_err(), "the fenced guest can still write");
     drop((target, successor));
+    cluster.destroy()
+}
+
+#[test]
+fn reads_become_local_after_a_migration() -> Result<()> {
+    const PIECE: usize = 64 << 10;
+    // The data straddles the boundary between the two chunks.
+    const START: u64 = 14 * MIB;
+    const LENGTH: u64 = 4 * MIB;
+    // With one shard, the counter of received bytes includes no traffic within the node.
+    let cluster = Host::shared()?.cluster(4).shards(1).start()?;
+    let open = |node: &str| -> Result<Client> {
+        Ok(Client::connect(&cluster.uri(node, "v").parse()?, Settings::default())?)
+    };
+    cluster.create_volume("v", "32MiB --chunk-size 16MiB --near n1")?;
+    let holders = cluster.replicas("v")?;
+    let target =
+        cluster.nodes().into_iter().find(|node| !holders.contains(node)).context("no node is empty")?;
+    let mut data = random_bytes(LENGTH.try_into()?);
+    let mut source = open("n1")?;
+    source.write(START, &data)?;
+
+    cluster.ctl(&format!("volume migrate v --to {target}"))?;
+    let mut guest = open(&target)?;
+    guest.write(START, &data[..PIECE])?;
+    source.disconnect();
+    assert_eq!(session_node(&cluster)?, target);
+
+    let received = || cluster.plain_metric(&target, "blockd_peer_received_bytes_total");
+    let traffic_of_reading = |guest: &mut Client, data: &[u8]| -> Result<u64> {
+        let before = received()?;
+        for (offset, piece) in (START..).step_by(PIECE).zip(data.chunks(PIECE)) {
+            assert!(guest.read(offset, PIECE)? == piece, "wrong data at offset {offset}");
+        }
+        Ok(received()? - before)
+    };
+    assert!(traffic_of_reading(&mut guest, &data)? >= LENGTH, "some reads were local from the start");
+
+    cluster.ctl("volume set v follow_after=1s")?;
+    wait_until("a replica has followed the writing guest", 60, || {
+        data.rotate_left(1);
+        guest.write(START, &data)?;
+        Ok(cluster.show("v")?.uint("locality/local_chunks")? == 2 && cluster.replicas("v")?.len() == 3)
+    })?;
+    // The session avoids the local drive for a moment if another test stalls it.
+    eventually(30, || {
+        let bytes = traffic_of_reading(&mut guest, &data)?;
+        ensure!(bytes < LENGTH / 16, "{bytes} bytes have crossed the network");
+        Ok(())
+    })?;
+    assert!(cluster.ctl("volume show v")?.contains("2 of 2 chunks"));
+    cluster.verify("v")?;
+    guest.disconnect();
     cluster.destroy()
 }
