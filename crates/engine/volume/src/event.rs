@@ -52,6 +52,17 @@ pub enum Event {
         /// The node at the other end.
         node: NodeId,
     },
+    /// A node's process appears to be dead: it has refused a connection, or has not answered a ping. A session with
+    /// work to do then suspects the node's replicas without waiting for its own timeouts.
+    NodeGone {
+        /// The node.
+        node: NodeId,
+    },
+    /// Revokes [`Event::NodeGone`], because input has arrived on the same connection. A new connection revokes it too.
+    NodeBack {
+        /// The node.
+        node: NodeId,
+    },
     /// A request has just reached a node after a long time in the link's queue and in the network. That time does
     /// not count towards the timeouts of the node's drives.
     LinkDelayed {

@@ -125,10 +125,7 @@ impl Node {
             }
             Event::Accepted { link, peer } => self.links.on_accepted(now, link, peer),
             Event::Dialled { link } => self.links.on_dialled(now, link, &mut self.outbox.effects),
-            Event::LinkClosed { link } => {
-                let closed = self.links.on_closed(now, link, &mut self.outbox.effects);
-                self.on_link_closed(now, closed);
-            }
+            Event::LinkClosed { link } => self.on_link_lost(now, link),
             Event::Meta { token, response } => self.on_metad_response(now, token, response),
             Event::HeartbeatWanted { after } => self.metad.on_heartbeat_wanted(now, after),
             Event::Watch(update) => self.on_watch_update(now, update),
@@ -263,6 +260,9 @@ impl Node {
         self.outbox.needs_maintenance = false;
         for link in self.links.maintain(now, &mut self.outbox.effects) {
             self.close_link(now, link);
+        }
+        if let Some(node) = self.links.take_vanished(now) {
+            self.attachments.broadcast(&mut self.outbox, &volume::Event::NodeGone { node });
         }
         self.answer_handshakes(now);
         // This precedes the readers' timeouts, so that a reader that retries does not join a fetch that has timed out.

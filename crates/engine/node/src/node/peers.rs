@@ -14,7 +14,9 @@ impl Node {
     /// [`poll`](Node::poll).
     pub fn receive(&mut self, now: Time, link: LinkId, mut bytes: &[u8]) {
         self.cached_deadline = None;
-        self.links.on_bytes_received(now, link);
+        if let Some(node) = self.links.on_bytes_received(now, link) {
+            self.attachments.broadcast(&mut self.outbox, &volume::Event::NodeBack { node });
+        }
         // If a message closes the link, the remaining bytes are discarded.
         while let Some(incoming) = self.links.decode(now, link, &mut bytes, self.shutdown.is_some()) {
             self.outbox.needs_maintenance |= matches!(
@@ -101,6 +103,15 @@ impl Node {
 
     pub(super) fn close_link(&mut self, now: Time, link: LinkId) {
         let closed = self.links.close(now, link, &mut self.outbox.effects);
+        self.on_link_closed(now, closed);
+    }
+
+    /// Handles a link that the peer or the network has closed, or that could not be established.
+    pub(super) fn on_link_lost(&mut self, now: Time, link: LinkId) {
+        if let Some(node) = self.links.awaited_dial(link) {
+            self.attachments.broadcast(&mut self.outbox, &volume::Event::NodeGone { node });
+        }
+        let closed = self.links.on_closed(now, link, &mut self.outbox.effects);
         self.on_link_closed(now, closed);
     }
 

@@ -12,6 +12,7 @@
 //! - Replies are sent in order, except that all others overtake queued read data. Batching never reorders
 //!   acknowledgements relative to other replies.
 
+use super::probe::Probe;
 use super::read_queue::ReadQueue;
 use super::request_queue::RequestQueue;
 use super::window::Window;
@@ -61,6 +62,8 @@ pub(super) struct Link {
     pub last_sent: Time,
     /// When the first request was queued since bytes were last received. Starts the response timeout.
     pub awaiting_since: Option<Time>,
+    /// Used on outgoing links to other nodes.
+    pub probe: Probe,
     window: Window,
     /// Used on outgoing links.
     requests: RequestQueue,
@@ -84,6 +87,7 @@ impl Link {
             last_received: now,
             last_sent: now,
             awaiting_since: None,
+            probe: Probe::Idle,
             window: Window::new(),
             requests: RequestQueue::default(),
             reads: ReadQueue::default(),
@@ -152,6 +156,9 @@ impl Link {
 
     /// Sends or queues a request. Here and below, `share` is the link's share of the node's window in bytes.
     pub fn request(&mut self, now: Time, share: usize, frame: RequestFrame) {
+        if matches!(frame.request, Request::Read { .. } | Request::Write { .. } | Request::Flush) {
+            self.probe.on_io(now);
+        }
         let must_wait = match frame.request {
             Request::Lease { .. } | Request::LeaseReturn { .. } | Request::Ping => false,
             Request::Write { .. } | Request::Repair { .. } if !self.window.has_room(share) => true,
@@ -252,6 +259,7 @@ impl Link {
     pub fn on_bytes_received(&mut self, now: Time) {
         self.last_received = now;
         self.awaiting_since = None;
+        self.probe.on_input(now);
     }
 }
 

@@ -1,6 +1,6 @@
 //! All data-plane connections of a node: dialling, handshakes, keepalives and timeouts.
 //!
-//! Every peer in metad's node table is dialled, and redialled with a backoff of 50 ms to 1 s. Sessions and
+//! Every peer in metad's node table is dialled, and redialled with a backoff of 20 ms to 1 s. Sessions and
 //! resyncs therefore find a connection ready, and heartbeats can tell metad which peers are reachable. This
 //! module assigns connection numbers, and divides the node's send window among the busy links. The handshake and
 //! flow control are specified in `docs/internals/protocol.md`.
@@ -16,6 +16,7 @@
 
 use super::bundle::Bundle;
 use super::link::{Link, Phase, Role};
+use super::probe::Probe;
 use super::window;
 use crate::deadline::EarliestDeadline;
 use crate::event::{Effect, LinkId};
@@ -25,12 +26,15 @@ use proto::control::NodeSummary;
 use proto::deframer::Message;
 use proto::frame::{self, FrameError};
 use proto::handshake::{Identity, Negotiated};
+use proto::limits::RECONNECT_GRACE;
 use proto::message::{DriveHello, Reply, ReplyFrame, Request, RequestFrame, Scope};
 use proto::{BranchId, ConnectionNumber, DriveId, Map, NodeId, ProcessNumber, Refusal, Span, Time};
 use std::collections::{BTreeMap, VecDeque};
 use store::Source;
 
-/// The shortest and longest delay before redialling a peer.
+/// The delay before redialling a peer after a working connection. If its process has died, guests wait this long.
+const FIRST_REDIAL: Span = Span::millis(20);
+/// The range of the backoff, which doubles with each failed attempt and then delays the next one.
 const BACKOFF_MIN: Span = Span::millis(50);
 const BACKOFF_MAX: Span = Span::secs(1);
 /// The delay before redialling the siblings. Every mount replaces these links, while guests wait for them.
@@ -132,6 +136,8 @@ pub(crate) struct Links {
     backlogged: usize,
     /// The incoming links that may hold back reads.
     holding: Vec<LinkId>,
+    /// The network counts as busy until this time, because a receipt or the response to a probe was late.
+    congested_until: Time,
     earliest: EarliestDeadline,
 }
 
@@ -150,6 +156,7 @@ impl Links {
             busy: 0,
             backlogged: 0,
             holding: Vec::new(),
+            congested_until: Time::ZERO,
             earliest: EarliestDeadline::default(),
         }
     }
@@ -183,11 +190,15 @@ impl Links {
         self.earliest.reset();
         self.peers.entry(node).or_insert_with(|| Peer::new(Bundle::new(None)))
     }
-    /// Records that bytes have arrived on a link, which resets its timeouts.
-    pub fn on_bytes_received(&mut self, now: Time, id: LinkId) {
-        if let Some(link) = self.links.get_mut(&id) {
-            link.on_bytes_received(now);
+    /// Records that bytes have arrived on a link, which resets its timeouts. Returns the peer if it had missed a probe.
+    pub fn on_bytes_received(&mut self, now: Time, id: LinkId) -> Option<NodeId> {
+        let link = self.links.get_mut(&id)?;
+        let probe = link.probe;
+        link.on_bytes_received(now);
+        if probe.is_late(now) {
+            self.congested_until = now + RESPONSE_TIMEOUT;
         }
+        link.peer().filter(|_| probe == Probe::Missed)
     }
     /// Decodes the next message from `input` and advances the handshake if the message belongs to it.
     ///
@@ -219,6 +230,9 @@ impl Links {
             }
             (Message::Receipt, role) if was_up => {
                 let delay = self.update(id, |link, share| link.on_receipt(now, share)).flatten();
+                if delay.is_some() {
+                    self.congested_until = now + RESPONSE_TIMEOUT;
+                }
                 match role {
                     Role::Dialler { to, .. } => Incoming::Receipt { peer: to, delay },
                     Role::Acceptor { .. } => Incoming::Handled,
@@ -413,7 +427,8 @@ impl Links {
         for &id in &ids {
             self.update(id, |link, share| {
                 link.notify_waiting_reads(now, share);
-                if ping_due && needs_ping(link, PING_COALESCE_AFTER) {
+                let probes = link.peer() != Some(me) && link.probe.start(now);
+                if probes || (ping_due && needs_ping(link, PING_COALESCE_AFTER)) {
                     let ping = RequestFrame { token: 0, scope: Scope::default(), request: Request::Ping };
                     link.request(now, share, ping);
                 }
@@ -422,6 +437,33 @@ impl Links {
         self.earliest.reset();
         ids.retain(|id| Links::deadline(me, &self.links[id]) <= now);
         ids
+    }
+    /// Returns the node that has just missed a probe, and has sent nothing on any other link either.
+    ///
+    /// No node is reported while the network is busy or a second node is late, because the fault may then be on this
+    /// side. The ordinary timeouts decide in those cases.
+    pub fn take_vanished(&mut self, now: Time) -> Option<NodeId> {
+        let expire = |link: &mut Link| link.probe.expire(now).zip(link.peer());
+        let missed: Vec<(Time, NodeId)> = self.links.values_mut().filter_map(expire).collect();
+        self.earliest.reset();
+        let is_excused = |sent_at: Time, node: NodeId| {
+            now < self.congested_until
+                || self.links.values().any(|link| {
+                    if link.peer() == Some(node) {
+                        link.last_received > sent_at
+                    } else {
+                        link.probe.is_late(now)
+                    }
+                })
+        };
+        // Two nodes would excuse each other, so all remaining entries name the same node.
+        missed.into_iter().find(|&(sent_at, node)| !is_excused(sent_at, node)).map(|(_, node)| node)
+    }
+    /// Returns the other node that the link is dialling, unless so many attempts have failed that no session still
+    /// waits for the outcome.
+    pub fn awaited_dial(&self, id: LinkId) -> Option<NodeId> {
+        let node = self.links.get(&id).filter(|link| link.phase == Phase::Dialling)?.peer()?;
+        (node != self.me.node && self.peers.get(&node)?.backoff < RECONNECT_GRACE).then_some(node)
     }
     /// Returns the time at which the link times out unless it receives something.
     fn deadline(me: NodeId, link: &Link) -> Time {
@@ -454,7 +496,11 @@ impl Links {
         earliest
     }
     fn timer(me: NodeId, link: &Link) -> Time {
-        let ping_at = if link.peer() == Some(me) { Time::NEVER } else { link.ping_at(PING_INTERVAL) };
+        let ping_at = if link.peer() == Some(me) {
+            Time::NEVER
+        } else {
+            link.ping_at(PING_INTERVAL).min(link.probe.deadline())
+        };
         ping_at.min(link.reads.notify_at()).min(Links::deadline(me, link))
     }
 
@@ -602,7 +648,8 @@ impl Links {
         }
         // Redial quickly after a working connection, and back off exponentially after failed attempts.
         peer.backoff = if link.is_up() { BACKOFF_MIN } else { Span((peer.backoff.0 * 2).min(BACKOFF_MAX.0)) };
-        peer.dial_at = now + if is_sibling && link.is_up() { SIBLING_REDIAL } else { peer.backoff };
+        let first_delay = if is_sibling { SIBLING_REDIAL } else { FIRST_REDIAL };
+        peer.dial_at = now + if link.is_up() { first_delay } else { peer.backoff };
         let was_up = peer.outgoing.is_up();
         for other in peer.outgoing.close() {
             out.extend(self.remove(other).map(|_| Effect::CloseLink { link: other }));

@@ -6,6 +6,7 @@ mod fair_share;
 mod lease;
 mod link;
 mod links;
+mod probe;
 mod read_queue;
 mod request_queue;
 mod window;

@@ -14,6 +14,7 @@ mod harness;
 mod health;
 mod lost_writes;
 mod migration;
+mod pauses;
 mod published;
 mod restarts;
 mod resume;

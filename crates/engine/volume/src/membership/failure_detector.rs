@@ -10,7 +10,8 @@
 //! The detector owns the timeouts and latency statistics, and is the only part that marks a drive as overdue.
 //! Time during which the session's own process was suspended is never held against a drive. Neither is a
 //! busy network: slowness is judged by the service times that the replicas measure themselves, and timeouts are
-//! extended by the delay of the link.
+//! extended by the delay of the link. If the links report that a node is *gone*, a session with work to do skips the
+//! timeouts, but needs the same evidence.
 
 use super::Change;
 use super::chunk::{Chunk, Replica};
@@ -163,9 +164,22 @@ impl FailureDetector {
         }
     }
 
+    /// Whether the session has work to do, and the drive's node is gone. An idle session can afford to wait for the
+    /// node, which may save a resync.
+    fn waits_in_vain(&self, cx: &Context, drive: DriveIx) -> bool {
+        cx.peers.node_of(drive).gone && cx.is_serving() && !self.is_idle
+    }
+
+    /// Whether the drive's replicas are dropped before their grace period ends, provided that the others suffice.
+    fn skips_grace(&self, cx: &Context, drive: DriveIx) -> bool {
+        mount_delays_guest(cx, drive)
+            || (cx.peers.node_of(drive).connection.is_none() && self.waits_in_vain(cx, drive))
+    }
+
     /// Determines again which drives are overdue, and returns the requests that have timed out.
     pub fn find_timeouts(&mut self, cx: &mut Context, window: &WriteWindow, resync: &Resync) -> Timeouts {
         for drive in cx.peers.drives() {
+            let is_gone = self.waits_in_vain(cx, drive);
             let (node, health) = (cx.peers.node_of(drive), &mut self.drives[drive]);
             let connected = node.connection.is_some();
             if connected && cx.now.since(node.since) > Span(3 * RESPONSE_TIMEOUT.0) {
@@ -175,7 +189,8 @@ impl FailureDetector {
                 .lease_wanted
                 .is_some_and(|since| cx.now.since(since.max(self.resumed_at)) > RESPONSE_TIMEOUT);
             let blocks_reads = connected && lease_overdue && cx.members.is_required(drive);
-            cx.peers.set_overdue(drive, health.silent_connections >= MAX_SILENT_CONNECTIONS || blocks_reads);
+            let is_silent = health.silent_connections >= MAX_SILENT_CONNECTIONS || (connected && is_gone);
+            cx.peers.set_overdue(drive, is_silent || blocks_reads);
         }
         let mut timeouts = Timeouts::default();
         for (token, call) in cx.rpc.calls() {
@@ -185,6 +200,7 @@ impl FailureDetector {
                 Purpose::Verify(..) | Purpose::BeginResync(_) | Purpose::CreateTarget(_) => LONG_TIMEOUT,
                 Purpose::Compare(..) => FINGERPRINT_TIMEOUT,
                 Purpose::Copy(_) | Purpose::Ping => continue,
+                Purpose::Fetch(..) if self.waits_in_vain(cx, call.drive) => Span(0),
                 _ => RESPONSE_TIMEOUT,
             };
             let sent_at = call.since.max(cx.peers.node_of(call.drive).since).max(self.resumed_at);
@@ -324,7 +340,7 @@ impl FailureDetector {
             && (cx.is_serving() || recovery.is_outvoted(cx, chunk, replica))
         {
             Some(ChangeCause::InDoubt)
-        } else if mount_delays_guest(cx, replica.drive)
+        } else if self.skips_grace(cx, replica.drive)
             && others_suffice(cx, recovery, &cx.members[chunk], slot)
         {
             Some(ChangeCause::Disconnected)
@@ -352,7 +368,7 @@ impl FailureDetector {
         cx.members.is_required(drive)
             && (self.drive_cause(cx, drive).is_some()
                 || cx.peers[drive].in_doubt
-                || mount_delays_guest(cx, drive))
+                || self.skips_grace(cx, drive))
     }
 
     /// Returns the change that drops the drive's replica of the chunk, if there is both cause and evidence.

@@ -22,6 +22,8 @@ pub(crate) struct Node {
     pub process: Option<ProcessNumber>,
     /// When the node last connected or disconnected.
     pub since: Time,
+    /// The node has refused a connection or missed a ping, and has sent nothing since.
+    pub gone: bool,
     pub drives: Vec<DriveIx>,
     /// Since when a read has been waiting for this node's lease.
     pub lease_wanted: Option<Time>,
@@ -168,6 +170,7 @@ impl Peers {
     ) -> bool {
         let node = &mut self.nodes[node];
         (node.connection, node.since, node.lease_wanted) = (Some(number), now, None);
+        node.gone = false;
         node.process.replace(process).is_some_and(|previous| previous != process)
     }
 
@@ -175,6 +178,12 @@ impl Peers {
         (self.nodes[node].connection, self.nodes[node].since) = (None, now);
         for &drive in &self.nodes[node].drives {
             self.drives[drive].unavailable_since.get_or_insert(now);
+        }
+    }
+
+    pub fn set_gone(&mut self, id: NodeId, gone: bool) {
+        if let Some(&node) = self.node_by_id.get(&id) {
+            self.nodes[node].gone = gone;
         }
     }
 

@@ -166,6 +166,12 @@ impl Session {
                 self.connected(node, connection, process, &drives)
             }
             Event::Disconnected { node } => self.disconnected(node),
+            Event::NodeGone { node } => {
+                cx.peers.set_gone(node, true);
+                // Only a tick drops replicas, and guests are waiting.
+                self.next_tick = self.next_tick.min(cx.now);
+            }
+            Event::NodeBack { node } => cx.peers.set_gone(node, false),
             Event::LinkDelayed { node, delay } => self.detector.link_delayed(cx, node, delay),
             Event::Reply { node, frame } => self.node_replied(node, frame),
             Event::Meta { token, response } => self.metad_responded(Token(token), response),

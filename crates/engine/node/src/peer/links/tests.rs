@@ -59,7 +59,7 @@ fn redial_backs_off_and_resets_after_a_working_connection() {
     assert_eq!(links.reachable_peers(), [NodeId(2)]);
     let lost = links.on_closed(now, link, &mut out);
     assert_eq!(lost, Some(ClosedLink { peer: NodeId(2), dialled: true, source: None }));
-    assert_eq!(links.next_wake(), now + BACKOFF_MIN);
+    assert_eq!(links.next_wake(), now + FIRST_REDIAL);
 }
 
 #[test]
@@ -125,13 +125,35 @@ fn idle_link_is_pinged_and_times_out_without_a_response() {
 }
 
 #[test]
+fn a_missed_probe_is_reported_unless_the_network_was_just_slow() {
+    for (round_trip_ms, expected) in [(1, Some(NodeId(2))), (300, None)] {
+        let (mut links, mut out) = new_links();
+        links.maintain(T0, &mut out);
+        let link = dialled(&mut out).unwrap();
+        links.on_hello_response(T0, link, 0, agreed(3, 1)).unwrap();
+        let at = |ms: u64| T0 + Span::millis(ms);
+        let flush = RequestFrame { token: 1, scope: Scope::default(), request: Request::Flush };
+        links.request(at(0), NodeId(2), flush.clone());
+        links.maintain(at(100), &mut out);
+        assert_eq!(links.on_bytes_received(at(100 + round_trip_ms), link), None);
+        links.request(at(500), NodeId(2), flush);
+        links.maintain(at(600), &mut out);
+        assert_eq!(links.take_vanished(at(1499)), None);
+        assert_eq!(links.take_vanished(at(1500)), expected);
+        assert_eq!(links.on_bytes_received(at(1600), link), Some(NodeId(2)));
+    }
+}
+
+#[test]
 fn unanswered_requests_do_not_postpone_the_ping() {
     let (mut links, mut out) = new_links();
     links.maintain(T0, &mut out);
     let link = dialled(&mut out).unwrap();
     links.on_hello_response(T0, link, 0, agreed(3, 1)).unwrap();
     for ms in [0, 900] {
-        let frame = RequestFrame { token: ms, scope: Scope::default(), request: Request::Flush };
+        // A read, write or flush would start a probe, whose ping would hide the one under test.
+        let request = Request::Credit { wanted: 0, probe: None };
+        let frame = RequestFrame { token: ms, scope: Scope::default(), request };
         assert!(links.request(T0 + Span::millis(ms), NodeId(2), frame));
     }
     links.send_all(&mut out);
