@@ -1,7 +1,8 @@
 //! Failure scenarios that both the tests and `cargo xtask bench failover` run.
 
-use crate::{Cluster, Host, fio, prerequisites, qemu};
+use crate::{Cluster, Host, fio, prerequisites, qemu, send_signal};
 use anyhow::Result;
+use rustix::process::Signal;
 use std::time::{Duration, Instant};
 
 /// The volume that the scenarios use.
@@ -73,6 +74,30 @@ impl Scenarios {
         let report = guest.finish()?;
         self.recover_and_check("n1")?;
         Ok(report.longest_request)
+    }
+
+    /// Suspends a replica's process for `duration`. Returns whether the guest's session has kept all replicas in-sync.
+    pub fn stall_replica(&self, duration: Duration) -> Result<bool> {
+        let cluster = &self.cluster;
+        let victim = u32::try_from(cluster.pid(&cluster.remote_replica(VOLUME)?)?)?;
+        let drops = || {
+            std::fs::read_to_string(cluster.dir().join("n1/log"))
+                .map(|log| log.matches("marking replicas stale").count())
+        };
+        let mut guest = cluster.start_load("n1", VOLUME, LOG, "")?;
+        guest.wait_for_writes(self.writes)?;
+        // After a late response, as in an earlier scenario, links rely on the long timeouts for two seconds.
+        std::thread::sleep(Duration::from_secs(2));
+        let drops_before = drops()?;
+        // Starting blockctl for each signal would prolong the stall.
+        send_signal(victim, Signal::STOP)?;
+        std::thread::sleep(duration);
+        send_signal(victim, Signal::CONT)?;
+        guest.wait_for_writes(self.writes)?;
+        guest.stop()?;
+        let stayed_in_sync = drops()? == drops_before;
+        self.recover_and_check("n1")?;
+        Ok(stayed_in_sync)
     }
 
     /// Sends `signal` to the guest's node and to the daemons in `also`. Returns the time until a new guest has

@@ -22,6 +22,12 @@ impl Limits {
         self.missed += u32::from(measured > limit);
     }
 
+    /// Records a target that depends on timing, but is not a duration itself.
+    fn require(&mut self, name: &str, is_met: bool) {
+        println!("{name:<73}{}", if is_met { "met" } else { "MISSED" });
+        self.missed += u32::from(!is_met);
+    }
+
     /// Fails if any limit was exceeded.
     pub fn finish(self) -> Result<()> {
         ensure!(self.missed == 0, "targets missed: {}", self.missed);
@@ -50,12 +56,17 @@ pub fn failover() -> Result<()> {
 
     let scenarios = Scenarios::long("256MiB")?;
     let faults = [
-        ("killed", "KILL", "", SECOND),
-        ("hung", "STOP", "", 5 * SECOND),
+        ("killed", "KILL", "", Duration::from_millis(100)),
+        ("hung", "STOP", "", Duration::from_millis(1200)),
         ("hung together with the metad leader", "STOP", "metad-leader", 5 * SECOND),
     ];
     for (name, signal, also, limit) in faults {
         limits.check(&format!("stall: replica {name}"), scenarios.fail_replica(signal, also)?, limit);
+    }
+    for (ms, expected) in [(1500, false), (800, true)] {
+        let stayed = scenarios.stall_replica(Duration::from_millis(ms))?;
+        let outcome = if expected { "stays in-sync" } else { "is dropped" };
+        limits.require(&format!("a replica that stalls for {ms} ms {outcome}"), stayed == expected);
     }
     limits.check("clean handover, longest of ten", scenarios.hand_over()?, Duration::from_millis(200));
     for (name, signal, also, _) in faults {
