@@ -361,6 +361,11 @@ health_codes! {
     /// purpose and end the warning, run `blockctl volume set VOLUME copies=1`.
     VOLUME_NOT_REPLICATED "Volumes have no second copy yet"
 
+    /// These volumes have `latency=low`, but their commits wait for a drive that `blockctl drive list` marks as slow.
+    /// Balancing moves the replicas if the pool has fast drives with free space in enough nodes and zones. Otherwise
+    /// add such drives, or set `latency=none`. If `auto_balance` is off, run `blockctl cluster balance`.
+    VOLUME_ON_SLOW_DRIVE "Volumes that ask for low latency are on slow drives"
+
     /// The class or project of these volumes asks for NVMe drives or SSDs, but their pool has hard disks. Move
     /// them to a fast pool, take the hard disks out of theirs, or give them another class. Virtual disks often claim
     /// to be hard disks; `blockctl drive set --media` corrects that.

@@ -8162,6 +8162,13 @@ pub struct Drive {
     /// The disk that held the drive at its latest mount. It stays known after the disk or its host has failed.
     #[prost(message, optional, tag = "240")]
     pub hardware: ::core::option::Option<DriveHardware>,
+    /// The median time that the drive takes to make a small write durable, in microseconds. Unset until it has had
+    /// enough writes since its mount.
+    #[prost(uint32, optional, tag = "246")]
+    pub flush_micros: ::core::option::Option<u32>,
+    /// Whether its flushes are so much slower than others in its pool that volumes with `latency=low` avoid it.
+    #[prost(bool, tag = "247")]
+    pub slow_flushes: bool,
 }
 impl ::prost::Name for Drive {
     const NAME: &'static str = "Drive";

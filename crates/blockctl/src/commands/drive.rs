@@ -354,8 +354,14 @@ fn disk_of(drive: &v1::Drive) -> String {
     drive.hardware.as_ref().map(ToString::to_string).unwrap_or_default()
 }
 
+fn flush_of(drive: &v1::Drive) -> String {
+    let latency = drive.flush_micros.map(|micros| admin::figures::latency(f64::from(micros) / 1e6));
+    Vec::from_iter(latency.into_iter().chain(drive.slow_flushes.then(|| "(slow)".to_owned()))).join(" ")
+}
+
 fn format_list(drives: &[v1::Drive]) -> Output {
     let has_pools = drives.iter().any(|drive| drive.pool != pool::DEFAULT_POOL);
+    let has_flushes = drives.iter().any(|drive| !flush_of(drive).is_empty());
     let has_disks = drives.iter().any(|drive| drive.hardware.is_some());
     let unused = |bytes: u64| text_if(bytes > 0, format!(" (+{} unused)", format_size(bytes)));
     let text = columns!(for drive in drives => {
@@ -367,6 +373,7 @@ fn format_list(drives: &[v1::Drive]) -> Output {
         "VOLUMES" => drive.volumes,
         "USED" => format_size(drive.used),
         "CAPACITY" => format_size(drive.capacity) + &unused(drive.grown_by),
+        "FLUSH" if has_flushes => flush_of(drive),
         "POOL" if has_pools => drive.pool,
         "MEDIA" if has_pools => text_if(drive.media != 0, drive.media().to_string()),
         "DISK" if has_disks => disk_of(drive),
@@ -382,6 +389,7 @@ fn format_drive(drive: &v1::Drive) -> Output {
         ("Disk", disk_of(drive)),
         ("Pool", drive.pool.clone()),
         ("Media", text_if(drive.media != 0, drive.media().to_string())),
+        ("Flush", flush_of(drive)),
         ("State", format!("{}{}", drive.state(), lasting(drive.down_since_ms))),
         ("Usage", format!("{} of {}", format_size(drive.used), format_size(drive.capacity))),
         (

@@ -19,7 +19,7 @@ use meta::catalog::{CatalogRefusal, Config, Contents, Owner};
 use meta::chunks::Chunks;
 use meta::command::{Op, Plan, Replacement};
 use meta::model::{Class, Phase};
-use meta::pools::Placement;
+use meta::pools::speed::Destination;
 use meta::refusal::AdminRefusal;
 use meta::settings::Setting;
 use meta::validate::{check_chunk_shift, check_copies, check_size};
@@ -76,6 +76,7 @@ impl Service {
             stalls,
             state_dir,
             rebuild_cost,
+            flush_latencies,
         } = request
         else {
             unreachable!("the caller matched the variant")
@@ -95,7 +96,9 @@ impl Service {
         self.note_corruption(&drives);
         self.note_uncompared(&drives);
         let reaches = reachable.into_iter().collect();
-        let heartbeat = LastHeartbeat { at: now, process, drives, reaches, sessions, stalls, state_dir };
+        let flush_latencies = flush_latencies.into_iter().flatten().collect();
+        let heartbeat =
+            LastHeartbeat { at: now, process, drives, reaches, sessions, stalls, state_dir, flush_latencies };
         self.liveness.record_heartbeat(node, heartbeat);
         match removed {
             // This makes the node close the drive.
@@ -233,6 +236,7 @@ impl Service {
         let candidates =
             self.candidates(state, 1).into_iter().filter(|c| !failed.contains(&c.drive)).collect();
         let mut placer = placer_in(state, &state.placement(row.volume), candidates);
+        placer.avoid(state.avoided_drives(branch));
         let mut out = Vec::new();
         for (chunk, c) in chunks.iter_unhealthy().filter(|(_, c)| c.number.0 == 0) {
             let mut drives: Vec<DriveId> =
@@ -531,7 +535,7 @@ impl Service {
                 geometry.chunks(),
                 geometry.chunk_shift,
                 prefer,
-                &resolved.placement,
+                &state.new_destination(&name, &resolved),
             )?
         };
         let contents = Contents::Empty { chunk_shift: geometry.chunk_shift };
@@ -565,7 +569,7 @@ impl Service {
             0 => Plan::default(),
             n => {
                 let class = Class { min_in_sync: row.min_in_force, ..row.class };
-                self.plan(state, class, n, geometry.chunk_shift, None, &state.placement(volume))?
+                self.plan(state, class, n, geometry.chunk_shift, None, &state.destination(volume))?
             }
         };
         Ok(Op::VolumeResize { volume, from, to: size, plan })
@@ -578,9 +582,9 @@ impl Service {
         chunks: u32,
         chunk_shift: u8,
         prefer: Option<NodeId>,
-        placement: &Placement,
+        destination: &Destination,
     ) -> Result<Plan, AdminRefusal> {
-        self.place_new(state, class, chunks, placement, |placer| {
+        self.place_new(state, class, chunks, destination, |placer| {
             placer.plan(class.copies, chunks, 1 << chunk_shift, prefer)
         })
     }

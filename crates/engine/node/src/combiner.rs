@@ -106,13 +106,14 @@ impl Combiner {
 
 fn merge_heartbeats(mut merged: MetaRequest, part: MetaRequest) -> MetaRequest {
     let (
-        MetaRequest::Heartbeat { drives, reachable, sessions, stalls, rebuild_cost, .. },
+        MetaRequest::Heartbeat { drives, reachable, sessions, stalls, rebuild_cost, flush_latencies, .. },
         MetaRequest::Heartbeat {
             drives: more_drives,
             reachable: peers,
             sessions: more_sessions,
             stalls: more_stalls,
             rebuild_cost: cost,
+            flush_latencies: more_latencies,
             ..
         },
     ) = (&mut merged, part)
@@ -123,6 +124,9 @@ fn merge_heartbeats(mut merged: MetaRequest, part: MetaRequest) -> MetaRequest {
     sessions.extend(more_sessions);
     stalls.extend(more_stalls);
     *rebuild_cost = cost.max(*rebuild_cost);
+    if let Some(more) = more_latencies {
+        flush_latencies.get_or_insert_default().extend(more);
+    }
     reachable.extend(peers);
     reachable.sort_unstable();
     reachable.dedup();
@@ -153,6 +157,7 @@ mod tests {
             stalls: Vec::new(),
             state_dir: None,
             rebuild_cost: None,
+            flush_latencies: None,
         }
     }
 

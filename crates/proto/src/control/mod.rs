@@ -319,6 +319,9 @@ pub enum MetaRequest {
         /// without active guests, or without a recent [`WatchUpdate::RebuildSchedule`]. It can exceed 100, because
         /// the effects of copying outlast it.
         rebuild_cost: Option<u16>,
+        /// The median time that each measured drive takes to make a small write durable. It is `None` below
+        /// [`FeatureLevel::PROPERTIES`].
+        flush_latencies: Option<Vec<(DriveId, Span)>>,
     },
     /// Reports that blockd has shut down cleanly and is about to exit. The response is [`MetaResponse::Ok`].
     Stopped {

@@ -321,6 +321,7 @@ impl Cluster {
             stalls: vec![],
             state_dir: None,
             rebuild_cost: None,
+            flush_latencies: None,
         }
     }
 }

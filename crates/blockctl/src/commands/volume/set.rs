@@ -63,8 +63,8 @@ impl Targets {
 /// Change properties of volumes, which may be in use.
 ///
 /// Each change is KEY=VALUE. The keys are `iops`, `throughput`, `burst`, `class`, `grow_up_to`, `expires_after`,
-/// `rewind`, `rewind_group`, `follow_after`, `copies` (from 1 to 5) and `min-in-sync` (the number of in-sync replicas
-/// that a write needs). The value `none` lifts a limit, and `inherit` returns to that of the class or project.
+/// `rewind`, `rewind_group`, `follow_after`, `latency`, `copies` (from 1 to 5) and `min-in-sync` (the number of in-sync
+/// replicas that a write needs). The value `none` lifts a limit, and `inherit` returns to that of the class or project.
 ///
 /// Replicas are added or removed in the background, also for the volume's snapshots. Lowering `copies` or
 /// `min-in-sync` reduces redundancy and needs confirmation. To change the pool, use `volume move`.

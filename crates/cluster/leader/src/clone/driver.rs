@@ -12,7 +12,7 @@ use meta::answer::Response;
 use meta::catalog::Contents;
 use meta::command::{Command, Op, Plan, RewindItem, SnapshotItem};
 use meta::model::{Class, SnapshotState};
-use meta::pools::Placement;
+use meta::pools::speed::Destination;
 use meta::refusal::{AdminRefusal, ObjectKind};
 use meta::state::apply::clone::hidden_name;
 use meta::validate::{check_copies, check_size};
@@ -272,7 +272,8 @@ impl Service {
         check_size(size)?;
         check_copies(resolved.class.copies, resolved.class.min_in_sync)?;
         let geometry = Geometry { size, chunk_shift: row.geometry.chunk_shift };
-        let plan = self.plan_like(state, branch, resolved.class, geometry, *prefer, &resolved.placement)?;
+        let destination = state.new_destination(name, &resolved);
+        let plan = self.plan_like(state, branch, resolved.class, geometry, *prefer, &destination)?;
         Ok(catalog::creation(
             state,
             name.clone(),
@@ -299,7 +300,7 @@ impl Service {
         let row = &state.branches()[&state.volumes()[&volume].branch];
         let geometry =
             Geometry { size: state.snapshots()[&point].size, chunk_shift: row.geometry.chunk_shift };
-        self.plan_like(state, point.0, row.class, geometry, None, &state.placement(volume))
+        self.plan_like(state, point.0, row.class, geometry, None, &state.destination(volume))
     }
 
     /// Plans the new branch so that each chunk is on the same drives as the parent's replicas, where those drives
@@ -311,7 +312,7 @@ impl Service {
         class: Class,
         geometry: Geometry,
         prefer: Option<NodeId>,
-        placement: &Placement,
+        destination: &Destination,
     ) -> Result<Plan, AdminRefusal> {
         let drives = |c: proto::Configuration| -> Vec<DriveId> {
             let missing = usize::from(class.copies).saturating_sub(c.in_sync_count());
@@ -320,7 +321,7 @@ impl Service {
         };
         let like: Vec<Vec<DriveId>> =
             state.chunks(parent).map(|all| all.iter().map(|(_, c)| drives(c)).collect()).unwrap_or_default();
-        self.place_new(state, class, geometry.chunks(), placement, |placer| {
+        self.place_new(state, class, geometry.chunks(), destination, |placer| {
             placer.plan_like(class.copies, geometry.chunks(), 1 << geometry.chunk_shift, prefer, &like)
         })
     }

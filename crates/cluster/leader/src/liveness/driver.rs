@@ -69,6 +69,7 @@ impl Service {
             self.check_drive_usage(state, node);
             self.check_sessions(state, node);
         }
+        self.check_speeds(state);
         let watched = state.nodes().values().any(|n| n.down.is_none());
         self.liveness.next_check = if watched { self.now + check_interval(period) } else { Time::NEVER };
     }

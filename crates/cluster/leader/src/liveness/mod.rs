@@ -12,6 +12,7 @@
 //! A wrong conclusion can affect availability, but never consistency.
 
 mod driver;
+pub(crate) mod speed;
 
 use meta::MetaState;
 use proto::control::health::{FileSystemSpace, Stall};
@@ -34,6 +35,7 @@ pub(crate) struct LastHeartbeat {
     pub(crate) sessions: Vec<SessionStatus>,
     pub(crate) stalls: Vec<Stall>,
     pub(crate) state_dir: Option<FileSystemSpace>,
+    pub(crate) flush_latencies: BTreeMap<DriveId, Span>,
 }
 
 /// The latest heartbeats, and the timers of the failure detector.
@@ -51,6 +53,7 @@ pub(crate) struct Liveness {
     /// When this leader received its first heartbeat.
     first_heartbeat: Option<Time>,
     next_check: Time,
+    next_speed_check: Time,
     /// Until this time, a heartbeat causes a check of its own node only.
     all_checked_until: Time,
     /// The nodes that have sent a heartbeat since the last check.

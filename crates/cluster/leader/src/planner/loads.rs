@@ -12,6 +12,9 @@
 //!
 //! A replica moves between the slices of one drive only for space, and only off a slice that is filling up.
 //!
+//! A *move for latency* takes a replica of a volume with `latency=low` off a slow drive, and may leave the copysets. No
+//! move brings such a replica to a slow drive, except as the last way to relieve a drive that is nearly full.
+//!
 //! The moves towards a guest (`follow`) are chosen here too. They may leave the copysets, and balancing undoes them only
 //! on a drive that is nearly full.
 
@@ -23,6 +26,7 @@ use crate::service::Service;
 use meta::MetaState;
 use meta::chunks::is_healthy;
 use meta::pools::Placement;
+use meta::pools::speed::Destination;
 use proto::control::{LARGEST_REPLICAS_MAX, ReplicaSize};
 use proto::{BranchId, ChunkIndex, Configuration, DriveId, NodeId};
 use std::cmp::Reverse;
@@ -40,9 +44,9 @@ const START_MARGIN: u64 = 10 * PERCENT;
 /// Replicas may leave their copysets from a drive that is this close to `full_percent`. With the default thresholds,
 /// that is before the drive raises a warning.
 const NEARLY_FULL: u64 = 20 * PERCENT;
-/// A move towards a guest leaves its target this far below `full_percent`. It exceeds `NEARLY_FULL`, so that a replica
-/// that balancing has taken from its guest does not return at once.
-const FOLLOW_HEADROOM: u64 = 30 * PERCENT;
+/// A move towards a guest or for latency leaves its target this far below `full_percent`. It exceeds `NEARLY_FULL`, so
+/// that a replica that had to leave for space does not return at once.
+const HEADROOM: u64 = 30 * PERCENT;
 
 /// Returns the margin for a drive at the level `fill`. It shrinks to a tenth as the drive approaches the level `full`,
 /// because the margin is space on other drives that guests could otherwise never use.
@@ -184,6 +188,30 @@ impl<'a> Loads<'a> {
         }
     }
 
+    /// Chooses moves for latency, until there are `max` moves in all.
+    pub fn choose_for_latency(&mut self, max: usize) {
+        let state = self.state;
+        let limit = self.full.saturating_sub(HEADROOM);
+        // A single slow replica sets the latency, so moving only some of a chunk's replicas would gain nothing.
+        for branch in state.slowed_branches().into_iter().filter(|branch| state.fits_on_fast_drives(*branch))
+        {
+            let slow = state.avoided_drives(branch);
+            for (chunk, config) in state.chunks(branch).into_iter().flat_map(|chunks| chunks.iter()) {
+                if self.chosen.len() >= max {
+                    return;
+                }
+                for from in config.members.iter().map(|m| m.location.drive).filter(|d| slow.contains(d)) {
+                    let Some(source) = self.drives.get(&from) else { continue };
+                    let bytes = source.size_of(branch, chunk);
+                    let rank = |to: &Load| {
+                        limit.checked_sub(to.fill_with(bytes)).filter(|_| !slow.contains(&to.drive))
+                    };
+                    self.try_move((branch, chunk), &config, from, bytes, true, rank);
+                }
+            }
+        }
+    }
+
     /// Chooses moves for count among the chunks of one branch, until there are `max` moves in all.
     pub fn choose_for_count(&mut self, branch: BranchId, max: usize) {
         let Some(chunks) = self.state.chunks(branch) else { return };
@@ -211,7 +239,8 @@ impl<'a> Loads<'a> {
     }
 
     /// Moves the chunk's replica on `from` to the drive with the highest `rank`, if there is one. A drive
-    /// without a rank is not a worthwhile target. A target on a copyset comes before all others.
+    /// without a rank is not a worthwhile target. A fast target comes first if the volume asks for
+    /// one, and then a target on a copyset.
     fn try_move(
         &mut self,
         (branch, chunk): (BranchId, ChunkIndex),
@@ -238,21 +267,24 @@ impl<'a> Loads<'a> {
             target.node == source.node || sets.contains(&nodes_after(config, from, target.node))
         };
         let guest = state.followed_guest(state.branches()[&branch].volume);
-        let stays_with_guest = guest.is_some_and(|(node, _)| node == source.node)
-            && source.fill_with(0) + NEARLY_FULL < self.full;
+        let avoided = state.avoided_drives(branch);
+        let is_nearly_full = source.fill_with(0) + NEARLY_FULL >= self.full;
+        let stays_with_guest =
+            guest.is_some_and(|(node, _)| node == source.node) && !is_nearly_full && !avoided.contains(&from);
         let fits = |target: &Load| {
             config.member(target.drive).is_none()
                 && state.pool_of(target.drive) == state.pool_of(from)
                 && state.allows(&placement, target.drive)
                 && (target.node == source.node || !stays_with_guest)
+                && (!avoided.contains(&target.drive) || (is_nearly_full && may_leave_copysets))
                 && !balance.has_left(branch, chunk, target.drive)
                 && (keeps_copyset(target) || (may_leave_copysets && stays_apart(state, config, from, target)))
         };
         let ranked =
             drives.values().filter(|load| load.accepts_replicas).filter_map(|load| Some((rank(load)?, load)));
-        let best = ranked
-            .filter(|(_, load)| fits(load))
-            .max_by_key(|(rank, load)| (keeps_copyset(load), *rank, Reverse(load.drive)));
+        let best = ranked.filter(|(_, load)| fits(load)).max_by_key(|(rank, load)| {
+            (!avoided.contains(&load.drive), keeps_copyset(load), *rank, Reverse(load.drive))
+        });
         // Waiting for the best target is cheaper than moving the replica twice.
         let Some(to) = best.map(|(_, load)| load.drive).filter(|to| !balance.may_understate(*to)) else {
             return;
@@ -266,7 +298,8 @@ impl<'a> Loads<'a> {
         let state = self.state;
         let Some(chunks) = state.chunks(branch).filter(|_| !state.is_frozen(branch)) else { return true };
         let copies = state.branches()[&branch].class.copies;
-        let placement = state.branch_placement(branch);
+        let destination = state.destination(state.branches()[&branch].volume);
+        let placement = &destination.placement;
         for (chunk, config) in chunks.iter() {
             if self.chosen.len() >= max {
                 break;
@@ -279,9 +312,9 @@ impl<'a> Loads<'a> {
             }
             let bytes =
                 locations().map(|at| self.drives[&at.drive].size_of(branch, chunk)).max().unwrap_or(0);
-            let Some(target) = self.target_on(node, &placement, bytes) else { return false };
+            let Some(target) = self.target_on(node, &destination, bytes) else { return false };
             let entry = self.sets.entry((placement.clone(), copies));
-            let sets = &*entry.or_insert_with(|| copysets(state, &self.drives, &placement, copies));
+            let sets = &*entry.or_insert_with(|| copysets(state, &self.drives, placement, copies));
             // Unlike the fullest drive, the newest replica is the same choice for adjacent chunks, which stay together.
             let source = locations()
                 .filter(|at| stays_apart(state, &config, at.drive, &target))
@@ -294,7 +327,8 @@ impl<'a> Loads<'a> {
     }
 
     /// Returns the node's emptiest drive that can take `bytes` for a guest, beside the space that jobs have reserved.
-    fn target_on(&self, node: NodeId, placement: &Placement, bytes: u64) -> Option<Load<'a>> {
+    fn target_on(&self, node: NodeId, destination: &Destination, bytes: u64) -> Option<Load<'a>> {
+        let Destination { placement, avoided } = destination;
         let fill =
             |load: &Load| load.fill_with(bytes.saturating_add(self.service.granted(self.state, load.drive)));
         self.drives
@@ -303,7 +337,7 @@ impl<'a> Loads<'a> {
             .filter(|load| {
                 load.node == node && load.accepts_replicas && self.state.allows(placement, load.drive)
             })
-            .filter(|load| fill(load) + FOLLOW_HEADROOM <= self.full)
+            .filter(|load| fill(load) + HEADROOM <= self.full && !avoided.contains(&load.drive))
             .min_by_key(|load| (fill(load), load.replicas))
     }
 

@@ -68,6 +68,8 @@ pub struct Placer {
     strict_zones: Option<BTreeMap<NodeId, String>>,
     /// For each number of copies, the copysets of each node that a replacement may complete. Filled on demand.
     sets_by_node: BTreeMap<u8, BTreeMap<NodeId, Vec<Vec<NodeId>>>>,
+    /// The drives that get a single replica only if no other drive keeps the copies as far apart.
+    avoided: BTreeSet<DriveId>,
 }
 
 impl Placer {
@@ -79,13 +81,32 @@ impl Placer {
         for (i, c) in candidates.iter().enumerate() {
             nodes.entry(c.node).or_default().push(i);
         }
-        Placer { candidates, nodes, strict_zones: None, sets_by_node: BTreeMap::new() }
+        Placer {
+            candidates,
+            nodes,
+            strict_zones: None,
+            sets_by_node: BTreeMap::new(),
+            avoided: BTreeSet::new(),
+        }
     }
 
     /// Forbids two replicas of a chunk in one zone. `zones` has the zone of every node of the cluster.
     #[must_use]
     pub fn with_strict_zones(self, zones: BTreeMap<NodeId, String>) -> Placer {
         Placer { strict_zones: Some(zones), sets_by_node: BTreeMap::new(), ..self }
+    }
+
+    /// Sets the drives that [`Placer::place_replica`] uses last.
+    pub(crate) fn avoid(&mut self, drives: BTreeSet<DriveId>) {
+        self.avoided = drives;
+    }
+
+    /// Removes `drives` from the candidates, unless `copies` replicas would then share a node or a zone.
+    pub(crate) fn without(self, drives: &BTreeSet<DriveId>, copies: u8) -> Placer {
+        let others = self.candidates.iter().filter(|c| !drives.contains(&c.drive)).cloned().collect();
+        let rest = Placer { strict_zones: self.strict_zones.clone(), ..Placer::new(others) };
+        let keeps_zones = rest.use_zones(copies) || !self.use_zones(copies);
+        if keeps_zones && rest.count_domains() >= usize::from(copies) { rest } else { self }
     }
 
     /// Returns whether the node may hold a replica beside those on the nodes `others`.
@@ -304,7 +325,7 @@ impl Placer {
     /// Chooses a drive for one more replica of a chunk whose other replicas are on the nodes `others`.
     ///
     /// The drive is on none of those nodes and is not in `excluded`. In order of priority, it is outside
-    /// `zones`, completes a copyset, and has the best score.
+    /// `zones`, is not avoided, completes a copyset, and has the best score.
     pub fn place_replica(
         &mut self,
         copies: u8,
@@ -344,13 +365,14 @@ impl Placer {
         let rank = |i: usize| {
             let c = &self.candidates[i];
             let apart = c.zone.is_empty() || !zones.contains(&c.zone);
+            let fast = !self.avoided.contains(&c.drive);
             (self.is_apart(c.node, others) && !excluded.contains(&c.drive))
-                .then(|| (apart, neighbors.contains(&c.node), c.score(), std::cmp::Reverse(c.drive), i))
+                .then(|| (apart, fast, neighbors.contains(&c.node), c.score(), std::cmp::Reverse(c.drive), i))
         };
-        // A neighbor in another zone outranks all other drives, which then need not be examined.
+        // A fast neighbor in another zone outranks all other drives, which then need not be examined.
         let near = neighbors.iter().flat_map(|node| &self.nodes[node]).filter_map(|i| rank(*i)).max();
         let anywhere = || (0..self.candidates.len()).filter_map(rank).max();
-        let (.., best) = near.filter(|(apart, ..)| *apart).or_else(anywhere)?;
+        let (.., best) = near.filter(|(apart, fast, ..)| *apart && *fast).or_else(anywhere)?;
         self.candidates[best].load += 1;
         Some(self.candidates[best].drive)
     }

@@ -11,19 +11,20 @@ use meta::MetaState;
 use meta::command::Plan;
 use meta::model::Class;
 use meta::pools::Placement;
+use meta::pools::speed::Destination;
 use meta::refusal::AdminRefusal;
 use proto::NodeId;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 impl Service {
-    /// Runs `place` on the drives that are eligible for `chunks` new chunks of this class and placement.
+    /// Runs `place` on the drives that are eligible for `chunks` new chunks of this class and destination.
     pub(crate) fn place_new(
         &self,
         state: &MetaState,
         class: Class,
         chunks: u32,
-        placement: &Placement,
+        Destination { placement, avoided }: &Destination,
         place: impl FnOnce(&mut Placer) -> Result<Plan, TooFewNodes>,
     ) -> Result<Plan, AdminRefusal> {
         if !placement.is_default() {
@@ -48,7 +49,7 @@ impl Service {
         absent.retain(|c| state.allows(placement, c.drive) && !up.contains(&domain(c)));
         let missing = usize::from(class.copies).saturating_sub(up.len());
         candidates.extend(likeliest_to_return(state, placement, absent, missing));
-        let plan = place(&mut placer_in(state, placement, candidates))
+        let plan = place(&mut placer_in(state, placement, candidates).without(avoided, class.copies))
             .map_err(|TooFewNodes { have }| state.too_few_domains(placement, class.copies, have, full))?;
         if up.len() < usize::from(class.min_in_sync) {
             return Err(AdminRefusal::TooFewUp { need: class.min_in_sync, have: count(up.len()) });

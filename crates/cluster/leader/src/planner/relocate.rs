@@ -43,7 +43,10 @@ impl Placers {
 
     pub(crate) fn of(&mut self, state: &MetaState, branch: BranchId) -> &mut Placer {
         let entry = self.all.entry(state.branch_placement(branch));
-        entry.or_insert_with_key(|placement| placer_in(state, placement, self.candidates.clone()))
+        let placer =
+            entry.or_insert_with_key(|placement| placer_in(state, placement, self.candidates.clone()));
+        placer.avoid(state.avoided_drives(branch));
+        placer
     }
 }
 
@@ -180,6 +183,7 @@ impl Service {
         let mut narrower =
             is_tight.then(|| placer_in(state, &relocation.placement, self.move_targets(state)));
         let placer = narrower.as_mut().unwrap_or(placer);
+        placer.avoid(state.avoided_drives(branch));
         let items = relocation.choose(placer, RESYNCING_MAX.saturating_sub(busy).min(ITEMS_MAX));
         if !items.is_empty() {
             let epoch = state.branches()[&branch].epoch;

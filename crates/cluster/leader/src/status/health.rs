@@ -65,6 +65,7 @@ impl Service {
         checks.extend(unreplicated_check(totals.unreplicated));
         checks.extend(misplaced_check(state, &placements));
         checks.extend(crate::pools::media_check(state));
+        checks.extend(crate::liveness::speed::slow_drive_check(state));
         self.node_checks(state, &conditions, &placements, &mut checks);
         checks.extend(maintenance_checks(state));
         self.drive_checks(state, &conditions, &placements, &mut checks);

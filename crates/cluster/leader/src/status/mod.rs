@@ -182,6 +182,8 @@ impl Service {
             media: state.media_of(id).map(v1::Media::from).unwrap_or_default().into(),
             slices: Vec::new(),
             hardware: state.backups().hardware(state.whole_drive(id)),
+            flush_micros: self.flush_latency(state, id).and_then(|span| u32::try_from(span.0 / 1000).ok()),
+            slow_flushes: state.is_slow(id),
         }
     }
 

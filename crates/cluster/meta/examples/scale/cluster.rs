@@ -183,6 +183,7 @@ impl Cluster {
                 stalls: Vec::new(),
                 state_dir: None,
                 rebuild_cost: None,
+                flush_latencies: None,
             };
             self.send(ServiceEvent::Clock { node, wall_ms: self.wall_ms() });
             self.request(node, heartbeat);

@@ -502,6 +502,7 @@ impl Op {
             | Op::Provision { action: Action::ClaimAt { .. } | Action::UnpublishAt { .. }, .. } => {
                 FeatureLevel::PROPERTIES
             }
+            Op::Pools(crate::pools::PoolOp::SetSlow { .. }) => FeatureLevel::PROPERTIES,
             Op::Provision { .. } | Op::Pools(_) => FeatureLevel::PROVISIONING,
             Op::SettingSet { setting: Setting::TrashGivesWay(_) } | Op::TrashEvict { .. } => {
                 FeatureLevel::PROPERTIES

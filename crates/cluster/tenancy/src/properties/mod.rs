@@ -342,6 +342,12 @@ properties! {
         values: "a duration from 1s to 24h, such as 15m, or none",
         level: FeatureLevel::PROPERTIES,
     }
+    /// With `low`, the replicas avoid the drives whose flushes are much slower than those of the others in their pool.
+    Latency = "latency" {
+        syntax: Syntax::Word(&["low"]),
+        values: "low or none",
+        level: FeatureLevel::PROPERTIES,
+    }
 }
 
 impl Property {

@@ -19,6 +19,7 @@ impl Node {
             stalls: self.attachments.stalls(now),
             state_dir: None,
             rebuild_cost: self.resyncs.cost_to_guests(now),
+            flush_latencies: self.drives.flush_latencies(self.links.level()),
         });
     }
 

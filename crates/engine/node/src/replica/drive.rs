@@ -7,6 +7,7 @@
 //! `docs/internals/consistency.md#the-drive`.
 
 use super::DriveIndex;
+use super::flush_timer::FlushTimer;
 use crate::event::{DriveParams, Effect, Notice};
 use crate::metad::{MetadClient, Purpose, RESEND_INTERVAL, RETRY_INTERVAL};
 use crate::outbox::{Outbox, Task};
@@ -54,6 +55,7 @@ pub(crate) struct Drive {
     index: DriveIndex,
     params: DriveParams,
     store: Store,
+    flush_timer: FlushTimer,
     state: StoreState,
     /// The result of the mount. It is kept after the drive fails or closes.
     mount: Option<MountInfo>,
@@ -83,6 +85,7 @@ impl Drive {
     pub(super) fn new(now: Time, index: DriveIndex, params: DriveParams, store: Store) -> Drive {
         Drive {
             index,
+            flush_timer: FlushTimer::new(now, !params.volatile_cache || params.settings.power_loss_protected),
             params,
             store,
             state: StoreState::Mounting,
@@ -187,12 +190,20 @@ impl Drive {
     }
 
     pub(super) fn run(&mut self, now: Time, event: store::Event) {
+        if matches!(event, store::Event::CacheEnabled) {
+            self.flush_timer.set_write_through(self.params.settings.power_loss_protected);
+        }
+        self.flush_timer.on_event(now, &event);
         self.store.handle(now, event);
     }
 
     /// Returns the store's next effect.
     pub fn poll(&mut self) -> Option<store::Effect> {
-        self.store.poll()
+        let effect = self.store.poll();
+        if let Some(store::Effect::Io { io, op }) = &effect {
+            self.flush_timer.on_submit(*io, op);
+        }
+        effect
     }
 
     /// Checks whether the store may receive a request.
@@ -510,6 +521,11 @@ impl Drive {
             status.scrub_percent = u8::try_from(scrub_percent).unwrap_or(100);
         }
         Some(status)
+    }
+
+    /// Returns the drive's median flush latency, if it serves and has been measured.
+    pub(super) fn flush_latency(&self) -> Option<Span> {
+        self.flush_timer.median().filter(|_| self.is_serving())
     }
 
     /// Describes the drive for the admin socket and metrics.

@@ -331,6 +331,12 @@ impl Drives {
         self.all.iter().filter_map(|drive| drive.heartbeat_status(round)).collect()
     }
 
+    /// Returns the flush latencies for a heartbeat, or `None` if a metad at this `level` might not decode them.
+    pub fn flush_latencies(&self, level: FeatureLevel) -> Option<Vec<(DriveId, Span)>> {
+        let measured = self.all.iter().filter_map(|drive| drive.id().zip(drive.flush_latency()));
+        (level >= FeatureLevel::PROPERTIES).then(|| measured.collect())
+    }
+
     pub fn views(&self) -> Vec<DriveView> {
         self.all.iter().map(Drive::view).collect()
     }

@@ -3,6 +3,7 @@
 mod corruption;
 mod drive;
 mod drives;
+mod flush_timer;
 mod resync;
 mod usage;
 

@@ -144,6 +144,8 @@ export function open({ kind, name, reload }) {
         ['Replicas', format.integer(drive.replicas), muted(` from ${format.count(drive.volumes, 'volume')}`)],
         ['Bad blocks', format.integer(drive.bad_blocks)],
         drive.scrubbed_percent !== null && ['Scrub', `${drive.scrubbed_percent}% of this pass`],
+        drive.flush_micros !== null && ['Flush', format.latency(drive.flush_micros / 1e6)],
+        drive.slow_flushes && ['Speed', 'Slow', muted(' (volumes with latency=low avoid it)')],
         drive.model && ['Model', drive.model],
         drive.serial && ['Serial number', drive.serial],
         drive.wear_ratio !== null && ['Wear', wear(drive)],

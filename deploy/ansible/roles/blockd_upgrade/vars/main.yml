@@ -16,6 +16,7 @@ blockd_upgrade_unrelated_warnings:
   - STANDBY_LAGGING
   - TIER_CONFLICT
   - PATTERN_FOR_FILES
+  - VOLUME_ON_SLOW_DRIVE
   - VOLUME_ON_SLOW_MEDIA
   - TIER_FULL
 # Every upgrade mixes versions for a while.

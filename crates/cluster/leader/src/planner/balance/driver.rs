@@ -33,8 +33,8 @@ fn is_balancing_paused(state: &MetaState, conditions: &DriveConditions) -> bool 
 }
 
 impl Service {
-    /// Starts a balance job if a drive is filling up while another one has space. Usage changes only with
-    /// heartbeats, so this needs no timer of its own.
+    /// Starts a balance job if a drive is filling up while another one has space, or if a replica can leave a slow
+    /// drive. Heartbeats keep calling this, so it needs no timer of its own.
     pub(crate) fn maintain_auto_balance(&mut self, state: &MetaState) {
         let balance = &mut self.planner.balance;
         let running = state.running_move(JobKind::Balance);
@@ -52,7 +52,12 @@ impl Service {
             return;
         }
         balance.next_check = self.now + check_interval(state);
-        if self.move_budget(state, &self.conditions(state)) > 0 && Loads::of(self, state).needs_balancing() {
+        if self.move_budget(state, &self.conditions(state)) == 0 {
+            return;
+        }
+        let mut loads = Loads::of(self, state);
+        loads.choose_for_latency(1);
+        if !loads.chosen().is_empty() || loads.needs_balancing() {
             self.propose_internal(ProposalKey::Balance, Op::Balance);
         }
     }
@@ -168,6 +173,7 @@ impl Service {
         }
         let mut loads = Loads::of(self, state);
         loads.choose_for_space(budget);
+        loads.choose_for_latency(budget);
         let (mut cursor, mut scanned) = (self.planner.balance.run.cursor, 0);
         let around = state.branches().range(cursor..).chain(state.branches().range(..cursor));
         for (branch, _) in around.take(BRANCHES_MAX) {

@@ -44,7 +44,7 @@ impl MetaState {
     }
 
     /// Returns the layers of a volume that has this name and these own properties.
-    pub(super) fn layers<'a>(&'a self, name: &'a str, local: Option<&'a Properties>) -> Layers<'a> {
+    pub(crate) fn layers<'a>(&'a self, name: &'a str, local: Option<&'a Properties>) -> Layers<'a> {
         self.catalog.definitions.layers(name, local)
     }
 

@@ -38,6 +38,11 @@ impl MetaState {
                 Ok(AdminResponse::Done)
             }
             PoolOp::Move { volume, to } => self.move_volume(at, *volume, to.clone()),
+            PoolOp::SetSlow { drive, slow } => {
+                self.check_drive_exists(*drive)?;
+                self.update_drive_row(*drive, |row| row.slow = slow.then_some(true));
+                Ok(AdminResponse::Done)
+            }
         }
     }
 

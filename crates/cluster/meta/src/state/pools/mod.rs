@@ -13,6 +13,7 @@
 
 mod apply;
 pub mod rules;
+pub mod speed;
 
 pub use schema::event::PoolEvent;
 pub use schema::placement::{DEFAULT_POOL, FailureDomain, Media, Placement};
@@ -33,6 +34,8 @@ pub struct DriveRow {
     chosen: Option<Media>,
     /// The drive has changed pools, and the replicas that do not belong on it are being moved.
     clearing: bool,
+    /// `Some(true)` if the drive's flushes are [slow](speed), and otherwise `None`. Only whole drives have the mark.
+    slow: Option<bool>,
 }
 
 /// The row of a volume.
@@ -84,6 +87,8 @@ pub enum PoolOp {
     SetMedia { drive: DriveId, media: Option<Media> },
     /// Changes the placement of a volume, and starts the job that moves its misplaced replicas.
     Move { volume: VolumeId, to: Placement },
+    /// Records the leader's finding that the flushes of a whole drive are [slow](speed), or no longer are.
+    SetSlow { drive: DriveId, slow: bool },
 }
 
 /// An administrator's request.

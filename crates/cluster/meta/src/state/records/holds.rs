@@ -86,7 +86,11 @@ impl MetaState {
             | Op::Provision { action: Action::ClaimAt { .. } | Action::UnpublishAt { .. }, .. }
             | Op::Catalog(CatalogOp::Define { .. } | CatalogOp::Delete { .. } | CatalogOp::Create { .. })
             | Op::Pools(
-                PoolOp::Assign { .. } | PoolOp::Delete { .. } | PoolOp::Register(_) | PoolOp::SetMedia { .. },
+                PoolOp::Assign { .. }
+                | PoolOp::Delete { .. }
+                | PoolOp::Register(_)
+                | PoolOp::SetMedia { .. }
+                | PoolOp::SetSlow { .. },
             )
             | Op::ClusterInit { .. }
             | Op::SettingSet { .. }

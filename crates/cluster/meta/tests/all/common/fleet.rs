@@ -65,6 +65,8 @@ pub struct FakeNode {
     /// The cost of resyncs to guests that the node reports, and the share in the last schedule that it received.
     pub rebuild_cost: Option<u16>,
     pub rebuild_share: Option<u8>,
+    /// The flush latency that the node reports for its first drive.
+    pub flush_latency: Option<Span>,
     pub sessions: BTreeMap<BranchId, FakeSession>,
     /// Branches for which the node is assigned to run a maintenance session.
     pub assigned: BTreeSet<BranchId>,
@@ -757,6 +759,7 @@ impl Fleet {
             stalls,
             state_dir,
             rebuild_cost,
+            flush_latencies: self.nodes[&id].flush_latency.map(|latency| vec![(first.drive, latency)]),
         };
         self.send(id, Purpose::Other, heartbeat);
     }

@@ -27,6 +27,7 @@ mod records;
 mod rewind;
 mod service;
 mod slices;
+mod slow_drives;
 mod snapshots;
 mod space;
 mod versions;

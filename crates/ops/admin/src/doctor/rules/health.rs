@@ -64,9 +64,9 @@ fn classify(code: &str) -> (Area, Rank) {
         health_codes::CLUSTER_OVERCOMMITTED => (Area::Capacity, Rank::Advice),
         health_codes::METAD_FEW | health_codes::ALERT_UNDELIVERED => (Area::Quorum, Rank::Advice),
         health_codes::DRIVE_GROWN => (Area::Drives, Rank::Advice),
-        health_codes::VOLUME_NOT_REPLICATED | health_codes::VOLUME_ON_SLOW_MEDIA => {
-            (Area::Volumes, Rank::Advice)
-        }
+        health_codes::VOLUME_NOT_REPLICATED
+        | health_codes::VOLUME_ON_SLOW_DRIVE
+        | health_codes::VOLUME_ON_SLOW_MEDIA => (Area::Volumes, Rank::Advice),
         health_codes::VOLUME_STALLED => (Area::Attachments, Rank::Symptom),
         health_codes::VOLUME_UNAVAILABLE
         | health_codes::VOLUME_BELOW_MIN

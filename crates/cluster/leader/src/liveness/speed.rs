@@ -1,0 +1,53 @@
+//! Marks drives as slow from the flush latencies in the heartbeats, and warns of the volumes that they slow down.
+
+use crate::ids::ProposalKey;
+use crate::service::Service;
+use meta::command::Op;
+use meta::pools::PoolOp;
+use meta::{MetaState, abbreviate};
+use proto::text::count;
+use proto::{DriveId, Span, health_codes};
+use schema::v1::{Health, HealthCheck};
+
+const CHECK_INTERVAL: Span = Span::secs(2);
+
+impl Service {
+    /// Returns the flush latency of a whole drive. Its fastest slice counts, because a busy shard inflates the others.
+    pub(crate) fn flush_latency(&self, state: &MetaState, drive: DriveId) -> Option<Span> {
+        let heartbeat = self.liveness.current(
+            self.now,
+            state.settings().node_dead(),
+            state.drives().get(&drive)?.node,
+        )?;
+        state.slices_of(drive).filter_map(|slice| heartbeat.flush_latencies.get(&slice).copied()).min()
+    }
+
+    /// Corrects the marks. A new leader first waits for all nodes, so that it compares whole pools.
+    pub(super) fn check_speeds(&mut self, state: &MetaState) {
+        if self.now < self.liveness.next_speed_check || !self.has_listened_full_period(state) {
+            return;
+        }
+        self.liveness.next_speed_check = self.now + CHECK_INTERVAL;
+        let misjudged = state.misjudged_drives(|drive| self.flush_latency(state, drive));
+        for drive in misjudged {
+            let op = PoolOp::SetSlow { drive, slow: !state.is_slow(drive) };
+            self.propose_internal(ProposalKey::Drive(drive), Op::Pools(op));
+        }
+    }
+}
+
+/// Warns of volumes with `latency=low` that have replicas on slow drives.
+pub(crate) fn slow_drive_check(state: &MetaState) -> Option<HealthCheck> {
+    let names = Vec::from_iter(state.slowed_branches().into_iter().map(|branch| state.branch_name(branch)));
+    (!names.is_empty()).then(|| HealthCheck {
+        health: Health::Warn.into(),
+        code: health_codes::VOLUME_ON_SLOW_DRIVE.into(),
+        action: "run blockctl cluster balance; if the replicas stay, add fast drives to their pool".into(),
+        text: format!(
+            "{} with latency=low on slow drives: {}",
+            count(names.len(), "volume"),
+            abbreviate(&names)
+        ),
+        since_ms: None,
+    })
+}
