@@ -160,6 +160,7 @@ counted! {
         MigrationCancelled = "ReadWriteMany migrations cancelled",
         TwoWriters = "ReadWriteMany migrations with two writers",
         Followed = "moves of replicas towards their guest",
+        LowLatency = "balance jobs that found low-latency volumes on slow drives",
     }
 }
 

@@ -66,6 +66,7 @@ impl World {
         self.check_some_views();
         self.check_caches();
         self.follow_step();
+        self.low_latency_step();
         match self.phase {
             Phase::Recovery { until } => {
                 self.use_all_drives();

@@ -57,7 +57,7 @@ impl World {
         {
             return Some(reason);
         }
-        if let Some(reason) = self.pending_follow() {
+        if let Some(reason) = self.pending_follow().or_else(|| self.pending_low_latency()) {
             return Some(reason);
         }
         let mut stores = (0..self.hosts.len()).flat_map(|host| self.stores(host));

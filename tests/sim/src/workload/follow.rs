@@ -61,6 +61,7 @@ impl World {
             let has_space = state.drives().iter().any(|(&id, drive)| {
                 drive.node == node
                     && state.is_in_service(drive)
+                    && !state.avoided_drives(row.branch).contains(&id)
                     && state.allows(&state.placement(volume), id)
                     && self
                         .store(index_of(node), id)

@@ -14,6 +14,7 @@ mod freeze;
 pub mod guest;
 pub mod layout;
 mod lineage;
+mod low_latency;
 mod migration;
 mod offline;
 pub mod operator;

@@ -263,6 +263,9 @@ impl World {
             Op::Place { branch, items, .. } if outcome.response == Response::Internal(true) => {
                 self.replicas_placed(*branch, items)
             }
+            Op::Balance if !self.metad.state.slowed_branches().is_empty() => {
+                self.counts.operator(Operator::LowLatency)
+            }
             Op::VolumeResize { .. } => self.counts.operator(Operator::Grown),
             Op::MoveFinished { job } if outcome.response == Response::Internal(true) => {
                 self.check_placed(*job)
