@@ -75,6 +75,12 @@ impl Disk {
         self.request("slow-reads").map(drop)
     }
 
+    /// Makes every further flush take 15 ms.
+    #[allow(dead_code, reason = "not every test that includes this file needs a slow drive")]
+    pub fn slow_down_flushes(&mut self) -> Result<()> {
+        self.request("slow-flushes").map(drop)
+    }
+
     /// Cuts the power. Returns the number of unflushed pages, and how many of them were lost and torn.
     pub fn off(&mut self) -> Result<[u64; 3]> {
         let response = self.request("off")?;

@@ -9,6 +9,7 @@
 //! | `hold` | flushes block until the power cut | `held` |
 //! | `slow` | every further write takes 100 ms | `slow` |
 //! | `slow-reads` | every further read takes 100 ms | `slow` |
+//! | `slow-flushes` | every further flush takes 15 ms | `slow` |
 //! | `off` | cuts the power | the numbers of unflushed, lost and torn pages |
 //! | `on` | restores the power | `on` |
 
@@ -25,7 +26,7 @@ const CANNOT_MOUNT: i32 = 3;
 
 /// Mount a file system that loses unflushed writes on a simulated power cut
 ///
-/// Reads the commands hold, slow, slow-reads, off and on from standard input, and unmounts when the input ends.
+/// Reads the commands hold, slow, slow-reads, slow-flushes, off and on from standard input, and unmounts when the input ends.
 #[derive(Parser)]
 struct Args {
     /// Directory that stores the files
@@ -60,6 +61,10 @@ fn main() -> Result<()> {
                 disk.slow_down_reads();
                 println!("slow");
             }
+            "slow-flushes" => {
+                disk.slow_down_flushes();
+                println!("slow");
+            }
             "off" => {
                 let cut = disk.drive().power_off()?;
                 disk.release();
@@ -69,7 +74,9 @@ fn main() -> Result<()> {
                 disk.drive().power_on();
                 println!("on");
             }
-            other => bail!("unknown command {other:?}; expected hold, slow, slow-reads, off or on"),
+            other => {
+                bail!("unknown command {other:?}; expected hold, slow, slow-reads, slow-flushes, off or on")
+            }
         }
     }
     session.umount_and_join().context("unmounting")

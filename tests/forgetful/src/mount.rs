@@ -25,6 +25,8 @@ const UNCACHED: FopenFlags = FopenFlags::FOPEN_DIRECT_IO.union(FopenFlags::FOPEN
 
 /// The latency of a write after `Disk::slow_down`, and of a read after `Disk::slow_down_reads`.
 const SLOW_LATENCY: Duration = Duration::from_millis(100);
+/// The latency of a flush after `Disk::slow_down_flushes`, as on a poor consumer SSD.
+const SLOW_FLUSH_LATENCY: Duration = Duration::from_millis(15);
 
 #[derive(Clone)]
 pub struct Disk {
@@ -33,6 +35,7 @@ pub struct Disk {
     held: Arc<Mutex<Option<Vec<ReplyEmpty>>>>,
     slow: Arc<AtomicBool>,
     slow_reads: Arc<AtomicBool>,
+    slow_flushes: Arc<AtomicBool>,
 }
 
 pub fn mount(backing_dir: &Path, at: &Path, seed: u64) -> Result<(Disk, BackgroundSession)> {
@@ -43,6 +46,7 @@ pub fn mount(backing_dir: &Path, at: &Path, seed: u64) -> Result<(Disk, Backgrou
         held: Arc::default(),
         slow: Arc::default(),
         slow_reads: Arc::default(),
+        slow_flushes: Arc::default(),
     };
     let mut config = Config::default();
     config.mount_options = vec![MountOption::FSName("forgetful".into()), MountOption::DefaultPermissions];
@@ -65,6 +69,10 @@ impl Disk {
     /// Delays the response to all further reads.
     pub fn slow_down_reads(&self) {
         self.slow_reads.store(true, Ordering::Relaxed);
+    }
+    /// Delays the response to all further flushes.
+    pub fn slow_down_flushes(&self) {
+        self.slow_flushes.store(true, Ordering::Relaxed);
     }
     /// Blocks all further flushes.
     pub fn hold(&self) {
@@ -316,6 +324,13 @@ impl Filesystem for Disk {
     fn fsync(&self, _: &Request, _: INodeNo, handle: FileHandle, _: bool, reply: ReplyEmpty) {
         match self.held().as_mut() {
             Some(held) => held.push(reply),
+            None if self.slow_flushes.load(Ordering::Relaxed) => {
+                let result = self.with(|d| d.flush(handle.0));
+                std::thread::spawn(move || {
+                    std::thread::sleep(SLOW_FLUSH_LATENCY);
+                    reply_empty(reply, result);
+                });
+            }
             None => reply_empty(reply, self.with(|d| d.flush(handle.0))),
         }
     }

@@ -13,3 +13,4 @@ mod node_failure;
 pub mod power_loss;
 mod random_faults;
 mod salvage;
+mod slow_flushes;
