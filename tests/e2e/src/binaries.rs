@@ -109,6 +109,12 @@ pub fn build(profile: &str, packages: &str) -> Result<PathBuf> {
     Ok(target_dir().join(if profile == "dev" { "debug" } else { profile }))
 }
 
+/// Compiles `tools/instruments/NAME.c` to `output`. `options` are those of `cc`, split at whitespace.
+pub fn compile_instrument(name: &str, options: &str, output: &Path) -> Result<()> {
+    let source = workspace_root().join(format!("tools/instruments/{name}.c"));
+    Command::new("cc").args(["-O2", "-o"]).arg(output).arg(source).words(options).run().map(drop)
+}
+
 /// A relative `BLOCKD_BIN_DIR` starts at the workspace root, because cargo runs tests in their package's
 /// directory.
 fn prebuilt_or(build: impl FnOnce() -> Result<PathBuf>) -> Result<PathBuf> {

@@ -27,6 +27,8 @@ pub struct Stats {
     pub p50_us: f64,
     /// The 99th percentile of the latency in microseconds, combined like `p50_us`.
     pub p99_us: f64,
+    /// The median latency of flushes in microseconds, or 0 without flushes. The other fields leave flushes out.
+    pub flush_p50_us: f64,
     /// The latency of the slowest request.
     pub longest_request: Duration,
     /// The job's run time.
@@ -54,6 +56,7 @@ impl Stats {
         }
         stats.p50_us /= stats.ios.max(1) as f64;
         stats.p99_us /= stats.ios.max(1) as f64;
+        stats.flush_p50_us = job["sync"]["lat_ns"]["percentile"]["50.000000"].as_f64().unwrap_or(0.0) / 1e3;
         Ok(stats)
     }
 
@@ -136,10 +139,12 @@ mod tests {
     fn parses_the_json_after_leading_notes() {
         let output = r#"note: ignored
             {"jobs":[{"error":0,"job_runtime":2000,"read":{"total_ios":0},
+            "sync":{"lat_ns":{"percentile":{"50.000000":3000}}},
             "write":{"total_ios":100,"iops":50.0,"io_bytes":409600,
             "clat_ns":{"percentile":{"50.000000":1000,"99.000000":9000}}}}]}"#;
         let stats = Stats::parse(output).unwrap();
         assert_eq!((stats.iops, stats.p50_us, stats.p99_us, stats.bytes), (50.0, 1.0, 9.0, 409_600));
+        assert_eq!(stats.flush_p50_us, 3.0);
         assert_eq!(stats.runtime, Duration::from_secs(2));
     }
 

@@ -21,7 +21,7 @@ use std::path::PathBuf;
 
 #[derive(clap::Subcommand)]
 pub enum Benchmark {
-    /// IOPS, latency, CPU time and drive bytes, beside a raw file, an earlier build and Ceph (15 minutes, 25 GB of disk)
+    /// IOPS, latency, CPU time and drive bytes, beside the floor, a raw file, an earlier build and Ceph
     Targets(Options),
     /// Eight volumes with one and with two shards per node, and a model of larger hosts (3 minutes)
     Shards(Options),

@@ -82,7 +82,7 @@ pub enum Step {
     FillDrives(u64),
     /// Creates the file for [`Probe::RawFile`].
     RawFile,
-    /// Moves the drives and the raw file to loop devices. The current build's drives become write-through.
+    /// Moves the drives and the raw file to loop devices. The drives become write-through.
     LoopDevices,
     /// Restarts the nodes with `encrypt_replication` on or off.
     Tls(bool),
@@ -93,7 +93,7 @@ pub enum Step {
     Data { percent: Option<u64> },
     /// Writes random 4 KiB blocks to `v`, in total this percentage of its size.
     Scatter(u64),
-    /// Limits the block map so that `v` has this many times the blocks that fit. The previous build has no such map.
+    /// Limits the block map so that `v` has this many times the blocks that fit. Release 0.1.0 has no such map.
     ExceedMap(u64),
 }
 
@@ -104,6 +104,7 @@ pub enum Probe {
     #[default]
     Fio,
     RawFile,
+    Floor,
     Qemu,
     VhostUser,
     Steady,

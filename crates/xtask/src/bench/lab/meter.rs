@@ -81,6 +81,9 @@ impl Meter {
             ("p99_us", stats.p99_us),
             ("unrelated_load", during.unrelated as f64 / available_us),
         ]);
+        if stats.flush_p50_us > 0.0 {
+            figures.insert("commit_us".into(), stats.p50_us + stats.flush_p50_us);
+        }
         if !self.daemons.is_empty() {
             figures.extend(sample([
                 ("cpu_us", per_io(during)),

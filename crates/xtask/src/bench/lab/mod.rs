@@ -3,6 +3,7 @@
 //! A cluster runs for as long as consecutive rows use it, because the disk cannot hold all clusters of a scenario.
 
 mod ceph;
+mod floor;
 mod guest;
 mod meter;
 mod probes;
@@ -18,6 +19,7 @@ use super::results::Sample;
 use super::scenario::{Job, Probe, Row, Scenario, System};
 use anyhow::{Context, Result};
 use e2e::{Host, Run, binaries, prerequisites};
+use floor::Floor;
 use guest::Guest;
 use meter::Meter;
 use probes::Turn;
@@ -92,6 +94,10 @@ impl<'a> Lab<'a> {
         if !row.fresh {
             keys.iter().try_for_each(|key| self.start(key))?;
         }
+        if uses(Probe::Floor) {
+            let subject = keys.first().and_then(|key| self.subjects.get(key));
+            Floor::install(subject.context("the floor needs a row that has a cluster and is not `fresh`")?)?;
+        }
         if uses(Probe::Ceph) && self.ceph.is_none() {
             self.ceph.insert(Ceph::start(self.subjects[&keys[0]].volume_mib)?).fio(FILL)?;
         }
@@ -147,6 +153,7 @@ impl<'a> Lab<'a> {
         match system.probe.unwrap_or(row.probe) {
             Probe::Fio => turn()?.fio(row.warm_up),
             Probe::RawFile => turn()?.raw_file(),
+            Probe::Floor => turn()?.floor(row.probe == Probe::Steady),
             Probe::Qemu => turn()?.qemu(),
             Probe::VhostUser => turn()?.vhost_user(),
             Probe::Steady => turn()?.steady(),

@@ -1,5 +1,6 @@
 //! The ways to take a sample on a cluster.
 
+use super::floor::Floor;
 use super::meter::{CpuTimes, Meter};
 use super::qemu_bench;
 use super::subject::{RAW_FILE, Subject, wait_for_writeback};
@@ -12,7 +13,7 @@ use e2e::{Cluster, Run, wait_until};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-/// The durations of the steady state's warm-up, which fills the journals, and of its measurement. They are multiples
+/// The durations of the steady state's warm-up, which starts the cleaner, and of its measurement. They are multiples
 /// of a short job's duration.
 const STEADY_WARM_UP: u64 = 6;
 const STEADY_MEASURED: u64 = 3;
@@ -78,6 +79,16 @@ impl Turn<'_> {
         meter.run(|| self.cluster.fio_on_file(RAW_FILE, &job.fio_options())?.finish())
     }
 
+    /// Runs the job on the floor. It defers no work, so its steady state needs no warm-up.
+    pub fn floor(mut self, is_steady: bool) -> Result<Sample> {
+        let secs = self.job.secs * if is_steady { STEADY_MEASURED } else { 1 };
+        let job = Job { secs, ..self.job.clone() };
+        let floor = Floor::start(self.cluster, &job, is_steady)?;
+        self.meter.daemons.clone_from(&floor.pids);
+        self.meter.related.extend(&floor.pids);
+        self.meter.run(|| floor.fio(self.cluster, &job))
+    }
+
     /// Runs the job through QEMU's NBD client.
     pub fn qemu(&self) -> Result<Sample> {
         let uri = self.cluster.uri("n1", self.volume);
@@ -98,7 +109,7 @@ impl Turn<'_> {
         })
     }
 
-    /// Measures the later part of one long job. A pause after the warm-up would let the journals drain.
+    /// Measures the later part of one long job. A pause after the warm-up would let the cleaner catch up.
     pub fn steady(&self) -> Result<Sample> {
         let Turn { cluster, meter, job, .. } = self;
         let fio = self.start(STEADY_WARM_UP * job.secs, STEADY_MEASURED * job.secs)?;
@@ -106,12 +117,19 @@ impl Turn<'_> {
         let journal_fill = cluster.metric("blockd_drive_journal_used_bytes")? as f64
             / cluster.metric("blockd_drive_journal_bytes")? as f64;
         let requests = || cluster.plain_metric("n1", "blockd_guest_requests_total");
+        // Release 0.1.0 has no cleaner.
+        let cleaned = || cluster.node_metric("n1", "blockd_drive_cleaned_bytes_total").ok();
+        let cleaned_before = cleaned();
         let mut sample = meter.run(|| {
             let (before, stats) = (requests()?, fio.finish()?);
             // fio's own count begins a moment later than the meter.
             let ios = requests()? - before;
             Ok(Stats { ios, bytes: ios * 4096, ..stats })
         })?;
+        if let Some((before, after)) = cleaned_before.zip(cleaned()) {
+            let share = (after - before) as f64 / (sample["ios"] * 4096.0);
+            sample.insert("cleaned".into(), share);
+        }
         sample.insert("journal_fill".into(), journal_fill);
         Ok(sample)
     }

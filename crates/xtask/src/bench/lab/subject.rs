@@ -18,6 +18,7 @@ pub const FILL: &str = "--rw=write --bs=1m --iodepth=8";
 pub const RAW_FILE: &str = "baseline.raw";
 /// The memory that the block map needs for the 256 blocks of one MiB.
 const MAP_BYTES_PER_MIB: u64 = 256 * 16;
+const MAP_LIMIT: &str = "blockd_drive_map_limit_bytes";
 /// The number of threads that create and attach volumes.
 const CREATORS: usize = 8;
 
@@ -102,7 +103,7 @@ impl Subject {
             Step::Scatter(percent) => {
                 self.write(&Job { percent: *percent, ..Job::new("randwrite", "4k", 32, 0) })?
             }
-            Step::ExceedMap(_) if self.is_previous => {}
+            Step::ExceedMap(_) if self.is_previous && cluster.node_metric("n1", MAP_LIMIT).is_err() => {}
             Step::ExceedMap(factor) => limit_map(cluster, self.volume_mib * MAP_BYTES_PER_MIB / factor)?,
             Step::SecondDrives => add_second_drives(cluster)?,
             Step::FillDrives(percent) => fill_drives(cluster, *percent)?,
@@ -112,7 +113,7 @@ impl Subject {
             }
             Step::LoopDevices => {
                 self.raw_device = Some(replace_with_device(&cluster.path(RAW_FILE))?);
-                use_block_devices(cluster, !self.is_previous)?;
+                use_block_devices(cluster)?;
             }
             Step::Tls(encrypt) => cluster.set_encryption(*encrypt)?,
             Step::Restart(key, value) => {
@@ -177,9 +178,7 @@ fn write_zeroes(cluster: &Cluster, volume: &str) -> Result<()> {
 
 fn limit_map(cluster: &Cluster, bytes: u64) -> Result<()> {
     cluster.ctl(&format!("cluster config set block_map={}KiB", bytes >> 10))?;
-    wait_until("the drive to limit its block map", 60, || {
-        Ok(cluster.node_metric("n1", "blockd_drive_map_limit_bytes")? <= bytes)
-    })
+    wait_until("the drive to limit its block map", 60, || Ok(cluster.node_metric("n1", MAP_LIMIT)? <= bytes))
 }
 
 fn create_filled(cluster: &Cluster, volume: &str, mib: u64, options: &str) -> Result<()> {
@@ -251,24 +250,21 @@ fn replace_with_device(file: &Path) -> Result<LoopDevice> {
     Ok(device)
 }
 
-/// Moves a cluster's drives to loop devices, because a file cannot be declared as protected against power loss. With
-/// `declare`, they are declared as protected.
-fn use_block_devices(cluster: &Cluster, declare: bool) -> Result<()> {
+/// Moves a cluster's drives to loop devices and declares them as protected against power loss, which a file cannot be.
+fn use_block_devices(cluster: &Cluster) -> Result<()> {
     // blockd accepts only links in udev's directory, which has none for loop devices.
     const STABLE_NAMES: &str = "/dev/disk/by-id";
     let mut links = Vec::new();
     for node in cluster.nodes() {
         cluster.signal(&node, "TERM")?;
         let device = replace_with_device(&cluster.drive_path(&node))?;
-        if declare {
-            std::fs::create_dir_all(STABLE_NAMES)?;
-            let link = tempfile::Builder::new().make_in(STABLE_NAMES, |link| symlink(&device.path, link))?;
-            cluster.edit_config(&node, "", &format!("power_loss_protected = [{:?}]\n", link.path()))?;
-            links.push(link);
-        }
+        std::fs::create_dir_all(STABLE_NAMES)?;
+        let link = tempfile::Builder::new().make_in(STABLE_NAMES, |link| symlink(&device.path, link))?;
+        cluster.edit_config(&node, "", &format!("power_loss_protected = [{:?}]\n", link.path()))?;
+        links.push(link);
         cluster.start(&node)?;
     }
     cluster.wait("v", "healthy")?;
-    ensure!(!declare || cluster.metric("blockd_drive_write_through")? == 3, "a drive is not write-through");
+    ensure!(cluster.metric("blockd_drive_write_through")? == 3, "a drive is not write-through");
     Ok(())
 }

@@ -11,8 +11,8 @@ use plot::Group;
 use std::fmt;
 use std::path::Path;
 
-/// If the raw file's best round beats its worst by more than this factor, the disk is unsteady.
-const MAX_RAW_SPREAD: f64 = 1.5;
+/// If the best round of the floor or the raw file beats its worst by more than this factor, the machine is unsteady.
+const MAX_SPREAD: f64 = 1.5;
 /// A measurement is inconclusive if unrelated processes used more than this share of the machine.
 const MAX_UNRELATED_LOAD: f64 = 0.05;
 
@@ -102,11 +102,13 @@ impl<'a> Report<'a> {
         let series = &self.results.rows[&row.name];
         let meets =
             |value: &f64| (goal.min.unwrap_or(f64::MIN)..=goal.max.unwrap_or(f64::MAX)).contains(value);
-        let raw = series.rounds("raw", "iops").unwrap_or_default().into_iter();
-        let spread = raw.clone().fold(0.0, f64::max) / raw.fold(f64::MAX, f64::min);
+        let (reference, title) =
+            if series.0.contains_key("floor") { ("floor", "floor") } else { ("raw", "raw file") };
+        let iops = series.rounds(reference, "iops").unwrap_or_default().into_iter();
+        let spread = iops.clone().fold(0.0, f64::max) / iops.fold(f64::MAX, f64::min);
         let rounds_disagree = rounds.iter().any(meets) && !rounds.iter().all(meets);
-        if self.scenario.measures[&goal.measure].relative && spread > MAX_RAW_SPREAD && rounds_disagree {
-            return Some(Verdict::Inconclusive(format!("the raw file varied {spread:.1}x")));
+        if self.scenario.measures[&goal.measure].relative && spread > MAX_SPREAD && rounds_disagree {
+            return Some(Verdict::Inconclusive(format!("the {title} varied {spread:.1}x")));
         }
         if series.0.keys().any(|system| series.median(system, "unrelated_load") > Some(MAX_UNRELATED_LOAD)) {
             return Some(Verdict::Inconclusive("other processes were busy".into()));
@@ -241,10 +243,10 @@ mod tests {
     #[test]
     fn a_verdict_needs_an_idle_machine_and_rounds_that_agree_or_a_steady_disk() {
         let scenario = Scenario::read(&path("targets")).unwrap();
-        let verdict = |raw, load| {
+        let verdict = |floor, load| {
             let report =
-                Report::new(&scenario, &results("flush", [("raw", raw), ("current", [50.0; 3])], load));
-            report.verdict(report.row("flush"), &report.row("flush").goals[0]).unwrap()
+                Report::new(&scenario, &results("burst", [("floor", floor), ("current", [100.0; 3])], load));
+            report.verdict(report.row("burst"), &report.row("burst").goals[0]).unwrap()
         };
         assert_eq!(verdict([130.0, 140.0, 150.0], 0.04), Verdict::Met);
         assert_eq!(verdict([140.0, 150.0, 160.0], 0.04), Verdict::Missed);
@@ -256,10 +258,10 @@ mod tests {
     #[test]
     fn cpu_time_decides_but_a_missed_ratio_is_still_shown() {
         let scenario = Scenario::read(&path("targets")).unwrap();
-        let report =
-            Report::new(&scenario, &results("burst", [("raw", [100.0; 3]), ("current", [50.0; 3])], 0.0));
-        report.ensure_met(&[report.row("burst")]).unwrap();
-        assert!(report.summary().contains("| 0.50 | ≥ 0.75 | MISSED |"), "{}", report.summary());
+        let systems = [("current-reference", [100.0; 3]), ("current", [50.0; 3])];
+        let report = Report::new(&scenario, &results("full", systems, 0.0));
+        report.ensure_met(&[report.row("full")]).unwrap();
+        assert!(report.summary().contains("| 0.50 | ≥ 0.9 | MISSED |"), "{}", report.summary());
     }
 
     #[test]
