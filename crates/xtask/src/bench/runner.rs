@@ -34,7 +34,7 @@ pub struct Options {
     /// Measure only these rows, and keep the earlier results of the others
     #[arg(long, value_name = "ROW", value_delimiter = ',')]
     rows: Vec<String>,
-    /// Leave out Ceph even if it is installed
+    /// Leave out Ceph, which is otherwise downloaded from Debian 13 if this runs as root
     #[arg(long)]
     no_ceph: bool,
     /// Write the results, tables and plots to the documentation as well as to target/bench
@@ -124,11 +124,14 @@ fn measure(
 ) -> Result<Vec<String>> {
     let machine = std::cell::OnceCell::new();
     let mut lab = Lab::new(scenario, &machine, options.before.as_deref(), options.divisor())?;
-    let mut ceph = None;
-    if !options.no_ceph && scenario.systems.values().any(|system| system.probe == Some(Probe::Ceph)) {
-        ceph = Ceph::installed_version()?;
+    let is_ceph = |name: &String| scenario.systems.get(name).is_some_and(|s| s.probe == Some(Probe::Ceph));
+    let wants_ceph = !options.no_ceph && rows.iter().any(|row| row.systems.iter().flatten().any(is_ceph));
+    let ceph = if wants_ceph { Ceph::install()? } else { None };
+    if ceph.is_some() && ceph != results.ceph_version {
+        // The rows that are kept would show the old version's samples under the new version's name.
+        results.rows.values_mut().for_each(|series| series.0.retain(|name, _| !is_ceph(name)));
+        results.ceph_version.clone_from(&ceph);
     }
-    results.ceph_version = ceph.clone().or(results.ceph_version.take());
     results.machine = describe_machine(options)?;
     let is_available = |name: &&str| {
         let system = &scenario.systems[*name];

@@ -1,19 +1,26 @@
-//! A Ceph cluster of one monitor and three OSDs, for comparison. It uses the installed packages, but none of their
-//! services and nothing outside its temporary directory.
+//! A Ceph cluster of one monitor and three OSDs, for comparison. It runs in a root file system of Debian 13, so that
+//! its version does not depend on this machine's. All its files are in a temporary directory.
 //!
 //! The settings favour Ceph: there is no authentication, no encryption and no debug log, and the drives are written
-//! once beforehand so that the file system allocates nothing during a job.
+//! once beforehand so that the file system allocates nothing during a job. The scheduler is WPQ, because mClock
+//! would divide a capacity that the OSDs measure while they start on one shared disk.
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use e2e::fio::{Fio, Stats};
 use e2e::{Process, Run, prerequisites};
 use std::fs;
 use std::net::TcpListener;
 use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use tempfile::TempDir;
 
-const PROGRAMS: [&str; 6] = ["ceph", "ceph-mon", "ceph-osd", "monmaptool", "rbd", "setpriv"];
+/// The options of mmdebstrap. fio is included because it links Ceph's client library.
+const RECIPE: &str = "--quiet --variant=apt --include=ceph-mon,ceph-osd,ceph-common,fio trixie";
+/// Runs a command in the root file system `$0`, with the current directory as `/mnt`. The process keeps its ID.
+const ENTER: &str = r#"for dir in dev proc sys; do mount --rbind "/$dir" "$0/$dir"; done
+mount --bind . "$0/mnt"
+exec chroot "$0" env --chdir=/mnt "$@""#;
 /// The ID of the cluster. The OSDs' IDs differ from it in the last digit.
 const ID_PREFIX: &str = "7c1f0a52-3d5e-4b7a-9c60-2f4e8d1b6a9";
 /// The space on each drive for BlueStore's database and its log, and for the blocks of overwrites.
@@ -22,6 +29,12 @@ const SPARE_MIB: u64 = 1536;
 const TOOL_TIMEOUT_SECS: &str = "120";
 
 const SETTINGS: &str = "\
+run dir = /mnt
+crash dir = /mnt
+log file = /mnt/$name.log
+mon cluster log file = /mnt/cluster.log
+mon data = /mnt/mon
+osd data = /mnt/osd$id
 public addr = 127.0.0.1
 cluster addr = 127.0.0.1
 auth cluster required = none
@@ -32,6 +45,7 @@ admin socket =
 osd crush chooseleaf type = 0
 osd pool default size = 3
 osd pool default pg autoscale mode = off
+osd op queue = wpq
 osd max scrubs = 0
 bluestore debug enforce settings = ssd
 rbd cache = false
@@ -49,17 +63,28 @@ pub struct Ceph {
     /// Removes the directory if this process is killed.
     _watchdog: Process,
     dir: TempDir,
+    root: PathBuf,
+}
+
+/// Returns the root file system with Ceph, which the first call downloads.
+fn root_file_system() -> Result<PathBuf> {
+    let root = hosts::cached("ceph", RECIPE, |dir| {
+        prerequisites::require(&["mmdebstrap"])?;
+        Command::new("mmdebstrap").words(RECIPE).arg(dir).args(hosts::mirror("Debian")?).run().map(drop)
+    });
+    root.context("cannot install Ceph from Debian 13; pass --no-ceph to leave it out")
 }
 
 impl Ceph {
-    /// Returns Ceph's version, or `None` if Ceph or fio's engine for it is not installed.
-    pub fn installed_version() -> Result<Option<String>> {
-        let has_engine = Command::new("fio").arg("--enghelp").run()?.lines().any(|line| line.trim() == "rbd");
-        if !has_engine || prerequisites::missing_packages(&PROGRAMS).is_some() {
-            println!("Ceph is left out. To include it, run: apt-get install ceph-mon ceph-osd ceph-common");
+    /// Installs Ceph and returns its version, or returns `None` if this process does not run as root.
+    pub fn install() -> Result<Option<String>> {
+        if !rustix::process::geteuid().is_root() {
+            eprintln!("Ceph is left out, because it needs root.");
             return Ok(None);
         }
-        Ok(Command::new("ceph-osd").arg("--version").run()?.split_whitespace().nth(2).map(String::from))
+        let output = Command::new("chroot").arg(root_file_system()?).words("ceph-osd --version").run()?;
+        let version = output.split_whitespace().nth(2);
+        Ok(Some(version.with_context(|| format!("ceph-osd printed no version: {output}"))?.into()))
     }
 
     pub fn start(image_mib: u64) -> Result<Ceph> {
@@ -67,14 +92,12 @@ impl Ceph {
         let mut watchdog = Command::new("sh");
         watchdog.args(["-c", r#"read -r line; sleep 1; rm -rf "$0""#]).arg(dir.path());
         let watchdog = watchdog.process_group(0).stdin(Stdio::piped()).start_uncaptured()?;
-        let mut ceph = Ceph { daemons: Vec::new(), _watchdog: watchdog, dir };
+        let mut ceph = Ceph { daemons: Vec::new(), _watchdog: watchdog, dir, root: root_file_system()? };
 
-        let (path, monitor) = (ceph.dir.path().display(), TcpListener::bind("127.0.0.1:0")?.local_addr()?);
-        let config = format!(
-            "[global]\nfsid = {ID_PREFIX}f\nmon host = v2:{monitor}\nrun dir = {path}\ncrash dir = {path}\n\
-             log file = {path}/$name.log\nmon cluster log file = {path}/cluster.log\nmon data = {path}/mon\n\
-             osd data = {path}/osd$id\n{SETTINGS}"
-        );
+        let monitor = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
+        // Debian's default for this directory is a relative path.
+        let classes = format!("osd class dir = /usr/lib/{}-linux-gnu/rados-classes", std::env::consts::ARCH);
+        let config = format!("[global]\nfsid = {ID_PREFIX}f\nmon host = v2:{monitor}\n{classes}\n{SETTINGS}");
         fs::write(ceph.dir.path().join("ceph.conf"), config)?;
         ceph.tool(&format!("monmaptool --create --fsid {ID_PREFIX}f --addv a [v2:{monitor}] monmap"))?;
         ceph.tool("ceph-mon --id a --mkfs --monmap monmap")?;
@@ -111,10 +134,13 @@ impl Ceph {
     }
 
     fn command(&self, program: &str) -> Command {
-        let mut command = Command::new(program);
+        // The mounts are in a namespace of their own, so they end with the process.
+        let mut command = Command::new("unshare");
+        command.args(["--mount", "sh", "-ec", ENTER]).arg(&self.root).arg(program);
         command
             .current_dir(&self.dir)
-            .env("CEPH_CONF", self.dir.path().join("ceph.conf"))
+            .env("CEPH_CONF", "/mnt/ceph.conf")
+            .env("TMPDIR", "/mnt")
             .stdin(Stdio::null());
         command
     }

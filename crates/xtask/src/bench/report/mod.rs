@@ -138,16 +138,18 @@ impl<'a> Report<'a> {
     }
 
     fn title(&self, selector: &Selector) -> String {
-        match selector {
-            Selector { title: Some(title), .. } => title.clone(),
-            Selector { row: Some(row), .. } => self.row(row).title.clone(),
-            Selector { system: Some(system), .. } => {
-                let system = &self.scenario.systems[system];
-                let version =
-                    self.results.ceph_version.as_ref().filter(|_| system.probe == Some(Probe::Ceph));
-                version.map_or(system.title.clone(), |version| format!("{} {version}", system.title))
+        let system = selector.system.as_ref().map(|name| &self.scenario.systems[name]);
+        let title = match (selector, system) {
+            (Selector { title: Some(title), .. }, _) => title.clone(),
+            (Selector { row: Some(row), .. }, _) => self.row(row).title.clone(),
+            (_, Some(system)) => system.title.clone(),
+            _ => selector.measure.iter().map(|m| &*self.scenario.measures[m].title).collect(),
+        };
+        match &self.results.ceph_version {
+            Some(version) if system.is_some_and(|system| system.probe == Some(Probe::Ceph)) => {
+                format!("{title} {version}")
             }
-            Selector { measure, .. } => measure.iter().map(|m| &*self.scenario.measures[m].title).collect(),
+            _ => title,
         }
     }
 
