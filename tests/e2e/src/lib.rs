@@ -45,6 +45,7 @@ pub mod binaries;
 mod cluster;
 mod command;
 pub mod cost;
+pub mod counts;
 pub mod failover;
 pub mod files;
 pub mod fio;

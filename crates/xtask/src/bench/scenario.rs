@@ -86,6 +86,8 @@ pub enum Step {
     LoopDevices,
     /// Restarts the nodes with `encrypt_replication` on or off.
     Tls(bool),
+    /// Restarts the nodes with the counters for [`Probe::Counts`].
+    Counters,
     /// Restarts the nodes with a key and a value in their configuration.
     Restart(String, String),
     /// Creates the volume `v` with a copy on each node, and fills it. Its size is the layout's, or this percentage of a
@@ -105,6 +107,7 @@ pub enum Probe {
     Fio,
     RawFile,
     Floor,
+    Counts,
     Qemu,
     VhostUser,
     Steady,

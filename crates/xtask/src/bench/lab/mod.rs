@@ -154,6 +154,7 @@ impl<'a> Lab<'a> {
             Probe::Fio => turn()?.fio(row.warm_up),
             Probe::RawFile => turn()?.raw_file(),
             Probe::Floor => turn()?.floor(row.probe == Probe::Steady),
+            Probe::Counts => turn()?.counts(),
             Probe::Qemu => turn()?.qemu(),
             Probe::VhostUser => turn()?.vhost_user(),
             Probe::Steady => turn()?.steady(),

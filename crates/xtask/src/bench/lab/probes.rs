@@ -89,6 +89,18 @@ impl Turn<'_> {
         self.meter.run(|| floor.fio(self.cluster, &job))
     }
 
+    /// Counts the allocations and copies per request.
+    pub fn counts(&self) -> Result<Sample> {
+        let period = Duration::from_secs(self.job.secs);
+        let counts = self.cluster.counts_per_request(self.volume, &self.job.fio_options(), period)?;
+        Ok(sample([
+            ("allocations", counts.allocations),
+            ("copies", counts.copies),
+            ("copied_kb", counts.copied_bytes / 1e3),
+            ("short_copy_kb", counts.short_copy_bytes / 1e3),
+        ]))
+    }
+
     /// Runs the job through QEMU's NBD client.
     pub fn qemu(&self) -> Result<Sample> {
         let uri = self.cluster.uri("n1", self.volume);

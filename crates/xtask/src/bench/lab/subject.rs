@@ -115,6 +115,7 @@ impl Subject {
                 self.raw_device = Some(replace_with_device(&cluster.path(RAW_FILE))?);
                 use_block_devices(cluster)?;
             }
+            Step::Counters => cluster.start_counting()?,
             Step::Tls(encrypt) => cluster.set_encryption(*encrypt)?,
             Step::Restart(key, value) => {
                 cluster.nodes().iter().try_for_each(|node| cluster.restart_with(node, key, value))?

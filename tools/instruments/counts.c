@@ -1,0 +1,73 @@
+// Counts the allocations and copies of a process's main thread, which in blockd runs the first shard.
+//
+// Load it with LD_PRELOAD, and set BLOCKD_COUNTS_DIR. The counters are a file in that directory, named after the
+// process id, so reading them does not disturb the process. tests/e2e/src/counts.rs builds and uses this library.
+//
+// It sees only calls into glibc. That leaves out the short moves that the compiler inlines, the copy inside realloc,
+// and the output of a cipher. Compile it with -fno-builtin, or the compiler makes these functions call themselves.
+#include <errno.h>
+#include <fcntl.h>
+#include <limits.h>
+#include <stdint.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <sys/mman.h>
+#include <unistd.h>
+
+// glibc's other names for the functions that this library replaces. Unlike dlsym, they work before any constructor.
+void *__libc_malloc(size_t size);
+void *__libc_calloc(size_t count, size_t size);
+void *__libc_realloc(void *old, size_t size);
+void *__libc_memalign(size_t alignment, size_t size);
+void *__memmove_chk(void *to, const void *from, size_t length, size_t room);
+
+// A shorter copy is usually a struct that is moved by value, and a longer one is data.
+enum { SHORT_COPY_BYTES = 1024 };
+
+// Null on every thread but the main one.
+static __thread __attribute__((tls_model("initial-exec"))) struct {
+    uint64_t allocations, copies, copied_bytes, short_copy_bytes;
+} *counters;
+
+__attribute__((constructor)) static void map_counters(void) {
+    const char *dir = getenv("BLOCKD_COUNTS_DIR");
+    if (!dir) return;
+    char path[PATH_MAX];
+    snprintf(path, sizeof path, "%s/%d", dir, getpid());
+    int file = open(path, O_RDWR | O_CREAT | O_TRUNC, 0600);
+    void *mapped = MAP_FAILED;
+    if (file >= 0 && ftruncate(file, sizeof *counters) == 0)
+        mapped = mmap(NULL, sizeof *counters, PROT_READ | PROT_WRITE, MAP_SHARED, file, 0);
+    if (mapped == MAP_FAILED) {
+        fprintf(stderr, "cannot create the counters in %s: %m\n", path);
+        _exit(1);
+    }
+    close(file);
+    counters = mapped;
+}
+
+static void *counted(void *allocation) {
+    if (counters) counters->allocations++;
+    return allocation;
+}
+
+void *malloc(size_t size) { return counted(__libc_malloc(size)); }
+void *calloc(size_t count, size_t size) { return counted(__libc_calloc(count, size)); }
+void *realloc(void *old, size_t size) { return counted(__libc_realloc(old, size)); }
+void *aligned_alloc(size_t alignment, size_t size) { return counted(__libc_memalign(alignment, size)); }
+
+int posix_memalign(void **allocation, size_t alignment, size_t size) {
+    *allocation = aligned_alloc(alignment, size);
+    return *allocation ? 0 : ENOMEM;
+}
+
+void *memmove(void *to, const void *from, size_t length) {
+    if (counters) {
+        counters->copies++;
+        counters->copied_bytes += length;
+        if (length < SHORT_COPY_BYTES) counters->short_copy_bytes += length;
+    }
+    return __memmove_chk(to, from, length, SIZE_MAX);
+}
+
+void *memcpy(void *to, const void *from, size_t length) { return memmove(to, from, length); }
