@@ -108,6 +108,8 @@ pub enum Probe {
     RawFile,
     Floor,
     Counts,
+    Pgbench,
+    LocalPgbench,
     Qemu,
     VhostUser,
     Steady,

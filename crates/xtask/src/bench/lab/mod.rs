@@ -6,6 +6,7 @@ mod ceph;
 mod floor;
 mod guest;
 mod meter;
+mod pgbench;
 mod probes;
 mod qemu_bench;
 mod store;
@@ -155,6 +156,8 @@ impl<'a> Lab<'a> {
             Probe::RawFile => turn()?.raw_file(),
             Probe::Floor => turn()?.floor(row.probe == Probe::Steady),
             Probe::Counts => turn()?.counts(),
+            Probe::Pgbench => pgbench::on_volume(turn()?.cluster, volume, job),
+            Probe::LocalPgbench => pgbench::on_local_files(turn()?.cluster, job),
             Probe::Qemu => turn()?.qemu(),
             Probe::VhostUser => turn()?.vhost_user(),
             Probe::Steady => turn()?.steady(),
