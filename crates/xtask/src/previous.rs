@@ -44,7 +44,7 @@ fn build_in(work_dir: &Path) -> Result<PathBuf> {
     let output = work_dir.join("output");
     let bin_dir = output.join("bin");
     fs::create_dir_all(&bin_dir)?;
-    export_source(work_dir)?;
+    export_source(COMMIT, work_dir)?;
 
     // The release's own xtask packages it, because the contents of the package differ between releases.
     let cargo = |args: &str| {
@@ -74,7 +74,7 @@ pub fn build_optimized() -> Result<PathBuf> {
         let work_dir = dir.with_file_name("building-dist");
         let output = work_dir.join("output");
         fs::create_dir_all(&output)?;
-        export_source(&work_dir)?;
+        export_source(COMMIT, &work_dir)?;
         let mut cargo = binaries::cargo("build --locked --profile dist -p blockd --bin blockd");
         cargo.current_dir(&work_dir).env("CARGO_TARGET_DIR", work_dir.join("target")).run_attached()?;
         let optimized = work_dir.join("target/dist");
@@ -88,9 +88,32 @@ pub fn build_optimized() -> Result<PathBuf> {
     Ok(dir)
 }
 
-fn export_source(work_dir: &Path) -> Result<()> {
+/// Returns a directory with the programs of a git revision, as its own `cargo xtask dist` builds them.
+pub fn build_revision(revision: &str) -> Result<PathBuf> {
+    let output =
+        Command::new("git").words("rev-parse --verify").arg(format!("{revision}^{{commit}}")).run()?;
+    let commit = output.trim();
+    let dir = binaries::target_dir().join("releases").join(commit);
+    if !dir.exists() {
+        eprintln!("Building commit {commit}");
+        let work_dir = dir.with_file_name(format!("building-{commit}"));
+        let programs = work_dir.join("output");
+        fs::create_dir_all(&programs)?;
+        export_source(commit, &work_dir)?;
+        let mut cargo = binaries::cargo("xtask dist");
+        cargo.current_dir(&work_dir).env("CARGO_TARGET_DIR", work_dir.join("target")).run_attached()?;
+        for program in binaries::PACKAGED {
+            fs::copy(work_dir.join("target/dist").join(program), programs.join(program))?;
+        }
+        fs::rename(programs, &dir)?;
+        fs::remove_dir_all(work_dir)?;
+    }
+    Ok(dir)
+}
+
+fn export_source(commit: &str, work_dir: &Path) -> Result<()> {
     let archive = work_dir.join("source.tar");
-    let exported = Command::new("git").args(["archive", COMMIT, "--output"]).arg(&archive).run();
+    let exported = Command::new("git").args(["archive", commit, "--output"]).arg(&archive).run();
     exported.context("the history lacks the commit; in a shallow clone, run `git fetch --unshallow`")?;
     Command::new("tar").current_dir(work_dir).arg("-xf").arg(archive).run()?;
     Ok(())

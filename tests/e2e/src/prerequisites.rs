@@ -42,6 +42,7 @@ fn package_of(program: &str) -> &str {
         "mke2fs" | "e2fsck" => "e2fsprogs",
         "mkfs.xfs" => "xfsprogs",
         "pgbench" => "postgresql",
+        "perf" => "linux-perf",
         "aiosmtpd" => "python3-aiosmtpd",
         "promtool" => "prometheus",
         "chromedriver" => "chromium-driver",

@@ -28,8 +28,8 @@ pub struct Options {
     #[arg(long, value_name = "N", conflicts_with = "update_docs")]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=16))]
     scale: Option<u64>,
-    /// Also measure the binaries of an earlier build, which are in this directory (for `targets` and `store`)
-    #[arg(long, value_name = "DIR")]
+    /// Also measure an earlier build: a directory of binaries, or a git revision to build (for `targets` and `store`)
+    #[arg(long, value_name = "DIR|REVISION")]
     before: Option<PathBuf>,
     /// Measure only these rows, and keep the earlier results of the others
     #[arg(long, value_name = "ROW", value_delimiter = ',')]
@@ -37,6 +37,9 @@ pub struct Options {
     /// Leave out Ceph, which is otherwise downloaded from Debian 13 if this runs as root
     #[arg(long)]
     no_ceph: bool,
+    /// Profile the servers with perf during each timed job, which slows them down, and do not fail if a target is missed
+    #[arg(long, conflicts_with_all = ["update_docs", "from"])]
+    profile: bool,
     /// Write the results, tables and plots to the documentation as well as to target/bench
     #[arg(long)]
     update_docs: bool,
@@ -54,12 +57,24 @@ impl Options {
         Ok(self)
     }
 
+    /// Returns the directory of the earlier build, and builds it if `--before` names a revision.
+    fn earlier_build(&self) -> Result<Option<PathBuf>> {
+        match &self.before {
+            Some(before) if !before.is_dir() => crate::previous::build_revision(&before.to_string_lossy())
+                .with_context(|| {
+                    format!("{} is neither a directory nor a revision that builds", before.display())
+                })
+                .map(Some),
+            before => Ok(before.clone()),
+        }
+    }
+
     fn divisor(&self) -> u64 {
         self.scale.unwrap_or(if self.quick { QUICK_SCALE } else { 1 })
     }
 
     fn is_reduced(&self) -> bool {
-        self.quick || self.divisor() > 1
+        self.quick || self.profile || self.divisor() > 1
     }
 }
 
@@ -94,7 +109,7 @@ pub fn run(file: &Path, options: &Options) -> Result<()> {
         report.update_docs()?;
     }
     ensure!(failed.is_empty(), "some rows were not measured; repeat them with --rows {}", failed.join(","));
-    if options.quick || options.from.is_some() { Ok(()) } else { report.ensure_met(&rows) }
+    if options.quick || options.profile || options.from.is_some() { Ok(()) } else { report.ensure_met(&rows) }
 }
 
 fn select_rows<'a>(scenario: &'a Scenario, options: &Options) -> Result<Vec<&'a Row>> {
@@ -123,7 +138,7 @@ fn measure(
     file: &Path,
 ) -> Result<Vec<String>> {
     let machine = std::cell::OnceCell::new();
-    let mut lab = Lab::new(scenario, &machine, options.before.as_deref(), options.divisor())?;
+    let mut lab = Lab::new(scenario, &machine, options.earlier_build()?.as_deref(), options.divisor())?;
     let is_ceph = |name: &String| scenario.systems.get(name).is_some_and(|s| s.probe == Some(Probe::Ceph));
     let wants_ceph = !options.no_ceph && rows.iter().any(|row| row.systems.iter().flatten().any(is_ceph));
     let ceph = if wants_ceph { Ceph::install()? } else { None };
@@ -149,7 +164,11 @@ fn measure(
         let mut series = Series::default();
         let outcome = groups.map(Vec::from_iter).filter(|group| !group.is_empty()).try_for_each(|group| {
             lab.prepare(row, &group)?;
-            series.interleave(rounds, group, |system| lab.take_turn(row, &scenario.systems[system], &job))
+            series.interleave(rounds, group, |system| {
+                lab.profile =
+                    options.profile.then(|| file.with_file_name(format!("{}-{system}.perf", row.name)));
+                lab.take_turn(row, &scenario.systems[system], &job)
+            })
         });
         if let Err(error) = outcome {
             eprintln!("error: {error:#}");

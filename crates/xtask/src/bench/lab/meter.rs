@@ -1,9 +1,11 @@
 //! Measures the CPU time and the drive writes of a job, and the load of unrelated processes, from `/proc`.
 
+use super::profile::Profile;
 use crate::bench::results::{Sample, sample};
 use anyhow::{Context, Result};
 use e2e::fio::Stats;
 use std::fs;
+use std::path::PathBuf;
 use std::time::Instant;
 
 /// The unit of times in `/proc/PID/stat`. `USER_HZ` is 100 on all supported architectures.
@@ -53,6 +55,8 @@ pub struct Meter {
     pub daemons: Vec<u32>,
     /// All processes of the benchmark, including those of the other systems.
     pub related: Vec<u32>,
+    /// The file for a profile of the daemons during the job.
+    pub profile: Option<PathBuf>,
 }
 
 impl Meter {
@@ -67,10 +71,12 @@ impl Meter {
         job: impl FnOnce() -> Result<Stats>,
         settle: impl FnOnce() -> Result<()>,
     ) -> Result<Sample> {
+        let profile = self.profile.as_deref().map(|file| Profile::start(&self.daemons, file)).transpose()?;
         let cpu = || CpuTimes::now(&self.daemons, &self.related);
         let (written, start, started) = (self.written_bytes()?, cpu()?, Instant::now());
         let stats = job()?;
         let (during, elapsed) = (cpu()?.since(start), started.elapsed());
+        profile.map_or(Ok(()), Profile::finish)?;
         settle()?;
         let per_io = |times: CpuTimes| times.measured as f64 / stats.ios.max(1) as f64;
         let available_us = elapsed.as_secs_f64() * 1e6 * std::thread::available_parallelism()?.get() as f64;

@@ -8,6 +8,7 @@ mod guest;
 mod meter;
 mod pgbench;
 mod probes;
+mod profile;
 mod qemu_bench;
 mod store;
 mod subject;
@@ -38,6 +39,8 @@ fn key(row: &Row, system: &System) -> Option<Key> {
 }
 
 pub struct Lab<'a> {
+    /// The file for a profile of the next turn.
+    pub profile: Option<PathBuf>,
     scenario: &'a Scenario,
     /// `None` if the scenario has no clusters, so that the daemons need not be built.
     host: Option<Host>,
@@ -68,6 +71,7 @@ impl<'a> Lab<'a> {
             host = Some(Host::optimized()?);
         }
         Ok(Lab {
+            profile: None,
             scenario,
             host,
             previous,
@@ -148,7 +152,11 @@ impl<'a> Lab<'a> {
         }
         let turn = || {
             let subject = &self.subjects[&key(row, system).context("the row names no cluster")?];
-            let meter = Meter { daemons: subject.cluster.pids(Some("blockd"))?, related: related.clone() };
+            let meter = Meter {
+                daemons: subject.cluster.pids(Some("blockd"))?,
+                related: related.clone(),
+                profile: self.profile.clone(),
+            };
             anyhow::Ok(Turn { subject, cluster: &subject.cluster, meter, volume, job })
         };
         match system.probe.unwrap_or(row.probe) {
@@ -172,7 +180,8 @@ impl<'a> Lab<'a> {
             Probe::Churn => store::churn(turn()?.subject, job),
             Probe::Ceph => {
                 let ceph = self.ceph.as_ref().expect("`prepare` has started Ceph");
-                Meter { daemons: ceph.osd_pids(), related }.run(|| ceph.fio(&job.fio_options()))
+                Meter { daemons: ceph.osd_pids(), related, profile: self.profile.clone() }
+                    .run(|| ceph.fio(&job.fio_options()))
             }
             Probe::Guest => self.guest.as_mut().expect("`prepare` has started the guest").run(volume, job),
             Probe::Simulation => simulation(&row.name),

@@ -75,7 +75,7 @@ impl Turn<'_> {
     pub fn raw_file(self) -> Result<Sample> {
         // The kernel sends no flushes to a write-through device, so its stand-in gets none either.
         let job = Job { flush: self.job.flush && self.subject.raw_device.is_none(), ..self.job.clone() };
-        let meter = Meter { daemons: Vec::new(), ..self.meter };
+        let meter = Meter { daemons: Vec::new(), profile: None, ..self.meter };
         meter.run(|| self.cluster.fio_on_file(RAW_FILE, &job.fio_options())?.finish())
     }
 
