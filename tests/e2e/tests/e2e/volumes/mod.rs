@@ -1,5 +1,6 @@
 //! Operations on volumes and snapshots.
 
+mod allocations;
 mod cache;
 mod clones;
 mod copies;

@@ -1,0 +1,42 @@
+//! The allocations and copies on the path of a guest's request, over three nodes with TLS.
+
+use anyhow::{Result, ensure};
+use e2e::{Host, prerequisites};
+use std::time::Duration;
+
+const ALLOCATIONS_MAX: f64 = 0.01;
+/// Long enough that one heartbeat more or less does not matter.
+const PERIOD: Duration = Duration::from_secs(10);
+/// The options of each job, and the most bytes that a request may copy.
+const JOBS: [(&str, Option<f64>); 5] = [
+    ("--rw=randwrite --iodepth=32", Some(30_000.0)),
+    ("--rw=randwrite --iodepth=1", None),
+    ("--rw=randwrite --iodepth=1 --fsync=1", None),
+    ("--rw=randread --iodepth=32", None),
+    ("--rw=randread --iodepth=1", None),
+];
+
+#[test]
+#[ignore = "takes minutes and needs the optimized programs"]
+fn small_requests_allocate_nothing_and_copy_little() -> Result<()> {
+    prerequisites::require(&["fio"])?;
+    let cluster = Host::optimized()?.cluster(3).shards(1).drive_size("4GiB").start()?;
+    cluster.create_volume("v", "256MiB")?;
+    cluster.fio("n1", "v", "--rw=write --bs=1m --iodepth=8")?.finish()?;
+    cluster.start_counting()?;
+    let mut excessive = Vec::new();
+    for (job, copied_max) in JOBS {
+        let counts = cluster.counts_per_request(
+            "v",
+            &format!("{job} --bs=4k --norandommap --randrepeat=0"),
+            PERIOD,
+        )?;
+        println!("{job}: {counts:.3?}");
+        ensure!(counts.copies > 0.0, "the counted threads did not serve the job `{job}`");
+        if counts.allocations >= ALLOCATIONS_MAX || copied_max.is_some_and(|max| counts.copied_bytes > max) {
+            excessive.push((job, counts));
+        }
+    }
+    ensure!(excessive.is_empty(), "these jobs allocate or copy too much per request: {excessive:#.3?}");
+    cluster.destroy()
+}
