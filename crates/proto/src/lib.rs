@@ -17,7 +17,7 @@
 //! - [`compat`] lets the formats of both planes grow from release to release.
 //! - [`error`] and [`health_codes`] list the problems that are reported to users.
 //! - [`bugs`] declares the seeded bugs, with which the tests prove that they detect a broken rule.
-//! - [`payload`], [`time`], [`collections`], [`text`] and [`exit`] are utilities.
+//! - [`payload`], [`pooled`], [`time`], [`collections`], [`text`] and [`exit`] are utilities.
 //!
 //! `docs/internals/protocol.md` specifies the encodings, and `docs/reference/glossary.md` defines the terms.
 #![forbid(unsafe_code)]
@@ -36,6 +36,7 @@ pub mod keys;
 pub mod limits;
 pub mod names;
 pub mod payload;
+pub mod pooled;
 pub mod qos;
 pub mod replication;
 pub mod shard;
@@ -54,6 +55,7 @@ pub use error::ErrorCode;
 pub use generations::Generations;
 pub use ids::*;
 pub use payload::{Page, PageBuf, Payload};
+pub use pooled::{List, Pooled};
 pub use record::{Record, RecordKind};
 pub use refusal::Refusal;
 pub use shard::ShardId;

@@ -51,6 +51,8 @@ fn class(blocks: usize) -> Option<usize> {
 fn class_blocks(class: usize) -> usize {
     if class < EXACT_CLASSES { class + 1 } else { EXACT_CLASSES << (class + 1 - EXACT_CLASSES) }
 }
+/// The most reference counts in one thread's pool.
+const COUNTS_MAX: usize = 16 << 10;
 /// The number of blocks after which one call of `trim` stops. It is small because the call delays I/O.
 const TRIM_BATCH: usize = 4 << 10;
 
@@ -64,6 +66,8 @@ struct Pool {
     unused: usize,
     /// The number of blocks that `trim` has yet to release.
     excess: usize,
+    /// The reference counts of dropped payloads. None is shared, and none has pages.
+    counts: Vec<Arc<Pages>>,
 }
 
 /// Releases a bounded amount of the current thread's unneeded pool memory to the allocator. Call it
@@ -111,6 +115,14 @@ impl Pages {
             Ok(Some(pages)) => (pages, false),
             _ => (Pages(vec![Page::ZERO; class_blocks(class)]), true),
         }
+    }
+
+    /// Like `Arc::new`, but reuses the allocation of a dropped payload.
+    fn share(self) -> Arc<Pages> {
+        let mut shared =
+            POOL.try_with(|pool| pool.borrow_mut().counts.pop()).ok().flatten().unwrap_or_default();
+        *Arc::get_mut(&mut shared).expect("a pooled count is not shared") = self;
+        shared
     }
 }
 impl Drop for Pages {
@@ -181,7 +193,7 @@ impl PageBuf {
     /// Makes the buffer immutable and shareable, without copying it.
     #[must_use]
     pub fn freeze(self) -> Payload {
-        Payload { pages: (self.count > 0).then(|| Arc::new(self.pages)), start: 0, count: self.count }
+        Payload { pages: (self.count > 0).then(|| self.pages.share()), start: 0, count: self.count }
     }
 }
 
@@ -236,6 +248,19 @@ impl Payload {
     pub fn slice(&self, first: usize, count: usize) -> Payload {
         assert!(first + count <= self.count, "slice is out of bounds");
         Payload { pages: self.pages.clone(), start: self.start + first, count }
+    }
+}
+impl Drop for Payload {
+    fn drop(&mut self) {
+        let Some(mut shared) = self.pages.take_if(|shared| Arc::strong_count(shared) == 1) else { return };
+        let Some(pages) = Arc::get_mut(&mut shared) else { return };
+        *pages = Pages::default();
+        let _ = POOL.try_with(|pool| {
+            let counts = &mut pool.borrow_mut().counts;
+            if counts.len() < COUNTS_MAX {
+                counts.push(shared);
+            }
+        });
     }
 }
 impl PartialEq for Payload {

@@ -71,7 +71,7 @@ fn check(disk: &Disk, op: &GuestOp) -> GuestReply {
     };
     assert!(len > 0 && offset + len <= SIZE && (offset | len).is_multiple_of(SECTOR as u64), "{op:?}");
     match *op {
-        GuestOp::Read { len, .. } => GuestReply::Read(vec![ReadPiece::Zero { bytes: len }]),
+        GuestOp::Read { len, .. } => GuestReply::Read([ReadPiece::Zero { bytes: len }].into()),
         _ => GuestReply::Done,
     }
 }

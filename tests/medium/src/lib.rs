@@ -449,7 +449,7 @@ mod tests {
     fn write(medium: &mut Medium, io: u64, at: u64, fill: u8) {
         medium.submit(
             IoId(io),
-            IoOp::Write { offset: at * BLOCK as u64, pieces: vec![page(fill)], fua: false },
+            IoOp::Write { offset: at * BLOCK as u64, pieces: [page(fill)].into(), fua: false },
         );
     }
 
@@ -489,7 +489,7 @@ mod tests {
         let mut medium = Medium::new(1 << 20, true);
         write(&mut medium, 1, 0, 1);
         medium.complete(IoId(1));
-        medium.submit(IoId(2), IoOp::Write { offset: 4096, pieces: vec![page(2)], fua: true });
+        medium.submit(IoId(2), IoOp::Write { offset: 4096, pieces: [page(2)].into(), fua: true });
         medium.complete(IoId(2));
         medium.power_loss(&mut |_| 0);
         assert_eq!((medium.get(0, 1), medium.get(4096, 1)), (page(0), page(2)));

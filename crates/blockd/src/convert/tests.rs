@@ -89,7 +89,7 @@ impl Device for Disk {
     }
 
     fn write(&self, offset: u64, bytes: Payload) -> io::Result<()> {
-        self.try_perform(IoOp::Write { offset, pieces: vec![bytes], fua: false }).map(drop)
+        self.try_perform(IoOp::Write { offset, pieces: [bytes].into(), fua: false }).map(drop)
     }
 
     fn flush(&self) -> io::Result<()> {
@@ -484,7 +484,7 @@ fn a_completely_full_drive_accepts_overwrites_and_deletions() {
         let request = Request::Write { record, payload: payload.clone(), has_credit: false };
         mounted.store.handle(
             mounted.now,
-            Event::Request { source: Source(1), frame: RequestFrame { token: 0, scope, request } },
+            Event::Request { source: Source(1), frame: RequestFrame { token: 0, scope, request }.into() },
         );
         mounted.run_until(
             |effect| matches!(effect, Effect::Reply { frame, .. } if matches!(frame.reply, Reply::Acks(_))),

@@ -15,7 +15,6 @@ use store::Source;
 use volume::ReaderEvent;
 
 /// Deferred work inside the node.
-#[expect(clippy::large_enum_variant, reason = "boxing would cost an allocation for every write")]
 pub(crate) enum Task {
     /// An event for a drive's store.
     Store(DriveIndex, store::Event),

@@ -75,7 +75,7 @@ fn main() {
     let mut scope = common::scope();
     let send = |store: &mut Store, scope: Scope, request| {
         let frame = RequestFrame { token: 0, scope, request };
-        store.handle(Time(1), Event::Request { source: common::SESSION, frame });
+        store.handle(Time(1), Event::Request { source: common::SESSION, frame: frame.into() });
     };
     send(&mut store, scope, common::create(geometry, None, 1, &[common::INCARNATION.0; 8]));
     run(&mut store);

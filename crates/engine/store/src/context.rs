@@ -15,7 +15,7 @@ use crate::write::op::ReplyTo;
 use proto::Payload;
 use proto::limits::BLOCK;
 use proto::message::{Reply, ReplyFrame};
-use proto::{BranchId, DriveId, Map, Refusal, Set, Time, Version};
+use proto::{BranchId, DriveId, List, Map, Refusal, Set, Time, Version};
 use std::collections::VecDeque;
 
 /// The purpose of an I/O in flight, which determines the part that handles its completion.
@@ -164,7 +164,7 @@ impl Context {
         while let Some((page, first)) = blocks.next() {
             let layout = &self.disk().layout;
             let offset = layout.data(page);
-            let mut pieces = vec![first];
+            let mut pieces = List::from([first]);
             while let Some((_, next)) =
                 blocks.next_if(|(page, _)| layout.data(*page) == offset + (pieces.len() * BLOCK) as u64)
             {
@@ -194,6 +194,11 @@ impl Context {
         }
         self.stamp += u64::from(matches!(result, IoResult::Written));
         Some(job)
+    }
+
+    /// Returns the purpose of an I/O in flight.
+    pub fn job(&self, io: IoId) -> Option<&Job> {
+        self.in_flight.get(&io).map(|(job, _)| job)
     }
 
     pub fn has_io_in_flight(&self) -> bool {

@@ -4,8 +4,8 @@ use crate::format::layout::LayoutError;
 use proto::message::{DriveOwner, ReplyFrame, RequestFrame, Run};
 use proto::record::Checksum;
 use proto::{
-    BranchId, ChunkIndex, CommitIndex, DriveId, Epoch, Generation, LogIndex, MountId, Payload, Refusal,
-    RetentionList, Span, Version,
+    BranchId, ChunkIndex, CommitIndex, DriveId, Epoch, Generation, List, LogIndex, MountId, Payload, Pooled,
+    Refusal, RetentionList, Span, Version,
 };
 use std::num::NonZeroU64;
 
@@ -33,7 +33,7 @@ pub enum IoOp {
         /// Byte offset on the drive.
         offset: u64,
         /// The buffers to write, in order.
-        pieces: Vec<Payload>,
+        pieces: List<Payload>,
         /// Force unit access: this write must be durable when it completes. Other writes are not affected.
         fua: bool,
     },
@@ -89,10 +89,6 @@ pub enum IoResult {
 
 /// An input to [`Store::handle`](crate::Store::handle).
 #[derive(Clone, Debug)]
-#[expect(
-    clippy::large_enum_variant,
-    reason = "requests are the common case, and boxing them would add an allocation to each"
-)]
 pub enum Event {
     /// An operation requested by [`Effect::Io`] has completed.
     Io {
@@ -110,7 +106,7 @@ pub enum Event {
         /// The connection to respond on.
         source: Source,
         /// The request, with its token and scope.
-        frame: RequestFrame,
+        frame: Pooled<RequestFrame>,
     },
     /// Stores an extent that a resync target fetched from its source. The result is [`Effect::FetchApplied`].
     ///
@@ -202,9 +198,9 @@ pub struct FetchedExtent {
     /// The version of the extent on the source.
     pub version: Version,
     /// The states of the extent's 16 blocks, as runs. An `Absent` block is removed from the target.
-    pub runs: Vec<Run>,
+    pub runs: List<Run>,
     /// Checksums of the `Data` blocks in order, followed by the expected checksums of the `Bad` blocks.
-    pub checksums: Vec<Checksum>,
+    pub checksums: List<Checksum>,
     /// The bytes of the `Data` blocks, in order.
     pub payload: Payload,
 }

@@ -11,7 +11,7 @@
 use crate::format::layout::{HEADER_PAGES_MAX, Layout, Pages};
 use crate::ids::ReplicaIndex;
 use crate::write::op::Op;
-use proto::{BlockRange, Generation};
+use proto::{BlockRange, Generation, List};
 use std::collections::VecDeque;
 
 /// Maximum batches that are sealed but not applied. A higher limit would produce smaller batches.
@@ -31,9 +31,9 @@ pub struct JournalPoint {
 
 /// A batch that is not applied yet.
 pub struct Batch {
-    pub ops: Vec<Op>,
+    pub ops: List<Op>,
     /// The pages of the operations' data, in order.
-    pub payload: Vec<Pages>,
+    pub payload: List<Pages>,
     pub writes_in_flight: usize,
     pub end: JournalPoint,
 }

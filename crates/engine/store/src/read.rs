@@ -22,7 +22,7 @@ use crate::write::op::ReplyTo;
 use proto::checksum::{Checksum, xxh3};
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT, FRAME_PAYLOAD_MAX, READER_EPOCH};
 use proto::message::{BlockState, ManifestEntry, Reply, Request, Run, Scope, View};
-use proto::{BlockRange, Generation, PageBuf, Payload, Refusal, Version};
+use proto::{BlockRange, Generation, List, PageBuf, Payload, Refusal, Version};
 use slab::Slab;
 use std::ops::Range;
 
@@ -165,9 +165,9 @@ pub(crate) struct ReadJob {
     purpose: Purpose,
     /// The index within the chunk of the first block. Internal reads start at an extent boundary and use 0.
     first: u32,
-    blocks: Vec<ResolvedBlock>,
+    blocks: List<ResolvedBlock>,
     /// The ranges of `blocks` that are adjacent on the drive. Each is read by one I/O.
-    segments: Vec<Range<usize>>,
+    segments: List<Range<usize>>,
     /// The number of I/Os and checksum pages that the job waits for.
     in_flight: usize,
     /// The buffer of the only I/O. If all its blocks are intact, it can be sent without copying.
@@ -233,8 +233,8 @@ impl Reader {
         cx: &mut Context,
         reporter: &mut BadBlockReporter,
         page: u32,
-    ) -> Vec<ReadJob> {
-        let keys = Vec::from_iter(self.waiting.range((page, 0)..(page + 1, 0)).map(|(_, key)| *key));
+    ) -> List<ReadJob> {
+        let keys = List::from_iter(self.waiting.range((page, 0)..(page + 1, 0)).map(|(_, key)| *key));
         let resume = |key| {
             self.waiting.remove(&(page, key));
             self.jobs[key].in_flight -= 1;
@@ -302,8 +302,8 @@ impl Reader {
 }
 
 impl ReadJob {
-    pub fn new(purpose: Purpose, first: u32, blocks: Vec<ResolvedBlock>) -> ReadJob {
-        ReadJob { purpose, first, blocks, segments: Vec::new(), in_flight: 0, single_buffer: None }
+    pub fn new(purpose: Purpose, first: u32, blocks: List<ResolvedBlock>) -> ReadJob {
+        ReadJob { purpose, first, blocks, segments: List::new(), in_flight: 0, single_buffer: None }
     }
 
     /// Validates a `Read` or `Verify` request and resolves its blocks.
@@ -371,7 +371,7 @@ impl ReadJob {
 
     /// Builds the response to a `Read`. Only runs of absent blocks may cross an extent boundary.
     pub fn read_reply(&self, resync: bool) -> Reply {
-        let mut runs: Vec<Run> = Vec::new();
+        let mut runs: List<Run> = List::new();
         for (index, &ResolvedBlock { state, version, generation, .. }) in (self.first..).zip(&self.blocks) {
             let may_extend = !index.is_multiple_of(BLOCKS_PER_EXTENT) || state == BlockState::Absent;
             match runs.last_mut() {
@@ -387,7 +387,7 @@ impl ReadJob {
         let checksums_of = |state| {
             self.blocks.iter().filter(move |block| block.state == state).filter_map(|block| block.checksum)
         };
-        let mut checksums: Vec<Checksum> = checksums_of(BlockState::Data).collect();
+        let mut checksums: List<Checksum> = checksums_of(BlockState::Data).collect();
         let payload = self.payload(checksums.len());
         if resync {
             checksums.extend(checksums_of(BlockState::Bad));
@@ -400,13 +400,13 @@ impl ReadJob {
         if let Some(buffer) = self.single_buffer.as_ref().filter(|buffer| buffer.blocks() == count) {
             return buffer.clone();
         }
-        let data: Vec<&Payload> = self.blocks.iter().filter_map(|block| block.bytes.as_ref()).collect();
-        assert_eq!(data.len(), count, "every intact data block has been read");
-        if let [single] = data[..] {
+        let data = || self.blocks.iter().filter_map(|block| block.bytes.as_ref());
+        assert_eq!(data().count(), count, "every intact data block has been read");
+        if let Some(single) = data().next().filter(|_| count == 1) {
             return single.clone();
         }
         let mut buffer = PageBuf::zeroed(count);
-        for (to, from) in buffer.bytes_mut().chunks_exact_mut(BLOCK).zip(data) {
+        for (to, from) in buffer.bytes_mut().chunks_exact_mut(BLOCK).zip(data()) {
             to.copy_from_slice(from.bytes());
         }
         buffer.freeze()

@@ -2,7 +2,8 @@
 //!
 //! [`Store`] owns the parts and routes each event to them. Handlers mostly just record what happened.
 //! Afterwards [`Store::advance`] lets every part start whatever work has become possible, always in the same
-//! order. Operations that span several parts, such as admitting and applying a write, are methods of `Store`
+//! order. After reads and writes, it runs only once for the whole iteration of the event loop.
+//! Operations that span several parts, such as admitting and applying a write, are methods of `Store`
 //! in [`crate::write`] and [`crate::replica`].
 
 use crate::background::bad_blocks::BadBlockReporter;
@@ -27,7 +28,7 @@ use crate::space::reclaim::Reclaimer;
 use crate::state::Disk;
 use crate::write::watermarks::WatermarkWriter;
 use proto::Time;
-use proto::message::Reply;
+use proto::message::{Reply, Request};
 
 /// The extent store of one drive. See the [crate documentation](crate) for how to drive it.
 pub struct Store {
@@ -35,6 +36,8 @@ pub struct Store {
     /// The mount in progress.
     recovery: Option<Box<Recovery>>,
     on_loss: OnLoss,
+    /// True if [`Store::advance`] has not run since the last event.
+    is_advance_owed: bool,
     /// True once metad has confirmed this mount, or an earlier mount in the same boot.
     pub(crate) trusted: bool,
     /// The bytes of data that have been written to replicas since the mount, each counted once.
@@ -79,6 +82,7 @@ impl Store {
             recovery: Some(Box::new(Recovery::start(&mut cx, params, on_loss))),
             cx,
             on_loss,
+            is_advance_owed: false,
             trusted: false,
             data_bytes: 0,
             mount_read_bytes: 0,
@@ -108,6 +112,7 @@ impl Store {
     pub fn handle(&mut self, now: Time, event: Event) {
         assert!(!self.cx.has_effects(), "all effects must be polled before the next event");
         self.cx.now = self.cx.now.max(now);
+        self.is_advance_owed = self.cx.phase == Phase::Running && self.is_guest_io(&event);
         match event {
             Event::Io { io, result } => self.on_io(io, result),
             Event::Request { source, frame } => self.on_request(source, frame),
@@ -144,8 +149,24 @@ impl Store {
             Event::Scrub { period } => self.scrubber.set_period(&self.cx, period),
             Event::Close => self.on_close(),
         }
-        self.advance();
-        self.watchdog.advance(&mut self.cx);
+        self.is_advance_owed &= self.cx.phase == Phase::Running;
+        if self.is_advance_owed {
+            self.admit_unblocked();
+        } else {
+            self.advance();
+            self.watchdog.advance(&mut self.cx);
+        }
+    }
+
+    /// Returns whether the event is a step of a read or write. One iteration of the event loop may have hundreds.
+    fn is_guest_io(&self, event: &Event) -> bool {
+        match event {
+            Event::Request { frame, .. } => {
+                matches!(frame.request, Request::Write { .. } | Request::Read { .. })
+            }
+            Event::Io { io, .. } => matches!(self.cx.job(*io), Some(Job::Batch(_) | Job::Read { .. })),
+            _ => false,
+        }
     }
 
     /// Returns the next effect, or `None` if there are no more. Effects must be carried out in this order.
@@ -156,6 +177,9 @@ impl Store {
     /// Returns the time at which the store needs an [`Event::Wake`], or `Time::NEVER` if it needs none.
     pub fn next_wake(&self) -> Time {
         let cx = &self.cx;
+        if self.is_advance_owed {
+            return cx.now;
+        }
         let mut next = self.watchdog.deadline(cx);
         if let Some(recovery) = self.recovery.as_ref().filter(|_| cx.phase == Phase::Mounting) {
             return next.min(if cx.is_replayed {

@@ -298,7 +298,10 @@ impl Context {
             }
             let scope = Scope { drive: self.peers[drive].id, branch, epoch, watermarks, ..scope };
             self.sent[drive].watermarks = watermarks;
-            self.emit(Effect::Send { node: node.id, frame: RequestFrame { token: token.0, scope, request } });
+            self.emit(Effect::Send {
+                node: node.id,
+                frame: RequestFrame { token: token.0, scope, request }.into(),
+            });
         }
     }
 

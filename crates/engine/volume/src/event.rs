@@ -5,7 +5,7 @@ use proto::control::{JobAssignment, MetaRequest, MetaResponse};
 use proto::message::{DriveHello, ReplyFrame, RequestFrame};
 use proto::{
     BranchId, BranchViews, ChunkIndex, CommitIndex, ConnectionNumber, DriveId, Epoch, Generation, Geometry,
-    NodeId, ProcessNumber, Span, Ticket, Time,
+    NodeId, Pooled, ProcessNumber, Span, Ticket, Time,
 };
 use std::collections::BTreeSet;
 
@@ -157,10 +157,6 @@ pub enum CloseReason {
 }
 
 #[derive(Clone, Debug)]
-#[expect(
-    clippy::large_enum_variant,
-    reason = "most effects are frames, and boxing them would cost an allocation per write"
-)]
 /// An output of a session, for the caller to carry out.
 pub enum Effect {
     /// Sends a request to a node, which may be the local one. The frame is dropped if there is no connection.
@@ -168,7 +164,7 @@ pub enum Effect {
         /// The receiver.
         node: NodeId,
         /// The request.
-        frame: RequestFrame,
+        frame: Pooled<RequestFrame>,
     },
     /// Completes a guest request.
     Complete {

@@ -11,7 +11,7 @@ use crate::clone::presence::SectionId;
 use crate::index::{DriveIx, FetchId, OpId, Slot, SlotSet};
 use proto::limits::BLOCKS_PER_EXTENT;
 use proto::{BlockRange, ChunkIndex, Generation, JobId, Span, Time};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 /// A request to metad that has no response after this long is treated as failed.
 const METAD_TIMEOUT: Span = Span::secs(3);
@@ -108,7 +108,8 @@ pub(crate) enum MetaPurpose {
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Rpc {
-    drives: BTreeMap<Token, Call>,
+    /// Sorted by token. A B-tree would keep allocating nodes, because the tokens only rise.
+    drives: VecDeque<(Token, Call)>,
     metad: BTreeMap<Token, (Time, MetaPurpose)>,
     last: Token,
 }
@@ -121,27 +122,33 @@ impl Rpc {
 
     pub fn begin(&mut self, now: Time, drive: DriveIx, purpose: Purpose) -> Token {
         self.last.0 += 1;
-        self.drives.insert(self.last, Call { drive, since: now, purpose, refused: false });
+        self.drives.push_back((self.last, Call { drive, since: now, purpose, refused: false }));
         self.last
     }
 
     /// Returns the drive to which an outstanding request was sent.
     pub fn drive_of(&self, token: Token) -> Option<DriveIx> {
-        self.drives.get(&token).map(|call| call.drive)
+        self.position(token).map(|at| self.drives[at].1.drive)
+    }
+
+    fn position(&self, token: Token) -> Option<usize> {
+        self.drives.binary_search_by_key(&token, |(token, _)| *token).ok()
     }
 
     pub fn take(&mut self, token: Token) -> Option<Call> {
-        self.drives.remove(&token)
+        self.drives.remove(self.position(token)?).map(|(_, call)| call)
     }
 
     /// Puts a call that was taken back into the table, because it is not finished yet.
     pub fn restore(&mut self, token: Token, call: Call) {
-        self.drives.insert(token, call);
+        self.drives.insert(self.drives.partition_point(|(other, _)| *other < token), (token, call));
     }
 
     /// Restarts the timeout of a call, if it is still outstanding.
     pub fn restart_timeout(&mut self, now: Time, token: Token) {
-        self.drives.entry(token).and_modify(|call| call.since = now);
+        if let Some(at) = self.position(token) {
+            self.drives[at].1.since = now;
+        }
     }
 
     /// Iterates over the outstanding requests to drives, oldest first.
@@ -154,12 +161,12 @@ impl Rpc {
     }
 
     pub fn is_pending(&self, drive: DriveIx, matches: impl Fn(Purpose) -> bool) -> bool {
-        self.drives.values().any(|call| call.drive == drive && matches(call.purpose))
+        self.calls().any(|(_, call)| call.drive == drive && matches(call.purpose))
     }
 
     /// Forgets the matching calls, so that their responses are ignored.
     pub fn cancel(&mut self, matches: impl Fn(&Call) -> bool) {
-        self.drives.retain(|_, call| !matches(call));
+        self.drives.retain(|(_, call)| !matches(call));
     }
 
     pub fn begin_metad(&mut self, now: Time, purpose: MetaPurpose) -> Token {

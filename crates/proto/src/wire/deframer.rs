@@ -20,15 +20,12 @@ use crate::payload::{PageBuf, Payload};
 use crate::record::{Checksum, RECORD_BYTES, Record};
 use crate::refusal::Refusal;
 use crate::units::BlockRange;
+use crate::{List, Pooled};
 use serde::de::DeserializeOwned;
 use zerocopy::FromBytes;
 
 /// A decoded frame.
 #[derive(Clone, PartialEq, Eq, Debug)]
-#[expect(
-    clippy::large_enum_variant,
-    reason = "boxing would add an allocation per write, and a request is moved only once"
-)]
 pub enum Message {
     /// The peer's handshake.
     Hello(Box<Hello>),
@@ -39,7 +36,7 @@ pub enum Message {
     /// The peer has received everything up to the oldest mark that had no receipt.
     Receipt,
     /// A request from a node that runs sessions.
-    Request(RequestFrame),
+    Request(Pooled<RequestFrame>),
     /// A reply from a node that stores replicas.
     Reply(ReplyFrame),
 }
@@ -69,7 +66,7 @@ enum State {
 /// let mut deframer = Deframer::new();
 /// deframer.end_handshake(PROTOCOL_VERSION, proto::ClusterId(7));
 /// assert_eq!(deframer.next(&mut &bytes[..50]), Ok(None));
-/// assert_eq!(deframer.next(&mut &bytes[50..]), Ok(Some(Message::Request(ping))));
+/// assert_eq!(deframer.next(&mut &bytes[50..]), Ok(Some(Message::Request(ping.into()))));
 /// ```
 pub struct Deframer {
     header: [u8; FRAME_HEADER],
@@ -199,11 +196,14 @@ fn decode(cluster: ClusterId, header: &Header, body: &[u8], payload: Payload) ->
             drive: header.scope.drive,
             reply: reply(cluster, header, body, payload)?,
         }),
-        _ => Message::Request(RequestFrame {
-            token: header.token,
-            scope: header.scope,
-            request: request(cluster, header, body, payload)?,
-        }),
+        _ => Message::Request(
+            RequestFrame {
+                token: header.token,
+                scope: header.scope,
+                request: request(cluster, header, body, payload)?,
+            }
+            .into(),
+        ),
     })
 }
 
@@ -372,9 +372,9 @@ fn read_done(
         (u32::from_le_bytes(*count) as usize).checked_mul(size_of::<RawRun>()).ok_or(malformed)?;
     let (runs, sums) = rest.split_at_checked(runs_bytes).ok_or(malformed)?;
     let runs = <[RawRun]>::ref_from_bytes(runs).map_err(|_| malformed)?;
-    let runs: Vec<_> = runs.iter().map(|r| r.get()).collect::<Option<_>>().ok_or(malformed)?;
+    let runs: List<_> = runs.iter().map(|r| r.get()).collect::<Option<_>>().ok_or(malformed)?;
     let sums = <[zerocopy::little_endian::U32]>::ref_from_bytes(sums).map_err(|_| malformed)?;
-    let checksums: Vec<Checksum> = sums.iter().map(|s| Checksum(s.get())).collect();
+    let checksums: List<Checksum> = sums.iter().map(|s| Checksum(s.get())).collect();
     let count_blocks =
         |state| runs.iter().filter(|r| r.state == state).map(|r| u64::from(r.count)).sum::<u64>();
     let (data, bad) = (count_blocks(BlockState::Data), count_blocks(BlockState::Bad));

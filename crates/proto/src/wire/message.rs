@@ -7,6 +7,7 @@
 //! The [`frame`](crate::frame) module encodes these types, and `docs/internals/protocol.md` specifies the
 //! encoding. Most are encoded by position, so fields and variants must never be reordered.
 
+use crate::List;
 use crate::configuration::{Configuration, ReplicaLocation};
 use crate::generations::Generations;
 use crate::ids::{
@@ -489,7 +490,7 @@ pub struct ViewUsage {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Reply {
     /// Acknowledges writes, in the order in which they completed.
-    Acks(Vec<Ack>),
+    Acks(List<Ack>),
     /// A request was not carried out.
     Refused {
         /// The reason.
@@ -547,10 +548,10 @@ pub enum Reply {
     /// The result of a read.
     ReadDone {
         /// The states of the requested blocks, in order.
-        runs: Vec<Run>,
+        runs: List<Run>,
         /// The checksum of each block in the payload. A reply to a resync target continues with the expected
         /// checksum of each bad block.
-        checksums: Vec<Checksum>,
+        checksums: List<Checksum>,
         /// The blocks of the data runs.
         payload: Payload,
     },

@@ -14,7 +14,8 @@ use proto::limits::{BLOCK, FRAME_PAYLOAD_MAX};
 use proto::message::{BlockState, Reply, ReplyFrame, Request, RequestFrame, Run, Scope};
 use proto::record::Checksum;
 use proto::{
-    BranchId, ClusterId, Epoch, Generation, NodeId, PageBuf, Payload, Refusal, Span, Ticket, Time, Version,
+    BranchId, ClusterId, Epoch, Generation, List, NodeId, PageBuf, Payload, Refusal, Span, Ticket, Time,
+    Version,
 };
 use std::collections::BTreeMap;
 use volume::{GuestError, GuestOp, GuestReply, Keyring, ReadPiece};
@@ -62,7 +63,7 @@ enum Purpose {
 #[derive(Debug, Default)]
 struct Read {
     /// The data received so far. A large read takes several requests.
-    received: Vec<ReadPiece>,
+    received: List<ReadPiece>,
     /// When the holder first refused the read as invalid.
     invalid_since: Option<Time>,
 }
@@ -228,7 +229,7 @@ impl Remote {
         let scope = Scope { branch: self.info.branch, epoch, ..Scope::default() };
         for (purpose, request) in self.unsent_requests(requests) {
             let token = cx.metad.next_peer_token();
-            if !cx.links.request(now, self.holder, RequestFrame { token, scope, request }) {
+            if !cx.links.request(now, self.holder, RequestFrame { token, scope, request }.into()) {
                 self.on_unavailable(now);
                 break;
             }
@@ -342,7 +343,7 @@ pub(super) fn encrypt_reply(keys: &Keyring, branch: BranchId, offset: u64, reply
     let (GuestReply::Read(pieces), Some(_)) = (&reply, keys.key_of(branch)) else { return reply };
     let payload = keys.encrypt(branch, offset, &concatenate(pieces));
     let len = u32::try_from(payload.len()).expect("a frame's payload is smaller than 4 GiB");
-    GuestReply::Read(vec![ReadPiece::Data { payload, skip: 0, len }])
+    GuestReply::Read([ReadPiece::Data { payload, skip: 0, len }].into())
 }
 
 /// Builds the holder's reply to a forwarded read from the session's result.
@@ -352,7 +353,7 @@ pub(super) fn read_reply(cluster: ClusterId, result: Result<GuestReply, GuestErr
             let payload = concatenate(&pieces);
             let checksums =
                 (0..payload.blocks()).map(|block| Checksum::of(cluster, payload.block(block))).collect();
-            Reply::ReadDone { runs: vec![data_run(payload.blocks() as u64)], checksums, payload }
+            Reply::ReadDone { runs: [data_run(payload.blocks() as u64)].into(), checksums, payload }
         }
         Err(GuestError::Io) => Reply::Refused { refusal: Refusal::BadBlock, version: Version::ZERO },
         Err(GuestError::Invalid) => Reply::Refused { refusal: Refusal::Invalid, version: Version::ZERO },

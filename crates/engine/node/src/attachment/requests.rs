@@ -4,8 +4,8 @@
 //!
 //! Invariant: until it completes, a request is either queued or in flight, never both.
 
-use proto::{BranchId, ExportId, RequestId, Ticket, Time};
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use proto::{BranchId, ExportId, Map, RequestId, Ticket, Time};
+use std::collections::{BTreeSet, VecDeque};
 use store::Source;
 use volume::{GuestOp, GuestRequest};
 
@@ -36,7 +36,7 @@ pub(super) struct Requests {
     /// Requests that are waiting for a session, oldest first.
     queued: VecDeque<PendingRequest>,
     /// Submitted requests by internal ticket, which is their order of submission.
-    in_flight: BTreeMap<Ticket, PendingRequest>,
+    in_flight: Map<Ticket, PendingRequest>,
     /// In-flight writes whose export has closed. No export opens until they are done, because such a write must
     /// not take effect after the next client has read the block.
     abandoned_writes: BTreeSet<Ticket>,
@@ -59,8 +59,8 @@ impl Requests {
     /// Returns when the oldest pending request of an export arrived.
     pub fn oldest_guest_request(&self) -> Option<Time> {
         let is_guest = |request: &&PendingRequest| matches!(request.requester, Requester::Export(_));
-        let oldest = [self.in_flight.values().find(is_guest), self.queued.iter().find(is_guest)];
-        oldest.into_iter().flatten().map(|request| request.arrived).min()
+        let pending = self.in_flight.values().filter(is_guest).chain(self.queued.iter().find(is_guest));
+        pending.map(|request| request.arrived).min()
     }
 
     pub fn enqueue(&mut self, request: PendingRequest) {
@@ -99,7 +99,9 @@ impl Requests {
     /// Removes all requests in their original order. Call this only when no session is working on them.
     pub fn take_all(&mut self) -> VecDeque<PendingRequest> {
         self.abandoned_writes.clear();
-        std::mem::take(&mut self.in_flight).into_values().chain(self.take_queued()).collect()
+        let mut in_flight = Vec::from_iter(self.in_flight.drain());
+        in_flight.sort_by_key(|(ticket, _)| *ticket);
+        in_flight.into_iter().map(|(_, request)| request).chain(self.take_queued()).collect()
     }
 
     /// Removes the queued requests of `export`.

@@ -202,7 +202,7 @@ impl Node {
             // One frame can acknowledge the writes of several sessions.
             Reply::Acks(acks) => {
                 for acks in acks.chunk_by(|a, b| a.branch == b.branch) {
-                    let (branch, reply) = (acks[0].branch, Reply::Acks(acks.to_vec()));
+                    let (branch, reply) = (acks[0].branch, Reply::Acks(acks.iter().copied().collect()));
                     let frame = ReplyFrame { token: 0, branch, drive: frame.drive, reply };
                     let event = volume::Event::Reply { node, frame };
                     self.attachments.send_to_branch(&mut self.outbox, branch, event);

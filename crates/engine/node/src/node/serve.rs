@@ -11,12 +11,12 @@ use crate::peer::{Endpoint, Endpoints, Fence, Origin};
 use crate::replica::{DriveIndex, ResyncOutput};
 use proto::compat::FeatureLevel;
 use proto::message::{Reply, ReplyFrame, Request, RequestFrame, Scope};
-use proto::{BranchId, DriveId, NodeId, Refusal, Time, Version};
+use proto::{BranchId, DriveId, NodeId, Pooled, Refusal, Time, Version};
 use store::Source;
 
 impl Node {
     /// Handles a request that `node` has sent through `source`.
-    pub(super) fn serve(&mut self, now: Time, source: Source, node: NodeId, frame: RequestFrame) {
+    pub(super) fn serve(&mut self, now: Time, source: Source, node: NodeId, frame: Pooled<RequestFrame>) {
         self.outbox.needs_maintenance |= !is_routine(&frame.request);
         let (token, scope) = (frame.token, frame.scope);
         match &frame.request {
@@ -82,7 +82,7 @@ impl Node {
     }
 
     /// Serves a guest's read or write. A session behind a link is asked to slow down if it is crowding out others.
-    fn serve_guest_io(&mut self, now: Time, source: Source, node: NodeId, frame: RequestFrame) {
+    fn serve_guest_io(&mut self, now: Time, source: Source, node: NodeId, frame: Pooled<RequestFrame>) {
         self.resyncs.on_guest_io(now);
         let is_sibling =
             || self.params.shard.count > 1 && matches!(self.endpoints.get(source), Some(Endpoint::Link(_)));
@@ -103,7 +103,7 @@ impl Node {
         }
     }
 
-    fn submit_to_store(&mut self, now: Time, source: Source, frame: RequestFrame) {
+    fn submit_to_store(&mut self, now: Time, source: Source, frame: Pooled<RequestFrame>) {
         match self.drives.admit(&frame) {
             Ok(drive) => {
                 // Like a fence, these requests store the session's epoch, which entitles it to a lease.
@@ -117,18 +117,18 @@ impl Node {
     }
 
     /// Submits a request that can store a new epoch, and has the drive record that `holder` runs the session.
-    fn submit_with_holder(&mut self, now: Time, source: Source, holder: NodeId, frame: RequestFrame) {
+    fn submit_with_holder(&mut self, now: Time, source: Source, holder: NodeId, frame: Pooled<RequestFrame>) {
         let fence = self.drives.admit(&frame).ok().and_then(|drive| drive.holder_fence(holder, &frame));
         self.submit_to_store(now, source, frame);
         if let Some(fence) = fence {
             // No resync has the fence's token, so its report is discarded.
-            self.submit_to_store(now, Endpoints::RESYNC, fence);
+            self.submit_to_store(now, Endpoints::RESYNC, fence.into());
         }
     }
 
     /// Revokes the leases of older sessions and holds the fence until they have ended. See
     /// `docs/internals/consistency.md#session-recovery`.
-    fn on_fence(&mut self, now: Time, source: Source, holder: NodeId, frame: RequestFrame) {
+    fn on_fence(&mut self, now: Time, source: Source, holder: NodeId, frame: Pooled<RequestFrame>) {
         let Scope { branch, epoch, .. } = frame.scope;
         let stored = match self.drives.admit(&frame) {
             Ok(_) if self.leases.is_outdated(branch, epoch) => Err(Refusal::OldEpoch),
@@ -203,12 +203,12 @@ impl Node {
             ResyncOutput::Source { node, frame }
                 if node != me || self.links.is_on_sibling(frame.scope.drive) =>
             {
-                if !self.links.request(now, node, frame) {
+                if !self.links.request(now, node, frame.into()) {
                     self.resyncs.on_source_lost(node);
                 }
             }
             ResyncOutput::Source { frame, .. } | ResyncOutput::Target(frame) => {
-                self.serve(now, Endpoints::RESYNC, me, frame);
+                self.serve(now, Endpoints::RESYNC, me, frame.into());
             }
             ResyncOutput::Apply { drive, fetched } => match self.drives.mounted(drive) {
                 Some(drive) => drive.send(&mut self.outbox, store::Event::ResyncFetch(*fetched)),

@@ -21,7 +21,7 @@ use proto::deframer::Deframer;
 use proto::frame;
 use proto::handshake::Negotiated;
 use proto::message::{Ack, Reply, ReplyFrame, Request, RequestFrame};
-use proto::{BranchId, ConnectionNumber, DriveId, Frames, NodeId, Span, Time};
+use proto::{BranchId, ConnectionNumber, DriveId, Frames, List, NodeId, Pooled, Span, Time};
 use store::Source;
 
 /// The side of the connection that this node is on.
@@ -70,7 +70,7 @@ pub(super) struct Link {
     /// Used on incoming links.
     pub reads: ReadQueue,
     out: Frames,
-    acks: Vec<Ack>,
+    acks: List<Ack>,
     /// The drive that sent the batched `acks`.
     acks_drive: DriveId,
 }
@@ -92,7 +92,7 @@ impl Link {
             requests: RequestQueue::default(),
             reads: ReadQueue::default(),
             out: Frames::default(),
-            acks: Vec::new(),
+            acks: List::new(),
             acks_drive: DriveId(0),
         }
     }
@@ -155,7 +155,7 @@ impl Link {
     }
 
     /// Sends or queues a request. Here and below, `share` is the link's share of the node's window in bytes.
-    pub fn request(&mut self, now: Time, share: usize, frame: RequestFrame) {
+    pub fn request(&mut self, now: Time, share: usize, frame: Pooled<RequestFrame>) {
         if matches!(frame.request, Request::Read { .. } | Request::Write { .. } | Request::Flush) {
             self.probe.on_io(now);
         }
@@ -236,7 +236,7 @@ impl Link {
             self.reads.notify(now).iter().for_each(|frame| self.send_reply(now, share, frame));
         }
     }
-    /// Encodes the batched acknowledgements, keeping the vector's allocation for the next batch.
+    /// Encodes the batched acknowledgements.
     fn flush_acks(&mut self) {
         if self.acks.is_empty() {
             return;
@@ -244,10 +244,6 @@ impl Link {
         let acks = Reply::Acks(std::mem::take(&mut self.acks));
         let frame = ReplyFrame { token: 0, branch: BranchId(0), drive: self.acks_drive, reply: acks };
         self.out.push_reply(&frame);
-        if let Reply::Acks(mut buffer) = frame.reply {
-            buffer.clear();
-            self.acks = buffer;
-        }
     }
     /// Takes all queued output and continues with the empty buffer `spare`.
     pub fn take_output(&mut self, spare: Vec<u8>) -> Frames {
@@ -281,7 +277,7 @@ mod tests {
             service_micros: 0,
             durable: false,
         };
-        ReplyFrame { token: 0, branch: BranchId(1), drive: DriveId(drive), reply: Reply::Acks(vec![ack]) }
+        ReplyFrame { token: 0, branch: BranchId(1), drive: DriveId(drive), reply: Reply::Acks([ack].into()) }
     }
 
     /// Returns the kinds of the frames that the link has sent since the last call.
@@ -301,7 +297,10 @@ mod tests {
         let (now, share) = (Time::ZERO, 1 << 20);
         let mut link = Link::new(LinkId(1), Role::Acceptor { from: NodeId(2) }, Phase::AwaitingHello, now);
         let (checksums, payload) = (vec![Checksum::default(); 256], PageBuf::zeroed(256).freeze());
-        let data = ReplyFrame { reply: Reply::ReadDone { runs: vec![], checksums, payload }, ..ack(5, 0) };
+        let data = ReplyFrame {
+            reply: Reply::ReadDone { runs: List::new(), checksums: checksums.into(), payload },
+            ..ack(5, 0)
+        };
         for frame in [data.clone(), data.clone(), data, ack(5, 1)] {
             link.reply(now, share, frame);
         }

@@ -28,7 +28,7 @@ use proto::frame::{self, FrameError};
 use proto::handshake::{Identity, Negotiated};
 use proto::limits::RECONNECT_GRACE;
 use proto::message::{DriveHello, Reply, ReplyFrame, Request, RequestFrame, Scope};
-use proto::{BranchId, ConnectionNumber, DriveId, Map, NodeId, ProcessNumber, Refusal, Span, Time};
+use proto::{BranchId, ConnectionNumber, DriveId, Map, NodeId, Pooled, ProcessNumber, Refusal, Span, Time};
 use std::collections::{BTreeMap, VecDeque};
 use store::Source;
 
@@ -92,10 +92,9 @@ pub(crate) struct ClosedLink {
 }
 
 /// The meaning of a message received on a link.
-#[expect(clippy::large_enum_variant, reason = "boxing a request would allocate for every I/O")]
 pub(crate) enum Incoming {
     /// A request on an incoming link.
-    Request { source: Source, peer: NodeId, frame: RequestFrame },
+    Request { source: Source, peer: NodeId, frame: Pooled<RequestFrame> },
     /// A reply on an outgoing link.
     Reply { peer: NodeId, frame: ReplyFrame },
     /// A receipt on an outgoing link. The caller must call `send_queued_request`. `delay` is set if the link's
@@ -328,14 +327,14 @@ impl Links {
 
     /// Queues a request to the shard of `node` that handles it. Returns `false`, and drops the request, if the node is
     /// not connected.
-    pub fn request(&mut self, now: Time, node: NodeId, frame: RequestFrame) -> bool {
+    pub fn request(&mut self, now: Time, node: NodeId, frame: Pooled<RequestFrame>) -> bool {
         let Some(id) = self.bundle(node).and_then(|bundle| bundle.link_for(&frame)) else { return false };
         self.update(id, |link, share| link.request(now, share, frame));
         true
     }
 
     /// Queues a request to one shard of `node`, or drops it if the node is not connected.
-    pub fn request_shard(&mut self, now: Time, node: NodeId, shard: u8, frame: RequestFrame) {
+    pub fn request_shard(&mut self, now: Time, node: NodeId, shard: u8, frame: Pooled<RequestFrame>) {
         if let Some(id) = self.bundle(node).and_then(|bundle| bundle.link_to(shard)) {
             self.update(id, |link, share| link.request(now, share, frame));
         }
@@ -344,7 +343,7 @@ impl Links {
     /// Queues a request to every shard of `node`, or drops it if the node is not connected.
     pub fn request_all_shards(&mut self, now: Time, node: NodeId, frame: &RequestFrame) {
         for id in Vec::from_iter(self.bundle(node).into_iter().flat_map(Bundle::links)) {
-            self.update(id, |link, share| link.request(now, share, frame.clone()));
+            self.update(id, |link, share| link.request(now, share, frame.clone().into()));
         }
     }
 
@@ -361,7 +360,7 @@ impl Links {
     }
 
     /// Takes a read that was held back and may be served now, with its source and its sender.
-    pub fn release_read(&mut self, now: Time) -> Option<(Source, NodeId, RequestFrame)> {
+    pub fn release_read(&mut self, now: Time) -> Option<(Source, NodeId, Pooled<RequestFrame>)> {
         self.holding.retain(|id| self.links.get(id).is_some_and(|link| link.reads.has_held()));
         self.holding.iter().find_map(|id| {
             let link = self.links.get_mut(id)?;
@@ -430,7 +429,7 @@ impl Links {
                 let probes = link.peer() != Some(me) && link.probe.start(now);
                 if probes || (ping_due && needs_ping(link, PING_COALESCE_AFTER)) {
                     let ping = RequestFrame { token: 0, scope: Scope::default(), request: Request::Ping };
-                    link.request(now, share, ping);
+                    link.request(now, share, ping.into());
                 }
             });
         }

@@ -10,7 +10,7 @@
 
 use proto::limits::{BLOCK, RESPONSE_TIMEOUT};
 use proto::message::{Reply, ReplyFrame, Request, RequestFrame};
-use proto::{BranchId, DriveId, Map, Span, Time};
+use proto::{BranchId, DriveId, Map, Pooled, Span, Time};
 use std::collections::{BTreeMap, VecDeque};
 
 /// A read starts only while the waiting data and the reads in its drive's store add up to fewer bytes than this.
@@ -24,7 +24,7 @@ const _: () = assert!(3 * NOTIFY_INTERVAL.0 < RESPONSE_TIMEOUT.0);
 
 /// The held reads of one branch on one drive.
 struct Flow {
-    requests: VecDeque<RequestFrame>,
+    requests: VecDeque<Pooled<RequestFrame>>,
     /// The value of `ReadQueue::clock` at which the first request is due.
     due: usize,
 }
@@ -75,7 +75,7 @@ impl ReadQueue {
     }
 
     /// Takes a new read request. Returns it if it may be served now, and holds it otherwise.
-    pub fn admit(&mut self, now: Time, frame: RequestFrame) -> Option<RequestFrame> {
+    pub fn admit(&mut self, now: Time, frame: Pooled<RequestFrame>) -> Option<Pooled<RequestFrame>> {
         if self.held == 0 && self.may_start(frame.scope.drive) {
             self.start(now, &frame);
             return Some(frame);
@@ -89,7 +89,7 @@ impl ReadQueue {
     }
 
     /// Takes the next held read that may be served.
-    pub fn release(&mut self, now: Time) -> Option<RequestFrame> {
+    pub fn release(&mut self, now: Time) -> Option<Pooled<RequestFrame>> {
         let ready = self.flows.iter().filter(|((_, drive), _)| self.may_start(*drive));
         let key = *ready.min_by_key(|(_, flow)| flow.due)?.0;
         let flow = self.flows.get_mut(&key)?;
@@ -202,7 +202,7 @@ mod tests {
     /// Returns a queue with the reads 1 to 4 in the store of drive 1, and the reads 5 to 8 held.
     fn full_queue() -> ReadQueue {
         let mut queue = ReadQueue::default();
-        let started = (1..=8).filter_map(|token| queue.admit(T0, read(token, (1, 1), MIB_BLOCKS)));
+        let started = (1..=8).filter_map(|token| queue.admit(T0, read(token, (1, 1), MIB_BLOCKS).into()));
         assert_eq!(started.count(), 4);
         queue
     }
@@ -216,7 +216,7 @@ mod tests {
         let mut queue = full_queue();
         for token in 1..=4 {
             let (runs, checksums, payload) = (vec![], vec![], PageBuf::zeroed(MIB_BLOCKS as usize).freeze());
-            let reply = Reply::ReadDone { runs, checksums, payload };
+            let reply = Reply::ReadDone { runs: runs.into(), checksums: checksums.into(), payload };
             queue.finish(T0, token);
             queue.push_reply(T0, ReplyFrame { token, branch: BranchId(1), drive: DriveId(1), reply });
         }
@@ -231,7 +231,7 @@ mod tests {
     #[test]
     fn small_read_of_another_branch_goes_first() {
         let mut queue = full_queue();
-        assert_eq!(queue.admit(T0, read(9, (2, 1), 1)), None);
+        assert_eq!(queue.admit(T0, read(9, (2, 1), 1).into()), None);
         queue.finish(T0, 1);
         assert_eq!(queue.release(T0).unwrap().token, 9);
         assert_eq!(queue.release(T0).unwrap().token, 5);
@@ -240,7 +240,7 @@ mod tests {
     #[test]
     fn hung_drive_is_not_excused_and_does_not_block_the_link() {
         let mut queue = full_queue();
-        assert_eq!(queue.admit(T0, read(9, (1, 2), MIB_BLOCKS)), None);
+        assert_eq!(queue.admit(T0, read(9, (1, 2), MIB_BLOCKS).into()), None);
         assert_eq!(queue.release(T0).unwrap().token, 9);
         assert_eq!(notified(&mut queue, T0 + NOTIFY_INTERVAL), [0; 0]);
         let later = T0 + RESPONSE_TIMEOUT + NOTIFY_INTERVAL;

@@ -36,8 +36,8 @@ use proto::bugs::Bug;
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT, CHUNK_SHIFT_MIN, READER_EPOCH, RESPONSE_TIMEOUT};
 use proto::message::{Reply, ReplyFrame, Request, RequestFrame, Scope, View};
 use proto::{
-    BlockRange, BranchId, ChunkIndex, ClusterId, ConfigNumber, Generation, Incarnation, Map, NodeId, Span,
-    Time,
+    BlockRange, BranchId, ChunkIndex, ClusterId, ConfigNumber, Generation, Incarnation, Map, NodeId, Pooled,
+    Span, Time,
 };
 use std::collections::VecDeque;
 
@@ -87,7 +87,7 @@ impl Origin {
 /// A read that the cache has taken.
 struct Read {
     origin: Origin,
-    frame: RequestFrame,
+    frame: Pooled<RequestFrame>,
     assembly: Assembly,
     /// The number of fetches that it waits for.
     outstanding: usize,
@@ -114,10 +114,9 @@ fn reply_to(request: &RequestFrame, reply: Reply) -> ReplyFrame {
 
 /// Work for the node.
 #[derive(Debug)]
-#[expect(clippy::large_enum_variant, reason = "boxing would cost an allocation for every request")]
 pub(crate) enum Output {
     /// A request to send. If there is no link, the node must call [`ReadCache::on_link_down`].
-    Request { node: NodeId, frame: RequestFrame },
+    Request { node: NodeId, frame: Pooled<RequestFrame> },
     /// A reply for a session or snapshot reader, on behalf of `node`.
     Reply { node: NodeId, frame: ReplyFrame },
     /// An access to the shared cache.
@@ -203,7 +202,7 @@ impl ReadCache {
     }
 
     /// Takes a read for the replica on `node`. Its token must be the one for the wire.
-    pub fn read(&mut self, now: Time, node: NodeId, frame: RequestFrame) {
+    pub fn read(&mut self, now: Time, node: NodeId, frame: Pooled<RequestFrame>) {
         let Some((generation, range)) = self.cacheable(&frame) else {
             return self.output.push_back(Output::Request { node, frame });
         };
@@ -322,7 +321,7 @@ impl ReadCache {
         } else {
             let view = View::At(origin.generation);
             let request = Request::Read { view, range, bypass_cache: false, source_process: None };
-            Output::Request { node: origin.node, frame: RequestFrame { token, scope, request } }
+            Output::Request { node: origin.node, frame: RequestFrame { token, scope, request }.into() }
         });
         token
     }

@@ -33,7 +33,7 @@ fn replica_reply(range: BlockRange, bad: Option<u32>) -> Reply {
             bytes.extend(block);
         }
     }
-    Reply::ReadDone { runs, checksums, payload: Payload::copy_of(&bytes) }
+    Reply::ReadDone { runs: runs.into(), checksums: checksums.into(), payload: Payload::copy_of(&bytes) }
 }
 
 fn range_of(frame: &RequestFrame) -> BlockRange {
@@ -72,7 +72,7 @@ impl Bench {
     fn read(&mut self, reader: u64, first: u32, count: u32) -> RequestFrame {
         let frame = self.frame(reader, first, count);
         self.open.insert(frame.token, range_of(&frame));
-        self.cache.read(self.now, NODE, frame.clone());
+        self.cache.read(self.now, NODE, frame.clone().into());
         self.drain();
         frame
     }
@@ -81,7 +81,7 @@ impl Bench {
     fn drain(&mut self) {
         while let Some(output) = self.cache.poll() {
             match output {
-                Output::Request { frame, .. } => self.sent.push(frame),
+                Output::Request { frame, .. } => self.sent.push(frame.into_inner()),
                 Output::Effect(effect) => self.effects.push(effect),
                 Output::Reply { frame: ReplyFrame { reply: Reply::Queued, .. }, .. } => self.queued += 1,
                 Output::Reply { frame, .. } => {

@@ -89,7 +89,7 @@ mod tests {
 
     /// Writes and flushes `blocks` blocks every 100 ms.
     fn commit(timer: &mut FlushTimer, secs: u64, blocks: usize, flush_ms: u64) {
-        let write = IoOp::Write { offset: 0, pieces: vec![PageBuf::zeroed(blocks).freeze()], fua: false };
+        let write = IoOp::Write { offset: 0, pieces: [PageBuf::zeroed(blocks).freeze()].into(), fua: false };
         for _ in 0..secs * 10 {
             let next = timer.now + Span::millis(100);
             timer.on_submit(IoId(1), &write);

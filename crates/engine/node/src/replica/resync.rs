@@ -33,7 +33,8 @@ use proto::message::{
 };
 use proto::record::Checksum;
 use proto::{
-    BlockRange, BranchId, ChunkIndex, DriveId, Generation, NodeId, Payload, Refusal, Span, Time, Version,
+    BlockRange, BranchId, ChunkIndex, DriveId, Generation, List, NodeId, Payload, Refusal, Span, Time,
+    Version,
 };
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound::{Excluded, Unbounded};
@@ -429,8 +430,8 @@ impl Resyncs {
         &mut self,
         key: AttemptKey,
         extent: u32,
-        runs: Vec<Run>,
-        checksums: Vec<Checksum>,
+        runs: List<Run>,
+        checksums: List<Checksum>,
         payload: Payload,
     ) {
         let lossy = self.attempts.get(&key).is_some_and(|resync| resync.attempt.accept_bad_blocks);

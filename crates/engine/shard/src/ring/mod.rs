@@ -20,8 +20,8 @@ pub use op::{Errno, Outcome, Outgoing, UblkCommand};
 pub use setup::RingError;
 
 use io_uring::{IoUring, squeue, types};
-use op::{Operation, Step, Vector};
-use proto::{PageBuf, Payload, Span};
+use op::{Operation, Step};
+use proto::{List, PageBuf, Payload, Span};
 use slab::Slab;
 use std::collections::VecDeque;
 use std::io;
@@ -33,9 +33,6 @@ const TEARDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The `user_data` of cancellation requests, whose completions are ignored.
 const CANCEL: u64 = u64::MAX;
 
-/// Maximum number of iovec arrays kept for reuse.
-const SPARE_VECTORS_MAX: usize = 64;
-
 /// The result of [`Ring::send`].
 #[must_use]
 pub enum Sent {
@@ -45,11 +42,11 @@ pub enum Sent {
     InFlight,
 }
 
-struct Pending<T> {
+struct Pending<T: 'static> {
     fd: Fd,
     tag: T,
     /// The tags of the writes that were appended to this one.
-    appended: Vec<T>,
+    appended: List<T>,
     operation: Operation,
 }
 
@@ -62,7 +59,7 @@ pub struct Completion<T> {
 }
 
 /// An io_uring instance whose operations carry tags of type `T`.
-pub struct Ring<T> {
+pub struct Ring<T: 'static> {
     uring: IoUring,
     fds: fds::Fds,
     /// Operations in flight. The slab key is the submission's `user_data`.
@@ -70,8 +67,6 @@ pub struct Ring<T> {
     /// The key of the newest write, while it is not in the submission queue and can still grow.
     open_write: Option<usize>,
     done: VecDeque<Completion<T>>,
-    /// Spare iovec arrays.
-    vectors: Vec<Vector>,
     /// Scratch list of `reap`, kept to avoid allocation.
     completed: Vec<(u64, i32)>,
     /// Set while the ring is being dropped, which disables retries.
@@ -108,7 +103,6 @@ impl<T> Ring<T> {
             ops: Slab::new(),
             open_write: None,
             done: VecDeque::new(),
-            vectors: Vec::new(),
             completed: Vec::new(),
             dropping: false,
             sparse: std::env::var_os(SPARSE_ZEROES).is_some(),
@@ -191,7 +185,7 @@ impl<T> Ring<T> {
     ///
     /// # Panics
     /// Panics if there are no bytes to write.
-    pub fn write(&mut self, fd: Fd, offset: u64, mut pieces: Vec<Payload>, tag: T) {
+    pub fn write(&mut self, fd: Fd, offset: u64, mut pieces: List<Payload>, tag: T) {
         assert!(pieces.iter().any(|pending| !pending.is_empty()), "a write must not be empty");
         if self.sparse && pieces.iter().all(|pending| pending.bytes().iter().all(|b| *b == 0)) {
             let len = pieces.iter().map(|pending| pending.len() as u64).sum();
@@ -204,16 +198,15 @@ impl<T> Ring<T> {
             return open.appended.push(tag);
         }
         self.push_open_write();
-        let operation = Operation::write(pieces, self.vectors.pop().unwrap_or_default(), offset, 0);
+        let operation = Operation::write(pieces, offset, 0);
         self.fds.begin(fd);
-        self.open_write = Some(self.ops.insert(Pending { fd, tag, appended: Vec::new(), operation }));
+        self.open_write = Some(self.ops.insert(Pending { fd, tag, appended: List::new(), operation }));
     }
 
     /// Queues a write that is durable when it completes. The kernel uses FUA if the device has it, and otherwise adds
     /// a flush.
-    pub fn write_durably(&mut self, fd: Fd, offset: u64, pieces: Vec<Payload>, tag: T) {
-        let vector = self.vectors.pop().unwrap_or_default();
-        self.begin(fd, tag, Operation::write(pieces, vector, offset, libc::RWF_DSYNC));
+    pub fn write_durably(&mut self, fd: Fd, offset: u64, pieces: List<Payload>, tag: T) {
+        self.begin(fd, tag, Operation::write(pieces, offset, libc::RWF_DSYNC));
     }
 
     fn push_open_write(&mut self) {
@@ -267,8 +260,7 @@ impl<T> Ring<T> {
     /// Panics if `out` is empty.
     pub fn send(&mut self, fd: Fd, out: Outgoing, tag: T) -> Sent {
         assert!(!out.is_empty(), "a send must not be empty");
-        let vector = self.vectors.pop().unwrap_or_default();
-        let mut operation = Operation::send(out, vector);
+        let mut operation = Operation::send(out);
         let raw = self.fds.raw(fd);
         let sent = operation.send_now(raw);
         match sent {
@@ -276,13 +268,7 @@ impl<T> Ring<T> {
                 self.begin(fd, tag, operation);
                 Sent::InFlight
             }
-            Some(result) => {
-                let (out, vector) = operation.into_outgoing();
-                if self.vectors.len() < SPARE_VECTORS_MAX {
-                    self.vectors.push(vector);
-                }
-                Sent::Finished(result, out)
-            }
+            Some(result) => Sent::Finished(result, operation.into_outgoing()),
         }
     }
 
@@ -293,7 +279,7 @@ impl<T> Ring<T> {
 
     /// Queues a single wait for an eventfd, which may be non-blocking.
     pub fn event(&mut self, fd: Fd, tag: T) {
-        self.begin(fd, tag, Operation::Event { value: vec![0; 8], polling: false });
+        self.begin(fd, tag, Operation::Event { value: List::from([0; 8]), polling: false });
     }
 
     /// Queues a command on the character device of a ublk device. Only the kernel can end it early.
@@ -319,7 +305,7 @@ impl<T> Ring<T> {
 
     fn begin(&mut self, fd: Fd, tag: T, mut operation: Operation) {
         let entry = operation.entry(self.fds.begin(fd));
-        let key = self.ops.insert(Pending { fd, tag, appended: Vec::new(), operation });
+        let key = self.ops.insert(Pending { fd, tag, appended: List::new(), operation });
         self.push(&entry.user_data(key as u64));
     }
 
@@ -370,6 +356,32 @@ impl<T> Ring<T> {
         }
     }
 
+    /// Like [`Ring::submit_and_wait`], but spins for up to `window` before it sleeps.
+    ///
+    /// # Errors
+    /// Fails as that method does.
+    pub fn submit_and_poll(&mut self, window: Span, wait: Option<Span>) -> io::Result<()> {
+        let window = wait.map_or(window, |wait| wait.min(window));
+        if window == Span(0) || !self.done.is_empty() {
+            return self.submit_and_wait(wait);
+        }
+        self.push_open_write();
+        if !self.uring.submission().is_empty() {
+            self.enter_calls += 1;
+            // The next call reports a lasting error.
+            let _ = self.uring.submit();
+        }
+        let end = crate::sys::now() + window;
+        // The kernel defers most completions until the next system call, and sets this flag when it has some.
+        while !self.uring.submission().taskrun()
+            && self.uring.completion().is_empty()
+            && crate::sys::now() < end
+        {
+            std::hint::spin_loop();
+        }
+        self.submit_and_wait(wait.map(|wait| Span(wait.0 - window.0)))
+    }
+
     /// Returns the number of available completions. Queueing an operation can increase it.
     #[must_use]
     pub fn ready(&self) -> usize {
@@ -387,7 +399,7 @@ impl<T> Ring<T> {
         let mut completed = std::mem::take(&mut self.completed);
         completed.extend(self.uring.completion().map(|c| (c.user_data(), c.result())));
         {
-            let Ring { fds, ops, done, vectors, .. } = self;
+            let Ring { fds, ops, done, .. } = self;
             for (key, result) in completed.drain(..) {
                 if key == CANCEL {
                     continue;
@@ -400,11 +412,6 @@ impl<T> Ring<T> {
                     Step::Finished(outcome) => {
                         let pending = ops.remove(key);
                         fds.end(pending.fd);
-                        if let Some(v) = pending.operation.into_vector()
-                            && vectors.len() < SPARE_VECTORS_MAX
-                        {
-                            vectors.push(v);
-                        }
                         let written = if let Outcome::Written(result) = outcome { result } else { Ok(()) };
                         done.push_back(Completion { tag: pending.tag, outcome });
                         let appended = pending.appended.into_iter();

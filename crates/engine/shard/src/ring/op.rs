@@ -10,7 +10,7 @@
 use super::fds::Target;
 use io_uring::{opcode, squeue, types};
 use proto::limits::BLOCK;
-use proto::{Frames, PageBuf, Payload};
+use proto::{Frames, List, PageBuf, Payload, Pooled};
 use std::ops::Range;
 use std::os::fd::{FromRawFd, OwnedFd, RawFd};
 
@@ -26,7 +26,7 @@ const COMBINED_WRITE_MAX: usize = 1 << 20;
 /// A queue of bytes to send, gathered from several buffers.
 #[derive(Default)]
 pub struct Outgoing {
-    pieces: Vec<Piece>,
+    pieces: List<Piece>,
     len: usize,
 }
 
@@ -123,7 +123,7 @@ fn skip_bytes<'a>(slices: impl Iterator<Item = &'a [u8]>, mut skip: usize) -> im
 
 /// The iovec array of a vectored operation. It points into buffers that the same `Operation` owns.
 #[derive(Default)]
-pub(super) struct Vector(Vec<libc::iovec>);
+pub(super) struct Vector(List<libc::iovec>);
 
 impl Vector {
     /// Points the array at as many of `slices` as one operation can take.
@@ -166,7 +166,7 @@ pub(super) enum Operation {
         done: usize,
     },
     Write {
-        pieces: Vec<Payload>,
+        pieces: List<Payload>,
         vector: Vector,
         offset: u64,
         done: usize,
@@ -193,13 +193,13 @@ pub(super) enum Operation {
     Send {
         out: Outgoing,
         vector: Vector,
-        header: Box<libc::msghdr>,
+        header: Pooled<libc::msghdr>,
         done: usize,
     },
     Accept,
     /// Reads the counter of an eventfd.
     Event {
-        value: Vec<u8>,
+        value: List<u8>,
         /// Whether the operation waits for the eventfd to become readable. Older kernels do not wait in a read of a
         /// non-blocking file.
         polling: bool,
@@ -244,16 +244,18 @@ fn len32(n: usize) -> u32 {
 }
 
 fn recv(fd: types::Fd, to: &mut [u8], flags: libc::c_int) -> squeue::Entry {
-    opcode::Recv::new(fd, to.as_mut_ptr(), len32(to.len())).flags(flags).build()
+    /// `IORING_RECVSEND_POLL_FIRST` from `linux/io_uring.h`. The previous receive has usually emptied the socket.
+    const POLL_FIRST: u16 = 1;
+    opcode::Recv::new(fd, to.as_mut_ptr(), len32(to.len())).flags(flags).ioprio(POLL_FIRST).build()
 }
 
 impl Operation {
-    pub(super) fn write(pieces: Vec<Payload>, vector: Vector, offset: u64, flags: i32) -> Operation {
+    pub(super) fn write(pieces: List<Payload>, offset: u64, flags: i32) -> Operation {
         let len = pieces.iter().map(Payload::len).sum();
-        Operation::Write { pieces, vector, offset, done: 0, len, flags }
+        Operation::Write { pieces, vector: Vector::default(), offset, done: 0, len, flags }
     }
     /// Moves `more` to the end of a write that has not been submitted, if it belongs there and fits.
-    pub(super) fn append(&mut self, at: u64, more: &mut Vec<Payload>) -> bool {
+    pub(super) fn append(&mut self, at: u64, more: &mut List<Payload>) -> bool {
         let Operation::Write { pieces, offset, len, .. } = self else { return false };
         let combined = *len + more.iter().map(Payload::len).sum::<usize>();
         let fits = *offset + *len as u64 == at && combined <= COMBINED_WRITE_MAX;
@@ -263,11 +265,11 @@ impl Operation {
         }
         fits
     }
-    pub(super) fn send(out: Outgoing, vector: Vector) -> Operation {
+    pub(super) fn send(out: Outgoing) -> Operation {
         // SAFETY: `msghdr` is plain data, and all zeroes is a valid message without address, data or control
         // buffers.
-        let header = Box::new(unsafe { std::mem::zeroed::<libc::msghdr>() });
-        Operation::Send { out, vector, header, done: 0 }
+        let header = Pooled::from(unsafe { std::mem::zeroed::<libc::msghdr>() });
+        Operation::Send { out, vector: Vector::default(), header, done: 0 }
     }
 
     /// Attempts a send without blocking. Returns `None` if some bytes remain to be sent through the ring.
@@ -295,9 +297,9 @@ impl Operation {
         }
     }
     /// Returns the memory of a finished send.
-    pub(super) fn into_outgoing(self) -> (Outgoing, Vector) {
-        let Operation::Send { out, vector, .. } = self else { unreachable!("the operation is a send") };
-        (out, vector)
+    pub(super) fn into_outgoing(self) -> Outgoing {
+        let Operation::Send { out, .. } = self else { unreachable!("the operation is a send") };
+        out
     }
 
     /// Builds the submission for the remaining part of the operation.
@@ -417,14 +419,6 @@ impl Operation {
             Operation::HangUp => Step::Finished(Outcome::HungUp),
         }
     }
-
-    /// Returns the iovec array for reuse, if the operation has one.
-    pub(super) fn into_vector(self) -> Option<Vector> {
-        match self {
-            Operation::Write { vector, .. } | Operation::Send { vector, .. } => Some(vector),
-            _ => None,
-        }
-    }
 }
 
 /// Advances `done` after a drive read or write, and returns true if the operation is complete. The remainder
@@ -459,8 +453,7 @@ mod tests {
 
     #[test]
     fn short_write_resumes_at_a_block_boundary() {
-        let mut operation =
-            Operation::write(vec![Payload::copy_of(&[7; 3 * BLOCK])], Vector::default(), 0, 0);
+        let mut operation = Operation::write([Payload::copy_of(&[7; 3 * BLOCK])].into(), 0, 0);
         assert_eq!(step(&mut operation, 5000), "again");
         assert!(matches!(operation, Operation::Write { done: BLOCK, .. }));
         assert_eq!(step(&mut operation, 2 * i32::try_from(BLOCK).unwrap()), "done");
@@ -481,7 +474,7 @@ mod tests {
         out.push(vec![1; 10]);
         out.payload(Payload::copy_of(&[2; 8 * BLOCK]), 100, 20_000);
         out.write(&[3; 5]);
-        let mut operation = Operation::send(out, Vector::default());
+        let mut operation = Operation::send(out);
         assert_eq!(step(&mut operation, 15), "again");
         let Operation::Send { out, vector, done, .. } = &mut operation else { unreachable!() };
         vector.fill(out.slices_from(*done));

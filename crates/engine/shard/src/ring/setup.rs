@@ -50,6 +50,7 @@ pub(super) fn build() -> io::Result<IoUring> {
         .setup_single_issuer()
         .setup_defer_taskrun()
         .setup_coop_taskrun()
+        .setup_taskrun_flag()
         .setup_submit_all()
         .setup_cqsize(COMPLETION_ENTRIES)
         .setup_clamp()

@@ -47,7 +47,7 @@ fn a_vectored_write_reads_back_from_the_media() {
     let fd = ring.add(drive(dir.path(), 64));
     let pieces = vec![pattern(1, 1), pattern(16, 2), pattern(3, 3).slice(1, 2)];
     let want: Vec<u8> = pieces.iter().flat_map(|p| p.bytes().to_vec()).collect();
-    ring.write(fd, 8 * BLOCK as u64, pieces, 1);
+    ring.write(fd, 8 * BLOCK as u64, pieces.into(), 1);
     assert!(matches!(next(&mut ring), Completion { tag: 1, outcome: Outcome::Written(Ok(())) }));
     ring.flush(fd, 2);
     assert!(matches!(next(&mut ring), Completion { tag: 2, outcome: Outcome::Flushed(Ok(())) }));
@@ -68,7 +68,7 @@ fn adjacent_writes_share_a_submission_and_its_result() {
     for (tag, (fd, block)) in
         (0..).zip([(fd, 0), (fd, 2), (fd, 4), (fd, 8), (read_only, 10), (read_only, 12)])
     {
-        ring.write(fd, u64::from(block) * BLOCK as u64, vec![pattern(2, block)], tag);
+        ring.write(fd, u64::from(block) * BLOCK as u64, [pattern(2, block)].into(), tag);
     }
     assert_eq!(ring.in_flight(), 3);
     let mut results = [None; 6];
@@ -95,7 +95,7 @@ fn sparse_mode_turns_zero_writes_into_holes() {
     let fd = ring.add(drive(dir.path(), 64));
     let used = || std::fs::metadata(dir.path().join("drive")).unwrap().blocks() * 512;
     for (i, piece) in [pattern(32, 1), PageBuf::zeroed(16).freeze()].into_iter().enumerate() {
-        ring.write(fd, 8 * BLOCK as u64, vec![piece], 1);
+        ring.write(fd, 8 * BLOCK as u64, [piece].into(), 1);
         assert!(matches!(next(&mut ring).outcome, Outcome::Written(Ok(()))), "{i}");
     }
     ring.flush(fd, 2);
@@ -130,7 +130,7 @@ fn more_operations_than_the_queue_holds_all_complete() {
     let fd = ring.add(drive(dir.path(), 2048));
     // In this order, the writes are not combined.
     for i in (0..2000_u32).rev() {
-        ring.write(fd, u64::from(i) * BLOCK as u64, vec![pattern(1, u8::try_from(i % 200).unwrap())], i);
+        ring.write(fd, u64::from(i) * BLOCK as u64, [pattern(1, u8::try_from(i % 200).unwrap())].into(), i);
     }
     let mut seen = vec![false; 2000];
     for _ in 0..2000 {
@@ -254,7 +254,7 @@ fn drop_completes_or_cancels_all_operations() {
     out.push(vec![7; 64 << 20]);
     assert!(matches!(ring.send(send, out, 2), Sent::InFlight));
     for i in 0..64_u32 {
-        ring.write(file, u64::from(i) * 16 * BLOCK as u64, vec![pattern(16, 5)], 100 + i);
+        ring.write(file, u64::from(i) * 16 * BLOCK as u64, [pattern(16, 5)].into(), 100 + i);
     }
     ring.submit_and_wait(Some(Span(0))).unwrap();
     let started = Instant::now();

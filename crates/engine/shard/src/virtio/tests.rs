@@ -1,7 +1,7 @@
 use crate::virtio::driver::{Descriptor, Driver, INDIRECT, NEXT, WRITE};
 use crate::virtio::fault::Fault;
 use crate::virtio::{Disk, Inflight, Memory, Next, Queue, Request};
-use proto::Payload;
+use proto::{List, Payload};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use volume::{GuestError, GuestOp, GuestReply, ReadPiece};
@@ -110,7 +110,7 @@ fn read_goes_to_the_buffers_that_the_request_had_when_it_was_taken() {
     guest.driver.write_descriptors(Driver::LAYOUT.descriptors + 16, &[(u64::MAX, 1, WRITE, 0)]);
     let data =
         ReadPiece::Data { payload: Payload::copy_of(&[[1; 512], [2; 512]].concat()), skip: 512, len: 512 };
-    guest.complete(request, Ok(GuestReply::Read(vec![data, ReadPiece::Zero { bytes: 0x20000 }])));
+    guest.complete(request, Ok(GuestReply::Read([data, ReadPiece::Zero { bytes: 0x20000 }].into())));
     assert_eq!(guest.driver.read::<0x20202>(DATA)[..], [&[2; 512][..], &[0; 0x20001], &[0xff]].concat());
     assert_eq!(guest.driver.used(), [(0, 0x20201)]);
 }
@@ -182,7 +182,7 @@ fn successor_repeats_exactly_the_unfinished_requests_in_order() {
     let [_, (second, _), _] = [(); 3].map(|()| guest.operation());
     let mut before = vec![0; usize::try_from(Inflight::bytes(2, 16)).unwrap()];
     file.read_exact_at(&mut before, 0).unwrap();
-    guest.complete(second, Ok(GuestReply::Read(Vec::new())));
+    guest.complete(second, Ok(GuestReply::Read(List::new())));
 
     for died_while_publishing in [false, true] {
         if died_while_publishing {
@@ -205,7 +205,7 @@ fn every_page_that_the_device_writes_is_logged() {
     guest.driver.0.set_log(log.try_clone().unwrap(), 0, 32).unwrap();
     guest.driver.0.set_logging(true);
     let (request, _) = guest.operation();
-    guest.complete(request, Ok(GuestReply::Read(vec![ReadPiece::Zero { bytes: 512 }])));
+    guest.complete(request, Ok(GuestReply::Read([ReadPiece::Zero { bytes: 512 }].into())));
     let mut bits = [0; 32];
     log.read_exact_at(&mut bits, 0).unwrap();
     let pages = Vec::from_iter((0..256).filter(|page| bits[page / 8] & (1 << (page % 8)) != 0));
@@ -263,7 +263,7 @@ fn read_does_not_complete_once_any_shared_memory_is_lost() {
         guest.submit(0, IN, 0, DATA, 512);
         let (request, _) = guest.operation();
         files[file].set_len(0).unwrap();
-        let reply = Ok(GuestReply::Read(vec![ReadPiece::Zero { bytes: 512 }]));
+        let reply = Ok(GuestReply::Read([ReadPiece::Zero { bytes: 512 }].into()));
         assert_eq!(guest.queue.complete(&guest.driver.0, request, reply), Err(Fault::MemoryLost));
         let mut used_index = [0xff; 2];
         files[0].read_exact_at(&mut used_index, Driver::LAYOUT.used + 2).unwrap();

@@ -29,7 +29,7 @@ use crate::write::intake::ExtentRange;
 use arrayvec::ArrayVec;
 use proto::bugs::Bug;
 use proto::limits::BLOCK;
-use proto::{Span, Time};
+use proto::{List, Span, Time};
 use slab::Slab;
 
 /// The layers examined per step, and the delay between steps that start no job.
@@ -307,7 +307,7 @@ impl Cleaner {
     ) {
         let disk = cx.disk_mut();
         let mut job = Copying { layer, target, blocks: ArrayVec::new(), failed: 0, writes_in_flight: 0 };
-        let mut resolved = vec![ResolvedBlock::ABSENT; 16];
+        let mut resolved = List::from([ResolvedBlock::ABSENT; 16]);
         for &original in originals {
             let copy = match target {
                 Target::Home(_) => Some(layer.page(original.block)),

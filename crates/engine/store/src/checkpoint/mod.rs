@@ -18,7 +18,7 @@ use crate::format::layout::{Layout, LayoutError};
 use crate::format::superblock::Superblock;
 use proto::bugs::Bug;
 use proto::limits::BLOCK;
-use proto::{Payload, Span, Time};
+use proto::{List, Payload, Span, Time};
 use std::collections::{BTreeSet, VecDeque};
 
 /// A checkpoint starts at most this long after the first change of its round.
@@ -218,7 +218,7 @@ impl Checkpointer {
         while self.pages_in_flight < PAGES_IN_FLIGHT
             && let Some((offset, first)) = self.queue.pop_front()
         {
-            let mut pieces = vec![first];
+            let mut pieces = List::from([first]);
             while pieces.len() < PAGES_PER_WRITE
                 && let Some((_, page)) =
                     self.queue.pop_front_if(|(at, _)| *at == offset + (pieces.len() * BLOCK) as u64)

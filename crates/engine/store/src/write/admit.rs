@@ -19,9 +19,12 @@ use proto::bugs::Bug;
 use proto::limits::BLOCKS_PER_EXTENT;
 use proto::message::{Request, RequestFrame, Scope};
 use proto::record::RawRecord;
-use proto::{Generation, Payload, Record, RecordKind, Refusal, Version};
+use proto::{Generation, Payload, Pooled, Record, RecordKind, Refusal, Version};
 
 /// Validates a write, discard or repair, and returns the extents that it affects.
+///
+/// The checksums are not computed again here. Either a session of this shard has just computed them, or the deframer
+/// has just verified them.
 fn check_write(
     cx: &Context,
     scope: &Scope,
@@ -36,19 +39,17 @@ fn check_write(
         == (scope.branch, scope.chunk, scope.incarnation)
         && record.generation >= Generation::FIRST
         && record.key.0 == 0
-        && (record.kind != RecordKind::Write || record.range.in_one_extent());
+        && (record.kind != RecordKind::Write || record.range.in_one_extent())
+        && payload.blocks() == if record.kind == RecordKind::Write { record.range.count as usize } else { 0 };
     if !valid {
         return Err(Refusal::Invalid);
-    }
-    if !record.matches(cx.cluster, payload) {
-        return Err(Refusal::BadChecksum);
     }
     let end = record.range.end().div_ceil(BLOCKS_PER_EXTENT);
     Ok(ExtentRange { replica, first: record.range.extent(), end, dropped_generation: None })
 }
 
 impl Store {
-    pub(crate) fn on_request(&mut self, source: Source, frame: RequestFrame) {
+    pub(crate) fn on_request(&mut self, source: Source, frame: Pooled<RequestFrame>) {
         self.cx.add_source(source);
         let (to, version) = reply_address(source, &frame);
         if let Err(refusal) = self.check_serving().and_then(|()| self.dispatch(to, frame)) {
@@ -65,37 +66,35 @@ impl Store {
         }
     }
 
-    fn dispatch(&mut self, to: ReplyTo, frame: RequestFrame) -> Result<(), Refusal> {
-        let RequestFrame { token, scope, request } = frame;
+    fn dispatch(&mut self, to: ReplyTo, frame: Pooled<RequestFrame>) -> Result<(), Refusal> {
+        let scope = frame.scope;
         let cx = &mut self.cx;
         self.watermarks.observe(cx, &scope);
-        if matches!(request, Request::Write { .. } | Request::Read { .. }) {
+        if matches!(frame.request, Request::Write { .. } | Request::Read { .. }) {
             self.collector.on_guest_io(cx.now);
         }
-        match request {
-            Request::Write { record, payload, has_credit } => {
-                let range = check_write(cx, &scope, &record, &payload)?;
+        match frame.request {
+            Request::Write { ref record, ref payload, has_credit } => {
+                let range = check_write(cx, &scope, record, payload)?;
                 // A correct session never writes into a retained snapshot. Repairs may, because they restore
                 // the existing content.
                 if cx.disk().records.branch_of(range.replica).is_immutable(record.generation) {
                     return Err(Refusal::Invalid);
                 }
                 if cx.intake.conflicts(&range) {
-                    let frame = RequestFrame {
-                        token,
-                        scope,
-                        request: Request::Write { record, payload, has_credit },
-                    };
                     cx.intake.block(BlockedRequest::Write(to.source, frame), range);
                 } else if record.kind == RecordKind::Zero {
-                    self.admit_zero(to.source, range, &record)?;
+                    self.admit_zero(to.source, range, record)?;
                 } else {
-                    self.admit_write(to.source, range.replica, &record, payload, has_credit)?;
+                    self.admit_write(to.source, range.replica, record, payload.clone(), has_credit)?;
                 }
             }
-            Request::Repair { record, payload, expected_version } => {
-                let range = check_write(cx, &scope, &record, &payload)?;
-                self.admit_repair(to, &range, &record, payload, expected_version)?;
+            Request::Repair { ref record, ref payload, expected_version } => {
+                let range = check_write(cx, &scope, record, payload)?;
+                if !record.matches(cx.cluster, payload) {
+                    return Err(Refusal::BadChecksum);
+                }
+                self.admit_repair(to, &range, record, payload.clone(), expected_version)?;
             }
             Request::Flush => {
                 cx.disk().check_epoch(&scope)?;
@@ -107,7 +106,7 @@ impl Store {
                 self.allocator.request_credits(cx, request, self.collector.is_freeing())?;
             }
             Request::Read { .. } | Request::Verify { .. } => {
-                let job = ReadJob::for_request(cx, to, &scope, &request)?;
+                let job = ReadJob::for_request(cx, to, &scope, &frame.request)?;
                 if let Some(job) = self.reader.start(cx, &mut self.reporter, job) {
                     self.finish_read(&job);
                 }
@@ -118,11 +117,11 @@ impl Store {
             | Request::Map { .. }
             | Request::Changes { .. }
             | Request::FindAbsent { .. }
-            | Request::Usage => self.describe(to, scope, request, Collected::default())?,
+            | Request::Usage => self.describe(to, scope, frame.into_inner().request, Collected::default())?,
             Request::Lease { .. } | Request::LeaseReturn { .. } | Request::Ping => {
                 return Err(Refusal::Invalid);
             }
-            request => self.on_record_request(to, &scope, request)?,
+            _ => self.on_record_request(to, &scope, frame.into_inner().request)?,
         }
         Ok(())
     }
@@ -179,8 +178,9 @@ impl Store {
             return Err(Refusal::NoSpace);
         }
         let layer = existing.unwrap_or_else(|| cx.disk_mut().find_or_reserve(replica, extent, generation));
-        let op = cx.data_op(source, RawRecord::from_record(record), Some(payload), replica, layer);
-        cx.queue_data(Op { completion, ..op });
+        let mut op = cx.data_op(source, RawRecord::from_record(record), Some(payload), replica, layer);
+        op.completion = completion;
+        cx.queue_data(op);
         Ok(())
     }
 

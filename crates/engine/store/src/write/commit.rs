@@ -27,11 +27,11 @@ use crate::state::Disk;
 use crate::store::Store;
 use crate::write::intake::Stall;
 use crate::write::op::{Completion, Deferred, Op, ReplyTo};
-use proto::BranchId;
 use proto::bugs::Bug;
 use proto::limits::{BLOCK, EXTENT};
 use proto::message::{Ack, Reply};
 use proto::record::{RECORD_BYTES, RawRecord};
+use proto::{BranchId, List};
 
 /// A batch ends once its discards and deletions affect this many layers, which bounds the time to apply it.
 const AFFECTED_LAYERS_MAX: u64 = 4096;
@@ -159,7 +159,7 @@ impl Store {
             || Job::Batch(seq),
             fua,
         );
-        cx.submit(Job::Batch(seq), IoOp::Write { offset, pieces: vec![header], fua });
+        cx.submit(Job::Batch(seq), IoOp::Write { offset, pieces: [header].into(), fua });
         cx.disk_mut().journal.push(Batch { ops, payload, writes_in_flight: 1 + data_writes, end });
         if Bug::AckBeforeJournal.fires() {
             self.acknowledge_early(seq);
@@ -182,19 +182,20 @@ impl Store {
             for op in &mut ops {
                 self.apply(op, seq, &mut pages);
             }
-            self.complete_ops(ops, seq);
+            self.complete_ops(&mut ops, seq);
             // The next batch may not be durable.
             self.cx.complete_durable_requests();
         }
     }
 
     /// Runs the completion actions of an applied batch. Each connection gets one frame of acknowledgements.
-    fn complete_ops(&mut self, ops: Vec<Op>, seq: u64) {
-        let mut acks: Vec<(Source, Vec<Ack>)> = Vec::new();
-        let (drive, durable, count) = (self.cx.drive(), self.cx.durability.is_write_through(), ops.len());
+    fn complete_ops(&mut self, ops: &mut [Op], seq: u64) {
+        let mut acks: List<(Source, List<Ack>)> = List::new();
+        let drive = self.cx.drive();
+        let durable = self.cx.durability.is_write_through();
         for op in ops {
             let ExtentKey { branch, chunk, .. } = entry::key_of(&op.raw);
-            match op.completion {
+            match std::mem::replace(&mut op.completion, Completion::None) {
                 Completion::None => {}
                 Completion::Ack { extents, admitted_at } => {
                     let service_micros =
@@ -210,12 +211,7 @@ impl Store {
                     };
                     match acks.iter_mut().find(|(source, _)| *source == op.source) {
                         Some((_, list)) => list.push(ack),
-                        None => {
-                            // Usually one connection has sent the whole batch.
-                            let mut list = Vec::with_capacity(if acks.is_empty() { count } else { 1 });
-                            list.push(ack);
-                            acks.push((op.source, list));
-                        }
+                        None => acks.push((op.source, [ack].into())),
                     }
                 }
                 Completion::Done { token } => self.cx.reply(op.reply_to(token), Reply::Done),
@@ -256,7 +252,7 @@ impl Store {
                 early.push(Op { completion, source: op.source, ..Op::new(op.raw, 0) });
             }
         }
-        self.complete_ops(early, seq);
+        self.complete_ops(&mut early, seq);
     }
 }
 

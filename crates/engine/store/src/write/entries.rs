@@ -178,7 +178,7 @@ impl Context {
         let key = self.intake.add_large(Op { completion, lock, ..op }, epoch);
         let offset = self.disk().layout.data(layer.page(0));
         self.flusher.add_dirty_bytes(payload.len() as u64);
-        self.submit(Job::LargeWrite(key), IoOp::Write { offset, pieces: vec![payload], fua: false });
+        self.submit(Job::LargeWrite(key), IoOp::Write { offset, pieces: [payload].into(), fua: false });
     }
 
     /// Queues the entry of a large write whose data has been written, unless the write was cancelled.

@@ -19,7 +19,7 @@ use crate::ids::{LayerId, LockId, ReplicaIndex};
 use crate::write::op::{Completion, Op, ReplyTo, reply_address};
 
 use proto::message::RequestFrame;
-use proto::{Epoch, Generation, Map, Span, Time, Version};
+use proto::{Epoch, Generation, List, Map, Pooled, Span, Time, Version};
 use slab::Slab;
 use std::collections::VecDeque;
 
@@ -76,9 +76,8 @@ impl ExtentRange {
 }
 
 /// A request that will be admitted again once its extents are unlocked.
-#[expect(clippy::large_enum_variant, reason = "requests are rarely blocked, so their size does not matter")]
 pub(crate) enum BlockedRequest {
-    Write(Source, RequestFrame),
+    Write(Source, Pooled<RequestFrame>),
     Fetch(FetchedExtent),
 }
 
@@ -102,7 +101,7 @@ impl Blocked {
 #[derive(Default)]
 pub(crate) struct Intake {
     last_batch: Time,
-    queue: VecDeque<Op>,
+    queue: List<Op>,
     large_writes: Slab<LargeWrite>,
     locks: Vec<(LockId, ExtentRange)>,
     last_lock: u64,
@@ -140,7 +139,7 @@ impl Intake {
 
     /// Appends an operation, which fixes its position in the journal.
     pub fn push(&mut self, op: Op) {
-        self.queue.push_back(op);
+        self.queue.push(op);
     }
 
     /// Implements the seeded bug `check_before_queue`: moves the newest operation to the front.
@@ -148,9 +147,11 @@ impl Intake {
         self.queue.rotate_right(1);
     }
 
-    pub fn take_batch(&mut self, count: usize, now: Time) -> Vec<Op> {
+    pub fn take_batch(&mut self, count: usize, now: Time) -> List<Op> {
         self.last_batch = now;
-        self.queue.drain(..count).collect()
+        // A batch usually takes the whole queue, so that no operation has to move.
+        let rest = self.queue.drain(count..).collect();
+        std::mem::replace(&mut self.queue, rest)
     }
 
     /// Removes and returns the queued data operations that match.

@@ -123,7 +123,7 @@ pub fn fetched(token: u64, attempt: u64, extent: u32, runs: Vec<Run>, payload: P
         generation: Generation(1),
         previous_view: Generation(0),
         version: runs.iter().map(|run| run.version).max().expect("an extent has a run"),
-        runs,
+        runs: runs.into(),
         checksums: (0..payload.blocks()).map(|block| Checksum::of(CLUSTER, payload.block(block))).collect(),
         payload,
     }

@@ -53,7 +53,7 @@ impl Bench {
     /// Passes a request to the store without collecting its effects.
     pub fn submit(&mut self, token: u64, scope: Scope, request: Request) {
         let frame = RequestFrame { token, scope, request };
-        self.store.handle(self.now, Event::Request { source: common::SESSION, frame });
+        self.store.handle(self.now, Event::Request { source: common::SESSION, frame: frame.into() });
     }
     /// Collects the store's effects and completes its I/O until there is none left.
     pub fn settle(&mut self) {

@@ -102,7 +102,7 @@ fn a_write_is_acknowledged_readable_and_survives_a_restart() {
 }
 
 #[test]
-fn invalid_checksums_ranges_and_scopes_are_refused() {
+fn invalid_lengths_ranges_and_scopes_are_refused() {
     let mut bench = Bench::with_replica();
     let payload = Payload::copy_of(&[1; 4096]);
     let good = write_record(1, 0, &payload);
@@ -112,7 +112,7 @@ fn invalid_checksums_ranges_and_scopes_are_refused() {
         let request = Request::Write { record, payload: payload.clone(), has_credit: true };
         refusal(&bench.request(0, scope, request))
     };
-    assert_eq!(ask(|r, _| r.checksums[0].0 ^= 1), Some(Refusal::BadChecksum));
+    assert_eq!(ask(|r, _| r.range.count = 2), Some(Refusal::Invalid));
     assert_eq!(ask(|r, _| r.range.first = 4096), Some(Refusal::Invalid));
     assert_eq!(ask(|r, _| r.range.first = u32::MAX), Some(Refusal::Invalid));
     assert_eq!(ask(|_, scope| scope.incarnation = Incarnation(8)), Some(Refusal::UnknownReplica));
@@ -429,7 +429,8 @@ fn behind_a_large_write(bench: &mut Bench, request: Request) -> Vec<u64> {
     send(5, request);
     bench.event(Event::IterationEnd);
     bench.pass(Span::secs(3));
-    let acks = bench.replies().into_iter().flat_map(|r| if let Reply::Acks(v) = r { v } else { vec![] });
+    let acks =
+        bench.replies().into_iter().flat_map(|r| if let Reply::Acks(v) = r { v.into() } else { vec![] });
     acks.map(|a| a.version.seq).collect()
 }
 
@@ -456,7 +457,7 @@ fn a_blocked_fetch_is_refused_by_the_next_sessions_attempt_of_the_same_number() 
     let fetch = fetched(9, 1, 0, vec![run(1, BlockState::Data), run(15, BlockState::Absent)], block);
     let request = |scope, request| Event::Request {
         source: Source(1),
-        frame: RequestFrame { token: 0, scope, request },
+        frame: RequestFrame { token: 0, scope, request }.into(),
     };
     let next = Scope { epoch: Epoch(2), ..scope() };
     // The large write is still in flight when the fetch arrives and when the next session begins.

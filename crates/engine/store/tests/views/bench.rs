@@ -160,7 +160,7 @@ impl Bench {
     pub fn request_with(&mut self, scope: Scope, request: Request) -> Vec<Reply> {
         self.token += 1;
         let token = self.token;
-        self.event(Event::Request { source: SESSION, frame: RequestFrame { token, scope, request } });
+        self.event(Event::Request { source: SESSION, frame: RequestFrame { token, scope, request }.into() });
         self.event(Event::IterationEnd);
         self.advance(Span::micros(1));
         self.replies()
@@ -260,7 +260,7 @@ impl Bench {
         };
         self.token += 1;
         let token = self.token;
-        let fetch = common::fetched(token, attempt, extent, runs, payload);
+        let fetch = common::fetched(token, attempt, extent, runs.into(), payload);
         let fetch = FetchedExtent { generation: g(into), previous_view: g(after), checksums, ..fetch };
         self.event(Event::ResyncFetch(fetch));
         self.event(Event::IterationEnd);

@@ -186,7 +186,7 @@ fn a_merge_waits_for_a_pending_discard() {
     let record = record(RecordKind::Zero, 2, 3, range, &Payload::empty());
     let request = Request::Write { record, payload: Payload::empty(), has_credit: true };
     let frame = RequestFrame { token: 1000, scope: scope(), request };
-    bench.store.handle(bench.now, Event::Request { source: SESSION, frame });
+    bench.store.handle(bench.now, Event::Request { source: SESSION, frame: frame.into() });
     // Deleting the older view makes a merge possible. Reads complete from here on, but writes do not.
     bench.store.handle(bench.now, Event::Retention(list(2, 3, 3, &[2])));
     bench.store.handle(bench.now, Event::IterationEnd);

@@ -74,7 +74,10 @@ impl Run {
     fn send(&mut self, request: Request) {
         let scope =
             Scope { watermarks: Watermarks { committed: self.durable, durable: self.durable }, ..scope() };
-        self.event(Event::Request { source: SESSION, frame: RequestFrame { token: 1, scope, request } });
+        self.event(Event::Request {
+            source: SESSION,
+            frame: RequestFrame { token: 1, scope, request }.into(),
+        });
     }
 
     /// Completes I/O in a random order until `is_done`, which must hold within `limit`.

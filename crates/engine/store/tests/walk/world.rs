@@ -221,7 +221,7 @@ impl World {
         self.drain()
     }
     fn send(&mut self, source: Source, token: u64, scope: Scope, request: Request) -> Result<(), String> {
-        self.event(Event::Request { source, frame: RequestFrame { token, scope, request } })
+        self.event(Event::Request { source, frame: RequestFrame { token, scope, request }.into() })
     }
     pub fn drain(&mut self) -> Result<(), String> {
         let mut has_written = false;

@@ -19,7 +19,7 @@ use proto::control::{MetaRequest, MetaResponse};
 use proto::limits::{BLOCK, READER_EPOCH, RESPONSE_TIMEOUT};
 use proto::message::{BlockState, Reply, Request, RequestFrame, Run, Scope, View};
 use proto::{
-    BlockRange, ChunkIndex, Configuration, Epoch, Generation, Level, Map, NodeId, Payload, Refusal,
+    BlockRange, ChunkIndex, Configuration, Epoch, Generation, Level, List, Map, NodeId, Payload, Refusal,
     ReplicaLocation, Set, Span, Time,
 };
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -75,7 +75,7 @@ pub(crate) enum Output {
     /// was for a single level that [`Chain::relink`] has replaced.
     Done {
         id: LookupId,
-        parts: Option<Vec<Part>>,
+        parts: Option<List<Part>>,
     },
     /// A replica or metad does not know the view, and no reachable replica has served it. The owner should ask
     /// metad whether the levels have changed.
@@ -131,7 +131,7 @@ struct Search {
     id: LookupId,
     want: Want,
     chunk: ChunkIndex,
-    parts: Vec<Part>,
+    parts: List<Part>,
     /// The number of segments without a result.
     outstanding: u32,
     failed: bool,
@@ -296,8 +296,14 @@ impl Chain {
     pub fn look_up(&mut self, now: Time, id: LookupId, level: usize, blocks: ChunkRange, want: Want) {
         let (chunk, range) = blocks;
         self.now = self.now.max(now);
-        let search =
-            self.searches.insert(Search { id, want, chunk, parts: vec![], outstanding: 1, failed: false });
+        let search = self.searches.insert(Search {
+            id,
+            want,
+            chunk,
+            parts: List::new(),
+            outstanding: 1,
+            failed: false,
+        });
         self.start_segment(Segment::new(search, level, range));
     }
 

@@ -18,7 +18,7 @@ use crate::request::{GuestError, GuestOp, GuestReply, GuestRequest, ReadPiece};
 use crate::rpc::Token;
 use proto::control::{MetaRefusal, MetaRequest, MetaResponse, SnapshotInfo};
 use proto::message::{ReplyFrame, RequestFrame, Run};
-use proto::{Generation, Geometry, NodeId, Span, Ticket, Time};
+use proto::{Generation, Geometry, List, NodeId, Pooled, Span, Ticket, Time};
 use std::collections::VecDeque;
 
 /// The most pieces of one request in progress.
@@ -61,17 +61,13 @@ pub enum ReaderEvent {
 
 /// An output of a [`SnapshotReader`], for the caller to carry out.
 #[derive(Clone, Debug)]
-#[expect(
-    clippy::large_enum_variant,
-    reason = "most effects are frames, and boxing them would cost an allocation per read"
-)]
 pub enum ReaderEffect {
     /// Sends a request to a node, which may be the local one.
     Send {
         /// The receiver.
         node: NodeId,
         /// The request.
-        frame: RequestFrame,
+        frame: Pooled<RequestFrame>,
     },
     /// Completes a guest request.
     Complete {
@@ -105,7 +101,7 @@ struct Request {
 
 #[derive(Debug)]
 enum Response {
-    Read(Vec<Vec<ReadPiece>>),
+    Read(List<List<ReadPiece>>),
     Map(Vec<Vec<Run>>),
 }
 
@@ -265,7 +261,9 @@ impl SnapshotReader {
         }
         while let Some(output) = self.chain.poll() {
             match output {
-                Output::Send { node, frame } => self.effects.push_back(ReaderEffect::Send { node, frame }),
+                Output::Send { node, frame } => {
+                    self.effects.push_back(ReaderEffect::Send { node, frame: frame.into() })
+                }
                 Output::Meta { token, request } => {
                     self.effects.push_back(ReaderEffect::Meta { token: token.0, request })
                 }
@@ -296,7 +294,9 @@ impl SnapshotReader {
             GuestOp::Read { .. } if self.keys.is_locked() => {
                 return self.complete(ticket, Err(GuestError::Io));
             }
-            GuestOp::Read { offset, len } => (PieceKind::Read, offset, len.into(), Response::Read(vec![])),
+            GuestOp::Read { offset, len } => {
+                (PieceKind::Read, offset, len.into(), Response::Read(List::new()))
+            }
             GuestOp::Map { offset, len } => (PieceKind::Map, offset, len, Response::Map(vec![])),
             // Changes are known only relative to an older generation.
             GuestOp::Changes { offset, len, since } if since < self.generation() => {
@@ -344,7 +344,7 @@ impl SnapshotReader {
         }
     }
 
-    fn lookup_ended(&mut self, now: Time, lookup: LookupId, parts: Option<Vec<Part>>) {
+    fn lookup_ended(&mut self, now: Time, lookup: LookupId, parts: Option<List<Part>>) {
         let Lookup { request: id, position, piece } = self.lookups.remove(lookup);
         // A query for changes also fails if only the older generation was deleted.
         self.deleted |= parts.is_none() && !matches!(piece.kind, PieceKind::Changes(_));

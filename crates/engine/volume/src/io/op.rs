@@ -13,7 +13,7 @@ use crate::recovery::repair::Repair;
 use crate::request::{Finding, GuestError, ReadPiece};
 use proto::limits::BLOCK;
 use proto::message::Run;
-use proto::{PageBuf, Payload};
+use proto::{List, PageBuf, Payload};
 
 /// The receiver of an operation's result.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -35,14 +35,14 @@ pub(crate) enum OpKind {
     /// number.
     AlreadyZero(u64),
     /// A read, with the blocks once they have arrived.
-    Read(Vec<Part>),
+    Read(List<Part>),
     /// A block status query, with the status once it has arrived.
     Map(Vec<Run>),
     Verify(Verification),
     Repair(Repair),
     /// Copies the parents' blocks into a clone, wherever the clone has none.
     Fill {
-        inherited: Vec<Part>,
+        inherited: List<Part>,
         /// The error of a failed write. `NoSpace` takes precedence over other errors.
         error: Option<GuestError>,
     },
@@ -57,7 +57,7 @@ pub(crate) enum Output {
     Written(u64),
     /// A discard was skipped for lack of space.
     Skipped,
-    Read(Vec<ReadPiece>),
+    Read(List<ReadPiece>),
     Map(Vec<Run>),
     /// The byte offsets of the extents that differ.
     Verified(Vec<Finding>),

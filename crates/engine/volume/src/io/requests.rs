@@ -28,7 +28,7 @@ use crate::request::{Finding, GuestError, GuestOp, GuestReply, GuestRequest, Rea
 use proto::bugs::Bug;
 use proto::limits::{BLOCK, EXTENT};
 use proto::message::Run;
-use proto::{ChunkIndex, PageBuf, Payload, Ticket};
+use proto::{ChunkIndex, List, PageBuf, Payload, Ticket};
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::{Index, IndexMut, Range};
 
@@ -56,7 +56,7 @@ struct Request {
     error: Option<GuestError>,
     /// The request's newest write and its chunks, which a FUA request must flush.
     last_seq: u64,
-    chunks: Vec<ChunkIndex>,
+    chunks: List<ChunkIndex>,
 }
 
 #[derive(Clone, Debug)]
@@ -71,7 +71,7 @@ enum WriteData {
 #[derive(Clone, Debug)]
 enum Response {
     Written { skipped_some: bool },
-    Read(Vec<Vec<ReadPiece>>),
+    Read(List<List<ReadPiece>>),
     Map(Vec<Vec<Run>>),
     Verified { findings: Vec<Finding>, bytes: u64, repair: bool },
 }
@@ -80,7 +80,7 @@ impl Request {
     /// Validates a request other than a flush.
     fn new(cx: &Context, GuestRequest { ticket, op }: GuestRequest) -> Result<Request, GuestError> {
         let written = Response::Written { skipped_some: false };
-        let (read, map) = (Response::Read(vec![]), Response::Map(vec![]));
+        let (read, map) = (Response::Read(List::new()), Response::Map(vec![]));
         let (kind, offset, len, fua, response) = match op {
             GuestOp::Read { offset, len } => (PieceKind::Read, offset, len.into(), false, read),
             GuestOp::Write { offset, len, fua, .. } => (PieceKind::Write, offset, len.into(), fua, written),
@@ -138,7 +138,7 @@ impl Request {
             ops_unsent: 0,
             error: None,
             last_seq: 0,
-            chunks: vec![],
+            chunks: List::new(),
         })
     }
 
@@ -163,7 +163,7 @@ impl Request {
         let piece = self.splitter.next(cx.geometry)?;
         let blocks = piece.range.count as usize;
         let kind = match (piece.kind, &self.data) {
-            (PieceKind::Read, _) => OpKind::Read(vec![]),
+            (PieceKind::Read, _) => OpKind::Read(List::new()),
             (PieceKind::Map | PieceKind::Changes(_), _) => OpKind::Map(vec![]),
             (PieceKind::Verify, _) => {
                 let repair = matches!(self.response, Response::Verified { repair: true, .. });
@@ -210,13 +210,13 @@ impl Request {
 }
 
 /// Appends an empty result and returns its position.
-pub(crate) fn push_empty<T>(results: &mut Vec<Vec<T>>) -> usize {
-    results.push(vec![]);
+pub(crate) fn push_empty<T: Default>(results: &mut Vec<T>) -> usize {
+    results.push(T::default());
     results.len() - 1
 }
 
 /// Joins the results of a request's operations. Most requests have only one, whose allocation is reused.
-fn concat<T>(results: Vec<Vec<T>>) -> Vec<T> {
+fn concat<T>(results: List<List<T>>) -> List<T> {
     let mut results = results.into_iter();
     let mut all = results.next().unwrap_or_default();
     results.for_each(|result| all.extend(result));
@@ -230,7 +230,7 @@ struct PendingFlush {
     /// All writes up to this sequence number must be flushed.
     up_to: u64,
     /// The chunks whose drives must flush. `None` means all.
-    chunks: Option<Vec<ChunkIndex>>,
+    chunks: Option<List<ChunkIndex>>,
     reply: GuestReply,
     /// The bytes that the request keeps locked against other writes.
     locked: Range<u64>,
@@ -593,7 +593,7 @@ impl Requests {
             let too_few = chunks().any(|chunk| cx.is_below_minimum(chunk));
             let undecided = || chunks().any(|chunk| cx.members[chunk].proposal.is_some());
             let blocked = too_few && (cx.attached.settings.wait_when_degraded || undecided());
-            if blocked || !is_flushed(cx, flush.up_to, flush.chunks.as_deref()) {
+            if blocked || !is_flushed(cx, flush.up_to, flush.chunks.as_deref().map(Vec::as_slice)) {
                 return true;
             }
             cx.complete(flush.ticket, if too_few { Err(GuestError::Io) } else { Ok(flush.reply.clone()) });
@@ -695,7 +695,7 @@ impl Requests {
             Response::Written { skipped_some: false } => GuestReply::Done,
             Response::Written { skipped_some: true } => GuestReply::PartlyDiscarded,
             Response::Read(results) => GuestReply::Read(concat(results)),
-            Response::Map(results) => GuestReply::Map(concat(results)),
+            Response::Map(results) => GuestReply::Map(results.concat()),
             Response::Verified { mut findings, bytes, .. } => {
                 findings.sort_unstable();
                 GuestReply::Verified { findings, bytes }

@@ -154,7 +154,7 @@ impl World {
             match e {
                 ReaderEffect::Send { node, frame } => {
                     assert!(self.connected.contains(&node));
-                    self.links.get_mut(&node).unwrap().0.push_back(frame);
+                    self.links.get_mut(&node).unwrap().0.push_back(frame.into_inner());
                 }
                 ReaderEffect::SnapshotDeleted => assert!(self.deleted),
                 ReaderEffect::Meta { token, request } => self.meta_requests.push_back((token, request)),
@@ -302,7 +302,7 @@ impl World {
                 }
                 let payload = Payload::copy_of(&bytes);
                 if kind == RequestKind::Read {
-                    Reply::ReadDone { runs, checksums, payload }
+                    Reply::ReadDone { runs: runs.into(), checksums: checksums.into(), payload }
                 } else {
                     Reply::Map { runs }
                 }

@@ -225,7 +225,7 @@ fn read_done() -> impl Strategy<Value = Reply> {
         let payload = Payload::copy_of(&vec![fill; data as usize * BLOCK]);
         let sums = (0..payload.blocks()).map(|i| Checksum::of(CLUSTER, payload.block(i)));
         let checksums = sums.chain((0..bad).map(Checksum)).collect();
-        Reply::ReadDone { runs, checksums, payload }
+        Reply::ReadDone { runs: runs.into(), checksums, payload }
     })
 }
 fn refusal_of() -> impl Strategy<Value = Refusal> {
@@ -355,8 +355,9 @@ fn reply_of() -> impl Strategy<Value = Reply> {
 
 fn message() -> impl Strategy<Value = Message> {
     prop_oneof![
-        (any::<u64>(), scope(), request_of())
-            .prop_map(|(token, scope, request)| Message::Request(RequestFrame { token, scope, request })),
+        (any::<u64>(), scope(), request_of()).prop_map(|(token, scope, request)| Message::Request(
+            RequestFrame { token, scope, request }.into()
+        )),
         (any::<u64>(), any::<u64>(), reply_of()).prop_map(|(token, branch, reply)| Message::Reply(
             ReplyFrame { token, branch: BranchId(branch), drive: DriveId(6), reply }
         )),

@@ -19,14 +19,14 @@ use granter::Granter;
 use holder::{Holder, LeaseChanges};
 use proto::bugs::Bug;
 use proto::message::{Reply, ReplyFrame, Request, RequestFrame, Scope};
-use proto::{BranchId, DriveId, Epoch, NodeId, ProcessNumber, Time};
+use proto::{BranchId, DriveId, Epoch, NodeId, Pooled, ProcessNumber, Time};
 use store::Source;
 
 /// A fence request that is waiting for older leases to end.
 struct HeldFence {
     source: Source,
     fence: Fence,
-    frame: RequestFrame,
+    frame: Pooled<RequestFrame>,
     /// When the leases expire. The fence proceeds earlier if they are returned.
     clear_at: Time,
 }
@@ -87,7 +87,7 @@ impl Leases {
         links: &mut Links,
         source: Source,
         fence: Fence,
-        frame: RequestFrame,
+        frame: Pooled<RequestFrame>,
     ) {
         let Fence { branch, epoch, .. } = fence;
         for node in self.granter.on_fence(now, fence) {
@@ -101,7 +101,7 @@ impl Leases {
     }
 
     /// Removes and returns the fences that no lease blocks any more, in order of arrival.
-    pub fn take_cleared_fences(&mut self, now: Time) -> Vec<(Source, RequestFrame)> {
+    pub fn take_cleared_fences(&mut self, now: Time) -> Vec<(Source, Pooled<RequestFrame>)> {
         let cleared = self.held_fences.extract_if(.., |held| {
             held.clear_at = self.granter.clear_at(now, held.fence);
             held.clear_at <= now
@@ -147,7 +147,7 @@ impl Leases {
             for lease in self.holder.start_requests(now, node, || metad.next_peer_token()) {
                 let request = Request::Lease { epochs: lease.epochs };
                 let frame = RequestFrame { token: lease.token, scope: Scope::default(), request };
-                links.request_shard(now, node, lease.shard, frame);
+                links.request_shard(now, node, lease.shard, frame.into());
             }
         }
     }

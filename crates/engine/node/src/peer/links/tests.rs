@@ -133,10 +133,10 @@ fn a_missed_probe_is_reported_unless_the_network_was_just_slow() {
         links.on_hello_response(T0, link, 0, agreed(3, 1)).unwrap();
         let at = |ms: u64| T0 + Span::millis(ms);
         let flush = RequestFrame { token: 1, scope: Scope::default(), request: Request::Flush };
-        links.request(at(0), NodeId(2), flush.clone());
+        links.request(at(0), NodeId(2), flush.clone().into());
         links.maintain(at(100), &mut out);
         assert_eq!(links.on_bytes_received(at(100 + round_trip_ms), link), None);
-        links.request(at(500), NodeId(2), flush);
+        links.request(at(500), NodeId(2), flush.into());
         links.maintain(at(600), &mut out);
         assert_eq!(links.take_vanished(at(1499)), None);
         assert_eq!(links.take_vanished(at(1500)), expected);
@@ -154,7 +154,7 @@ fn unanswered_requests_do_not_postpone_the_ping() {
         // A read, write or flush would start a probe, whose ping would hide the one under test.
         let request = Request::Credit { wanted: 0, probe: None };
         let frame = RequestFrame { token: ms, scope: Scope::default(), request };
-        assert!(links.request(T0 + Span::millis(ms), NodeId(2), frame));
+        assert!(links.request(T0 + Span::millis(ms), NodeId(2), frame.into()));
     }
     links.send_all(&mut out);
     links.maintain(T0 + PING_INTERVAL, &mut out);
@@ -269,12 +269,12 @@ fn the_links_to_a_node_come_up_and_close_together() {
     let (mut links, mut out, ids) = dial_three_shards();
     let ping = RequestFrame { token: 0, scope: Scope::default(), request: Request::Ping };
     links.on_hello_response(T0, ids[2], 2, from_shard(2, 3, 7)).unwrap();
-    assert!(!links.request(T0, NodeId(2), ping.clone()));
+    assert!(!links.request(T0, NodeId(2), ping.clone().into()));
     assert!(matches!(
         links.on_hello_response(T0, ids[1], 1, from_shard(1, 3, 7)),
         Ok(Incoming::Connected(_))
     ));
-    assert!(links.request(T0, NodeId(2), ping));
+    assert!(links.request(T0, NodeId(2), ping.into()));
     assert_eq!(
         links.on_closed(T0, ids[1], &mut out),
         Some(ClosedLink { peer: NodeId(2), dialled: true, source: None })

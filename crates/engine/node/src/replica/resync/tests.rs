@@ -113,8 +113,8 @@ fn data(seq: u64) -> Reply {
     let version = Version::new(Epoch(2), seq);
     let run = |count, state, version| Run { count, state, version, generation: Generation(1) };
     Reply::ReadDone {
-        runs: vec![run(1, BlockState::Data, version), run(15, BlockState::Absent, Version::ZERO)],
-        checksums: vec![Checksum::of(proto::ClusterId(1), payload.block(0))],
+        runs: [run(1, BlockState::Data, version), run(15, BlockState::Absent, Version::ZERO)].into(),
+        checksums: [Checksum::of(proto::ClusterId(1), payload.block(0))].into(),
         payload,
     }
 }
@@ -181,8 +181,11 @@ fn manifest_is_paged_and_a_stalled_cursor_fails_the_attempt() {
 #[test]
 fn a_bad_block_at_the_source_or_a_refusal_fails_the_attempt() {
     let bad = Run { count: 16, state: BlockState::Bad, version: Version::ZERO, generation: Generation(1) };
-    let bad =
-        Reply::ReadDone { runs: vec![bad], checksums: vec![Checksum(1); 16], payload: Payload::empty() };
+    let bad = Reply::ReadDone {
+        runs: [bad].into(),
+        checksums: vec![Checksum(1); 16].into(),
+        payload: Payload::empty(),
+    };
     let refused = Reply::Refused { refusal: Refusal::InDoubt, version: Version::ZERO };
     for (reply, refusal) in [(bad, Refusal::BadBlock), (refused, Refusal::InDoubt)] {
         let mut resyncs = listed(vec![entry(1, 5), entry(2, 5)], vec![]);

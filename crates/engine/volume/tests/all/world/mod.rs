@@ -291,7 +291,7 @@ impl World {
                 Effect::Send { node, frame } => {
                     let link = self.hosts[host_id].links.get_mut(&node).unwrap();
                     if link.up {
-                        link.to_replica.push_back(frame);
+                        link.to_replica.push_back(frame.into_inner());
                     }
                 }
                 Effect::Complete { ticket, result } => self.history.completed(ticket, result),

@@ -380,7 +380,7 @@ impl Drive {
                 let Reply::ReadDone { runs, .. } = self.read(scope.chunk.0, range, view) else {
                     unreachable!()
                 };
-                vec![frame(Reply::Map { runs })]
+                vec![frame(Reply::Map { runs: runs.into() })]
             }
             Request::FindAbsent { views, .. } if views.iter().any(|g| self.withdrawn.contains(&g)) => {
                 refused(Refusal::UnknownView, Version::ZERO)
@@ -446,7 +446,7 @@ impl Drive {
             service_micros: self.service_micros,
             durable: self.write_through,
         };
-        vec![ReplyFrame { token: 0, branch: BranchId(0), drive, reply: Reply::Acks(vec![ack]) }]
+        vec![ReplyFrame { token: 0, branch: BranchId(0), drive, reply: Reply::Acks([ack].into()) }]
     }
 
     fn apply(&mut self, record: &Record, payload: &Payload) {
@@ -495,7 +495,7 @@ impl Drive {
             };
             runs.push(Run { count: 1, state, version, generation: block.generation });
         }
-        Reply::ReadDone { runs, checksums, payload: Payload::copy_of(&bytes) }
+        Reply::ReadDone { runs: runs.into(), checksums: checksums.into(), payload: Payload::copy_of(&bytes) }
     }
 
     /// Starts a flush, or completes the one in progress. Returns the replies, each with the index of the
