@@ -17,6 +17,8 @@ use store::event::{DeviceSettings, DiscardPolicy};
 
 /// Default of `nbd_clients`.
 const DEFAULT_NBD_CLIENTS: usize = 1024;
+/// This covers a write to an NVMe drive behind a round trip on a 10 Gbit/s network.
+const DEFAULT_POLL_MICROS: u16 = 200;
 /// How long space stays free before it is discarded. A busy drive reuses most of it sooner.
 const DISCARD_DELAY: Span = Span::secs(10);
 /// Maximum length of a Unix socket path in bytes: the size of `sun_path` without the terminating zero.
@@ -70,6 +72,8 @@ pub struct Config {
     pub power_loss_protected: Vec<PathBuf>,
     /// The number of threads that serve the drives and volumes.
     pub shards: ShardCount,
+    /// The microseconds for which a busy shard polls before it sleeps, up to 1,000. See [`Config::poll_limit`].
+    pub poll_micros: Option<u16>,
     /// A drive is failed if one of its I/Os takes longer than this many seconds. 0 disables the timeout.
     pub drive_timeout_secs: u32,
     /// The rate at which each drive discards freed space, in MiB per second. 0 disables discards.
@@ -107,6 +111,7 @@ impl Default for Config {
             metad_file: None,
             drives: Vec::new(),
             shards: ShardCount::Auto,
+            poll_micros: None,
             power_loss_protected: Vec::new(),
             // Twice the kernel's own timeout, so that a controller reset can succeed first.
             drive_timeout_secs: 60,
@@ -147,8 +152,19 @@ impl Config {
         }
     }
 
+    /// Returns for how long each of `shards` shards polls, on a host where blockd may use `cores` cores. By default, they
+    /// poll only if at least three quarters of eight or more cores remain for the guests.
+    #[must_use]
+    pub fn poll_limit(&self, shards: u8, cores: usize) -> Span {
+        let has_spare_cores = cores >= 4 * usize::from(shards.max(2));
+        Span::micros(self.poll_micros.unwrap_or(if has_spare_cores { DEFAULT_POLL_MICROS } else { 0 }).into())
+    }
+
     /// Checks the values and resolves relative paths against `base`. An error starts with the offending key.
     fn validate(self, base: &Path) -> Result<Config, String> {
+        if self.poll_micros > Some(1000) {
+            return Err("poll_micros: must be at most 1000".into());
+        }
         if self.node_id == Some(NodeId(0)) {
             return Err("node_id: must be at least 1".into());
         }
@@ -289,6 +305,7 @@ mod tests {
             ("metad = ['a:1']\npower_loss_protected = ['/dev/disk/by-path/a']", "is not a stable name"),
             ("metad = ['a:1']\npower_loss_protected = ['/dev/disk/by-id/../../sda']", "is not a stable name"),
             ("shards = 0", "shards: must be \"auto\" or a number from 1 to 16"),
+            ("poll_micros = 1001", "poll_micros: must be at most 1000"),
             ("shards = 17", "shards: must be"),
             ("shards = 'all'", "shards: must be"),
             ("metad = 3", "invalid type"),

@@ -231,6 +231,8 @@ impl<C: StateMachine, F: Fn(NodeParams) -> C + Sync> Launcher<'_, F> {
         let limits = Limits { connections, tcp_connections, ..Limits::default() }.divided_among(count);
         shard.configure_exports(&name.unwrap_or_else(|| member.node.to_string()), limits);
         shard.configure_drives(config.device_settings());
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        shard.configure_polling(config.poll_limit(count, cores));
         shard.declare_protected_drives(config.power_loss_protected.clone());
         shard.set_members(member.state.members()?);
         nbd.into_iter().for_each(|listener| shard.listen(listener.into()));

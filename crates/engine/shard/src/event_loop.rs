@@ -17,6 +17,7 @@ use crate::group::Group;
 use crate::machine::StateMachine;
 use crate::mailbox::Mailbox;
 use crate::net::{Handshaker, Links, Target};
+use crate::polling::Polling;
 use crate::ring::tag::{ConnId, Tag};
 use crate::ring::{Completion, Errno, Fd, Outcome, Ring};
 use crate::shared_cache::SharedCache;
@@ -87,6 +88,7 @@ pub struct Shard<C> {
     /// Whether the state machine has finished its shutdown.
     stopped: bool,
     iterations: u64,
+    polling: Polling,
     /// When the buffer pool next measures its unused memory.
     trim_measure_at: Time,
     /// When the buffer pool next releases memory.
@@ -125,6 +127,7 @@ impl<C: StateMachine> Shard<C> {
             stop_deadline: None,
             stopped: false,
             iterations: 0,
+            polling: Polling::default(),
             trim_measure_at: Time::ZERO,
             trim_at: Time::ZERO,
             pending: VecDeque::new(),
@@ -140,6 +143,11 @@ impl<C: StateMachine> Shard<C> {
     /// Sets the I/O timeout and the discard policy of the drives that are added from now on.
     pub fn configure_drives(&mut self, settings: DeviceSettings) {
         self.drives.configure(settings);
+    }
+
+    /// Sets the longest time for which the shard polls before it sleeps. The default is zero.
+    pub fn configure_polling(&mut self, limit: Span) {
+        self.polling = Polling::new(limit);
     }
 
     /// Sets the devices whose caches survive a power loss, for the drives that are added from now on.
@@ -182,13 +190,16 @@ impl<C: StateMachine> Shard<C> {
     /// Fails if `io_uring_enter` fails.
     pub fn run(&mut self) -> io::Result<StopOutcome> {
         loop {
-            let (now, due) = (sys::now(), self.machine.next_wake());
-            self.ring.submit_and_wait(self.sleep_limit(now, due))?;
+            let (start, due) = (sys::now(), self.machine.next_wake());
+            self.ring.submit_and_poll(self.polling.window(start), self.sleep_limit(start, due))?;
             // Process only the completions that arrived before the clock is read. The state machine uses this
             // time to check that a lease covered a read, so it must not be earlier than the read's
             // completion.
             let ready = self.ring.ready();
             let mut now = sys::now();
+            self.polling.on_waited(start, now);
+            let requests = self.exports.hub.requests;
+            let link_bytes = self.links.bytes_in + self.links.bytes_out;
             self.exports.begin_iteration(&mut self.ring, now);
             for _ in 0..ready {
                 let Some(completion) = self.ring.completion() else { break };
@@ -206,6 +217,12 @@ impl<C: StateMachine> Shard<C> {
                 self.deliver(now, Event::Wake);
             }
             self.end_iteration(now);
+            // Pings and lease renewals are smaller than a block.
+            if self.exports.hub.requests != requests
+                || self.links.bytes_in + self.links.bytes_out >= link_bytes + proto::limits::BLOCK as u64
+            {
+                self.polling.on_activity(now);
+            }
             if let Some(outcome) = self.stop_outcome(now) {
                 return Ok(outcome);
             }

@@ -21,6 +21,7 @@ pub mod mailbox;
 pub mod net;
 mod notice;
 pub mod placement;
+mod polling;
 pub mod ring;
 mod shared_cache;
 mod shared_memory;
