@@ -79,6 +79,13 @@ impl Bitmap {
         u32::try_from(first_bit(self.words.get(..=index)?, from as usize).or_else(later)?).ok()
     }
 
+    /// Returns the members, with the greatest first.
+    pub fn descending(&self) -> impl Iterator<Item = u32> {
+        let count = u32::try_from(self.words.len()).expect("the members are 32-bit values");
+        let used = (0..count).rev().filter(|index| self.words[*index as usize] != 0);
+        used.flat_map(|index| (index * 64..=index * 64 + 63).rev()).filter(|value| self.contains(*value))
+    }
+
     /// Removes and returns the least member that is at least `from`, or else the least of all.
     pub fn take_next(&mut self, from: u32) -> Option<u32> {
         let value = self.next(from).or_else(|| self.next(0))?;

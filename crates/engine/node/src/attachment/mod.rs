@@ -59,7 +59,7 @@ use instances::Instances;
 use keys::Keys;
 use proto::control::{Attached, SessionKind, VolumeRef};
 use proto::limits::{IDLE_CLOSE_DELAY, IDLE_CLOSE_DELAY_MAX};
-use proto::{BranchId, Epoch, ExportId, Map, Span, Time};
+use proto::{BranchId, Epoch, ExportId, List, Map, Span, Time};
 use remote::Remote;
 use requests::Requests;
 use session::{LocalReader, LocalSession};
@@ -196,7 +196,7 @@ impl Attachments {
         self.all.is_empty()
     }
 
-    fn ids(&self) -> Vec<AttachmentId> {
+    fn ids(&self) -> List<AttachmentId> {
         self.all.keys().copied().collect()
     }
 

@@ -28,7 +28,9 @@ use proto::frame::{self, FrameError};
 use proto::handshake::{Identity, Negotiated};
 use proto::limits::RECONNECT_GRACE;
 use proto::message::{DriveHello, Reply, ReplyFrame, Request, RequestFrame, Scope};
-use proto::{BranchId, ConnectionNumber, DriveId, Map, NodeId, Pooled, ProcessNumber, Refusal, Span, Time};
+use proto::{
+    BranchId, ConnectionNumber, DriveId, List, Map, NodeId, Pooled, ProcessNumber, Refusal, Span, Time,
+};
 use std::collections::{BTreeMap, VecDeque};
 use store::Source;
 
@@ -435,7 +437,7 @@ impl Links {
         }
         self.earliest.reset();
         ids.retain(|id| Links::deadline(me, &self.links[id]) <= now);
-        ids
+        ids.into()
     }
     /// Returns the node that has just missed a probe, and has sent nothing on any other link either.
     ///
@@ -549,7 +551,7 @@ impl Links {
         Ok(())
     }
     /// Returns the incoming links whose `Hello` has not been answered yet.
-    pub fn pending_handshakes(&self) -> Vec<LinkId> {
+    pub fn pending_handshakes(&self) -> List<LinkId> {
         self.matching(|link| matches!(link.phase, Phase::AwaitingDrives(_)))
     }
     /// Returns `false` if the same shard, or a newer process, has since sent a `Hello` on a newer connection.
@@ -662,18 +664,18 @@ impl Links {
         Some(link)
     }
     /// Returns the ids of all links.
-    pub fn all(&self) -> Vec<LinkId> {
+    pub fn all(&self) -> List<LinkId> {
         self.matching(|_| true)
     }
     /// Returns the ids of the established incoming links.
-    pub fn incoming(&self) -> Vec<LinkId> {
+    pub fn incoming(&self) -> List<LinkId> {
         self.matching(|link| link.is_up() && link.source.is_some())
     }
-    fn matching(&self, filter: impl Fn(&Link) -> bool) -> Vec<LinkId> {
+    fn matching(&self, filter: impl Fn(&Link) -> bool) -> List<LinkId> {
         let mut ids: Vec<LinkId> =
             self.links.values().filter(|link| filter(link)).map(|link| link.id).collect();
         ids.sort_unstable();
-        ids
+        ids.into()
     }
     /// Returns the link that carries the requests of the session of `branch` on `node`.
     pub fn incoming_from(&self, node: NodeId, branch: BranchId) -> Option<LinkId> {

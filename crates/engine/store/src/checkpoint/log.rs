@@ -185,13 +185,14 @@ impl Disk {
     /// Appends a bounded number of changes, and their share of the sweep. Returns true if nothing is left.
     pub(crate) fn log_step(&mut self) -> bool {
         for _ in 0..CHANGES_PER_STEP {
-            let slot =
-                self.records.take_dirty().map(|slot| LogRecord::Slot(slot.0, self.records.stored(slot)));
-            let Some(record) = slot.or_else(|| self.table.take_dirty().map(|layer| self.layer_record(layer)))
-            else {
+            let length = if let Some(slot) = self.records.take_dirty() {
+                self.log.append(&LogRecord::Slot(slot.0, self.records.stored(slot)), true)
+            } else if let Some(layer) = self.table.take_dirty() {
+                self.log.append(&self.layer_record(layer), true)
+            } else {
                 break;
             };
-            self.log.debt += self.log.sweep_ratio() * self.log.append(&record, true).unwrap_or(0);
+            self.log.debt += self.log.sweep_ratio() * length.unwrap_or(0);
         }
         self.sweep(true);
         self.log.debt == 0 && self.unlogged_changes() == 0
@@ -207,18 +208,24 @@ impl Disk {
             }
             let at = self.log.sweep % SWEEP_LAP;
             let number = (at & 0xffff_ffff) as u32;
-            let (next, record) = if at < SWEEP_LAYERS {
+            let (next, length) = if at < SWEEP_LAYERS {
                 let slot = self.records.next_stored(SlotIndex(number));
-                slot.map_or((SWEEP_LAYERS, None), |slot| {
-                    (u64::from(slot.0) + 1, Some(LogRecord::Slot(slot.0, self.records.stored(slot))))
+                slot.map_or((SWEEP_LAYERS, Some(0)), |slot| {
+                    (
+                        u64::from(slot.0) + 1,
+                        self.log.append(&LogRecord::Slot(slot.0, self.records.stored(slot)), for_debt),
+                    )
                 })
             } else {
                 let layer = self.table.next(LayerId(number), Filter::Any);
-                layer.map_or((SWEEP_LAP, None), |layer| {
-                    (SWEEP_LAYERS + u64::from(layer.0) + 1, Some(self.layer_record(layer)))
+                layer.map_or((SWEEP_LAP, Some(0)), |layer| {
+                    (
+                        SWEEP_LAYERS + u64::from(layer.0) + 1,
+                        self.log.append(&self.layer_record(layer), for_debt),
+                    )
                 })
             };
-            let Some(length) = record.map_or(Some(0), |record| self.log.append(&record, for_debt)) else {
+            let Some(length) = length else {
                 return;
             };
             self.log.debt = self.log.debt.saturating_sub(length);

@@ -9,9 +9,8 @@ use super::crc_without;
 use super::layout::{Layout, Page};
 use super::slot::{RECORD_SLOT, Slot};
 use super::states::{States, blocks_in};
-use arrayvec::ArrayVec;
 use proto::limits::BLOCK;
-use proto::{DriveId, Epoch, Generation, PageBuf, Payload, Version};
+use proto::{DriveId, Epoch, Generation, List, PageBuf, Payload, Version};
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
@@ -62,7 +61,7 @@ pub struct LayerRecord {
     /// That row, if the checksum pages did not have it yet.
     pub row: Option<Row>,
     /// The data blocks that are not in the home, in ascending order.
-    pub loose: ArrayVec<LooseBlock, 16>,
+    pub loose: List<LooseBlock>,
 }
 
 /// A record of the table log.
@@ -163,7 +162,7 @@ fn decode_layer(bytes: &mut &[u8], layout: &Layout, has_home: bool, has_row: boo
     let states = States(states ^ States::ALL_DATA.0);
     let digest = if has_home { u64::from_le_bytes(take(bytes)?) } else { 0 };
     let row = if has_row { Some(take::<[[u8; 4]; 16]>(bytes)?.map(u32::from_le_bytes)) } else { None };
-    let mut loose = ArrayVec::new();
+    let mut loose = List::new();
     for block in blocks_in(mask) {
         let (checksum, page): ([u8; 4], u64) = take(bytes)?;
         let page = match page.checked_sub(1) {
@@ -388,7 +387,7 @@ mod tests {
                     states: States(0),
                     digest: if has_home { digest(&row) } else { 0 },
                     row: (has_home && has_row).then_some(row),
-                    loose: ArrayVec::new(),
+                    loose: List::new(),
                 };
                 for (block, (state, (is_loose, checksum), page)) in (0..).zip(blocks) {
                     layer.states.0 |= state << (2 * block);
@@ -450,7 +449,7 @@ mod tests {
                 states: States::ALL_DATA,
                 digest: 0,
                 row: None,
-                loose: ArrayVec::from_iter([LooseBlock { block: 0, checksum: 1, page: None }]),
+                loose: List::from_iter([LooseBlock { block: 0, checksum: 1, page: None }]),
             };
             change(&mut number, &mut layer);
             LogRecord::decode(&mut &encoded(&LogRecord::Layer(number, Some(layer)))[..], &layout()).is_some()

@@ -31,7 +31,9 @@ pub(crate) struct FreeSpace {
     /// As far as is known, the extents from this one on were never used.
     high_water: u32,
     /// The free pages of each partly used extent.
-    holes: BTreeMap<u32, u16>,
+    holes: Map<u32, u16>,
+    /// The keys of `holes` in order. A B-tree would allocate whenever overwrites free a few pages.
+    with_holes: Bitmap,
     /// The same for the extents that the cleaner is emptying. Their holes are used last.
     vacated: BTreeMap<u32, u16>,
     hole_pages: u64,
@@ -89,11 +91,15 @@ impl FreeSpace {
     fn set_free_mask(&mut self, physical: u32, old: u16, new: u16) {
         let holes = |mask: u16| u64::from(mask.count_ones() % 16);
         self.hole_pages = self.hole_pages + holes(new) - holes(old);
-        let list = if self.vacated.contains_key(&physical) { &mut self.vacated } else { &mut self.holes };
-        if holes(new) > 0 {
-            list.insert(physical, new);
-        } else if holes(old) > 0 {
-            list.remove(&physical);
+        if holes(new) == 0 {
+            self.vacated.remove(&physical);
+            self.holes.remove(&physical);
+            self.with_holes.remove(physical);
+        } else if let Some(mask) = self.vacated.get_mut(&physical) {
+            *mask = new;
+        } else {
+            self.holes.insert(physical, new);
+            self.with_holes.insert(physical);
         }
         if new == u16::MAX {
             self.whole.insert(physical);
@@ -142,7 +148,7 @@ impl FreeSpace {
     }
 
     fn next_with_holes(&mut self) -> Option<u32> {
-        self.hole_cursor = *self.holes.range(self.hole_cursor..).next().or(self.holes.first_key_value())?.0;
+        self.hole_cursor = self.with_holes.next(self.hole_cursor).or_else(|| self.with_holes.next(0))?;
         Some(self.hole_cursor)
     }
 
@@ -188,17 +194,25 @@ impl FreeSpace {
     /// Replaces the vacated extents. If the space is fragmented, it chooses some of the emptier ones, but only as many
     /// as the other holes can take the blocks of.
     pub fn choose_vacated(&mut self) {
-        self.holes.extend(std::mem::take(&mut self.vacated));
+        for (physical, mask) in std::mem::take(&mut self.vacated) {
+            self.holes.insert(physical, mask);
+            self.with_holes.insert(physical);
+        }
         if !self.is_fragmented() {
             return;
         }
         let wanted = usize::try_from(self.hole_pages.div_ceil(32)).unwrap_or(usize::MAX).min(VACATED_MAX);
         let mut sample = Vec::from_iter(
-            self.holes.iter().rev().take(4 * VACATED_MAX).map(|(physical, mask)| (*physical, *mask)),
+            self.with_holes
+                .descending()
+                .take(4 * VACATED_MAX)
+                .map(|physical| (physical, self.holes[&physical])),
         );
         sample.sort_by_key(|(_, mask)| mask.count_zeros());
-        self.vacated
-            .extend(sample.iter().take(wanted).filter_map(|(physical, _)| self.holes.remove_entry(physical)));
+        for (physical, _) in sample.iter().take(wanted) {
+            self.with_holes.remove(*physical);
+            self.vacated.extend(self.holes.remove_entry(physical));
+        }
     }
 
     pub fn is_vacating(&self) -> bool {

@@ -280,7 +280,7 @@ fn the_links_to_a_node_come_up_and_close_together() {
         Some(ClosedLink { peer: NodeId(2), dialled: true, source: None })
     );
     assert!(matches!(out.make_contiguous(), [Effect::CloseLink { .. }, Effect::CloseLink { .. }]));
-    assert_eq!(links.all(), []);
+    assert!(links.all().is_empty());
 }
 
 #[test]
