@@ -8,8 +8,8 @@ use crate::ids::BranchId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
-use std::rc::Rc;
 use std::str::FromStr;
+use std::sync::Arc;
 use zeroize::Zeroize;
 
 /// Identifies a data key. It is derived from the key, is never 0, and is displayed as 16 hexadecimal digits.
@@ -88,7 +88,7 @@ pub type BranchKeys = BTreeMap<BranchId, DataKeyId>;
 ///
 /// `from` and `to` have the same length, which is a multiple of the block size. `first_block` is the position of their
 /// first block in the volume, counted in blocks.
-pub trait Cipher {
+pub trait Cipher: Send + Sync {
     /// Encrypts `from` into `to`.
     fn encrypt(&self, first_block: u64, from: &[u8], to: &mut [u8]);
     /// Decrypts `from` into `to`.
@@ -96,7 +96,7 @@ pub trait Cipher {
 }
 
 /// Creates the cipher for a data key.
-pub type NewCipher = fn(&DataKey) -> Rc<dyn Cipher>;
+pub type NewCipher = fn(&DataKey) -> Arc<dyn Cipher>;
 
 #[cfg(test)]
 mod tests {

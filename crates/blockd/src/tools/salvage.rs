@@ -32,7 +32,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::rc::Rc;
+use std::sync::Arc;
 use store::event::{Event, IoOp, IoResult};
 use store::format::checksums::{ROWS_PER_PAGE, Row, put_row};
 use store::format::mkfs::slice_bytes;
@@ -169,7 +169,7 @@ pub struct Salvage {
     cluster: ClusterId,
     sources: Vec<Source>,
     branches: BTreeMap<BranchId, Branch>,
-    ciphers: BTreeMap<DataKeyId, Rc<dyn Cipher>>,
+    ciphers: BTreeMap<DataKeyId, Arc<dyn Cipher>>,
     /// One error message per drive that could not be used at all.
     pub unreadable: Vec<String>,
 }

@@ -12,14 +12,14 @@ use proto::limits::BLOCK;
 use proto::{BranchId, ChunkIndex, Geometry, PageBuf, Payload};
 use std::collections::BTreeMap;
 use std::fmt;
-use std::rc::Rc;
+use std::sync::Arc;
 
 /// The data keys of some branches. It is empty if none of them is encrypted.
 #[derive(Clone, Default)]
 pub struct Keyring {
     branches: BranchKeys,
     /// The keys of `branches` that have been received.
-    ciphers: BTreeMap<DataKeyId, Rc<dyn Cipher>>,
+    ciphers: BTreeMap<DataKeyId, Arc<dyn Cipher>>,
     /// Caches whether any key is missing, because every request checks that.
     is_locked: bool,
 }
@@ -47,7 +47,7 @@ impl Keyring {
     }
 
     /// Adds a key, unless no branch needs it.
-    pub fn insert(&mut self, id: DataKeyId, cipher: Rc<dyn Cipher>) {
+    pub fn insert(&mut self, id: DataKeyId, cipher: Arc<dyn Cipher>) {
         self.ciphers.insert(id, cipher);
         *self = self.for_branches(Some(&self.branches));
     }

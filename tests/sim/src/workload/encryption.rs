@@ -12,11 +12,11 @@ use meta::catalog::{Config, Property, Value};
 use proto::compat::FeatureLevel;
 use proto::control::{MetaRefusal, MetaResponse};
 use proto::keys::{Cipher, DataKey, DataKeyId, WrappedKey};
-use std::rc::Rc;
+use std::sync::Arc;
 
 /// Creates the cipher of a simulated node. A simulated key begins with its ID.
-pub fn new_cipher(key: &DataKey) -> Rc<dyn Cipher> {
-    Rc::new(Pad(u64::from_le_bytes(*key.bytes().first_chunk().expect("a key has 64 bytes"))))
+pub fn new_cipher(key: &DataKey) -> Arc<dyn Cipher> {
+    Arc::new(Pad(u64::from_le_bytes(*key.bytes().first_chunk().expect("a key has 64 bytes"))))
 }
 
 impl World {

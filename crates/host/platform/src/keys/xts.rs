@@ -8,31 +8,35 @@ use proto::keys::{Cipher, DataKey};
 use proto::limits::BLOCK;
 use std::ffi::c_int;
 use std::ptr::{self, NonNull};
-use std::rc::Rc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 /// Returns the cipher for `key`. This function is a [`proto::keys::NewCipher`].
-pub fn new_cipher(key: &DataKey) -> Rc<dyn Cipher> {
-    Rc::new(Xts { encryptor: Context::new(key, true), decryptor: Context::new(key, false) })
+pub fn new_cipher(key: &DataKey) -> Arc<dyn Cipher> {
+    Arc::new(Xts { encryptor: Context::new(key, true).into(), decryptor: Context::new(key, false).into() })
 }
 
-/// The two directions need different key schedules.
+/// The two directions need different key schedules. Two shards contend for a lock only while a lent session serves the
+/// reads of a live migration.
 struct Xts {
-    encryptor: Context,
-    decryptor: Context,
+    encryptor: Mutex<Context>,
+    decryptor: Mutex<Context>,
 }
 
 impl Cipher for Xts {
     fn encrypt(&self, first_block: u64, from: &[u8], to: &mut [u8]) {
-        self.encryptor.transform_blocks(first_block, from, to);
+        self.encryptor.lock().unwrap_or_else(PoisonError::into_inner).transform_blocks(first_block, from, to);
     }
 
     fn decrypt(&self, first_block: u64, from: &[u8], to: &mut [u8]) {
-        self.decryptor.transform_blocks(first_block, from, to);
+        self.decryptor.lock().unwrap_or_else(PoisonError::into_inner).transform_blocks(first_block, from, to);
     }
 }
 
-/// An initialized `EVP_CIPHER_CTX`. The pointer makes it neither `Send` nor `Sync`, so only one call uses it at a time.
+/// An initialized `EVP_CIPHER_CTX`. The pointer keeps it from being `Sync`, so only one call uses it at a time.
 struct Context(NonNull<ffi::EVP_CIPHER_CTX>);
+
+// SAFETY: The context is a heap allocation that only this value refers to, and it has no thread-local state.
+unsafe impl Send for Context {}
 
 impl Context {
     fn new(key: &DataKey, encrypts: bool) -> Context {
