@@ -23,7 +23,9 @@ use chunk::{Chunk, Proposal, Replica};
 use peers::Peers;
 use proto::bugs::Bug;
 use proto::control::{ChangeCause, ChunkChange};
-use proto::{ChunkIndex, Configuration, ConnectionNumber, DriveId, Member, MemberState, Span, Time};
+use proto::{
+    ChunkIndex, ConfigNumber, Configuration, ConnectionNumber, DriveId, Member, MemberState, Span, Time,
+};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Index;
 
@@ -286,6 +288,13 @@ impl Membership {
         let chunk = &mut self.chunks[chunk.get()];
         let current = (chunk.number, on);
         (std::mem::replace(&mut chunk[slot].announced, current) != current).then(|| chunk.configuration())
+    }
+
+    /// Treats every configuration as unsent, because the numbers of earlier connections may recur.
+    pub fn forget_sent_configurations(&mut self) {
+        for replica in self.chunks.iter_mut().flat_map(|chunk| &mut chunk.slots) {
+            replica.announced = (ConfigNumber(0), ConnectionNumber(0));
+        }
     }
 
     pub fn mark_deficient(&mut self, chunk: ChunkIndex, slot: Slot) {
