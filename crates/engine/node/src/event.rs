@@ -1,5 +1,6 @@
 //! The interface between a node and its I/O layer: [`Event`]s go in, and [`Effect`]s come out.
 
+use crate::mail::Mail;
 use crate::status::describe_refusal;
 use proto::control::{MetaRefusal, MetaRequest, MetaResponse, WatchUpdate};
 use proto::{BranchId, ClusterId, DriveId, ExportId, Geometry, MountId, NodeId, ProcessNumber, Ticket};
@@ -129,6 +130,20 @@ pub enum Event {
     HeartbeatWanted {
         /// The token of the last part that it has received. If a later one is on its way, the event has no effect.
         after: u64,
+    },
+    /// A sibling's [`Effect::Mail`] has arrived.
+    Mail(Mail),
+    /// Reports the shard's load, once per [`LOAD_INTERVAL`](crate::LOAD_INTERVAL). This may start a move of a session.
+    Load {
+        /// The share of one core that the shard has used, from 0 to 100.
+        percent: u8,
+    },
+    /// Tries to move a guest's session regardless of the load. [`Notice::SessionMoved`] follows if it succeeds.
+    MoveSession {
+        /// A branch that this shard owns.
+        branch: BranchId,
+        /// The index of a sibling, or that of this shard if the session is lent.
+        to: u8,
     },
     /// metad has pushed an update on the node's watch stream.
     Watch(WatchUpdate),
@@ -352,6 +367,13 @@ pub enum Effect {
         /// The request.
         request: MetaRequest,
     },
+    /// Passes [`Event::Mail`] to another shard of this process. Mail must not be lost or reordered.
+    Mail {
+        /// The index of that shard.
+        to: u8,
+        /// The messages.
+        mail: Mail,
+    },
     /// Looks up entries in the shared cache. The node waits only briefly for [`Event::SharedCacheValues`], which may
     /// be late or missing.
     SharedCacheGet {
@@ -485,6 +507,15 @@ pub enum Notice {
         node: Option<NodeId>,
         /// The reason.
         refusal: proto::Refusal,
+    },
+    /// A session has arrived from another shard.
+    SessionMoved {
+        /// The session's branch.
+        branch: BranchId,
+        /// The volume's name.
+        name: String,
+        /// The index of the shard that runs the session now.
+        shard: u8,
     },
     /// A session on this node has ended.
     SessionClosed {

@@ -33,6 +33,9 @@ pub fn log(notice: &Notice) {
             let (faulty_drives, error) = (state.faulty.len(), state.error.as_deref());
             info!(%request, %branch, verified_bytes, faulty_drives, error, "volume verification finished");
         }
+        Notice::SessionMoved { branch, name, shard } => {
+            info!(volume = name, %branch, shard, "session moved to another shard")
+        }
         Notice::SessionClosed { branch, reason } => {
             info!(%branch, reason = close_code(*reason), "session closed")
         }

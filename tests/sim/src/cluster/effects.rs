@@ -4,9 +4,10 @@
 use crate::cluster::host::Input;
 use crate::cluster::net::{Endpoint, HostIndex, index_of, node_of};
 use crate::cluster::shards;
-use crate::counts::{Fault, Property};
+use crate::counts::{Fault, Operator, Property};
 use crate::directed::Trigger;
 use crate::world::{Scheduled, World, describe};
+use node::event::Notice::SessionMoved;
 use node::{Effect, Event, LinkId};
 use proto::Span;
 use proto::control::MetaRequest;
@@ -78,7 +79,8 @@ impl World {
                 Repaired { .. } => self.counts.checked(Property::Repair, 1),
                 _ => {}
             },
-            Effect::Notice(_) => {}
+            Effect::Notice(SessionMoved { .. }) => self.counts.operator(Operator::SessionMoved),
+            Effect::Notice(_) | Effect::Mail { .. } => {}
         }
     }
 

@@ -29,7 +29,7 @@ impl World {
     }
 
     pub fn session(&self, host: HostIndex, branch: BranchId) -> Option<&volume::Session> {
-        self.hosts[host].node.as_ref()?.owner(branch).session(branch)
+        self.hosts[host].node.as_ref()?.session(branch)
     }
 
     /// Returns the hosts with a replica of the volume's first chunk, whether it is in-sync or not.
@@ -58,8 +58,10 @@ impl World {
     pub fn leased(&self, host: HostIndex, branch: BranchId, chunk: ChunkIndex) -> bool {
         let Some(node) = self.hosts[host].node.as_ref() else { return false };
         let now = self.hosts[host].clock.local(self.now);
-        let required = self.session(host, branch).map(|s| s.required(chunk.0)).unwrap_or_default();
-        !required.is_empty() && required.iter().all(|p| node.owner(branch).lease_until(p.drive, branch) > now)
+        let Some(session) = node.session(branch) else { return false };
+        let required = session.required(chunk.0);
+        !required.is_empty()
+            && required.iter().all(|p| node.owner(branch).session_lease_until(p.drive, session) > now)
     }
     pub fn session_epoch(&self, host: HostIndex, branch: BranchId) -> Option<Epoch> {
         Some(self.session(host, branch)?.epoch())

@@ -113,7 +113,7 @@ impl Attachment {
     /// Passes a request to whatever serves the attachment, or queues it.
     pub(super) fn submit(&mut self, cx: &mut Context, request: PendingRequest) {
         match &mut self.phase {
-            Phase::Session(local) if local.is_serving() => {
+            Phase::Session(local) if local.is_serving() && local.moving.is_none() => {
                 local.send(cx.outbox, volume::Event::Guest(self.requests.start(request)));
             }
             Phase::Snapshot(snapshot) => {

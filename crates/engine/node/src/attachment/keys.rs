@@ -47,7 +47,8 @@ impl Attachment {
 
     /// Requests the keys that the session's job is waiting for. Heartbeats make this run often enough without a timer.
     pub(super) fn request_keys_for_job(&mut self, cx: &mut Context, id: AttachmentId) {
-        if cx.now >= self.keys.retry_at && self.session().is_some_and(|local| local.session.awaits_keys()) {
+        let session = self.session().and_then(|local| local.runner.get());
+        if cx.now >= self.keys.retry_at && session.is_some_and(volume::Session::awaits_keys) {
             self.request_keys(cx, id);
         }
     }
@@ -76,7 +77,9 @@ impl Attachments {
         keys.retry_at = cx.now + delay;
         let attaching = match phase {
             Phase::Attaching(attaching) => attaching,
-            Phase::Session(local) => return local.session.unlock(&keys.ring),
+            Phase::Session(local) => {
+                return local.runner.get_mut().into_iter().for_each(|session| session.unlock(&keys.ring));
+            }
             Phase::Snapshot(_) | Phase::Remote(_) => return,
         };
         let error = failure.as_ref().map(ExportError::from_refusal);

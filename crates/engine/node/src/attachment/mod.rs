@@ -14,13 +14,14 @@
 //! `Session` and `Remote` return to `Attaching` when they need a new session, and a `Session` that is handed over
 //! becomes `Remote`.
 //!
-//! [`Attachments`] owns all attachments and performs the transitions, which are in `attach`, `session`, `exports`
-//! and `migration`. The other submodules each define one self-contained piece of state. The rest of the node is
-//! reached through a [`Context`].
+//! [`Attachments`] owns all attachments and performs the transitions, which are in `attach`, `session`, `exports`,
+//! `migration` and `lending`. The other submodules each define one self-contained piece of state. The rest of the node
+//! is reached through a [`Context`].
 //!
 //! # Invariants
 //!
-//! - A branch has at most one session on this node, and only on the shard that owns it.
+//! - A branch has at most one session on this node, and only the shard that owns it starts one. That shard may lend
+//!   the session to a sibling, where it gets an attachment without exports.
 //! - Every guest request is completed exactly once.
 //! - An open export never silently continues on a volume that another guest has written, or that has lost writes.
 //!   It is *broken* instead: all its requests fail until its clients disconnect. The same holds for an export
@@ -34,9 +35,11 @@ mod exports;
 mod handover;
 mod instances;
 mod keys;
+mod lending;
 mod migration;
 mod remote;
 mod requests;
+mod runner;
 mod session;
 mod stalls;
 mod verify;
@@ -159,12 +162,12 @@ impl Attachment {
             Phase::Remote(remote) => remote.next_wake(),
             // A verification keeps an idle session open. Its end triggers maintenance, so it needs no timer.
             Phase::Session(local) if local.closing || verifications.is_running(local.branch) => {
-                local.session.next_wake()
+                local.next_wake()
             }
             Phase::Session(local) => {
                 let idle = self.exports.is_empty() || self.is_blocked();
                 let close_at = self.idle_deadline(metad_has_leader).filter(|_| idle);
-                local.session.next_wake().min(close_at.unwrap_or(Time::NEVER))
+                local.next_wake().min(close_at.unwrap_or(Time::NEVER))
             }
         };
         self.exports.values().map(Export::deadline).fold(phase, Time::min)
@@ -323,7 +326,7 @@ impl Attachments {
         for snapshot in self.snapshots().filter(|snapshot| snapshot.reader.next_wake() <= now) {
             snapshot.send(outbox, ReaderEvent::Wake);
         }
-        for local in self.local_sessions().filter(|local| local.session.next_wake() <= now) {
+        for local in self.local_sessions().filter(|local| local.runner.next_wake() <= now) {
             local.send(outbox, volume::Event::Wake);
         }
     }
@@ -338,6 +341,7 @@ impl Attachments {
             self.expire_exports(cx, id);
             let needed = self.is_needed(id);
             let Some(attachment) = self.all.get_mut(&id) else { continue };
+            attachment.maintain_loan(cx);
             match attachment.phase {
                 Phase::Session(_) if needed && !attachment.is_blocked() => {
                     attachment.request_keys_for_job(cx, id)

@@ -6,10 +6,13 @@
 
 use super::attach::Attaching;
 use super::exports::{self, Export};
+use super::lending::Move;
 use super::requests::PendingRequest;
+use super::runner::{Runner, comes_from_owner};
 use super::{Attachment, Attachments, Context, Instance, Phase, Verifications};
 use crate::event::{ExportInfo, Notice, ResumePoint};
 use crate::ids::AttachmentId;
+use crate::mail::{ToBorrower, ToOwner};
 use crate::metad::Purpose;
 use crate::outbox::{Outbox, Task};
 use crate::peer::{Endpoint, Leases};
@@ -26,7 +29,9 @@ use volume::{CloseReason, ReaderEffect, ReaderEvent, Session, SnapshotReader};
 
 /// A session running on this node.
 pub(super) struct LocalSession {
-    pub session: Session,
+    pub runner: Runner,
+    /// Set while requests are queued so that the session can move to another shard.
+    pub moving: Option<Move>,
     pub attachment: AttachmentId,
     pub instance: Instance,
     pub volume: VolumeId,
@@ -51,9 +56,15 @@ impl LocalSession {
         self.recovered && !self.closing
     }
 
-    /// Queues an event for the session.
+    pub fn next_wake(&self) -> Time {
+        self.runner.next_wake().min(self.moving.as_ref().map_or(Time::NEVER, |pending| pending.check_at))
+    }
+
+    /// Queues an event for the session. A borrower leaves metad's updates and the decision to close to the owner.
     pub fn send(&self, outbox: &mut Outbox, event: volume::Event) {
-        outbox.defer(Task::Session(self.attachment, self.instance, event));
+        if !(self.runner.is_borrowed() && comes_from_owner(&event)) {
+            outbox.defer(Task::Session(self.attachment, self.instance, event));
+        }
     }
 
     pub fn export_info(&self) -> ExportInfo {
@@ -65,6 +76,14 @@ impl LocalSession {
             geometry: self.geometry,
             read_only: false,
             point,
+        }
+    }
+
+    /// Announces all of this shard's connections to the session.
+    pub fn connect(&mut self, cx: &mut Context) {
+        self.reconnect_locally(cx);
+        for handshake in cx.links.outgoing_handshakes() {
+            self.send(cx.outbox, connected_event(handshake));
         }
     }
 
@@ -139,9 +158,11 @@ fn connected_event(handshake: Negotiated) -> volume::Event {
 }
 
 impl Attachment {
-    /// Asks the session, if there is one, to drain, flush and detach.
+    /// Asks the session, if there is one, to drain, flush and detach. A borrowed session is closed only by its owner.
     pub(super) fn close_session(&mut self, cx: &mut Context) {
-        if let Some(local) = self.session_mut().filter(|local| !local.closing) {
+        self.end_move(cx);
+        if let Some(local) = self.session_mut().filter(|local| !local.closing && !local.runner.is_borrowed())
+        {
             local.closing = true;
             local.send(cx.outbox, volume::Event::Close);
             cx.metad.expedite_heartbeat(cx.now);
@@ -185,9 +206,9 @@ impl Attachments {
         })
     }
 
-    /// Returns all sessions, including those that are recovering or closing.
-    pub fn sessions(&self) -> impl Iterator<Item = &Session> {
-        self.local_sessions().map(|local| &local.session)
+    /// Describes the sessions that this shard owns, including those that are recovering or closing.
+    pub fn statuses(&self) -> impl Iterator<Item = SessionStatus> {
+        self.local_sessions().filter_map(|local| local.runner.status())
     }
 
     /// Returns the branch of each session, and the name that its volume had when the session began.
@@ -200,7 +221,7 @@ impl Attachments {
     pub fn heartbeat_statuses(&self, verifications: &Verifications) -> Vec<SessionStatus> {
         let status = |attachment: &Attachment| {
             let local = attachment.session()?;
-            let mut status = local.session.status();
+            let mut status = local.runner.status()?;
             let unused = attachment.kind == SessionKind::Guest && attachment.exports.is_empty();
             if unused && !verifications.is_running(local.branch) {
                 status.state = SessionState::Closing;
@@ -210,9 +231,10 @@ impl Attachments {
         self.all.values().filter_map(status).collect()
     }
 
-    /// Returns the session of `branch` and the epoch that it was started with.
+    /// Returns the session of `branch` and the epoch that it was started with, unless it is lent or borrowed.
     pub fn session(&self, branch: BranchId) -> Option<(&Session, Epoch)> {
-        self.local_session(branch).map(|local| (&local.session, local.epoch))
+        let local = self.local_session(branch)?;
+        if let Runner::Own(session) = &local.runner { Some((session, local.epoch)) } else { None }
     }
 
     /// Returns the instance that currently serves an attachment.
@@ -224,14 +246,30 @@ impl Attachments {
         }
     }
 
-    /// Returns a session and its source, unless that instance has ended.
+    /// Passes an event to a session, unless that instance has ended.
+    pub fn deliver(
+        &mut self,
+        now: Time,
+        (id, instance): (AttachmentId, Instance),
+        leases: &Leases,
+        outbox: &mut Outbox,
+        event: volume::Event,
+    ) {
+        if let Some(local) = self.all.get_mut(&id).and_then(Attachment::session_mut)
+            && local.instance == instance
+        {
+            local.runner.handle(now, &leases.for_session(local.epoch), outbox, event);
+        }
+    }
+
+    /// Returns a session and its source, unless that instance has ended or is lent.
     pub fn running_session(
         &mut self,
         id: AttachmentId,
         instance: Instance,
-    ) -> Option<(&mut Session, Epoch, Source)> {
+    ) -> Option<(&mut Session, Source)> {
         let local = self.all.get_mut(&id)?.session_mut().filter(|local| local.instance == instance)?;
-        Some((&mut local.session, local.epoch, local.source))
+        Some((local.runner.get_mut()?, local.source))
     }
 
     /// Returns a snapshot reader and its source, unless that instance has ended.
@@ -287,22 +325,23 @@ impl Attachments {
             closing: false,
             wait_reason: None,
             migration_peer: migration_peer.or(displaced.migration_peer),
-            session: Session::new(attached, cx.params.cluster, cx.params.node, cx.now),
+            moving: None,
+            runner: Runner::Own(Session::new(attached, cx.params.cluster, cx.params.node, cx.now)),
         };
         local.send(cx.outbox, volume::Event::FeatureLevel(cx.links.level()));
-        local.reconnect_locally(cx);
-        let connections = cx.links.outgoing_handshakes().into_iter().map(connected_event);
-        for event in connections.chain(self.early_updates.for_branch(branch)) {
+        local.connect(cx);
+        for event in self.early_updates.for_branch(branch) {
             local.send(cx.outbox, event);
         }
         self.by_branch.insert(branch, id);
         let name = local.name.clone();
         let attachment = self.add_exports(id, displaced.exports);
+        let session = local.runner.get_mut().expect("a new session is not lent");
         if attachment.has_continuing_exports() {
-            local.session.mark_guests_continuing();
+            session.mark_guests_continuing();
         }
         attachment.keys.ring = attachment.keys.ring.for_branches(keys.as_ref());
-        local.session.unlock(&attachment.keys.ring);
+        session.unlock(&attachment.keys.ring);
         attachment.requests.prepend(displaced.requests);
         (attachment.phase, attachment.last_session) = (Phase::Session(local), Some((branch, epoch)));
         self.follow_rename(cx, id, name);
@@ -388,7 +427,12 @@ impl Attachments {
     /// Drops the session of an attachment, if it has one, and returns the attachment to `Attaching`.
     pub(super) fn end_session(&mut self, cx: &mut Context, id: AttachmentId, reason: CloseReason) {
         let Some(attachment) = self.all.get_mut(&id) else { return };
-        let Some(&LocalSession { branch, instance, source, .. }) = attachment.session() else { return };
+        let Some(&LocalSession { branch, instance, source, ref runner, .. }) = attachment.session() else {
+            return;
+        };
+        if let Runner::Lent(loan) = runner {
+            loan.post(cx.outbox, ToBorrower::End);
+        }
         self.by_branch.remove(&branch);
         self.instances.remove(instance);
         cx.leases.release(cx.now, cx.links, branch);
@@ -428,6 +472,14 @@ impl Attachments {
     pub fn on_session_effect(&mut self, cx: &mut Context, id: AttachmentId, effect: volume::Effect) {
         let attachment = self.all.get_mut(&id).expect("a running session has an attachment");
         let local = attachment.session_mut().expect("only a running session is polled");
+        if let Runner::Borrowed(session, owner) = &local.runner {
+            let has_closed = matches!(effect, volume::Effect::Closed { .. });
+            owner.forward(cx.now, cx.outbox, session, effect);
+            if has_closed {
+                self.remove_borrowed(cx, id);
+            }
+            return;
+        }
         match effect {
             volume::Effect::Complete { ticket, result } => attachment.on_completed(cx, ticket, result),
             volume::Effect::Meta { token, request } => {
@@ -498,7 +550,8 @@ impl Attachments {
 
     /// Queues the notice of a drive's flush for the sessions that it may concern.
     pub fn announce_flush(&self, outbox: &mut Outbox, event: &volume::Event) {
-        let waiting = self.local_sessions().filter(|local| local.session.follows_flushes());
+        let waiting =
+            self.local_sessions().filter(|local| local.runner.get().is_some_and(Session::follows_flushes));
         waiting.for_each(|local| local.send(outbox, event.clone()));
     }
 
@@ -550,8 +603,12 @@ impl Attachments {
                 if local.branch == frame.branch && matches!(frame.reply, Reply::FenceReport(_) | Reply::Done)
                 {
                     // The replica has accepted the session's epoch, so its node can grant a lease.
-                    outbox.needs_maintenance |=
-                        leases.track(now, (node, frame.drive), local.branch, local.epoch);
+                    if let Runner::Borrowed(_, owner) = &local.runner {
+                        owner.post(outbox, ToOwner::EpochAccepted(node, frame.drive));
+                    } else {
+                        outbox.needs_maintenance |=
+                            leases.track(now, (node, frame.drive), local.branch, local.epoch);
+                    }
                 }
                 local.send(outbox, volume::Event::Reply { node, frame });
             }
@@ -601,7 +658,7 @@ impl Attachments {
 
     /// Starts a verification if `branch` has a session on this node, and reports its state if it is known.
     pub fn start_verification(&self, cx: &mut Context, branch: BranchId, id: RequestId, repair: bool) {
-        if let Some(local) = self.local_session(branch) {
+        if let Some(local) = self.local_session(branch).filter(|local| !local.runner.is_borrowed()) {
             cx.verifications.start(id, branch, local.geometry.size, repair);
         }
         cx.verifications.report(id, cx.metad, cx.outbox);

@@ -314,7 +314,11 @@ impl Links {
     }
     /// Returns a link whose closing disconnects this shard from all its siblings, if it has dialled any.
     pub fn link_to_siblings(&self) -> Option<LinkId> {
-        self.peers.get(&self.me.node)?.outgoing.links().next()
+        self.link_to(self.me.node)
+    }
+    /// Returns a link whose closing ends all outgoing links to `node`, if there are any.
+    pub fn link_to(&self, node: NodeId) -> Option<LinkId> {
+        self.peers.get(&node)?.outgoing.links().next()
     }
     /// Returns whether a sibling has a link to this shard.
     pub fn serves_siblings(&self) -> bool {
@@ -677,7 +681,7 @@ impl Links {
         ids.sort_unstable();
         ids.into()
     }
-    /// Returns the link that carries the requests of the session of `branch` on `node`.
+    /// Returns the link from the shard of `node` that holds the leases of `branch`.
     pub fn incoming_from(&self, node: NodeId, branch: BranchId) -> Option<LinkId> {
         let owns = |id: &LinkId| self.links[id].negotiated().is_some_and(|agreed| agreed.shard.owns(branch));
         self.peers.get(&node)?.accepted.values().copied().find(owns)

@@ -12,6 +12,7 @@ mod drives;
 mod failures;
 mod harness;
 mod health;
+mod lending;
 mod lost_writes;
 mod migration;
 mod pauses;
