@@ -65,6 +65,7 @@ fn run() -> anyhow::Result<ExitCode> {
     }
     let outcome = startup::run(&config, arguments.config, log, |params| {
         let mut node = node::Node::new(params, sys::now());
+        node.set_saturation_threshold(config.shard_saturation_percent);
         node.set_fair_share_window((config.fair_share_window_kib as usize) << 10);
         node
     })?;
