@@ -1,4 +1,4 @@
-// Counts the allocations and copies of a process's main thread, which in blockd runs the first shard.
+// Counts the allocations and copies of blockd's shards: the main thread, and the threads named shard-N.
 //
 // Load it with LD_PRELOAD, and set BLOCKD_COUNTS_DIR. The counters are a file in that directory, named after the
 // process id, so reading them does not disturb the process. tests/e2e/src/counts.rs builds and uses this library.
@@ -8,10 +8,13 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <limits.h>
+#include <pthread.h>
 #include <stdint.h>
 #include <stdio.h>
 #include <stdlib.h>
+#include <string.h>
 #include <sys/mman.h>
+#include <sys/prctl.h>
 #include <unistd.h>
 
 // glibc's other names for the functions that this library replaces. Unlike dlsym, they work before any constructor.
@@ -24,10 +27,19 @@ void *__memmove_chk(void *to, const void *from, size_t length, size_t room);
 // A shorter copy is usually a struct that is moved by value, and a longer one is data.
 enum { SHORT_COPY_BYTES = 1024 };
 
-// Null on every thread but the main one.
-static __thread __attribute__((tls_model("initial-exec"))) struct {
-    uint64_t allocations, copies, copied_bytes, short_copy_bytes;
-} *counters;
+static struct counters {
+    _Atomic uint64_t allocations, copies, copied_bytes, short_copy_bytes;
+} *process_counters;
+
+// Null on every thread that is not a shard.
+static __thread __attribute__((tls_model("initial-exec"))) struct counters *counters;
+
+// A Rust thread calls this for itself when it starts.
+int pthread_setname_np(pthread_t thread, const char *name) {
+    if (!pthread_equal(thread, pthread_self())) return ENOSYS;
+    if (strncmp(name, "shard-", 6) == 0) counters = process_counters;
+    return prctl(PR_SET_NAME, name) == 0 ? 0 : errno;
+}
 
 __attribute__((constructor)) static void map_counters(void) {
     const char *dir = getenv("BLOCKD_COUNTS_DIR");
@@ -43,7 +55,7 @@ __attribute__((constructor)) static void map_counters(void) {
         _exit(1);
     }
     close(file);
-    counters = mapped;
+    counters = process_counters = mapped;
 }
 
 static void *counted(void *allocation) {

@@ -17,7 +17,7 @@
 //! - [`compat`] lets the formats of both planes grow from release to release.
 //! - [`error`] and [`health_codes`] list the problems that are reported to users.
 //! - [`bugs`] declares the seeded bugs, with which the tests prove that they detect a broken rule.
-//! - [`payload`], [`pooled`], [`time`], [`collections`], [`text`] and [`exit`] are utilities.
+//! - [`payload`], [`pooled`], [`depot`], [`time`], [`collections`], [`text`] and [`exit`] are utilities.
 //!
 //! `docs/internals/protocol.md` specifies the encodings, and `docs/reference/glossary.md` defines the terms.
 #![forbid(unsafe_code)]
@@ -28,6 +28,7 @@ pub mod capacity;
 pub mod collections;
 pub mod compat;
 pub mod control;
+pub mod depot;
 pub mod error;
 pub mod exit;
 pub mod health_codes;

@@ -4,6 +4,7 @@
 //! comes from the [`Page`] type. Aligned allocation is slow and every request needs a buffer, so each thread
 //! keeps freed buffers in a pool with one free list per size class.
 
+use crate::depot::{BATCH, Depot};
 use crate::limits::BLOCK;
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -51,6 +52,14 @@ fn class(blocks: usize) -> Option<usize> {
 fn class_blocks(class: usize) -> usize {
     if class < EXACT_CLASSES { class + 1 } else { EXACT_CLASSES << (class + 1 - EXACT_CLASSES) }
 }
+/// Returns the number of buffers of a size class that move to or from its depot at once, at most 1 MiB of them.
+fn class_batch(class: usize) -> usize {
+    (POOLED_BLOCKS_MAX / class_blocks(class)).min(BATCH)
+}
+
+static PAGE_DEPOTS: [Depot<Vec<Page>>; SIZE_CLASSES] = [const { Depot::new() }; SIZE_CLASSES];
+static COUNT_DEPOT: Depot<Arc<Pages>> = Depot::new();
+
 /// The most reference counts in one thread's pool.
 const COUNTS_MAX: usize = 16 << 10;
 /// The number of blocks after which one call of `trim` stops. It is small because the call delays I/O.
@@ -79,6 +88,7 @@ pub fn trim(new_period: bool) {
     let _ = POOL.try_with(|pool| {
         let mut pool = pool.borrow_mut();
         if new_period {
+            PAGE_DEPOTS.iter().for_each(Depot::clear);
             pool.excess = pool.unused;
             pool.unused = pool.blocks;
         }
@@ -106,6 +116,8 @@ impl Pages {
         // The pool is inaccessible while the thread is exiting.
         let pooled = POOL.try_with(|pool| {
             let mut pool = pool.borrow_mut();
+            pool.blocks +=
+                PAGE_DEPOTS[class].refill(&mut pool.free[class], class_batch(class)) * class_blocks(class);
             let taken = pool.free[class].pop()?;
             pool.blocks -= taken.len();
             pool.unused = pool.unused.min(pool.blocks);
@@ -119,8 +131,12 @@ impl Pages {
 
     /// Like `Arc::new`, but reuses the allocation of a dropped payload.
     fn share(self) -> Arc<Pages> {
-        let mut shared =
-            POOL.try_with(|pool| pool.borrow_mut().counts.pop()).ok().flatten().unwrap_or_default();
+        let pooled = POOL.try_with(|pool| {
+            let counts = &mut pool.borrow_mut().counts;
+            COUNT_DEPOT.refill(counts, BATCH);
+            counts.pop()
+        });
+        let mut shared = pooled.ok().flatten().unwrap_or_default();
         *Arc::get_mut(&mut shared).expect("a pooled count is not shared") = self;
         shared
     }
@@ -135,6 +151,7 @@ impl Drop for Pages {
                 pool.blocks += blocks;
                 pool.free[class].push(std::mem::take(&mut self.0));
             }
+            pool.blocks -= PAGE_DEPOTS[class].restock(&mut pool.free[class], class_batch(class)) * blocks;
         });
     }
 }
@@ -260,6 +277,7 @@ impl Drop for Payload {
             if counts.len() < COUNTS_MAX {
                 counts.push(shared);
             }
+            COUNT_DEPOT.restock(counts, BATCH);
         });
     }
 }

@@ -32,14 +32,12 @@ pub struct Counts {
 type Totals = [f64; 5];
 
 impl Cluster {
-    /// Restarts the nodes with the counters. Each node must have one shard, because only the first is counted.
+    /// Restarts the nodes with the counters.
     pub fn start_counting(&self) -> Result<()> {
         let library = self.path("counts.so");
         binaries::compile_instrument("counts", "-shared -fPIC -fno-builtin", &library)?;
         std::fs::create_dir(self.path(COUNTS_DIR))?;
         for node in self.nodes() {
-            let shards = self.shard_metric(&node, "blockd_shard_cpu_seconds_total")?.len();
-            ensure!(shards == 1, "cannot count on {node}, which has {shards} shards; give the cluster one");
             self.signal(&node, "TERM")?;
             let mut start = self.command(&format!("dev start {node}"));
             start.env("LD_PRELOAD", &library).env("BLOCKD_COUNTS_DIR", self.path(COUNTS_DIR)).run()?;

@@ -10,13 +10,10 @@ use crate::ids::AttachmentId;
 use crate::mail::{Mail, Message};
 use crate::replica::DriveIndex;
 use proto::message::ReplyFrame;
-use proto::{BranchId, NodeId};
+use proto::{BranchId, List, NodeId};
 use std::collections::VecDeque;
 use store::Source;
 use volume::ReaderEvent;
-
-/// The most buffers of received mail that are kept for reuse.
-const SPARE_MAIL_MAX: usize = 32;
 
 /// Deferred work inside the node.
 pub(crate) enum Task {
@@ -45,8 +42,7 @@ pub(crate) struct Outbox {
     /// which keeps the pass off the hot path.
     pub needs_maintenance: bool,
     /// The messages for each sibling, which wait for the end of the iteration.
-    mail: Vec<(u8, Vec<Message>)>,
-    spare_mail: Vec<Vec<Message>>,
+    mail: Vec<(u8, List<Message>)>,
 }
 
 impl Outbox {
@@ -61,7 +57,7 @@ impl Outbox {
     /// Queues a message for the shard with the index `to`.
     pub fn post(&mut self, to: u8, message: Message) {
         let position = self.mail.iter().position(|(shard, _)| *shard == to).unwrap_or_else(|| {
-            self.mail.push((to, self.spare_mail.pop().unwrap_or_default()));
+            self.mail.push((to, List::new()));
             self.mail.len() - 1
         });
         self.mail[position].1.push(message);
@@ -75,12 +71,6 @@ impl Outbox {
     pub fn send_mail(&mut self, from: u8) {
         for (to, messages) in self.mail.drain(..) {
             self.effects.push_back(Effect::Mail { to, mail: Mail { from, messages } });
-        }
-    }
-
-    pub fn recycle_mail(&mut self, empty: Vec<Message>) {
-        if self.spare_mail.len() < SPARE_MAIL_MAX {
-            self.spare_mail.push(empty);
         }
     }
 

@@ -162,6 +162,7 @@ impl<C: StateMachine> Shard<C> {
     /// Makes this the shard `index` among the `shards` of `node`, which share `exports`. Call it before [`Shard::run`].
     pub fn join(&mut self, node: NodeId, index: u8, shards: Group, exports: NodeWide) {
         self.id = ShardId { index, count: shards.count() };
+        proto::depot::join();
         self.siblings = Some(Siblings::new(node, index, shards));
         self.exports.share(self.id, exports);
     }

@@ -4,6 +4,7 @@
 //! takes the queue's lock only after such a wakeup, so guest I/O touches it only if it involves another shard.
 
 use crate::sys;
+use proto::List;
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::OwnedFd;
@@ -62,7 +63,16 @@ impl<T> Mailbox<T> {
 
     /// Removes and returns all queued messages. Call it after every wakeup of the eventfd.
     #[must_use]
-    pub fn take(&self) -> Vec<T> {
-        std::mem::take(&mut self.shared.queue.lock().unwrap_or_else(PoisonError::into_inner))
+    pub fn take(&self) -> List<T>
+    where
+        T: Send,
+    {
+        let mut messages = List::new();
+        // The queue continues with the list's pooled memory.
+        std::mem::swap::<Vec<T>>(
+            &mut messages,
+            &mut self.shared.queue.lock().unwrap_or_else(PoisonError::into_inner),
+        );
+        messages
     }
 }

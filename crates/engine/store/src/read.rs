@@ -14,7 +14,7 @@ use crate::format::states::Presence;
 use crate::ids::{LayerId, ReplicaIndex};
 use crate::table::TableEntry;
 use crate::table::rows::page_of;
-use std::collections::BTreeSet;
+use proto::Map;
 
 use crate::replica::manifest::newest_generation;
 use crate::state::Disk;
@@ -179,7 +179,7 @@ pub(crate) struct ReadJob {
 pub(crate) struct Reader {
     jobs: Slab<ReadJob>,
     /// Each checksum page that is being loaded, with each job that waits for it.
-    waiting: BTreeSet<(u32, usize)>,
+    waiting: Map<u32, List<usize>>,
 }
 
 impl Reader {
@@ -218,7 +218,11 @@ impl Reader {
             let (Some(page), None) = (block.page, block.checksum) else { continue };
             if last.0 != block.layer {
                 last = (block.layer, cx.disk().rows.get(&cx.disk().table, block.layer));
-                if last.1.is_none() && self.waiting.insert((page_of(block.layer), key)) {
+                if last.1.is_none()
+                    && let keys = self.waiting.entry(page_of(block.layer)).or_default()
+                    && let Err(position) = keys.binary_search(&key)
+                {
+                    keys.insert(position, key);
                     job.in_flight += 1;
                     cx.load_checksums(page_of(block.layer), false);
                 }
@@ -234,9 +238,8 @@ impl Reader {
         reporter: &mut BadBlockReporter,
         page: u32,
     ) -> List<ReadJob> {
-        let keys = List::from_iter(self.waiting.range((page, 0)..(page + 1, 0)).map(|(_, key)| *key));
+        let keys = self.waiting.remove(&page).unwrap_or_default();
         let resume = |key| {
-            self.waiting.remove(&(page, key));
             self.jobs[key].in_flight -= 1;
             self.find_checksums(cx, key);
             self.take_if_finished(cx, reporter, key)

@@ -307,7 +307,7 @@ impl Context {
 
     pub fn call_metad(&mut self, purpose: MetaPurpose, request: MetaRequest) -> Token {
         let token = self.rpc.begin_metad(self.now, purpose);
-        self.emit(Effect::Meta { token: token.0, request });
+        self.emit(Effect::Meta { token: token.0, request: Box::new(request) });
         token
     }
 
@@ -338,7 +338,7 @@ impl Context {
         if let Some(configuration) =
             self.members.take_unsent(chunk, slot, connection.unwrap_or(ConnectionNumber(0)))
         {
-            self.send_to_replica(chunk, slot, Request::Configure { configuration });
+            self.send_to_replica(chunk, slot, Request::Configure { configuration: Box::new(configuration) });
         }
     }
 

@@ -178,7 +178,7 @@ pub enum Effect {
         /// Identifies the response.
         token: u64,
         /// The request.
-        request: MetaRequest,
+        request: Box<MetaRequest>,
     },
     /// Recovery has finished, and the session serves guest requests.
     Opened {

@@ -154,7 +154,7 @@ pub enum Request {
     /// is [`Reply::Done`], unless the token is 0.
     Configure {
         /// The new configuration.
-        configuration: Configuration,
+        configuration: Box<Configuration>,
     },
     /// Makes the drive refuse older epochs of the branch from now on. The reply is [`Reply::FenceReport`].
     ///

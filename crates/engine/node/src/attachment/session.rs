@@ -484,7 +484,7 @@ impl Attachments {
             volume::Effect::Complete { ticket, result } => attachment.on_completed(cx, ticket, result),
             volume::Effect::Meta { token, request } => {
                 let purpose = Purpose::Session(id, local.instance, token);
-                let request = self.prepare_detach(cx, id, request);
+                let request = self.prepare_detach(cx, id, *request);
                 cx.metad.request(cx.outbox, purpose, request);
             }
             volume::Effect::Opened { geometry } => {

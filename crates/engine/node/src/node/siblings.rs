@@ -19,8 +19,8 @@ impl Node {
         self.with_attachments(now, |attachments, cx| attachments.begin_move(cx, branch, to));
     }
 
-    pub(super) fn on_mail(&mut self, now: Time, Mail { from, mut messages }: Mail) {
-        for message in messages.drain(..) {
+    pub(super) fn on_mail(&mut self, now: Time, Mail { from, messages }: Mail) {
+        for message in messages {
             match message {
                 Message::Load(percent) => self.balancer.on_sibling_load(from, percent),
                 Message::ToBorrower(key, message) => {
@@ -37,6 +37,5 @@ impl Node {
             // A session must have handled all earlier events before a later message takes it away.
             self.run_tasks(now);
         }
-        self.outbox.recycle_mail(messages);
     }
 }

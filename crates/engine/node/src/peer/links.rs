@@ -420,7 +420,7 @@ impl Links {
 
     /// Dials the peers whose backoff has expired and pings idle links. Returns the links that have timed out,
     /// which the caller must close.
-    pub fn maintain(&mut self, now: Time, out: &mut VecDeque<Effect>) -> Vec<LinkId> {
+    pub fn maintain(&mut self, now: Time, out: &mut VecDeque<Effect>) -> List<LinkId> {
         let due = self.undialled().filter(|(_, peer)| peer.dial_at <= now);
         for node in due.map(|(node, _)| *node).collect::<Vec<_>>() {
             self.dial(now, node, out);
@@ -441,7 +441,7 @@ impl Links {
         }
         self.earliest.reset();
         ids.retain(|id| Links::deadline(me, &self.links[id]) <= now);
-        ids.into()
+        ids
     }
     /// Returns the node that has just missed a probe, and has sent nothing on any other link either.
     ///
@@ -676,10 +676,10 @@ impl Links {
         self.matching(|link| link.is_up() && link.source.is_some())
     }
     fn matching(&self, filter: impl Fn(&Link) -> bool) -> List<LinkId> {
-        let mut ids: Vec<LinkId> =
+        let mut ids: List<LinkId> =
             self.links.values().filter(|link| filter(link)).map(|link| link.id).collect();
         ids.sort_unstable();
-        ids.into()
+        ids
     }
     /// Returns the link from the shard of `node` that holds the leases of `branch`.
     pub fn incoming_from(&self, node: NodeId, branch: BranchId) -> Option<LinkId> {

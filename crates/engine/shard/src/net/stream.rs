@@ -78,7 +78,7 @@ pub struct Stream {
 
 impl Stream {
     /// Adds the socket to the ring.
-    pub fn new<T>(ring: &mut Ring<T>, socket: Socket) -> Stream {
+    pub fn new<T: Send>(ring: &mut Ring<T>, socket: Socket) -> Stream {
         Stream {
             fd: ring.add(socket.fd),
             key: socket.key,
@@ -97,7 +97,7 @@ impl Stream {
 
     /// Continues in another ring, with the `socket` that [`Ring::take`] has returned while no send or receive was in
     /// flight.
-    pub fn move_to<T>(&mut self, ring: &mut Ring<T>, socket: OwnedFd) {
+    pub fn move_to<T: Send>(&mut self, ring: &mut Ring<T>, socket: OwnedFd) {
         self.fd = ring.add(socket);
     }
 
@@ -120,7 +120,7 @@ impl Stream {
     }
 
     /// Starts a receive, unless one is in flight or received bytes are still unread.
-    pub fn receive<T>(&mut self, ring: &mut Ring<T>, tag: T) {
+    pub fn receive<T: Send>(&mut self, ring: &mut Ring<T>, tag: T) {
         if self.receiving || self.has_input() {
             return;
         }
@@ -147,7 +147,13 @@ impl Stream {
     ///
     /// # Panics
     /// Panics unless [`Stream::can_receive_pages`] is true.
-    pub fn receive_pages<T>(&mut self, ring: &mut Ring<T>, pages: PageBuf, range: Range<usize>, tag: T) {
+    pub fn receive_pages<T: Send>(
+        &mut self,
+        ring: &mut Ring<T>,
+        pages: PageBuf,
+        range: Range<usize>,
+        tag: T,
+    ) {
         assert!(self.can_receive_pages(), "the input would be out of order or encrypted");
         self.receiving = true;
         ring.recv_pages(self.fd, pages, range, tag);
@@ -225,7 +231,7 @@ impl Stream {
 
     /// Continues with the output that is being sent, or else sends all queued output. Returns the result if that has
     /// finished without waiting. `recycle` gets the output buffers that are no longer needed.
-    pub fn flush<T: Copy>(
+    pub fn flush<T: Copy + Send>(
         &mut self,
         ring: &mut Ring<T>,
         tag: T,
@@ -289,7 +295,7 @@ impl Stream {
     }
 
     /// Closes the socket. Output that it does not take immediately is lost. `tag` is that of a send.
-    pub fn close<T: Copy>(mut self, ring: &mut Ring<T>, tag: T) {
+    pub fn close<T: Copy + Send>(mut self, ring: &mut Ring<T>, tag: T) {
         // The last output of a link may be the reason for refusing it.
         let _ = self.flush(ring, tag, drop);
         if let Some(tls) = self.tls.as_mut().filter(|_| self.sending == 0) {

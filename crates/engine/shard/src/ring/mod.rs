@@ -42,7 +42,7 @@ pub enum Sent {
     InFlight,
 }
 
-struct Pending<T: 'static> {
+struct Pending<T: Send + 'static> {
     fd: Fd,
     tag: T,
     /// The tags of the writes that were appended to this one.
@@ -59,7 +59,7 @@ pub struct Completion<T> {
 }
 
 /// An io_uring instance whose operations carry tags of type `T`.
-pub struct Ring<T: 'static> {
+pub struct Ring<T: Send + 'static> {
     uring: IoUring,
     fds: fds::Fds,
     /// Operations in flight. The slab key is the submission's `user_data`.
@@ -84,7 +84,7 @@ pub struct Ring<T: 'static> {
 /// machines. The cost is a scan of every write.
 const SPARSE_ZEROES: &str = "BLOCKD_TEST_SPARSE_ZEROES";
 
-impl<T> Ring<T> {
+impl<T: Send> Ring<T> {
     /// Creates a ring for the calling thread.
     ///
     /// # Errors
@@ -431,7 +431,7 @@ impl<T> Ring<T> {
     }
 }
 
-impl<T> Drop for Ring<T> {
+impl<T: Send> Drop for Ring<T> {
     /// Cancels all operations and waits for them. The buffers of operations that do not end in time are
     /// leaked, because the kernel may still access them.
     fn drop(&mut self) {

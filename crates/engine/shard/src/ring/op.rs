@@ -123,14 +123,21 @@ fn skip_bytes<'a>(slices: impl Iterator<Item = &'a [u8]>, mut skip: usize) -> im
 
 /// The iovec array of a vectored operation. It points into buffers that the same `Operation` owns.
 #[derive(Default)]
-pub(super) struct Vector(List<libc::iovec>);
+pub(super) struct Vector(List<ForKernel<libc::iovec>>);
+
+/// An argument of a system call that contains pointers.
+#[repr(transparent)]
+pub(super) struct ForKernel<T>(T);
+
+// SAFETY: only the kernel follows the pointers, and only an empty list passes to another thread.
+unsafe impl<T: Copy> Send for ForKernel<T> {}
 
 impl Vector {
     /// Points the array at as many of `slices` as one operation can take.
     fn fill<'a>(&mut self, slices: impl Iterator<Item = &'a [u8]>) {
         let iovec = |s: &[u8]| libc::iovec { iov_base: s.as_ptr().cast_mut().cast(), iov_len: s.len() };
         self.0.clear();
-        self.0.extend(slices.take(PIECES_MAX).map(iovec));
+        self.0.extend(slices.take(PIECES_MAX).map(iovec).map(ForKernel));
     }
 }
 
@@ -193,7 +200,7 @@ pub(super) enum Operation {
     Send {
         out: Outgoing,
         vector: Vector,
-        header: Pooled<libc::msghdr>,
+        header: Pooled<ForKernel<libc::msghdr>>,
         done: usize,
     },
     Accept,
@@ -268,7 +275,7 @@ impl Operation {
     pub(super) fn send(out: Outgoing) -> Operation {
         // SAFETY: `msghdr` is plain data, and all zeroes is a valid message without address, data or control
         // buffers.
-        let header = Pooled::from(unsafe { std::mem::zeroed::<libc::msghdr>() });
+        let header = Pooled::from(ForKernel(unsafe { std::mem::zeroed::<libc::msghdr>() }));
         Operation::Send { out, vector: Vector::default(), header, done: 0 }
     }
 
@@ -278,12 +285,12 @@ impl Operation {
             unreachable!("the operation is a send")
         };
         vector.fill(out.slices_from(0));
-        header.msg_iov = vector.0.as_mut_ptr();
-        header.msg_iovlen = vector.0.len();
+        header.0.msg_iov = vector.0.as_mut_ptr().cast();
+        header.0.msg_iovlen = vector.0.len();
         // SAFETY: the header points to this operation's iovec array, which points to this operation's
         // buffers. All are borrowed for the duration of the call, which does not block and retains no
         // pointer.
-        let n = unsafe { libc::sendmsg(fd, &raw const **header, libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL) };
+        let n = unsafe { libc::sendmsg(fd, &raw const header.0, libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL) };
         match usize::try_from(n) {
             Ok(n) if n == out.len => Some(Ok(())),
             Ok(n) => {
@@ -316,11 +323,11 @@ impl Operation {
                 let at = *offset + *done as u64;
                 vector.fill(skip_bytes(pieces.iter().map(Payload::bytes), *done));
                 match vector.0.as_slice() {
-                    [one] => opcode::Write::new(fd, one.iov_base.cast(), len32(one.iov_len))
+                    [ForKernel(one)] => opcode::Write::new(fd, one.iov_base.cast(), len32(one.iov_len))
                         .offset(at)
                         .rw_flags(*flags)
                         .build(),
-                    many => opcode::Writev::new(fd, many.as_ptr(), len32(many.len()))
+                    many => opcode::Writev::new(fd, many.as_ptr().cast(), len32(many.len()))
                         .offset(at)
                         .rw_flags(*flags)
                         .build(),
@@ -338,12 +345,12 @@ impl Operation {
             Operation::Send { out, vector, header, done } => {
                 let flags = libc::MSG_NOSIGNAL | libc::MSG_WAITALL;
                 vector.fill(out.slices_from(*done));
-                if let [one] = vector.0.as_slice() {
+                if let [ForKernel(one)] = vector.0.as_slice() {
                     opcode::Send::new(fd, one.iov_base.cast(), len32(one.iov_len)).flags(flags).build()
                 } else {
-                    header.msg_iov = vector.0.as_mut_ptr();
-                    header.msg_iovlen = vector.0.len();
-                    opcode::SendMsg::new(fd, &raw const **header).flags(flags.cast_unsigned()).build()
+                    header.0.msg_iov = vector.0.as_mut_ptr().cast();
+                    header.0.msg_iovlen = vector.0.len();
+                    opcode::SendMsg::new(fd, &raw const header.0).flags(flags.cast_unsigned()).build()
                 }
             }
             // Without `SOCK_NONBLOCK`, because io_uring would then return EAGAIN on the new socket instead of

@@ -13,7 +13,7 @@ use crate::state::Disk;
 use crate::table::{Allocation, Filter, TableEntry};
 use proto::bugs::Bug;
 use proto::limits::BLOCK;
-use proto::{DriveId, Payload};
+use proto::{DriveId, List, Payload};
 use std::collections::VecDeque;
 
 /// A log below this many pages (128 MiB) and a quarter of its capacity is short.
@@ -38,7 +38,7 @@ pub(crate) struct LogWriter {
     open: LogPoint,
     body: Vec<u8>,
     /// The pages of the open round, each with its location.
-    unwritten: VecDeque<(u32, Payload)>,
+    unwritten: List<(u32, Payload)>,
     sweep: u64,
     /// The bytes that the sweep has yet to append.
     debt: usize,
@@ -59,7 +59,7 @@ impl LogWriter {
             pages: pages.into(),
             open,
             body: Vec::new(),
-            unwritten: VecDeque::new(),
+            unwritten: List::new(),
             sweep: open.sweep,
             debt: 0,
             damaged,
@@ -110,9 +110,9 @@ impl LogWriter {
     }
 
     /// Appends a record and returns its length. A record that does not fit starts a new page only if `may_seal` is set.
-    fn append(&mut self, record: &LogRecord, may_seal: bool) -> Option<usize> {
+    fn append(&mut self, encode: impl FnOnce(&mut Vec<u8>), may_seal: bool) -> Option<usize> {
         let before = self.body.len();
-        record.encode(&mut self.body);
+        encode(&mut self.body);
         let length = self.body.len() - before;
         if self.body.len() > BODY_BYTES {
             if !may_seal {
@@ -131,7 +131,7 @@ impl LogWriter {
         let (bytes, next) =
             self.open.seal(self.drive, &self.body[..length], next_index.unwrap_or(0), self.sweep);
         self.body.drain(..length);
-        self.unwritten.push_back((self.open.index, bytes));
+        self.unwritten.push((self.open.index, bytes));
         self.pages.push_back(std::mem::replace(&mut self.open, next));
     }
 
@@ -165,9 +165,14 @@ impl Disk {
         !self.journal.has_room() || self.round_percent() >= 200
     }
 
-    fn layer_record(&self, layer: LayerId) -> LogRecord {
+    fn log_slot(&mut self, slot: SlotIndex, may_seal: bool) -> Option<usize> {
+        let image = self.records.stored(slot);
+        self.log.append(|out| LogRecord::encode_slot(slot.0, &image, out), may_seal)
+    }
+
+    fn log_layer(&mut self, layer: LayerId, may_seal: bool) -> Option<usize> {
         let entry @ TableEntry { extent, generation, version, states, digest, .. } = self.table.get(layer);
-        LogRecord::Layer(
+        let record = LogRecord::Layer(
             layer.0,
             (entry.allocation == Allocation::Owned).then(|| LayerRecord {
                 slot: self.records.replica(entry.replica).slot.0,
@@ -179,16 +184,17 @@ impl Disk {
                 row: self.rows.new_row(layer),
                 loose: self.table.loose(&entry).map(|(loose, _)| loose).collect(),
             }),
-        )
+        );
+        self.log.append(|out| record.encode(out), may_seal)
     }
 
     /// Appends a bounded number of changes, and their share of the sweep. Returns true if nothing is left.
     pub(crate) fn log_step(&mut self) -> bool {
         for _ in 0..CHANGES_PER_STEP {
             let length = if let Some(slot) = self.records.take_dirty() {
-                self.log.append(&LogRecord::Slot(slot.0, self.records.stored(slot)), true)
+                self.log_slot(slot, true)
             } else if let Some(layer) = self.table.take_dirty() {
-                self.log.append(&self.layer_record(layer), true)
+                self.log_layer(layer, true)
             } else {
                 break;
             };
@@ -211,18 +217,12 @@ impl Disk {
             let (next, length) = if at < SWEEP_LAYERS {
                 let slot = self.records.next_stored(SlotIndex(number));
                 slot.map_or((SWEEP_LAYERS, Some(0)), |slot| {
-                    (
-                        u64::from(slot.0) + 1,
-                        self.log.append(&LogRecord::Slot(slot.0, self.records.stored(slot)), for_debt),
-                    )
+                    (u64::from(slot.0) + 1, self.log_slot(slot, for_debt))
                 })
             } else {
                 let layer = self.table.next(LayerId(number), Filter::Any);
                 layer.map_or((SWEEP_LAP, Some(0)), |layer| {
-                    (
-                        SWEEP_LAYERS + u64::from(layer.0) + 1,
-                        self.log.append(&self.layer_record(layer), for_debt),
-                    )
+                    (SWEEP_LAYERS + u64::from(layer.0) + 1, self.log_layer(layer, for_debt))
                 })
             };
             let Some(length) = length else {
@@ -235,7 +235,7 @@ impl Disk {
 
     /// Ends the round after [`Disk::log_step`] has returned true. Enters the log's bounds into the next superblock,
     /// and returns the pages to write before it.
-    pub(crate) fn cut_log(&mut self, next: &mut Superblock) -> VecDeque<(u32, Payload)> {
+    pub(crate) fn cut_log(&mut self, next: &mut Superblock) -> List<(u32, Payload)> {
         if !self.log.body.is_empty() || self.log.has_damage() {
             self.sweep(false);
             self.log.seal(self.log.body.len());

@@ -19,7 +19,7 @@ use crate::format::superblock::Superblock;
 use proto::bugs::Bug;
 use proto::limits::BLOCK;
 use proto::{List, Payload, Span, Time};
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 
 /// A checkpoint starts at most this long after the first change of its round.
 const MAX_INTERVAL: Span = Span::secs(30);
@@ -60,8 +60,8 @@ pub(crate) struct Checkpointer {
     /// The copy of the superblock that is written first. At the mount, it was not the newest.
     first_copy: u8,
     /// The checksum pages that are still to be started, those that wait for a load, and the second copies of the others.
-    outdated: BTreeSet<u32>,
-    loading: Vec<u32>,
+    outdated: List<u32>,
+    loading: List<u32>,
     second_copies: VecDeque<(u64, Payload)>,
     /// The superblock with all amendments so far.
     draft: Option<Superblock>,
@@ -270,7 +270,7 @@ impl Checkpointer {
         while let Some(page) = waiting.next().or_else(|| {
             let has_room =
                 self.loading.len() < CHECKSUM_LOADS && self.second_copies.len() < CHECKSUM_PAGES_PER_FLUSH;
-            has_room.then(|| self.outdated.pop_first())?
+            has_room.then(|| self.outdated.pop())?
         }) {
             let disk = cx.disk_mut();
             if let Some((copy, bytes)) = disk.rows.start_write(&disk.table, page, disk.round) {

@@ -84,20 +84,17 @@ fn take<'a, T: serde::Deserialize<'a>>(bytes: &mut &'a [u8]) -> Option<T> {
 }
 
 impl LogRecord {
+    /// Appends the record of a slot that is already encoded as `image`.
+    pub(crate) fn encode_slot(number: u32, image: &[u8], out: &mut Vec<u8>) {
+        let length = image.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
+        put(out, (KIND_SLOT, number, length));
+        out.extend_from_slice(&image[..length]);
+    }
+
     /// Appends the record to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         match self {
-            LogRecord::Slot(number, slot) => {
-                let image = slot.encode();
-                put(
-                    out,
-                    (
-                        KIND_SLOT,
-                        number,
-                        &image[..image.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1)],
-                    ),
-                );
-            }
+            LogRecord::Slot(number, slot) => LogRecord::encode_slot(*number, &slot.encode(), out),
             LogRecord::Layer(number, None) => put(out, (KIND_FREED, number)),
             LogRecord::Layer(number, Some(layer)) => {
                 let LayerRecord { slot, extent, generation, version, states, .. } = layer;

@@ -259,6 +259,16 @@ impl Slot {
         }
         out
     }
+    /// Raises the watermarks in an encoded slot to those of `branch`, if the slot holds that branch.
+    pub(crate) fn raise_watermarks(image: &mut [u8; RECORD_SLOT], branch: &BranchRecord) {
+        if let Ok((raw, _)) = RawBranch::mut_from_prefix(image)
+            && (raw.kind, raw.branch.get()) == (KIND_BRANCH, branch.branch.0)
+        {
+            let mut watermarks = raw.watermarks();
+            watermarks.raise(branch.watermarks);
+            raw.set_watermarks(watermarks);
+        }
+    }
     /// Decodes a slot, or returns `None` if its kind is unknown or its fields are invalid.
     pub fn decode(bytes: &[u8]) -> Option<Slot> {
         match bytes.first()? {
@@ -273,6 +283,20 @@ impl Slot {
 }
 
 impl RawBranch {
+    fn watermarks(&self) -> Watermarks {
+        Watermarks {
+            committed: Version::new(Epoch(self.committed_epoch.get()), self.committed_seq.get()),
+            durable: Version::new(Epoch(self.durable_epoch.get()), self.durable_seq.get()),
+        }
+    }
+
+    fn set_watermarks(&mut self, watermarks: Watermarks) {
+        self.committed_epoch = watermarks.committed.epoch.0.into();
+        self.committed_seq = watermarks.committed.seq.into();
+        self.durable_epoch = watermarks.durable.epoch.0.into();
+        self.durable_seq = watermarks.durable.seq.into();
+    }
+
     fn of(branch: &BranchRecord) -> RawBranch {
         let mut raw = RawBranch::new_zeroed();
         let name = branch.label.name.as_bytes();
@@ -288,10 +312,7 @@ impl RawBranch {
         raw.branch = branch.branch.0.into();
         raw.holder = branch.holder.0.into();
         raw.generation = branch.generation.0.into();
-        raw.committed_epoch = branch.watermarks.committed.epoch.0.into();
-        raw.committed_seq = branch.watermarks.committed.seq.into();
-        raw.durable_epoch = branch.watermarks.durable.epoch.0.into();
-        raw.durable_seq = branch.watermarks.durable.seq.into();
+        raw.set_watermarks(branch.watermarks);
         raw.clear_seq = branch.clear_seq.into();
         raw.compared_seq = branch.compared_seq.into();
         raw.size = branch.geometry.size.into();
@@ -327,10 +348,7 @@ impl RawBranch {
             branch: BranchId(self.branch.get()),
             epoch: Epoch(self.epoch.get()),
             holder: NodeId(self.holder.get()),
-            watermarks: Watermarks {
-                committed: Version::new(Epoch(self.committed_epoch.get()), self.committed_seq.get()),
-                durable: Version::new(Epoch(self.durable_epoch.get()), self.durable_seq.get()),
-            },
+            watermarks: self.watermarks(),
             clear_seq: self.clear_seq.get(),
             compared_seq: self.compared_seq.get(),
             generation: Generation(self.generation.get()),

@@ -90,7 +90,9 @@ impl Store {
                 mark_compared(&mut self.cx, scope)?;
                 Deferred::Done(to)
             }
-            Request::Configure { configuration } => return configure(&mut self.cx, to, scope, configuration),
+            Request::Configure { configuration } => {
+                return configure(&mut self.cx, to, scope, *configuration);
+            }
             Request::ResyncEnd { number } => {
                 let target = self.cx.disk().check_replica(scope)?;
                 self.end_attempts(|replica, attempt| {

@@ -590,16 +590,12 @@ impl Records {
     ///
     /// A branch's watermarks are the exception and are written as they are now. They only rise, and a
     /// watermark from a session is true whether or not this drive has flushed it.
-    pub fn stored(&self, slot: SlotIndex) -> Slot {
-        let Some(image) = self.stored.get(&slot) else { return Slot::Empty };
-        let mut content = Slot::decode(&image[..]).expect("the slot was encoded by this store");
-        if let (Slot::Branch(stored), Owner::Branch(owner)) = (&mut content, self.owners[slot.index()]) {
-            let now = &self.branches[owner.index()].record;
-            if now.branch == stored.branch {
-                stored.watermarks.raise(now.watermarks);
-            }
+    pub fn stored(&self, slot: SlotIndex) -> [u8; RECORD_SLOT] {
+        let mut image = self.stored.get(&slot).map_or([0; RECORD_SLOT], |image| **image);
+        if let Some(Owner::Branch(owner)) = self.owners.get(slot.index()) {
+            Slot::raise_watermarks(&mut image, &self.branches[owner.index()].record);
         }
-        content
+        image
     }
     /// Returns the total number of slots.
     pub fn slots(&self) -> u32 {

@@ -12,9 +12,12 @@ use super::{Allocation, Table};
 use crate::format::checksums::{ROWS_PER_PAGE, Row, digest, put_row, row_at};
 use crate::ids::{LayerId, Round};
 use proto::bugs::Bug;
-use proto::{Map, PageBuf, Payload};
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use proto::{List, Map, PageBuf, Payload};
+use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
+
+/// The new rows for which memory is kept after a burst of writes.
+const IDLE_ROWS: usize = 1024;
 
 /// A row that its page may lack.
 struct NewRow {
@@ -52,13 +55,13 @@ pub enum Loaded {
 /// The rows in memory, and the I/O on their pages.
 #[derive(Default)]
 pub struct Rows {
-    new: BTreeMap<u32, NewRow>,
+    new: Map<u32, NewRow>,
     cache: Map<u32, CachedPage>,
     /// The cached pages, oldest first.
     order: VecDeque<u32>,
     capacity: usize,
     loads: Map<u32, Load>,
-    writing: BTreeMap<u32, CachedPage>,
+    writing: Map<u32, CachedPage>,
     damaged: BTreeSet<u32>,
     /// The number of copies read since the mount.
     pub reads: u64,
@@ -167,15 +170,17 @@ impl Rows {
         }
     }
 
-    /// Returns the pages to write now that all rounds before `open` are committed.
-    pub fn take_outdated_pages(&mut self, open: Round) -> BTreeSet<u32> {
-        let mut pages = std::mem::take(&mut self.damaged);
+    /// Returns the pages to write now that all rounds before `open` are committed, in descending order.
+    pub fn take_outdated_pages(&mut self, open: Round) -> List<u32> {
+        let mut pages = List::from_iter(std::mem::take(&mut self.damaged));
         pages.extend(
             self.new
                 .iter()
                 .filter(|(_, new)| new.round != open)
                 .map(|(physical, _)| physical / ROWS_PER_PAGE),
         );
+        pages.sort_unstable_by_key(|page| std::cmp::Reverse(*page));
+        pages.dedup();
         pages
     }
 
@@ -188,9 +193,11 @@ impl Rows {
             _ if self.expected(table, page).next().is_none() => (0, PageBuf::zeroed(1)),
             _ => return None,
         };
-        for (physical, new) in self.new.range(extents_of(page)) {
-            if new.round != open || Bug::ChecksumsAhead.fires() {
-                put_row(bytes.bytes_mut(), *physical, &new.row);
+        for physical in extents_of(page) {
+            if let Some(new) = self.new.get(&physical)
+                && (new.round != open || Bug::ChecksumsAhead.fires())
+            {
+                put_row(bytes.bytes_mut(), physical, &new.row);
             }
         }
         let bytes = bytes.freeze();
@@ -201,12 +208,18 @@ impl Rows {
 
     /// Records that both copies of all started pages are flushed.
     pub fn finish_writes(&mut self, open: Round) {
-        for (page, written) in std::mem::take(&mut self.writing) {
-            let stored = self.new.range(extents_of(page)).filter(|(_, new)| new.round != open);
-            for physical in arrayvec::ArrayVec::<u32, 64>::from_iter(stored.map(|(physical, _)| *physical)) {
-                self.new.remove(&physical);
+        let mut pages = List::from_iter(self.writing.drain());
+        pages.sort_unstable_by_key(|(page, _)| *page);
+        for (page, written) in pages {
+            for physical in extents_of(page) {
+                if self.new.get(&physical).is_some_and(|new| new.round != open) {
+                    self.new.remove(&physical);
+                }
             }
             self.cache_page(page, written);
+        }
+        if self.new.is_empty() {
+            self.new.shrink_to(IDLE_ROWS);
         }
     }
 }

@@ -205,7 +205,9 @@ impl Parents {
         loop {
             match self.chain.as_mut()?.poll()? {
                 Output::Send { node, frame } => cx.emit(Effect::Send { node, frame: frame.into() }),
-                Output::Meta { token, request } => cx.emit(Effect::Meta { token: token.0, request }),
+                Output::Meta { token, request } => {
+                    cx.emit(Effect::Meta { token: token.0, request: Box::new(request) })
+                }
                 Output::Done { id, parts } => {
                     if let Some(result) = self.lookup_ended(cx, id, parts) {
                         return Some(result);

@@ -216,7 +216,7 @@ pub(crate) fn push_empty<T: Default>(results: &mut Vec<T>) -> usize {
 }
 
 /// Joins the results of a request's operations. Most requests have only one, whose allocation is reused.
-fn concat<T>(results: List<List<T>>) -> List<T> {
+fn concat<T: Send>(results: List<List<T>>) -> List<T> {
     let mut results = results.into_iter();
     let mut all = results.next().unwrap_or_default();
     results.for_each(|result| all.extend(result));
@@ -255,7 +255,7 @@ pub(crate) struct Requests {
     /// The writes in progress that are not short, with their bytes.
     long_writes: Vec<(Ticket, Range<u64>)>,
     /// Writes that overlap a long write or an earlier entry, in order of arrival. They have no operations yet.
-    deferred: VecDeque<Request>,
+    deferred: List<Request>,
     /// Whether a deferred write may have become free to start.
     recheck_deferred: bool,
     /// Requests that may create more operations.
@@ -359,7 +359,7 @@ impl Requests {
             if self.long_writes.iter().any(|(_, bytes)| overlaps(bytes))
                 || self.deferred.iter().any(|earlier| overlaps(&earlier.bytes))
             {
-                return self.deferred.push_back(request);
+                return self.deferred.push(request);
             }
             if !request.is_short() {
                 self.long_writes.push((request.ticket, request.bytes.clone()));

@@ -156,7 +156,8 @@ fn request_of() -> impl Strategy<Value = Request> {
         }),
         Just(Request::Flush),
         Just(Request::Watermarks),
-        configuration().prop_map(|configuration| Request::Configure { configuration }),
+        configuration()
+            .prop_map(|configuration| Request::Configure { configuration: Box::new(configuration) }),
         any::<u32>().prop_map(|number| Request::Fence {
             number,
             holder: NodeId(number ^ 5),

@@ -1,7 +1,7 @@
 //! The allocations and copies on the path of a guest's request, over three nodes with TLS.
 
 use anyhow::{Result, ensure};
-use e2e::{Host, prerequisites};
+use e2e::{Cluster, Host, prerequisites};
 use std::time::Duration;
 
 const ALLOCATIONS_MAX: f64 = 0.01;
@@ -19,13 +19,34 @@ const JOBS: [(&str, Option<f64>); 5] = [
 #[test]
 #[ignore = "takes minutes and needs the optimized programs"]
 fn small_requests_allocate_nothing_and_copy_little() -> Result<()> {
-    prerequisites::require(&["fio"])?;
+    check(Host::optimized()?.cluster(3).shards(1).drive_size("4GiB").start()?, &JOBS)
+}
+
+#[test]
+#[ignore = "takes minutes and needs the optimized programs"]
+fn the_cleaner_allocates_nothing() -> Result<()> {
     let cluster = Host::optimized()?.cluster(3).shards(1).drive_size("4GiB").start()?;
-    cluster.create_volume("v", "256MiB")?;
+    // This holds a quarter of the volume's blocks.
+    cluster.ctl("config set block_map=1MiB")?;
+    check(cluster, &JOBS[..2])
+}
+
+/// With five nodes, the guest's node lacks some chunks, and reads them from its peers.
+#[test]
+#[ignore = "takes minutes and needs the optimized programs"]
+fn requests_to_other_shards_and_nodes_allocate_nothing() -> Result<()> {
+    let cluster = Host::optimized()?.cluster(5).shards(2).drive_size("4GiB").start()?;
+    check(cluster, &JOBS.map(|(job, _)| (job, None)))
+}
+
+fn check(cluster: Cluster, jobs: &[(&str, Option<f64>)]) -> Result<()> {
+    prerequisites::require(&["fio"])?;
+    cluster.create_volume("v", "1GiB")?;
     cluster.fio("n1", "v", "--rw=write --bs=1m --iodepth=8")?.finish()?;
+    cluster.fio("n1", "v", "--rw=randwrite --bs=4k --iodepth=32 --io_size=300m")?.finish()?;
     cluster.start_counting()?;
     let mut excessive = Vec::new();
-    for (job, copied_max) in JOBS {
+    for (job, copied_max) in jobs {
         let counts = cluster.counts_per_request(
             "v",
             &format!("{job} --bs=4k --norandommap --randrepeat=0"),

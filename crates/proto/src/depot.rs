@@ -1,0 +1,101 @@
+//! Passes free buffers between the pools of different threads.
+//!
+//! A buffer that one shard fills and another drops would drain the first one's pool, which then has to allocate for
+//! each request. Threads therefore keep a shared *depot* stocked from their surplus, and refill an empty pool from it.
+//! They take its lock once for a batch of buffers, and not at all while their own pools suffice.
+
+#![expect(clippy::disallowed_types, reason = "a depot holds only free memory, and no state")]
+
+use std::any::Any;
+use std::cell::Cell;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::{Mutex, PoisonError};
+
+/// The most buffers that move at once.
+pub(crate) const BATCH: usize = 32;
+/// The batches in a full depot. They cover the burst of a guest with a deep queue.
+const BATCHES: usize = 8;
+
+thread_local! {
+    static IS_MEMBER: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Makes the pools of the current thread exchange free buffers with those of the other threads that have called this.
+pub fn join() {
+    IS_MEMBER.set(true);
+}
+
+/// The shared free buffers of one kind.
+pub(crate) struct Depot<B> {
+    buffers: Mutex<Vec<B>>,
+    /// A copy of their number, which can be read without the lock.
+    len: AtomicUsize,
+}
+
+impl<B> Depot<B> {
+    pub const fn new() -> Depot<B> {
+        Depot { buffers: Mutex::new(Vec::new()), len: AtomicUsize::new(0) }
+    }
+
+    /// Moves up to `batch` buffers to `own` if that is empty. Returns their number.
+    pub fn refill(&self, own: &mut Vec<B>, batch: usize) -> usize {
+        if !own.is_empty() || !IS_MEMBER.get() || self.len.load(Relaxed) == 0 {
+            return 0;
+        }
+        self.change(|buffers| own.extend(buffers.drain(buffers.len().saturating_sub(batch)..)));
+        own.len()
+    }
+
+    /// Takes `batch` buffers from `own` if that has twice as many, and the depot is not full. Returns their number.
+    pub fn restock(&self, own: &mut Vec<B>, batch: usize) -> usize {
+        if own.len() < 2 * batch || !IS_MEMBER.get() || self.len.load(Relaxed) >= BATCHES * batch {
+            return 0;
+        }
+        self.change(|buffers| buffers.extend(own.drain(own.len() - batch..)));
+        batch
+    }
+
+    /// Frees the buffers. The depot fills again if threads still use this kind.
+    pub fn clear(&self) {
+        self.change(Vec::clear);
+    }
+
+    #[cold]
+    fn change(&self, action: impl FnOnce(&mut Vec<B>)) {
+        let mut buffers = self.buffers.lock().unwrap_or_else(PoisonError::into_inner);
+        action(&mut buffers);
+        self.len.store(buffers.len(), Relaxed);
+    }
+}
+
+impl<B: Send + 'static> Depot<B> {
+    /// Returns the process's depot for this type.
+    pub fn of_type() -> &'static Depot<B> {
+        static ALL: Mutex<Vec<&(dyn Any + Send + Sync)>> = Mutex::new(Vec::new());
+        let mut all = ALL.lock().unwrap_or_else(PoisonError::into_inner);
+        all.iter().find_map(|depot| depot.downcast_ref()).unwrap_or_else(|| {
+            let depot: &Depot<B> = Box::leak(Box::new(Depot::new()));
+            all.push(depot);
+            depot
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn buffers_that_flow_one_way_are_reused() {
+        join();
+        let depot = Depot::new();
+        let [mut producer, mut consumer] = [Vec::new(), Vec::new()];
+        let mut allocated = 0;
+        for _ in 0..10_000 {
+            depot.refill(&mut producer, BATCH);
+            consumer.push(producer.pop().unwrap_or_else(|| allocated += 1));
+            depot.restock(&mut consumer, BATCH);
+        }
+        assert_eq!(allocated, 2 * BATCH);
+    }
+}
