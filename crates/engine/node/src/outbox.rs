@@ -2,7 +2,10 @@
 //!
 //! Stores, sessions and snapshot readers are separate state machines that send each other messages. Calling one
 //! from the effect of another could re-enter a machine or reorder messages. Their input is therefore queued as
-//! [`Task`]s, which the node runs in order before it returns to the I/O layer.
+//! [`Task`]s, which the node runs in order.
+//!
+//! The tasks of guest I/O collect until other input arrives or the iteration ends. Each layer then handles the whole
+//! batch before the next layer begins.
 
 use crate::attachment::Instance;
 use crate::event::{Effect, Notice};
@@ -36,7 +39,7 @@ pub(crate) enum Task {
 pub(crate) struct Outbox {
     /// Effects for the I/O layer.
     pub effects: VecDeque<Effect>,
-    /// Work for other parts. Empty whenever the node returns to the I/O layer.
+    /// Work for other parts. Empty at the end of each iteration.
     pub tasks: VecDeque<Task>,
     /// Requests a maintenance pass over all parts after the current event. Plain guest I/O leaves this unset,
     /// which keeps the pass off the hot path.
@@ -72,6 +75,14 @@ impl Outbox {
         for (to, messages) in self.mail.drain(..) {
             self.effects.push_back(Effect::Mail { to, mail: Mail { from, messages } });
         }
+    }
+
+    /// Removes the next task if it is guest I/O for this session.
+    pub fn take_guest_io(&mut self, session: (AttachmentId, Instance)) -> Option<volume::Event> {
+        let task = self.tasks.pop_front_if(|task| {
+matches!(task, Task::Session(id, instance, event) if (*id, *instance) == session && event.is_guest_io())
+});
+        if let Some(Task::Session(.., event)) = task { Some(event) } else { None }
     }
 
     pub fn defer(&mut self, task: Task) {

@@ -2,7 +2,7 @@
 
 use crate::request::{GuestError, GuestReply, GuestRequest};
 use proto::control::{JobAssignment, MetaRequest, MetaResponse};
-use proto::message::{DriveHello, ReplyFrame, RequestFrame};
+use proto::message::{DriveHello, Reply, ReplyFrame, RequestFrame};
 use proto::{
     BranchId, BranchViews, ChunkIndex, CommitIndex, ConnectionNumber, DriveId, Epoch, Generation, Geometry,
     NodeId, Pooled, ProcessNumber, Span, Ticket, Time,
@@ -138,6 +138,16 @@ pub enum Event {
     Close,
     /// The time returned by [`Session::next_wake`](crate::Session::next_wake) has come.
     Wake,
+}
+
+impl Event {
+    /// Returns whether this is a guest's request or the data of a read, of which many usually arrive together.
+    pub fn is_guest_io(&self) -> bool {
+        matches!(
+            self,
+            Event::Guest(_) | Event::Reply { frame: ReplyFrame { reply: Reply::ReadDone { .. }, .. }, .. }
+        )
+    }
 }
 
 /// Why a session has ended.

@@ -9,6 +9,8 @@
 //! - Once the owner knows a newer epoch, no result of the lent session reaches a guest. The owner can therefore return
 //!   a lease at once, although the borrower still has a copy of it.
 
+use super::Instance;
+use crate::ids::AttachmentId;
 use crate::mail::{LeaseTable, Message, Report, SessionKey, ToBorrower, ToOwner};
 use crate::outbox::Outbox;
 use proto::control::SessionStatus;
@@ -76,13 +78,27 @@ impl Runner {
         }
     }
 
-    /// Passes an event to the session. `leases` are those of this shard.
-    pub fn handle(&mut self, now: Time, leases: &dyn volume::Leases, outbox: &mut Outbox, event: Event) {
-        match self {
-            Runner::Own(session) => session.handle(now, leases, event),
-            Runner::Borrowed(session, owner) => session.handle(now, &owner.leases, event),
-            Runner::Lent(loan) if comes_from_owner(&event) => loan.forward(outbox, event),
-            Runner::Lent(_) => {}
+    /// Passes an event to the session, together with the guest I/O that follows it in `outbox`. `leases` are those of
+    /// this shard.
+    pub fn handle(
+        &mut self,
+        now: Time,
+        leases: &dyn volume::Leases,
+        outbox: &mut Outbox,
+        address: (AttachmentId, Instance),
+        event: Event,
+    ) {
+        let (session, leases): (_, &dyn volume::Leases) = match self {
+            Runner::Own(session) => (session, leases),
+            Runner::Borrowed(session, owner) => (session, &owner.leases),
+            Runner::Lent(loan) if comes_from_owner(&event) => return loan.forward(outbox, event),
+            Runner::Lent(_) => return,
+        };
+        if event.is_guest_io() {
+            let rest = std::iter::from_fn(|| outbox.take_guest_io(address));
+            session.handle_batch(now, leases, std::iter::once(event).chain(rest));
+        } else {
+            session.handle(now, leases, event);
         }
     }
 }

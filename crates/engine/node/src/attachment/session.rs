@@ -258,7 +258,7 @@ impl Attachments {
         if let Some(local) = self.all.get_mut(&id).and_then(Attachment::session_mut)
             && local.instance == instance
         {
-            local.runner.handle(now, &leases.for_session(local.epoch), outbox, event);
+            local.runner.handle(now, &leases.for_session(local.epoch), outbox, (id, instance), event);
         }
     }
 

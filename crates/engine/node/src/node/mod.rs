@@ -103,21 +103,20 @@ impl Node {
         self.balancer = Balancer::new(self.params.shard, percent);
     }
 
-    /// Processes one event. The caller must then drain [`poll`](Node::poll).
+    /// Processes one event. The caller must then drain [`poll`](Node::poll). Guest requests and drive completions
+    /// form a batch, which has its effects only with the next other input, such as [`Event::IterationEnd`].
     ///
     /// # Panics
     ///
     /// Panics if the event reuses the handle of a drive or the id of an export that is still in use.
     pub fn handle(&mut self, now: Time, event: Event) {
         self.cached_deadline = None;
-        self.outbox.needs_maintenance |= !matches!(
-            event,
-            Event::Io { .. }
-                | Event::Guest { .. }
-                | Event::SharedCacheValues { .. }
-                | Event::Mail(_)
-                | Event::IterationEnd
-        );
+        let joins_batch = matches!(event, Event::Io { .. } | Event::Guest { .. });
+        if !joins_batch {
+            self.run_tasks(now);
+            self.outbox.needs_maintenance |=
+                !matches!(event, Event::SharedCacheValues { .. } | Event::Mail(_) | Event::IterationEnd);
+        }
         match event {
             Event::AddDrive(params) => {
                 let index = self.drives.add(now, &self.params, params, &mut self.outbox);
@@ -170,7 +169,9 @@ impl Node {
             Event::IterationEnd => self.end_iteration(now),
             Event::Shutdown => self.begin_shutdown(now),
         }
-        self.finish_input(now);
+        if !joins_batch {
+            self.finish_input(now);
+        }
     }
 
     /// Returns the next effect. Effects must be carried out in order.
@@ -185,9 +186,9 @@ impl Node {
 
     /// Returns when the node next needs an [`Event::Wake`], or `Time::NEVER` if it has no deadline.
     ///
-    /// The time is in the past while output is waiting for [`Event::IterationEnd`].
+    /// The time is in the past while input or output is waiting for [`Event::IterationEnd`].
     pub fn next_wake(&self) -> Time {
-        if self.links.has_output() || self.outbox.has_mail() {
+        if self.links.has_output() || self.outbox.has_mail() || !self.outbox.tasks.is_empty() {
             return Time::ZERO;
         }
         self.cached_deadline.unwrap_or_else(|| self.next_deadline())
@@ -252,7 +253,6 @@ impl Node {
 
     /// Ends an event loop iteration: submits the stores' journal batches, then sends each link's output.
     fn end_iteration(&mut self, now: Time) {
-        self.run_tasks(now);
         self.serve_held_reads(now);
         self.drives.submit_batches(&mut self.outbox);
         // This comes before the deadline is computed, because a store with an open batch is always due.

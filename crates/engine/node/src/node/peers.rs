@@ -6,7 +6,7 @@ use crate::event::{LinkId, Notice};
 use crate::outbox::Task;
 use crate::peer::{ClosedLink, Endpoint, Incoming, NotGranted};
 use crate::token;
-use proto::message::{Reply, ReplyFrame};
+use proto::message::{Reply, ReplyFrame, Request};
 use proto::{BranchId, DriveId, Epoch, NodeId, Refusal, Span, Time};
 
 impl Node {
@@ -14,6 +14,7 @@ impl Node {
     /// [`poll`](Node::poll).
     pub fn receive(&mut self, now: Time, link: LinkId, mut bytes: &[u8]) {
         self.cached_deadline = None;
+        self.run_tasks(now);
         if let Some(node) = self.links.on_bytes_received(now, link) {
             self.attachments.broadcast(&mut self.outbox, &volume::Event::NodeBack { node });
         }
@@ -26,6 +27,16 @@ impl Node {
                     | Incoming::Connected(_)
                     | Incoming::Refused { was_up: false, .. }
             );
+            let joins_batch = match &incoming {
+                Incoming::Request { frame, .. } => {
+                    matches!(frame.request, Request::Write { .. } | Request::Read { .. })
+                }
+                Incoming::Reply { frame, .. } => matches!(frame.reply, Reply::ReadDone { .. }),
+                _ => false,
+            };
+            if !joins_batch {
+                self.run_tasks(now);
+            }
             match incoming {
                 Incoming::Request { source, peer, frame } => self.serve(now, source, peer, frame),
                 Incoming::Reply { peer, frame } => self.on_reply(now, peer, frame),
@@ -45,7 +56,9 @@ impl Node {
                     self.close_link(now, link);
                 }
             }
-            self.run_tasks(now);
+            if !joins_batch {
+                self.run_tasks(now);
+            }
         }
         self.finish_input(now);
     }

@@ -149,6 +149,33 @@ impl Session {
     /// Panics if an internal invariant is broken, or if the payload of a write in flight has changed in
     /// memory.
     pub fn handle(&mut self, now: Time, leases: &dyn Leases, event: Event) {
+        // Connections often break together, and all of that must be known before a replica is suspected.
+        // The tick then runs on the `Wake` that follows.
+        let may_tick = !matches!(event, Event::Disconnected { .. } | Event::SendWrite);
+        let is_open = self.cx.phase != Phase::Closed;
+        self.accept(now, event);
+        if is_open {
+            self.run(leases, may_tick);
+            #[cfg(debug_assertions)]
+            self.check();
+        }
+    }
+
+    /// Processes a batch of [guest I/O](Event::is_guest_io), and advances the session's parts only after the last event.
+    ///
+    /// # Panics
+    ///
+    /// Panics as [`handle`](Self::handle) does.
+    pub fn handle_batch(&mut self, now: Time, leases: &dyn Leases, events: impl Iterator<Item = Event>) {
+        for event in events {
+            debug_assert!(event.is_guest_io());
+            self.accept(now, event);
+        }
+        self.handle(now, leases, Event::Wake);
+    }
+
+    /// Passes an event to the part that it concerns.
+    fn accept(&mut self, now: Time, event: Event) {
         let cx = &mut self.cx;
         cx.now = cx.now.max(now);
         if cx.phase == Phase::Closed {
@@ -157,9 +184,6 @@ impl Session {
             }
             return;
         }
-        // Connections often break together, and all of that must be known before a replica is suspected.
-        // The tick then runs on the `Wake` that follows.
-        let may_tick = !matches!(event, Event::Disconnected { .. } | Event::SendWrite);
         match event {
             Event::Guest(request) => self.requests.accept(cx, request, self.window.last_done()),
             Event::Cancel { tickets } => self.cancel(&tickets),
@@ -196,9 +220,6 @@ impl Session {
             Event::Close => self.run_closer(Closer::close),
             Event::Revoked { .. } | Event::Wake => {}
         }
-        self.run(leases, may_tick);
-        #[cfg(debug_assertions)]
-        self.check();
     }
 
     /// Returns the next effect. Effects must be carried out in this order.
