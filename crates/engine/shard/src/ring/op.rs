@@ -485,7 +485,7 @@ mod tests {
         assert_eq!(step(&mut operation, 15), "again");
         let Operation::Send { out, vector, done, .. } = &mut operation else { unreachable!() };
         vector.fill(out.slices_from(*done));
-        let lens: Vec<usize> = vector.0.iter().map(|v| v.iov_len).collect();
+        let lens: Vec<usize> = vector.0.iter().map(|v| v.0.iov_len).collect();
         assert_eq!(lens, [20_000 - 5, 5]);
         assert_eq!(step(&mut operation, 20_000), "done");
     }
