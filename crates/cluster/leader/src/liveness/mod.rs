@@ -54,6 +54,8 @@ pub(crate) struct Liveness {
     first_heartbeat: Option<Time>,
     next_check: Time,
     next_speed_check: Time,
+    /// For each drive that this leader has marked as slow: when it last did so, and for how long that mark stays.
+    slow_marks: BTreeMap<DriveId, (Time, Span)>,
     /// Until this time, a heartbeat causes a check of its own node only.
     all_checked_until: Time,
     /// The nodes that have sent a heartbeat since the last check.

@@ -10,6 +10,9 @@ use proto::{DriveId, Span, health_codes};
 use schema::v1::{Health, HealthCheck};
 
 const CHECK_INTERVAL: Span = Span::secs(2);
+/// A mark removes load, which can make the drive look fast. It therefore stays this long, and twice as long each time.
+const MARK_MIN: Span = Span::secs(3600);
+const MARK_MAX: Span = Span::secs(7 * 86_400);
 
 impl Service {
     /// Returns the flush latency of a whole drive. Its fastest slice counts, because a busy shard inflates the others.
@@ -30,6 +33,12 @@ impl Service {
         self.liveness.next_speed_check = self.now + CHECK_INTERVAL;
         let misjudged = state.misjudged_drives(|drive| self.flush_latency(state, drive));
         for drive in misjudged {
+            let (at, hold) = self.liveness.slow_marks.entry(drive).or_insert((self.now, Span(0)));
+            match (state.is_slow(drive), self.now.since(*at) < *hold) {
+                (true, true) => continue,
+                (false, false) => (*at, *hold) = (self.now, Span(2 * hold.0).clamp(MARK_MIN, MARK_MAX)),
+                _ => {}
+            }
             let op = PoolOp::SetSlow { drive, slow: !state.is_slow(drive) };
             self.propose_internal(ProposalKey::Drive(drive), Op::Pools(op));
         }

@@ -266,11 +266,13 @@ impl<'a> Loads<'a> {
         let keeps_copyset = |target: &Load| {
             target.node == source.node || sets.contains(&nodes_after(config, from, target.node))
         };
-        let guest = state.followed_guest(state.branches()[&branch].volume);
+        let volume = state.branches()[&branch].volume;
+        let guest = state.followed_guest(volume).map(|(node, _)| node);
         let avoided = state.avoided_drives(branch);
         let is_nearly_full = source.fill_with(0) + NEARLY_FULL >= self.full;
-        let stays_with_guest =
-            guest.is_some_and(|(node, _)| node == source.node) && !is_nearly_full && !avoided.contains(&from);
+        let stays_with_guest = guest.or(self.service.planner.follow.last_node(volume)) == Some(source.node)
+            && !is_nearly_full
+            && !avoided.contains(&from);
         let fits = |target: &Load| {
             config.member(target.drive).is_none()
                 && state.pool_of(target.drive) == state.pool_of(from)

@@ -56,7 +56,12 @@ impl Service {
         let mut known = std::mem::take(&mut self.planner.follow.stays);
         let mut due = Vec::new();
         for &volume in state.volumes().keys() {
-            let Some((node, wait)) = state.followed_guest(volume) else { continue };
+            let Some((node, wait)) = state.followed_guest(volume) else {
+                // A guest that was shut down usually returns to its node, so balancing must leave the replicas there.
+                let stay = known.remove(&volume).filter(|_| state.follow_after(volume).is_some());
+                self.planner.follow.stays.extend(stay.map(|stay| (volume, Stay { since: self.now, ..stay })));
+                continue;
+            };
             let new = Stay { node, since: self.now, remote_before_round: None, obstacle: None };
             let mut stay = known.remove(&volume).filter(|stay| stay.node == node).unwrap_or(new);
             if self.now.since(stay.since) >= wait {

@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 /// The leader's state for following guests.
 #[derive(Debug, Default)]
 pub(crate) struct Follow {
-    /// The attached volumes that have `follow_after`.
+    /// The volumes that have `follow_after`, and that this leader has seen attached.
     stays: BTreeMap<VolumeId, Stay>,
     next_check: Time,
     /// A round has started, and the drives' reports may not show its effect yet.
@@ -25,6 +25,10 @@ pub(crate) struct Follow {
 }
 
 impl Follow {
+    pub(super) fn last_node(&self, volume: VolumeId) -> Option<NodeId> {
+        self.stays.get(&volume).map(|stay| stay.node)
+    }
+
     pub(super) fn is_in_round(&self) -> bool {
         self.in_round
     }

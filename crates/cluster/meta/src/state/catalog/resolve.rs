@@ -68,8 +68,12 @@ impl MetaState {
     /// Returns the node of the volume's guest and the value of `follow_after`, if the volume has both.
     pub fn followed_guest(&self, volume: VolumeId) -> Option<(NodeId, Span)> {
         let node = self.branches.get(&self.volumes.get(&volume)?.branch)?.guest()?.node;
-        let (wait_ms, _) = self.layers_of(volume).number(Property::FollowAfter)?;
-        Some((node, Span::millis(wait_ms)))
+        Some((node, self.follow_after(volume)?))
+    }
+
+    /// Returns the volume's `follow_after`, unless that is off.
+    pub fn follow_after(&self, volume: VolumeId) -> Option<Span> {
+        self.layers_of(volume).number(Property::FollowAfter).map(|(wait_ms, _)| Span::millis(wait_ms))
     }
 
     /// Returns the volumes outside the trash that expire, each with its deadline in uptime.

@@ -2,11 +2,12 @@
 
 use super::guests_first::fleet_of;
 use super::pools::{complete, set_zones};
-use crate::common::fleet::{Fleet, clone_request, drive, snapshot_request};
+use crate::common::fleet::{Fleet, Purpose, clone_request, drive, snapshot_request};
 use leader::AdminRequest;
 use leader::admin::SnapshotName;
 use meta::pools::{PoolOp, PoolRequest};
-use proto::{BranchId, Span};
+use proto::control::MetaRequest;
+use proto::{BranchId, NodeId, Span};
 use std::collections::BTreeSet;
 
 const NODES: u32 = 7;
@@ -139,6 +140,19 @@ fn balancing_takes_local_replicas_only_from_a_nearly_full_drive() {
         fleet.replicas_on_node(branch, empty[0]) == 18 && fleet.state.index().moves.is_empty()
     });
     assert_nothing_moves(&mut fleet, 60);
+}
+
+#[test]
+fn balancing_leaves_the_replicas_on_the_node_of_a_guest_that_is_shut_down() {
+    let (mut fleet, branch, empty) = site("");
+    fleet.guest(empty[0], branch);
+    until_local(&mut fleet, branch, empty[0]);
+    let epoch = fleet.node_mut(empty[0]).sessions.remove(&branch).unwrap().epoch;
+    fleet.send(NodeId(empty[0]), Purpose::Other, MetaRequest::Detach { branch, epoch, clean: true });
+    fleet.replica_bytes.insert(branch, 3 * PERCENT);
+    fleet.run(Span::secs(120));
+    assert!(fleet.show("v").locality.is_none() && fleet.state.drives_of(branch).len() > 3);
+    assert_eq!(fleet.replicas_on_node(branch, empty[0]), CHUNKS);
 }
 
 #[test]

@@ -33,6 +33,7 @@ fn a_drive_is_slow_by_comparison_and_stays_so_until_it_is_clearly_fast() {
     assert!(report(&mut fleet, &[9000; 5]).is_empty());
     assert!(report(&mut fleet, &[20, 20, 20, 20, 900]).is_empty());
     assert_eq!(report(&mut fleet, &[100, 100, 5000, 5000, 5000]), [3, 4, 5]);
+    assert_eq!(report(&mut fleet, &[100; 5]), [3, 4, 5], "a new mark outlasts the load that it removes");
     assert!(MetaState::load(fleet.state.rows()).unwrap() == fleet.state);
     fleet.change_leader();
     assert_eq!(report(&mut fleet, &[0, 0, 5000, 5000, 5000]), [3, 4, 5]);
