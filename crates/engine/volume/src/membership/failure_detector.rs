@@ -25,7 +25,7 @@ use proto::bugs::Bug;
 use proto::control::ChangeCause;
 use proto::limits::{LEASE_EXPIRY_WAIT, RECONNECT_GRACE, RESPONSE_TIMEOUT, TIE_BREAK_AFTER};
 use proto::message::Request;
-use proto::{ChunkIndex, DriveId, MemberState, NodeId, Span, Time};
+use proto::{ChunkIndex, DriveId, List, MemberState, NodeId, Span, Time};
 use std::collections::VecDeque;
 
 /// How long a node may be disconnected during recovery, when connections are still being established.
@@ -178,8 +178,11 @@ impl FailureDetector {
 
     /// Determines again which drives are overdue, and returns the requests that have timed out.
     pub fn find_timeouts(&mut self, cx: &mut Context, window: &WriteWindow, resync: &Resync) -> Timeouts {
+        let gone = List::from_iter(
+            cx.peers.drives().filter(|&drive| self.waits_in_vain(cx, drive) && can_spare(cx, drive)),
+        );
         for drive in cx.peers.drives() {
-            let is_gone = self.waits_in_vain(cx, drive);
+            let is_gone = gone.contains(&drive);
             let (node, health) = (cx.peers.node_of(drive), &mut self.drives[drive]);
             let connected = node.connection.is_some();
             if connected && cx.now.since(node.since) > Span(3 * RESPONSE_TIMEOUT.0) {
@@ -200,7 +203,7 @@ impl FailureDetector {
                 Purpose::Verify(..) | Purpose::BeginResync(_) | Purpose::CreateTarget(_) => LONG_TIMEOUT,
                 Purpose::Compare(..) => FINGERPRINT_TIMEOUT,
                 Purpose::Copy(_) | Purpose::Ping => continue,
-                Purpose::Fetch(..) if self.waits_in_vain(cx, call.drive) => Span(0),
+                Purpose::Fetch(..) if gone.contains(&call.drive) => Span(0),
                 _ => RESPONSE_TIMEOUT,
             };
             let sent_at = call.since.max(cx.peers.node_of(call.drive).since).max(self.resumed_at);
@@ -501,6 +504,15 @@ fn others_suffice(cx: &Context, recovery: &Recovery, chunk: &Chunk, slot: Slot) 
             && !cx.peers.is_down(replica.drive)
     });
     chunk.node_count(complete) >= u32::from(cx.attached.settings.min_in_sync)
+}
+
+/// Whether each chunk on the drive has `min_in_sync` replicas elsewhere. If not, an early drop only prolongs the pause.
+fn can_spare(cx: &Context, drive: DriveIx) -> bool {
+    cx.members.chunks_on(drive).iter().all(|&index| {
+        let chunk = &cx.members[index];
+        let others = chunk.select(chunk.intersection, |replica| replica.drive != drive);
+        chunk.node_count(others) >= u32::from(cx.attached.settings.min_in_sync)
+    })
 }
 
 /// An overdue replica is no witness, because the session itself may be the one that is cut off.
