@@ -17,6 +17,7 @@ const SETTLE_FOR: u32 = 10;
 /// The samples for which a session stays with its owner after a loan, or after an attempt that failed.
 const STAY_AFTER_LOAN: u32 = 300;
 const STAY_AFTER_FAILURE: u32 = 60;
+const SETBACKS_MAX: u32 = 6;
 /// A session with less work per sample is not worth a move.
 const WORK_MIN: u64 = 100;
 
@@ -38,6 +39,8 @@ struct History {
     useless_for: u32,
     /// The remaining samples before the session may be lent again.
     stay_for: u32,
+    /// The attempts that have failed, and the loans that have slowed the session down. Each doubles the next stay.
+    setbacks: u32,
 }
 
 #[derive(Clone, Copy)]
@@ -96,7 +99,10 @@ impl Balancer {
                 // Either the guest needs less now, or the move has hurt it, as when it reads from the owner's drive.
                 let is_slower = session.work * 10 < history.work_before_loan * 9;
                 history.useless_for = if fits_one_shard || is_slower { history.useless_for + 1 } else { 0 };
-                history.stay_for = STAY_AFTER_LOAN;
+                if fits_one_shard {
+                    history.setbacks = 0;
+                }
+                history.stay_for = STAY_AFTER_LOAN << history.setbacks;
             }
             self.sessions.insert(session.branch, history);
         }
@@ -121,8 +127,14 @@ impl Balancer {
             .filter(|session| session.is_healthy && session.work >= WORK_MIN)
             .filter(|session| self.sessions[&session.branch].stay_for == 0)
             .max_by_key(|session| session.work)?;
-        let history =
-            History { work_before_loan: busiest.work, useless_for: 0, stay_for: STAY_AFTER_FAILURE };
+        let previous = &self.sessions[&busiest.branch];
+        let setbacks = (previous.setbacks + u32::from(previous.work_before_loan > 0)).min(SETBACKS_MAX);
+        let history = History {
+            work_before_loan: busiest.work,
+            useless_for: 0,
+            stay_for: STAY_AFTER_FAILURE << setbacks,
+            setbacks,
+        };
         self.sessions.insert(busiest.branch, history);
         Some((busiest.branch, to))
     }
@@ -172,6 +184,7 @@ mod tests {
         let mut balancer = balancer();
         next_move(&mut balancer, [95, 5], &[BUSY]);
         assert_eq!(next_move(&mut balancer, [95, 5], &[BUSY]), Some((STAY_AFTER_FAILURE, 1)));
+        assert_eq!(next_move(&mut balancer, [95, 5], &[BUSY]), Some((2 * STAY_AFTER_FAILURE, 1)));
     }
 
     #[test]

@@ -77,6 +77,9 @@ impl LocalSession {
     fn arrive(&mut self, cx: &mut Context) {
         self.runner.get_mut().expect("the session has arrived").forget_connections(cx.now);
         self.connect(cx);
+    }
+
+    fn announce_move(&self, cx: &mut Context) {
         let shard = cx.params.shard.index;
         cx.outbox.notice(Notice::SessionMoved { branch: self.branch, name: self.name.clone(), shard });
     }
@@ -173,12 +176,18 @@ impl Attachments {
         let id = local.attachment;
         match message {
             ToOwner::Running => {
+                loan.has_run = true;
                 loan.on_response().into_iter().for_each(|event| loan.forward(cx.outbox, event))
             }
             ToOwner::Returned(session) => {
+                let has_run = loan.has_run;
                 let held = loan.on_response();
                 local.runner = Runner::Own(*session);
                 local.arrive(cx);
+                // A declined offer comes back too, but the volume has never left.
+                if has_run {
+                    local.announce_move(cx);
+                }
                 held.into_iter().for_each(|event| local.send(cx.outbox, event));
                 self.all.get_mut(&id).expect("the attachment was found above").end_move(cx);
             }
@@ -256,6 +265,7 @@ impl Attachments {
             runner: Runner::Borrowed(*session, owner),
         };
         local.arrive(cx);
+        local.announce_move(cx);
         self.by_branch.insert(branch, id);
         self.all.get_mut(&id).expect("the attachment was just created").phase = Phase::Session(local);
     }

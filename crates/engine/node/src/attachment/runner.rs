@@ -128,6 +128,8 @@ pub(super) struct Loan {
     /// The leases that were sent last.
     leases: LeaseTable,
     is_revoked: bool,
+    /// Whether the borrower has accepted the offer.
+    pub has_run: bool,
     pub report: Box<Report>,
 }
 
@@ -141,6 +143,7 @@ impl Loan {
             held: Some(Vec::new()),
             leases,
             is_revoked: false,
+            has_run: false,
             report: report(now, session),
         }
     }
