@@ -58,8 +58,8 @@ pub(crate) struct Output {
     queue: VecDeque<Piece>,
     /// The buffer that is being filled. It follows everything in `queue`.
     tail: Vec<u8>,
-    /// A recycled buffer that becomes the next `tail`.
-    spare: Option<Vec<u8>>,
+    /// Recycled buffers, each of which can become the next `tail`.
+    spare: Vec<Vec<u8>>,
     bytes: usize,
 }
 
@@ -105,7 +105,7 @@ impl Output {
     /// Moves the current `tail` to the queue.
     fn queue_tail(&mut self) {
         if !self.tail.is_empty() {
-            let next_tail = self.spare.take().unwrap_or_default();
+            let next_tail = self.spare.pop().unwrap_or_default();
             self.queue.push_back(Piece::Bytes(std::mem::replace(&mut self.tail, next_tail)));
         }
     }
@@ -119,9 +119,11 @@ impl Output {
     }
     /// Takes back a buffer that `poll` returned, for reuse.
     pub fn recycle(&mut self, mut buffer: Vec<u8>) {
+        /// Several buffers are in use while the client reads slowly.
+        const SPARES_MAX: usize = 4;
         buffer.clear();
-        if self.spare.is_none() {
-            self.spare = Some(buffer);
+        if self.spare.len() < SPARES_MAX {
+            self.spare.push(buffer);
         }
     }
     /// Copies all queued output to the end of `out`.

@@ -365,7 +365,7 @@ pub enum Effect {
         /// Identifies the request in its response.
         token: u64,
         /// The request.
-        request: MetaRequest,
+        request: Box<MetaRequest>,
     },
     /// Passes [`Event::Mail`] to another shard of this process. Mail must not be lost or reordered.
     Mail {
@@ -548,6 +548,9 @@ pub enum Notice {
         /// The id of the verification.
         request: proto::RequestId,
         /// The result.
-        state: proto::verify::VerifyStatus,
+        state: Box<proto::verify::VerifyStatus>,
     },
 }
+
+// Each request causes several effects, so a rare variant must not make all of them larger.
+const _: () = assert!(size_of::<Effect>() <= 128);

@@ -84,7 +84,7 @@ impl MetadClient {
 
     /// Sends a report whose response is ignored. If the report is lost, metad repeats the command that caused it.
     pub fn notify(&mut self, outbox: &mut Outbox, request: MetaRequest) {
-        outbox.emit(Effect::Meta { token: self.next_token, request });
+        outbox.emit(Effect::Meta { token: self.next_token, request: Box::new(request) });
         self.next_token += 1;
     }
 

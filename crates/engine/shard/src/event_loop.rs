@@ -555,7 +555,9 @@ impl<C: StateMachine> Shard<C> {
                     let siblings = self.siblings.as_ref().expect("only a shard in a group has siblings");
                     siblings.shards.get(to).send(ToShard::Mail(mail));
                 }
-                Effect::Meta { token, request } => (self.control)(ToControl::Meta { token, request }),
+                Effect::Meta { token, request } => {
+                    (self.control)(ToControl::Meta { token, request: *request })
+                }
                 Effect::SharedCacheGet { token, names } => {
                     self.shared_cache.get(self.mailbox.sender(), token, names)
                 }

@@ -42,6 +42,7 @@ impl World {
                 self.schedule_transits(transit);
             }
             Effect::Meta { token, request } => {
+                let request = *request;
                 if let MetaRequest::Propose { branch, epoch, changes } = &request {
                     self.check_evidence(host, *branch, *epoch, changes);
                 }

@@ -184,9 +184,9 @@ impl Shards {
                 *link = link_of(shard, *link);
             }
             Effect::SharedCacheGet { ref mut token, .. } => *token = self.wait_for(vec![(shard, *token)]),
-            Effect::Meta { token, request } => match self.combiner.submit(shard, token, request) {
+            Effect::Meta { token, request } => match self.combiner.submit(shard, token, *request) {
                 Combined::Send { request, waiters } => {
-                    return Some(Effect::Meta { token: self.wait_for(waiters), request });
+                    return Some(Effect::Meta { token: self.wait_for(waiters), request: Box::new(request) });
                 }
                 Combined::Wait { prompts } => {
                     self.pending.extend(

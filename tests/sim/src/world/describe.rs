@@ -87,7 +87,9 @@ pub fn effect(e: &Effect) -> String {
         Effect::Send { link, bytes } => {
             format!("send {} bytes on {link:?}:{}", bytes.len(), frames(&bytes.clone().into_vec()))
         }
-        Effect::Meta { token, request: MetaRequest::Heartbeat { .. } } => format!("meta {token}: heartbeat"),
+        Effect::Meta { token, request } if matches!(**request, MetaRequest::Heartbeat { .. }) => {
+            format!("meta {token}: heartbeat")
+        }
         Effect::SharedCacheGet { token, names } => format!("shared cache #{token}: get {}", names.len()),
         Effect::SharedCachePut { entries } => format!("shared cache: put {}", entries.len()),
         other => format!("{other:?}"),

@@ -102,7 +102,7 @@ impl Verifications {
         // Maintenance submits the next range, or closes the session if it is now idle.
         outbox.needs_maintenance = true;
         if status.finished {
-            outbox.notice(Notice::Verified { request: id, state: status.clone() });
+            outbox.notice(Notice::Verified { request: id, state: Box::new(status.clone()) });
             self.report(id, metad, outbox);
         } else {
             self.ready.push(id);

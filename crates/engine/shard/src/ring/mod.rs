@@ -21,7 +21,7 @@ pub use setup::RingError;
 
 use io_uring::{IoUring, squeue, types};
 use op::{Operation, Step};
-use proto::{List, PageBuf, Payload, Span};
+use proto::{List, Map, PageBuf, Payload, Span};
 use slab::Slab;
 use std::collections::VecDeque;
 use std::io;
@@ -42,11 +42,9 @@ pub enum Sent {
     InFlight,
 }
 
-struct Pending<T: Send + 'static> {
+struct Pending<T> {
     fd: Fd,
     tag: T,
-    /// The tags of the writes that were appended to this one.
-    appended: List<T>,
     operation: Operation,
 }
 
@@ -64,6 +62,8 @@ pub struct Ring<T: Send + 'static> {
     fds: fds::Fds,
     /// Operations in flight. The slab key is the submission's `user_data`.
     ops: Slab<Pending<T>>,
+    /// The tags of the writes that were appended to the operation with this key.
+    appended: Map<usize, List<T>>,
     /// The key of the newest write, while it is not in the submission queue and can still grow.
     open_write: Option<usize>,
     done: VecDeque<Completion<T>>,
@@ -103,6 +103,7 @@ impl<T: Send> Ring<T> {
             uring,
             fds,
             ops: Slab::new(),
+            appended: Map::default(),
             open_write: None,
             done: VecDeque::new(),
             completed: Vec::new(),
@@ -194,16 +195,17 @@ impl<T: Send> Ring<T> {
             let len = pieces.iter().map(|pending| pending.len() as u64).sum();
             return self.begin(fd, tag, Operation::Punch { offset, len });
         }
-        if let Some(open) = self.open_write.map(|key| &mut self.ops[key])
+        if let Some(key) = self.open_write
+            && let open = &mut self.ops[key]
             && open.fd == fd
             && open.operation.append(offset, &mut pieces)
         {
-            return open.appended.push(tag);
+            return self.appended.entry(key).or_default().push(tag);
         }
         self.push_open_write();
         let operation = Operation::write(pieces, offset, 0);
         self.fds.begin(fd);
-        self.open_write = Some(self.ops.insert(Pending { fd, tag, appended: List::new(), operation }));
+        self.open_write = Some(self.ops.insert(Pending { fd, tag, operation }));
     }
 
     /// Queues a write that is durable when it completes. The kernel uses FUA if the device has it, and otherwise adds
@@ -308,7 +310,7 @@ impl<T: Send> Ring<T> {
 
     fn begin(&mut self, fd: Fd, tag: T, mut operation: Operation) {
         let entry = operation.entry(self.fds.begin(fd));
-        let key = self.ops.insert(Pending { fd, tag, appended: List::new(), operation });
+        let key = self.ops.insert(Pending { fd, tag, operation });
         self.push(&entry.user_data(key as u64));
     }
 
@@ -418,7 +420,7 @@ impl<T: Send> Ring<T> {
                         fds.end(pending.fd);
                         let written = if let Outcome::Written(result) = outcome { result } else { Ok(()) };
                         done.push_back(Completion { tag: pending.tag, outcome });
-                        let appended = pending.appended.into_iter();
+                        let appended = self.appended.remove(&key).unwrap_or_default().into_iter();
                         done.extend(
                             appended.map(|tag| Completion { tag, outcome: Outcome::Written(written) }),
                         );

@@ -134,10 +134,11 @@ unsafe impl<T: Copy> Send for ForKernel<T> {}
 
 impl Vector {
     /// Points the array at as many of `slices` as one operation can take.
-    fn fill<'a>(&mut self, slices: impl Iterator<Item = &'a [u8]>) {
+    fn fill<'a>(&mut self, mut slices: impl Iterator<Item = &'a [u8]>) {
         let iovec = |s: &[u8]| libc::iovec { iov_base: s.as_ptr().cast_mut().cast(), iov_len: s.len() };
         self.0.clear();
-        self.0.extend(slices.take(PIECES_MAX).map(iovec).map(ForKernel));
+        // The iterator is large, and each adapter would move it.
+        self.0.extend(slices.by_ref().take(PIECES_MAX).map(iovec).map(ForKernel));
     }
 }
 

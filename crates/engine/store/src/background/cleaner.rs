@@ -26,7 +26,6 @@ use crate::state::Disk;
 use crate::table::rows::page_of;
 use crate::table::{Allocation, Filter, TableEntry};
 use crate::write::intake::ExtentRange;
-use arrayvec::ArrayVec;
 use proto::bugs::Bug;
 use proto::limits::BLOCK;
 use proto::{List, Span, Time};
@@ -70,7 +69,7 @@ struct Copying {
     layer: LayerId,
     target: Target,
     /// Each original with the page of its copy.
-    blocks: ArrayVec<(LooseBlock, Page), 16>,
+    blocks: List<(LooseBlock, Page)>,
     /// The blocks that could not be read.
     failed: u16,
     writes_in_flight: usize,
@@ -250,13 +249,13 @@ impl Cleaner {
         let wants_home =
             is_dense || (self.needs.homes && usize::from(entry.loose) >= self.density_for_homes(disk));
 
-        let (target, originals): (_, ArrayVec<LooseBlock, 16>) = if layer.has_home() {
+        let (target, originals): (_, List<LooseBlock>) = if layer.has_home() {
             if !(self.needs.shadows || is_dense || vacates) {
                 return true;
             }
             let is_ready = |round| disk.is_committed(round) || Bug::SettleBeforeCheckpoint.fires();
             let pinned = disk.space.pinned_mask(layer.0);
-            let ready = ArrayVec::from_iter(
+            let ready = List::from_iter(
                 loose()
                     .filter(|(loose, round)| is_ready(*round) && pinned >> loose.block & 1 == 0)
                     .map(|(loose, _)| loose),
@@ -306,7 +305,7 @@ impl Cleaner {
         originals: &[LooseBlock],
     ) {
         let disk = cx.disk_mut();
-        let mut job = Copying { layer, target, blocks: ArrayVec::new(), failed: 0, writes_in_flight: 0 };
+        let mut job = Copying { layer, target, blocks: List::new(), failed: 0, writes_in_flight: 0 };
         let mut resolved = List::from([ResolvedBlock::ABSENT; 16]);
         for &original in originals {
             let copy = match target {
@@ -333,7 +332,7 @@ impl Cleaner {
         let gives_up =
             self.failing_since.is_some_and(|since| since + GIVE_UP_AFTER <= cx.now) && cx.intake.is_stalled();
         let job = &mut self.jobs[key];
-        let mut copies = ArrayVec::<_, 16>::new();
+        let mut copies = List::new();
         for (original, copy) in &job.blocks {
             match &read.blocks()[original.block as usize].bytes {
                 Some(bytes) => copies.push((*copy, bytes.clone())),

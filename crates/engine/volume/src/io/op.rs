@@ -76,7 +76,7 @@ pub(crate) struct Op {
     /// The number of edge reads of a write, or of writes of a fill, that are in progress.
     pub outstanding: usize,
     /// The old contents of the first and the last block of an unaligned write.
-    edges: [Option<Part>; 2],
+    edges: List<Option<Part>>,
     pub(super) lock: LockState,
 }
 
@@ -104,7 +104,7 @@ impl Op {
             is_discard: false,
             cancelled: false,
             outstanding: 0,
-            edges: [None, None],
+            edges: List::new(),
             lock,
         }
     }
@@ -140,6 +140,7 @@ impl Op {
     /// Stores the old contents of an edge block, and completes the payload once all edges have arrived.
     /// Returns `None` until then, and an error if an edge block is bad.
     pub fn merge_edge(&mut self, edge: Edge, old: Option<Part>) -> Option<Result<(), GuestError>> {
+        self.edges.resize_with(2, || None);
         self.edges[edge as usize] = old;
         self.outstanding -= 1;
         if self.outstanding > 0 {

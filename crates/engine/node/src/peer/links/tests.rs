@@ -40,9 +40,9 @@ fn agreed(process: u64, connection: u64) -> Negotiated {
 #[test]
 fn redial_backs_off_and_resets_after_a_working_connection() {
     let (mut links, mut out) = new_links();
-    assert_eq!(links.maintain(T0, &mut out), []);
+    assert_eq!(*links.maintain(T0, &mut out), []);
     let mut link = dialled(&mut out).unwrap();
-    assert_eq!(links.maintain(T0, &mut out), []);
+    assert_eq!(*links.maintain(T0, &mut out), []);
     assert!(out.is_empty(), "a peer is dialled once, and the node itself never");
     let mut now = T0;
     for wait in [100, 200, 400, 800, 1000, 1000] {
@@ -114,14 +114,14 @@ fn idle_link_is_pinged_and_times_out_without_a_response() {
     };
     assert_eq!((hello.from, hello.to, hello.process), (NodeId(1), NodeId(2), ProcessNumber(5)));
     links.on_hello_response(T0, link, 0, agreed(3, 1)).unwrap();
-    assert_eq!(links.maintain(T0 + Span::millis(999), &mut out), []);
+    assert_eq!(*links.maintain(T0 + Span::millis(999), &mut out), []);
     assert!(!links.has_output());
-    assert_eq!(links.maintain(T0 + PING_INTERVAL, &mut out), []);
+    assert_eq!(*links.maintain(T0 + PING_INTERVAL, &mut out), []);
     assert!(links.has_output(), "a ping is queued");
     links.send_all(&mut out);
     assert!(matches!(out.pop_front(), Some(Effect::Send { .. })));
-    assert_eq!(links.maintain(T0 + PING_INTERVAL + Span::millis(1999), &mut out), []);
-    assert_eq!(links.maintain(T0 + PING_INTERVAL + RESPONSE_TIMEOUT, &mut out), [link]);
+    assert_eq!(*links.maintain(T0 + PING_INTERVAL + Span::millis(1999), &mut out), []);
+    assert_eq!(*links.maintain(T0 + PING_INTERVAL + RESPONSE_TIMEOUT, &mut out), [link]);
 }
 
 #[test]
@@ -193,7 +193,7 @@ fn stalled_handshake_times_out() {
     let (mut links, mut out) = new_links();
     links.maintain(T0, &mut out);
     let link = dialled(&mut out).unwrap();
-    assert_eq!(links.maintain(T0 + HANDSHAKE_TIMEOUT, &mut out), [link]);
+    assert_eq!(*links.maintain(T0 + HANDSHAKE_TIMEOUT, &mut out), [link]);
     links.on_accepted(T0, LinkId(1 << 63), NodeId(2));
     assert!(links.maintain(T0 + HANDSHAKE_TIMEOUT, &mut out).contains(&LinkId(1 << 63)));
 }

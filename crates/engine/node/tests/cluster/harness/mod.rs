@@ -436,7 +436,7 @@ impl Cluster {
                 }
             }
             Effect::Meta { token, request } => {
-                let response = self.metad.request(id, request);
+                let response = self.metad.request(id, *request);
                 self.schedule(self.metad_delay, id, Input::Event(Event::Meta { token, response }));
             }
             Effect::ExportOpened { export, info } => drop(self.seen.opened.insert(export, info)),
