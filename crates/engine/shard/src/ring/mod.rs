@@ -12,6 +12,7 @@
 
 mod fds;
 mod op;
+mod pairing;
 mod setup;
 pub mod tag;
 
@@ -66,6 +67,7 @@ pub struct Ring<T: Send + 'static> {
     appended: Map<usize, List<T>>,
     /// The key of the newest write, while it is not in the submission queue and can still grow.
     open_write: Option<usize>,
+    pairing: pairing::Pairing,
     done: VecDeque<Completion<T>>,
     /// Scratch list of `reap`, kept to avoid allocation.
     completed: Vec<(u64, i32)>,
@@ -105,6 +107,7 @@ impl<T: Send> Ring<T> {
             ops: Slab::new(),
             appended: Map::default(),
             open_write: None,
+            pairing: pairing::Pairing::default(),
             done: VecDeque::new(),
             completed: Vec::new(),
             dropping: false,
@@ -216,6 +219,7 @@ impl<T: Send> Ring<T> {
 
     fn push_open_write(&mut self) {
         if let Some(key) = self.open_write.take() {
+            self.pairing.on_queued(&self.ops[key].operation);
             self.push_pending(key);
         }
     }
@@ -309,6 +313,7 @@ impl<T: Send> Ring<T> {
     }
 
     fn begin(&mut self, fd: Fd, tag: T, mut operation: Operation) {
+        self.pairing.on_queued(&operation);
         let entry = operation.entry(self.fds.begin(fd));
         let key = self.ops.insert(Pending { fd, tag, operation });
         self.push(&entry.user_data(key as u64));
@@ -338,15 +343,23 @@ impl<T: Send> Ring<T> {
     pub fn submit_and_wait(&mut self, wait: Option<Span>) -> io::Result<()> {
         self.push_open_write();
         let timeout = if self.done.is_empty() { wait } else { Some(Span(0)) };
+        let pair = self.pairing.take_limit().filter(|limit| timeout.is_none_or(|timeout| timeout > *limit));
+        let timeout = pair.or(timeout);
         self.enter_calls += 1;
         let result = match timeout {
             None => self.uring.submit_and_wait(1),
             Some(span) => {
                 let time = types::Timespec::from(Duration::from_nanos(span.0));
-                self.uring.submitter().submit_with_args(1, &types::SubmitArgs::new().timespec(&time))
+                self.uring.submitter().submit_with_args(
+                    1 + usize::from(pair.is_some()),
+                    &types::SubmitArgs::new().timespec(&time),
+                )
             }
         };
         self.reap();
+        if pair.is_some() && self.done.len() < 2 {
+            self.pairing.on_timeout();
+        }
         match result {
             Ok(_) => Ok(()),
             Err(e)
@@ -371,6 +384,8 @@ impl<T: Send> Ring<T> {
             return self.submit_and_wait(wait);
         }
         self.push_open_write();
+        // Polling has no wake-up to save.
+        self.pairing.take_limit();
         if !self.uring.submission().is_empty() {
             self.enter_calls += 1;
             // The next call reports a lasting error.
