@@ -80,6 +80,9 @@ pub enum Step {
     SecondDrives,
     /// Writes another volume until this percentage of each drive is in use.
     FillDrives(u64),
+    /// Writes every block of the drives' files, and turns off discards. A write into a hole needs a kernel worker and
+    /// the file system's journal, which neither a real drive nor the files of the other systems do.
+    DenseDrives,
     /// Creates the file for [`Probe::RawFile`].
     RawFile,
     /// Moves the drives and the raw file to loop devices. The drives become write-through.

@@ -3,7 +3,7 @@
 use crate::bench::scenario::{Job, Layout, Step};
 use anyhow::{Result, ensure};
 use e2e::files::LoopDevice;
-use e2e::{Cluster, Host, Json, qemu, wait_until};
+use e2e::{Cluster, Host, Json, Run, qemu, wait_until};
 use rand::{Rng, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 use std::fs::File;
@@ -107,6 +107,7 @@ impl Subject {
             Step::ExceedMap(factor) => limit_map(cluster, self.volume_mib * MAP_BYTES_PER_MIB / factor)?,
             Step::SecondDrives => add_second_drives(cluster)?,
             Step::FillDrives(percent) => fill_drives(cluster, *percent)?,
+            Step::DenseDrives => make_drives_dense(cluster)?,
             Step::RawFile => {
                 File::create(cluster.path(RAW_FILE))?.set_len(self.volume_mib << 20)?;
                 cluster.fio_on_file(RAW_FILE, FILL)?.finish()?;
@@ -175,6 +176,21 @@ fn write_zeroes(cluster: &Cluster, volume: &str) -> Result<()> {
     let mib = cluster.show(volume)?.uint("size_bytes")? >> 20;
     let writes = (0..mib).step_by(1024).map(|at| format!("write -z {at}M {}M", (mib - at).min(1024)));
     qemu::io(&cluster.uri("n1", volume), &Vec::from_iter(writes))
+}
+
+fn make_drives_dense(cluster: &Cluster) -> Result<()> {
+    for node in cluster.nodes() {
+        cluster.signal(&node, "TERM")?;
+        cluster.edit_config(&node, "", "discard_mib_per_sec = 0\n")?;
+        let files = ["if", "of"].map(|key| format!("{key}={}", cluster.drive_path(&node).display()));
+        cluster
+            .program("dd")
+            .args(files)
+            .words("bs=4M iflag=direct oflag=direct conv=notrunc,fsync")
+            .run()?;
+        cluster.start(&node)?;
+    }
+    Ok(())
 }
 
 fn limit_map(cluster: &Cluster, bytes: u64) -> Result<()> {
