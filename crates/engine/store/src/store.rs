@@ -2,7 +2,8 @@
 //!
 //! [`Store`] owns the parts and routes each event to them. Handlers mostly just record what happened.
 //! Afterwards [`Store::advance`] lets every part start whatever work has become possible, always in the same
-//! order. After reads and writes, it runs only once for the whole iteration of the event loop.
+//! order. Guest I/O only starts journal writes and flushes, once for the whole iteration of the event loop, and
+//! leaves the background parts to a timer.
 //! Operations that span several parts, such as admitting and applying a write, are methods of `Store`
 //! in [`crate::write`] and [`crate::replica`].
 
@@ -10,6 +11,7 @@ use crate::background::bad_blocks::BadBlockReporter;
 use crate::background::cleaner::Cleaner;
 use crate::background::discard::Discarder;
 use crate::background::gc::{Deps, GarbageCollector};
+use crate::background::pace::Pace;
 use crate::background::scrub::Scrubber;
 use crate::background::watchdog::Watchdog;
 use crate::checkpoint::Checkpointer;
@@ -38,6 +40,7 @@ pub struct Store {
     on_loss: OnLoss,
     /// True if [`Store::advance`] has not run since the last event.
     is_advance_owed: bool,
+    pace: Pace,
     /// True once metad has confirmed this mount, or an earlier mount in the same boot.
     pub(crate) trusted: bool,
     /// The bytes of data that have been written to replicas since the mount, each counted once.
@@ -79,6 +82,7 @@ impl Store {
         let mut cx = Context::new(params.now, params.cluster);
         cx.durability.set_volatile_cache(params.volatile_cache);
         Store {
+            pace: Pace::new(cx.now),
             recovery: Some(Box::new(Recovery::start(&mut cx, params, on_loss))),
             cx,
             on_loss,
@@ -113,6 +117,7 @@ impl Store {
         assert!(!self.cx.has_effects(), "all effects must be polled before the next event");
         self.cx.now = self.cx.now.max(now);
         self.is_advance_owed = self.cx.phase == Phase::Running && self.is_guest_io(&event);
+        let ends_iteration = matches!(event, Event::IterationEnd);
         match event {
             Event::Io { io, result } => self.on_io(io, result),
             Event::Request { source, frame } => self.on_request(source, frame),
@@ -152,10 +157,14 @@ impl Store {
         self.is_advance_owed &= self.cx.phase == Phase::Running;
         if self.is_advance_owed {
             self.admit_unblocked();
+            return;
+        }
+        if ends_iteration && !self.awaits_background() && self.pace.postpone(self.cx.now) {
+            self.advance_guest_io();
         } else {
             self.advance();
-            self.watchdog.advance(&mut self.cx);
         }
+        self.watchdog.advance(&mut self.cx);
     }
 
     /// Returns whether the event is a step of a read or write. One iteration of the event loop may have hundreds.
@@ -194,14 +203,41 @@ impl Store {
         if self.can_seal() {
             next = next.min(if cx.intake.has_queued() { cx.now } else { self.watermarks.deadline() });
         }
+        next.min(cx.flusher.deadline()).min(self.pace.deadline())
+    }
+
+    /// Returns the earliest timer of the background parts of a mounted store.
+    fn background_deadline(&self) -> Time {
+        let cx = &self.cx;
+        let mut next = self.discarder.deadline(cx).min(self.cleaner.deadline(cx));
         if cx.phase == Phase::Running {
             next = next
                 .min(self.collector.deadline())
                 .min(self.scrubber.deadline())
                 .min(self.reporter.deadline());
         }
-        next = next.min(self.discarder.deadline(cx)).min(self.cleaner.deadline(cx));
-        next.min(cx.flusher.deadline()).min(self.checkpointer.deadline(cx)).min(self.allocator.deadline())
+        next.min(self.checkpointer.deadline(cx)).min(self.allocator.deadline())
+    }
+
+    /// Returns whether a request, a mount or a shutdown waits for the background parts.
+    fn awaits_background(&self) -> bool {
+        self.cx.phase != Phase::Running
+            || self.on_loss == OnLoss::Skip
+            || self.cx.intake.is_stalled()
+            || self.allocator.deadline() != Time::NEVER
+    }
+
+    /// Starts the journal writes and the flush that this iteration's requests need.
+    fn advance_guest_io(&mut self) {
+        self.admit_unblocked();
+        if self.cx.intake.take_seal_request() {
+            self.seal_batches();
+        }
+        if self.awaits_background() {
+            return self.advance();
+        }
+        self.cx.complete_durable_requests();
+        self.cx.start_flush_if_due();
     }
 
     /// Starts all work that can proceed without another event.
@@ -238,6 +274,9 @@ impl Store {
         cx.start_flush_if_due();
         if cx.phase == Phase::MarkingClean && cx.disk().superblock.clean && !cx.has_io_in_flight() {
             self.finish_close();
+        }
+        if self.cx.phase.is_mounted() {
+            self.pace.on_pass(self.cx.now, self.background_deadline());
         }
     }
 

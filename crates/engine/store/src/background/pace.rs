@@ -1,0 +1,55 @@
+//! Decides when a store polls its background parts.
+//!
+//! Each part runs at its own deadline, and after its own I/O. Guest I/O also creates work for them, such as a
+//! checkpoint, but that work can wait. Polling all parts after each request would add to every guest's latency.
+
+use proto::{Span, Time};
+
+/// The interval between two passes during guest I/O.
+const BUSY_INTERVAL: Span = Span::millis(2);
+/// The longest delay of a pass after the last guest I/O. A timer that expires before the kernel's next tick would
+/// make each sleep reprogram the hardware timer.
+const TRAILING_DELAY: Span = Span::millis(20);
+
+pub(crate) struct Pace {
+    last_pass: Time,
+    deadline: Time,
+}
+
+impl Pace {
+    pub fn new(now: Time) -> Pace {
+        Pace { last_pass: now, deadline: Time::NEVER }
+    }
+
+    /// Records a pass, after which the parts' earliest timer is `deadline`.
+    pub fn on_pass(&mut self, now: Time, deadline: Time) {
+        *self = Pace { last_pass: now, deadline };
+    }
+
+    /// Postpones the pass after some guest I/O. Returns false if it is due now.
+    pub fn postpone(&mut self, now: Time) -> bool {
+        self.deadline = self.deadline.min(now + TRAILING_DELAY);
+        now < self.deadline.min(self.last_pass + BUSY_INTERVAL)
+    }
+
+    /// Returns the latest time for the next pass.
+    pub fn deadline(&self) -> Time {
+        self.deadline
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_postponed_pass_has_a_deadline() {
+        let now = Time::ZERO + Span::secs(1);
+        let mut pace = Pace::new(now);
+        assert!(pace.postpone(now));
+        assert_eq!(pace.deadline(), now + TRAILING_DELAY);
+        assert!(!pace.postpone(now + BUSY_INTERVAL));
+        pace.on_pass(now, now);
+        assert!(!pace.postpone(now));
+    }
+}
