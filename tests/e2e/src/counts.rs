@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 
 /// The directory of the counters, in the work directory.
 const COUNTS_DIR: &str = "counts";
-/// The requests during which queues and pools may grow to their working size.
-const WARM_UP_REQUESTS: u64 = 10_000;
+/// The requests during which queues and pools may grow to their working size, for each request in flight.
+const WARM_UP_REQUESTS: u64 = 8_000;
 /// A job that only keeps its volume attached.
 const IDLE_JOB: &str = "--rw=randread --bs=4k --rate_iops=1";
 
@@ -54,7 +54,9 @@ impl Cluster {
         // Background work that is left from an earlier job would be subtracted from this one.
         self.wait_for_idle_drives()?;
         let idle = self.count_rates(volume, IDLE_JOB, 2, period)?;
-        let busy = self.count_rates(volume, options, WARM_UP_REQUESTS, period)?;
+        let depth = options.split(' ').filter_map(|option| option.strip_prefix("--iodepth=")).next_back();
+        let warm_up = WARM_UP_REQUESTS * depth.map_or(Ok(1), str::parse::<u64>)?;
+        let busy = self.count_rates(volume, options, warm_up, period)?;
         let requests = busy[0] - idle[0];
         ensure!(requests >= 1.0, "the job `{options}` stalled on volume {volume}");
         let [allocations, copies, copied_bytes, short_copy_bytes] =
