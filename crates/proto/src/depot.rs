@@ -93,7 +93,8 @@ mod tests {
         let mut allocated = 0;
         for _ in 0..10_000 {
             depot.refill(&mut producer, BATCH);
-            consumer.push(producer.pop().unwrap_or_else(|| allocated += 1));
+            allocated += usize::from(producer.is_empty());
+            consumer.push(producer.pop().unwrap_or(0_u8));
             depot.restock(&mut consumer, BATCH);
         }
         assert_eq!(allocated, 2 * BATCH);

@@ -58,10 +58,6 @@ impl Want {
 }
 
 #[derive(Clone, Debug)]
-#[expect(
-    clippy::large_enum_variant,
-    reason = "most outputs are frames, and boxing them would cost an allocation per read"
-)]
 pub(crate) enum Output {
     Send {
         node: NodeId,
