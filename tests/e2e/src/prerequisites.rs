@@ -48,6 +48,7 @@ fn package_of(program: &str) -> &str {
         "chromedriver" => "chromium-driver",
         "dpkg-shlibdeps" => "dpkg-dev",
         "ping" => "iputils-ping",
+        "pkill" => "procps",
         "xz" => "xz-utils",
         "strip" => "binutils",
         "systemd-nspawn" => "systemd-container",

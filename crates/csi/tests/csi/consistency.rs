@@ -221,6 +221,7 @@ fn a_freeze_ends_if_its_process_is_stopped_or_its_device_has_failed() -> Result<
     if !can_mount()? {
         return Ok(());
     }
+    e2e::prerequisites::require(&["pkill"])?;
     let cluster = start_cluster(&Host::shared()?, "2GiB")?;
     let controller = Plugin::controller(&cluster)?;
     let worker = Worker::start(&cluster, "n1")?;
