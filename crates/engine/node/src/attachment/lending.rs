@@ -9,7 +9,7 @@
 //! stays where it is.
 
 use super::requests::{PendingRequest, Requester};
-use super::runner::{Loan, Owner, Runner};
+use super::runner::{Loan, Move, Owner, Runner};
 use super::session::LocalSession;
 use super::{Attachment, Attachments, Context, Phase};
 use crate::balancer::SessionLoad;
@@ -19,21 +19,13 @@ use crate::mail::{LeaseTable, Message, SessionKey, ToBorrower, ToOwner};
 use crate::outbox::Task;
 use crate::peer::Endpoint;
 use proto::control::{SessionKind, VolumeRef};
-use proto::{BranchId, DriveId, NodeId, Span, Ticket, Time, VolumeId};
+use proto::{BranchId, DriveId, NodeId, Span, Ticket, VolumeId};
 use volume::{Effect, Event, GuestOp, Session};
 
 /// The longest time for which a guest's requests are queued in preparation for a move.
 const PAUSE_MAX: Span = Span::millis(200);
 /// How often a move checks its progress. Polling keeps these checks out of the path of ordinary requests.
 const CHECK_INTERVAL: Span = Span::millis(1);
-
-/// A move that waits for its session to come to rest.
-pub(super) struct Move {
-    to: u8,
-    deadline: Time,
-    is_flush_submitted: bool,
-    pub check_at: Time,
-}
 
 /// Returns whether this shard's handshakes show all `drives` as healthy, so that a session loses no replica by
 /// arriving here.

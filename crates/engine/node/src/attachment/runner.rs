@@ -21,6 +21,14 @@ use volume::{Event, Session};
 /// How often a borrower describes the session to the owner.
 const REPORT_INTERVAL: Span = Span::millis(100);
 
+/// A move that waits for its session to come to rest.
+pub(super) struct Move {
+    pub to: u8,
+    pub deadline: Time,
+    pub is_flush_submitted: bool,
+    pub check_at: Time,
+}
+
 /// A session as one shard sees it.
 pub(super) enum Runner {
     Own(Session),

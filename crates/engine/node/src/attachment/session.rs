@@ -6,9 +6,8 @@
 
 use super::attach::Attaching;
 use super::exports::{self, Export};
-use super::lending::Move;
 use super::requests::PendingRequest;
-use super::runner::{Runner, comes_from_owner};
+use super::runner::{Move, Runner, comes_from_owner};
 use super::{Attachment, Attachments, Context, Instance, Phase, Verifications};
 use crate::event::{ExportInfo, Notice, ResumePoint};
 use crate::ids::AttachmentId;
