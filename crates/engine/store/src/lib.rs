@@ -37,7 +37,6 @@
 #![warn(missing_docs)]
 
 mod background;
-mod bitmap;
 mod check;
 mod checkpoint;
 mod context;

@@ -4,7 +4,6 @@
 //! at the same time. A second copy of each slot holds the *applied* state, which is the only state that
 //! the table log may show. Callers decide whether a change is permitted; this module does not.
 
-use crate::bitmap::Bitmap;
 use crate::event::Source;
 use crate::format::slot::{
     BranchRecord, EXTENTS_PER_WINDOW, GENERATIONS_PER_WINDOW, RECORD_SLOT, ReplicaRecord, RetentionWindow,
@@ -12,6 +11,7 @@ use crate::format::slot::{
 };
 use crate::ids::{BranchIndex, ReplicaIndex, SlotIndex};
 use crate::table::ExtentIndex;
+use proto::bitmap::Bitmap;
 use proto::control::StoredReplica;
 use proto::limits::BLOCKS_PER_EXTENT;
 use proto::{
@@ -551,7 +551,7 @@ impl Records {
     }
 
     pub fn take_dirty(&mut self) -> Option<SlotIndex> {
-        (self.dirty.len() > 0).then(|| self.dirty.take_next(0))?.map(SlotIndex)
+        (!self.dirty.is_empty()).then(|| self.dirty.take_next(0))?.map(SlotIndex)
     }
 
     /// Returns the first slot from `from` on whose applied content is not empty.
@@ -734,7 +734,7 @@ impl GcSchedule {
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.scan_from.is_none() && self.singles.len() == 0
+        self.scan_from.is_none() && self.singles.is_empty()
     }
 
     /// Schedules all extents. A running scan finishes first, or frequent deletions would keep it from reaching the end.
@@ -745,7 +745,7 @@ impl GcSchedule {
 
     /// Begins a step. The scan and the individually scheduled extents take turns.
     pub(crate) fn begin_step(&mut self) {
-        self.is_scanning = self.singles.len() == 0 || (self.scan_from.is_some() && !self.is_scanning);
+        self.is_scanning = self.singles.is_empty() || (self.scan_from.is_some() && !self.is_scanning);
     }
 
     /// Removes and returns the next extent of this step.

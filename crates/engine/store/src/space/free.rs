@@ -9,8 +9,8 @@
 //!   every page intact that the checkpoint or the journal names.
 //! - A pinned page is not reused.
 
-use crate::bitmap::Bitmap;
 use crate::format::layout::{Layout, Page, Pages};
+use proto::bitmap::Bitmap;
 use proto::bugs::Bug;
 use proto::{List, Map};
 use std::collections::{BTreeMap, VecDeque};
@@ -77,7 +77,7 @@ impl FreeSpace {
     }
 
     pub fn has_whole(&self) -> bool {
-        self.whole.len() > 0
+        !self.whole.is_empty()
     }
 
     /// Returns the pages of an extent that can be allocated now.
@@ -292,12 +292,12 @@ impl FreeSpace {
     }
 
     pub fn has_undiscarded(&self) -> bool {
-        self.undiscarded.iter().any(|extents| extents.len() > 0)
+        self.undiscarded.iter().any(|extents| !extents.is_empty())
     }
 
     /// Makes the recently freed extents due for a discard. Does nothing and returns false while older ones remain.
     pub fn age_undiscarded(&mut self) -> bool {
-        let is_exhausted = self.undiscarded[1].len() == 0;
+        let is_exhausted = self.undiscarded[1].is_empty();
         if is_exhausted {
             self.undiscarded.swap(0, 1);
         }

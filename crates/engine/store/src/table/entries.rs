@@ -1,8 +1,8 @@
 //! The packed storage of the layers: 32 bytes each, in segments that exist only while they are in use.
 
-use crate::bitmap::Bitmap;
 use crate::format::states::States;
 use crate::ids::{LayerId, ReplicaIndex};
+use proto::bitmap::Bitmap;
 use proto::{Epoch, Generation, Version};
 use slab::Slab;
 use std::collections::{BTreeMap, VecDeque};
@@ -260,7 +260,7 @@ impl Entries {
     }
 
     pub fn any(&self, filter: Filter) -> bool {
-        self.halves.iter().any(|half| half.matching[filter as usize].len() > 0)
+        self.halves.iter().any(|half| !half.matching[filter as usize].is_empty())
     }
 
     /// Returns the memory that the layers with a home take, in bytes.

@@ -11,13 +11,13 @@ mod entries;
 mod map;
 pub mod rows;
 
-use crate::bitmap::Bitmap;
 use crate::format::log::{LayerRecord, LooseBlock};
 use crate::ids::{LayerId, ReplicaIndex, Round};
 pub use chain::{ExtentIndex, MarkerState};
 pub use entries::{Allocation, Filter, TableEntry};
 use entries::{ENTRY_BYTES, Entries, OWNER_BYTES};
 use map::{BLOCK_BYTES, BlockMap};
+use proto::bitmap::Bitmap;
 use proto::{Epoch, Generation};
 use slab::Slab;
 
@@ -124,7 +124,7 @@ impl Table {
     ) -> LayerId {
         let layer = LayerId(home.unwrap_or_else(|| {
             let unused =
-                (self.unused_sparse.len() > 0).then(|| self.unused_sparse.take_next(self.sparse_cursor));
+                (!self.unused_sparse.is_empty()).then(|| self.unused_sparse.take_next(self.sparse_cursor));
             self.sparse_cursor = unused.flatten().unwrap_or(self.sparse_end);
             LayerId::FIRST_SPARSE.0 + self.sparse_cursor
         }));

@@ -2,7 +2,7 @@
 
 /// A set of `u32` values. Its memory grows with the largest member.
 #[derive(Default, Clone)]
-pub(crate) struct Bitmap {
+pub struct Bitmap {
     words: Vec<u64>,
     /// One bit for each word that is not zero, so that a search of a 1 TiB drive reads at most 32 KiB.
     summary: Vec<u64>,
@@ -19,10 +19,17 @@ fn first_bit(words: &[u64], from: usize) -> Option<usize> {
 }
 
 impl Bitmap {
+    /// Returns the number of members.
     pub fn len(&self) -> u32 {
         self.len
     }
 
+    /// Returns whether the set has no members.
+    pub fn is_empty(&self) -> bool {
+        self.len == 0
+    }
+
+    /// Returns whether the value is a member.
     pub fn contains(&self, value: u32) -> bool {
         self.words.get(value as usize / 64).is_some_and(|word| word >> (value % 64) & 1 == 1)
     }
@@ -34,6 +41,7 @@ impl Bitmap {
         self.len > before
     }
 
+    /// Adds all values of the range.
     pub fn insert_range(&mut self, range: std::ops::Range<u32>) {
         for index in (range.start / 64..range.end.div_ceil(64)).rev() {
             let from = |value: u32| u64::MAX.checked_shl(value.saturating_sub(index * 64)).unwrap_or(0);
@@ -80,6 +88,7 @@ impl Bitmap {
     }
 
     /// Returns the members, with the greatest first.
+    #[expect(clippy::missing_panics_doc, reason = "there are at most 2^26 words")]
     pub fn descending(&self) -> impl Iterator<Item = u32> {
         let count = u32::try_from(self.words.len()).expect("the members are 32-bit values");
         let used = (0..count).rev().filter(|index| self.words[*index as usize] != 0);
