@@ -380,7 +380,10 @@ pub(crate) fn respond(cx: &mut Context, response: Deferred) {
         Deferred::Done(to) => cx.reply(to, Reply::Done),
         Deferred::Deleted { replicas } => cx.emit(Effect::Deleted { replicas }),
         Deferred::RetentionApplied { branch, index } => {
-            if let Ok(branch) = branch_mut(cx, branch) {
+            // Replacing its only replica before the flush has recreated the branch without the list.
+            if let Ok(branch) = branch_mut(cx, branch)
+                && index <= branch.record.retention.index
+            {
                 branch.flushed_list = branch.flushed_list.max(index);
             }
             cx.emit(Effect::RetentionApplied { branch, index });
