@@ -219,12 +219,13 @@ impl Store {
         next.min(self.checkpointer.deadline(cx)).min(self.allocator.deadline())
     }
 
-    /// Returns whether a request, a mount or a shutdown waits for the background parts.
+    /// Returns whether a request, a repair, a mount or a shutdown waits for the background parts.
     fn awaits_background(&self) -> bool {
         self.cx.phase != Phase::Running
             || self.on_loss == OnLoss::Skip
             || self.cx.intake.is_stalled()
             || self.allocator.deadline() != Time::NEVER
+            || self.reporter.deadline() <= self.cx.now
     }
 
     /// Starts the journal writes and the flush that this iteration's requests need.

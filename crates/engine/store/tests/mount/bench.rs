@@ -63,6 +63,8 @@ impl Bench {
             let Some(io) = ios.first().copied() else { break };
             let result = self.medium.complete(io);
             self.store.handle(self.now, Event::Io { io, result });
+            self.collect_effects();
+            self.store.handle(self.now, Event::IterationEnd);
         }
     }
     /// Submits the store's I/O without completing it, records its other effects, and returns the new I/O's ids.
