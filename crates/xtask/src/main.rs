@@ -9,6 +9,7 @@ mod fuzz;
 mod image;
 mod package;
 mod previous;
+mod tools;
 mod verify;
 
 use anyhow::Result;

@@ -3,13 +3,12 @@
 use super::harness::{self, IgnoredTest};
 use super::results::{self, Results, clock_time};
 use super::suites::{self, Need, Queue, Suite, Work};
-use crate::{package, previous};
+use crate::{package, previous, tools};
 use anyhow::{Context, Result, ensure};
-use e2e::{Run, binaries, prerequisites};
+use e2e::{Run, binaries};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::fs::File;
-use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -238,7 +237,7 @@ impl Runner<'_> {
             .arg(&test.program.executable);
         command.words("--ignored --nocapture --exact").arg(&test.name).current_dir(&test.program.package_dir);
         // With `CI`, a test fails instead of being skipped.
-        command.envs(variables).env("PATH", path_with_tools()?).env("CI", "true");
+        command.envs(variables).env("PATH", tools::path()?).env("CI", "true");
         // The backtrace of an error would push its message out of the lines that are printed.
         command.env("RUST_LIB_BACKTRACE", "0");
         let status = command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).status()?;
@@ -267,42 +266,6 @@ fn provide(need: Need) -> Result<Variables> {
                 ("BLOCKD_PREVIOUS_PACKAGE", release.package.into()),
             ]
         }
-        Need::Tool(program) => install_tool(program).map(|()| Vec::new())?,
+        Need::Tool(program) => tools::install(program).map(|()| Vec::new())?,
     })
-}
-
-/// Returns the directory that has a conda environment for each installed tool.
-fn tools_dir() -> PathBuf {
-    binaries::target_dir().join("tools")
-}
-
-fn install_tool(program: &str) -> Result<()> {
-    let is_installed = |program: &str| prerequisites::missing_packages(&[program]).is_none();
-    let prefix = tools_dir().join(program);
-    if is_installed(program) || prefix.join("bin").join(program).exists() {
-        return Ok(());
-    }
-    let installer = ["micromamba", "mamba", "conda"].into_iter().find(|program| is_installed(program));
-    let advice =
-        format!("`{program}` is missing; put it on the PATH, or install micromamba, which can download it");
-    eprintln!("Installing {program} from conda-forge in {}", prefix.display());
-    let package = match program {
-        // The package `minio` is a client library.
-        "minio" => "minio-server",
-        "kube-apiserver" => "kubernetes-server",
-        same_name => same_name,
-    };
-    let mut create = Command::new(installer.context(advice)?);
-    create
-        .words(&format!("create --yes --channel conda-forge {package} --prefix"))
-        .arg(&prefix)
-        .run()
-        .map(drop)
-}
-
-/// Returns the `PATH`, followed by the directories of the tools that were installed from conda-forge.
-pub fn path_with_tools() -> Result<OsString> {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let tools = std::fs::read_dir(tools_dir()).into_iter().flatten().flatten();
-    Ok(std::env::join_paths(std::env::split_paths(&path).chain(tools.map(|tool| tool.path().join("bin"))))?)
 }

@@ -5,10 +5,9 @@
 
 use super::default;
 use super::harness::IgnoredTest;
-use crate::fuzz;
+use crate::{fuzz, tools};
 use anyhow::{Result, ensure};
 use e2e::{Run, binaries};
-use std::process::Command;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 /// The name of the suite that consists of `cargo xtask verify`.
@@ -276,8 +275,7 @@ fn check_names(tests: &[String]) -> Result<()> {
 
 /// Leaves out the advisories, because their database is not in a package registry. The GitHub workflow checks them.
 fn check_dependencies() -> Result<()> {
-    let mut deny = Command::new("cargo-deny");
-    deny.env("PATH", super::runner::path_with_tools()?).words("check bans licenses sources").run_attached()
+    tools::command("cargo-deny")?.words("check bans licenses sources").run_attached()
 }
 
 fn simulate() -> Result<()> {
