@@ -58,6 +58,7 @@ jobs:
         uses: Swatinem/rust-cache@v2
         with:
           save-if: ${{ github.ref == 'refs/heads/main' }}
+      - run: cargo install --locked mdbook@0.5.2
       - run: cargo xtask package --output packages
       - uses: actions/upload-artifact@v4
         with:

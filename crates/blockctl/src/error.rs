@@ -17,6 +17,11 @@ pub fn render(error: &Failure, format: Format) -> String {
         "cause": error.cause, "remedy": error.fix, "exit_code": error.exit,
     });
     match format {
+        Format::Table if error.fix.contains("docs/") && error.fix.contains(".md") => {
+            format!(
+                "{error}\nmanual: the package installs docs/ in /usr/share/blockd, and the dashboard serves it"
+            )
+        }
         Format::Table => error.to_string(),
         Format::Json => json.to_string(),
         Format::Yaml => serde_saphyr::to_string(&json).expect("JSON values serialize").trim_end().into(),

@@ -7,8 +7,10 @@ mod bench;
 mod demo;
 mod fuzz;
 mod image;
+mod manual;
 mod package;
 mod previous;
+mod publisher;
 mod tools;
 mod verify;
 
@@ -44,7 +46,8 @@ enum Task {
     Dist,
     /// Build the packages for Debian 12 and 13, and print their paths
     ///
-    /// Build them on Debian 12, because programs that are built on Debian 13 may need its newer C library.
+    /// Build them on Debian 12, because programs that are built on Debian 13 may need its newer C library. The manual
+    /// needs mdBook 0.5: put it on the PATH, or install micromamba, which can download it.
     Package(package::Options),
     /// Build the container image of the CSI driver as an archive, and print its path
     ///

@@ -4,18 +4,21 @@
 
 mod proxmox;
 
+use crate::manual;
+use crate::publisher::Publisher;
 use anyhow::{Context, Result};
 use e2e::binaries::{self, cargo};
 use e2e::{Json, Run, prerequisites};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// The options with which cargo selects the packages of the programs.
 const PACKAGES: &str = "-p blockd -p metad -p blockctl -p kernel-devices -p backupd";
-const MAINTAINER: &str = "The blockd authors <blockd@users.noreply.github.com>";
+/// Where metad reads the manual. A host may be configured not to install anything in `/usr/share/doc`.
+const MANUAL_DIR: &str = "usr/share/blockd/docs";
 
 /// The files of `deploy/debian` that are installed unchanged, each with its destination and mode.
 const FILES: [(&str, &str, u32); 21] = [
@@ -96,6 +99,8 @@ pub fn build_plugin(options: &Options) -> Result<PathBuf> {
 /// Builds the package `blockd` and returns its path.
 pub fn build(options: &Options) -> Result<PathBuf> {
     prerequisites::require(&["dpkg-deb", "dpkg-shlibdeps", "strip"])?;
+    // A missing tool should not be discovered after the long build.
+    crate::tools::install("mdbook")?;
     let version = options.version();
     let architecture = architecture()?;
     let bin_dir = options.bin_dir.clone().map_or_else(binaries::build_dist, Ok)?;
@@ -133,9 +138,11 @@ pub fn source_time() -> Result<String> {
 /// Returns the file name and the text of a package's changelog.
 fn changelog(version: &str, time: &str) -> Result<(&'static str, String)> {
     let date = Command::new("date").words(&format!("--utc --rfc-email --date=@{time}")).run()?;
+    let publisher = Publisher::load()?;
     let text = format!(
         "blockd ({version}) stable; urgency=medium\n\n  * NEWS.gz lists the changes in this version.\n\n \
-         -- {MAINTAINER}  {date}"
+         -- {}  {date}",
+        publisher.maintainer()
     );
     // Debian expects another name if the version has a revision.
     Ok((if version.contains('-') { "changelog.Debian" } else { "changelog" }, text))
@@ -189,7 +196,8 @@ impl Tree {
             self.write(&path, text, 0o644)?;
             self.shell(&format!("gzip -9n {path}")).run()?;
         }
-        Ok(())
+        manual::build(&self.directory(MANUAL_DIR)?, &Publisher::load()?)?;
+        Ok(symlink("../../blockd/docs", self.0.join("usr/share/doc/blockd/docs"))?)
     }
 
     /// Adds the package's metadata. `source` is the directory that contains the tree as `debian/blockd`.
@@ -201,7 +209,6 @@ impl Tree {
         let control = fs::read_to_string("deploy/debian/control")?
             .replace("@VERSION@", version)
             .replace("@ARCHITECTURE@", architecture)
-            .replace("@MAINTAINER@", MAINTAINER)
             .replace("@LIBRARIES@", libraries.trim().trim_start_matches("shlibs:Depends="));
         self.write_control(&control)
     }
@@ -209,6 +216,7 @@ impl Tree {
     /// Writes the control file and the checksums. The tree must be complete otherwise.
     fn write_control(&self, control: &str) -> Result<()> {
         let size = self.shell("du -sk --apparent-size --exclude=DEBIAN . | cut -f1").run()?;
+        let control = control.replace("@MAINTAINER@", Publisher::load()?.maintainer());
         self.write("DEBIAN/control", control.replace("@INSTALLED_SIZE@", size.trim()), 0o644)?;
         self.shell("find lib usr -type f | LC_ALL=C sort | xargs md5sum > DEBIAN/md5sums").run().map(drop)
     }

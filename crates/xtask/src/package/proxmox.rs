@@ -1,6 +1,6 @@
 //! The package `blockd-pve`, which contains the Proxmox VE storage plugin of `deploy/proxmox`.
 
-use super::{MAINTAINER, Tree, changelog};
+use super::{Tree, changelog};
 use anyhow::Result;
 use e2e::Run;
 use std::fs;
@@ -49,6 +49,6 @@ pub fn build(version: &str, time: &str, output: &Path) -> Result<PathBuf> {
     tree.shell(&format!("gzip -9n {path}")).run()?;
 
     let control = fs::read_to_string(source.join("debian/control"))?;
-    tree.write_control(&control.replace("@VERSION@", version).replace("@MAINTAINER@", MAINTAINER))?;
+    tree.write_control(&control.replace("@VERSION@", version))?;
     tree.pack(&output.join(format!("blockd-pve_{version}_all.deb")), time)
 }
