@@ -209,7 +209,12 @@ function sidebar() {
       h('img', { src: '/assets/logo.svg', alt: '' }),
       h('div', h('strong', 'blockd'), h('small', cluster?.name)),
     ),
-    h('nav', { 'aria-label': 'Pages' }, Object.entries(SECTIONS).map(link)),
+    h(
+      'nav',
+      { 'aria-label': 'Pages' },
+      Object.entries(SECTIONS).map(link),
+      h('a', { href: '/docs/', target: '_blank' }, icon('manual'), h('span.label', 'Manual')),
+    ),
     h(
       'div.account',
       h('div', h('strong', state.login.name), h('small', state.login.role)),

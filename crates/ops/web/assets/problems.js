@@ -7,7 +7,7 @@ import * as format from './format.js';
 import { backUp, editRepository, exportMetadataKey, reviewDeletions } from './tasks/backups.js';
 import { addDrives, addHost, balance, endMaintenance, growDrive, replaceDrive } from './tasks/hosts.js';
 import { verifyVolume } from './tasks/volumes.js';
-import { action, adminAction, icon } from './widgets.js';
+import { action, adminAction, icon, withManualLinks } from './widgets.js';
 
 const EFFECTS_SHOWN = 5;
 
@@ -66,7 +66,7 @@ function problem(finding, consequences) {
     .slice(0, EFFECTS_SHOWN)
     .map((one) => (isError(one) ? `${one.summary} (${one.remedy})` : one.summary));
   if (consequences.length > shown.length) shown.push(`${consequences.length - shown.length} more`);
-  const line = (label, content) => content && h('p', `${label}: `, content);
+  const line = (label, content) => content && h('p', `${label}: `, withManualLinks(content));
   const button = REPAIRS[repair?.kind]?.(repair);
   return h(
     'li',

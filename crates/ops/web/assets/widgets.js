@@ -18,6 +18,7 @@ const ICONS = {
   schedules: 'M4 6h16v14H4zM4 10.5h16M8 3.5v4M16 3.5v4',
   doctor: 'M9 4h6v5h5v6h-5v5H9v-5H4V9h5z',
   settings: 'M4 7h16M4 12h16M4 17h16M9 5v4M16 10v4M8 15v4',
+  manual: 'M12 7C10 5 6 5 3 5v13c3 0 7 0 9 2 2-2 6-2 9-2V5c-3 0-7 0-9 2v13',
   snapshot: 'M3 8h4l2-3h6l2 3h4v11H3zM15 13a3 3 0 1 1-6 0 3 3 0 0 1 6 0',
   ok: 'M5 12.5l4.5 4.5L19 7.5',
   warn: 'M12 4L2.5 20h19zM12 10v4.5M12 17.2v.1',
@@ -136,9 +137,17 @@ export function facts(...entries) {
   );
 }
 
+/** Turns the pages of the manual that a text cites into links. Content other than text is returned unchanged. */
+export function withManualLinks(content) {
+  if (typeof content !== 'string') return content;
+  return content
+    .split(/\b(docs\/[\w/-]+\.md(?:#[\w-]+)?)/)
+    .map((part, index) => (index % 2 ? h('a.citation', { href: `/${part}`, target: '_blank' }, part) : part));
+}
+
 /** A message in the colour of `severity`, with further lines below it. */
 export function notice(severity, title, ...lines) {
-  const details = lines.filter(Boolean).map((line) => h('p', line));
+  const details = lines.filter(Boolean).map((line) => h('p', withManualLinks(line)));
   return h('div.notice', { class: severity, role: 'alert' }, icon(severity), h('div', h('strong', title), details));
 }
 

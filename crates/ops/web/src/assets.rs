@@ -90,18 +90,24 @@ pub async fn show_asset(Path(file): Path<String>, headers: HeaderMap) -> Respons
     respond(&file, &headers)
 }
 
-fn respond(name: &str, request: &HeaderMap) -> Response {
-    let Some(asset) = ASSETS.get(name) else { return StatusCode::NOT_FOUND.into_response() };
-    let content_type = match name.rsplit('.').next() {
+/// Returns the media type for the extension of a file's name.
+pub fn content_type(name: &str) -> &'static str {
+    match name.rsplit('.').next() {
         Some("css") => "text/css; charset=utf-8",
         Some("html") => "text/html; charset=utf-8",
         Some("js") => "text/javascript; charset=utf-8",
+        Some("png") => "image/png",
         Some("svg") => "image/svg+xml",
+        Some("woff2") => "font/woff2",
         _ => "text/plain; charset=utf-8",
-    };
+    }
+}
+
+fn respond(name: &str, request: &HeaderMap) -> Response {
+    let Some(asset) = ASSETS.get(name) else { return StatusCode::NOT_FOUND.into_response() };
     // `no-cache` makes browsers revalidate, so that they see an upgrade at once.
     let headers = [
-        (header::CONTENT_TYPE, content_type),
+        (header::CONTENT_TYPE, content_type(name)),
         (header::CACHE_CONTROL, "no-cache"),
         (header::ETAG, &asset.etag),
         (header::VARY, "accept-encoding"),

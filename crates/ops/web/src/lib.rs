@@ -17,6 +17,7 @@ mod auth;
 mod error;
 mod gateway;
 pub mod login;
+mod manual;
 pub mod monitor;
 mod prometheus;
 mod routes;
@@ -57,7 +58,8 @@ pub fn router(monitor: Arc<Monitor>) -> axum::Router {
 fn with_headers(mut response: Response) -> Response {
     let headers = response.headers_mut();
     for (name, value) in SECURITY_HEADERS {
-        headers.insert(name, HeaderValue::from_static(value));
+        // The manual has a content security policy of its own.
+        headers.entry(name).or_insert(HeaderValue::from_static(value));
     }
     headers.entry(header::CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));
     response

@@ -3,7 +3,7 @@
 use crate::app::App;
 use crate::auth::{Permission, guard};
 use crate::v1::{login, stream};
-use crate::{assets, gateway, prometheus};
+use crate::{assets, gateway, manual, prometheus};
 use axum::http::{Method, header};
 use axum::middleware::from_fn_with_state;
 use axum::response::IntoResponse;
@@ -19,6 +19,8 @@ fn other_routes() -> impl Iterator<Item = (Permission, Handler)> {
     let routes = [
         ("GET /", Callers::ANYONE, get(assets::show_page)),
         ("GET /assets/{*file}", Callers::ANYONE, get(assets::show_asset)),
+        ("GET /docs/", Callers::ANYONE, get(manual::show)),
+        ("GET /docs/{*file}", Callers::ANYONE, get(manual::show)),
         ("GET /healthz", Callers::ANYONE, get(prometheus::check_health)),
         ("GET /ca.pem", Callers::ANYONE, get(prometheus::show_authorities)),
         ("GET /metrics", READ_METRICS.callers, get(prometheus::show_metrics)),
@@ -116,6 +118,7 @@ mod tests {
         let (method, path) = action.split_once(' ').unwrap();
         match (method, path.trim_start_matches("/api/v1")) {
             ("GET", "/" | "/assets/{*file}" | "/healthz" | "/ca.pem" | "/session") => "anyone",
+            ("GET", "/docs/" | "/docs/{*file}") => "anyone",
             ("POST", "/session/password" | "/session/oidc" | "/session/oidc/code") => "anyone",
             ("GET", "/metrics" | "/prometheus/targets" | "/overview" | "/stream")
             | ("GET", "/history/io" | "/history/capacity") => "admin operator viewer",

@@ -332,7 +332,7 @@ fn follow_a_failure(cluster: &Cluster, browser: &Browser) -> Result<()> {
 }
 
 fn use_a_project(cluster: &Cluster, browser: &Browser) -> Result<()> {
-    let links = browser.evaluate("document.querySelectorAll('nav a').length")?;
+    let links = browser.evaluate("document.querySelectorAll('nav a:not([target])').length")?;
     ensure!(links == SECTIONS.len(), "a cluster without guests has {links} pages");
     cluster.ctl("project create lab quota=2TiB class=standard")?;
     cluster.ctl("pool create fast")?;
