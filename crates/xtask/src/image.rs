@@ -13,8 +13,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 const PROGRAM: &str = "blockd-csi";
+/// The options with which cargo selects the programs of the image.
+pub const CRATES: &str = "-p csi -p kernel-devices";
 /// The chart's default. The host name keeps a kubelet that lacks the image from asking a public registry for it.
-const REPOSITORY: &str = "localhost/blockd-csi";
+pub const REPOSITORY: &str = "localhost/blockd-csi";
 /// Newer mkfs programs enable features that the kernels of older hosts cannot mount.
 const SUITE: &str = "bookworm";
 /// The node plugin and the mapping service run programs from these packages.
@@ -25,20 +27,20 @@ const LAYERS: [&str; 2] = ["debian.tar", "driver.tar"];
 pub struct Options {
     /// Take blockd-csi and blockd-map from this directory instead of building them
     #[arg(long, value_name = "DIR")]
-    bin_dir: Option<PathBuf>,
+    pub bin_dir: Option<PathBuf>,
     /// Name of the image, without the tag
     #[arg(long, value_name = "NAME", default_value = REPOSITORY)]
-    repository: String,
+    pub repository: String,
     /// Tag of the image
     #[arg(long, default_value = env!("CARGO_PKG_VERSION"))]
-    tag: String,
+    pub tag: String,
     /// Directory for the archive [default: target/package]
     #[arg(long, value_name = "DIR")]
-    output: Option<PathBuf>,
+    pub output: Option<PathBuf>,
 }
 
-/// Builds the archive and prints its path.
-pub fn run(options: &Options) -> Result<()> {
+/// Builds the archive and returns its path.
+pub fn build(options: &Options) -> Result<PathBuf> {
     prerequisites::require(&["mmdebstrap", "strip"])?;
     let architecture = architecture()?;
     let time = package::source_time()?;
@@ -59,8 +61,7 @@ pub fn run(options: &Options) -> Result<()> {
     fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
     let archive = std::path::absolute(dir.join(format!("{PROGRAM}_{}_{architecture}.tar", options.tag)))?;
     pack(&contents, &["manifest.json", "config.json", LAYERS[0], LAYERS[1]], &archive, &time)?;
-    println!("{}", archive.display());
-    Ok(())
+    Ok(archive)
 }
 
 /// Returns the name that container images use for this machine's architecture.
@@ -77,7 +78,7 @@ fn bin_dir(options: &Options) -> Result<PathBuf> {
     if let Some(dir) = &options.bin_dir {
         return Ok(dir.clone());
     }
-    cargo("build --quiet --bins --profile release -p csi -p kernel-devices").run_attached()?;
+    cargo(&format!("build --quiet --bins --profile release {CRATES}")).run_attached()?;
     Ok(binaries::target_dir().join("release"))
 }
 
@@ -93,7 +94,7 @@ fn stage_driver(bin_dir: &Path, root: &Path) -> Result<()> {
             .run()?;
     }
     fs::write(doc.join("LICENSE"), fs::read("LICENSE")?)?;
-    Ok(fs::write(doc.join("third-party-licenses"), package::third_party_licenses("-p csi")?)?)
+    Ok(fs::write(doc.join("third-party-licenses"), package::third_party_licenses(CRATES)?)?)
 }
 
 fn build_debian(layer: &Path, time: &str) -> Result<()> {
@@ -146,7 +147,7 @@ fn write_metadata(dir: &Path, options: &Options, architecture: &str, time: &str)
 }
 
 /// Archives the `members` of `dir`, so that the result depends only on their contents and modes.
-fn pack(dir: &Path, members: &[&str], archive: &Path, time: &str) -> Result<()> {
+pub fn pack(dir: &Path, members: &[&str], archive: &Path, time: &str) -> Result<()> {
     let mut tar = Command::new("tar");
     tar.words(&format!("--create --sort=name --owner=0 --group=0 --numeric-owner --mtime=@{time}"));
     tar.arg("--file").arg(archive).arg("--directory").arg(dir).args(members).run().map(drop)

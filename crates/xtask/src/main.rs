@@ -11,6 +11,7 @@ mod manual;
 mod package;
 mod previous;
 mod publisher;
+mod release;
 mod tools;
 mod verify;
 
@@ -53,6 +54,14 @@ enum Task {
     ///
     /// It needs mmdebstrap but no container engine. Build it on Debian 12, whose C library the image has.
     Image(image::Options),
+    /// Build everything that a release publishes, in target/publish
+    ///
+    /// The directory `files` gets the packages, the image, the Helm chart, the Ansible collection, the bills of
+    /// materials, the notes and the signed checksums. The directory `site` gets the manual and the APT and Helm
+    /// repositories, as static files. Nothing is uploaded.
+    ///
+    /// Run it as root on Debian 12. It installs its tools with apt-get, pip and micromamba.
+    Release(release::Options),
     /// Record the formats of the current version in tests/fixtures/releases, as part of making a release
     Fixtures,
     /// Measure performance and compare it with the project's targets
@@ -89,7 +98,8 @@ fn run(task: Task) -> Result<()> {
         Task::Demo => demo::run(),
         Task::Dist => binaries::build_dist().map(|dir| println!("{}", dir.display())),
         Task::Package(options) => package::run(&options),
-        Task::Image(options) => image::run(&options),
+        Task::Image(options) => image::build(&options).map(|archive| println!("{}", archive.display())),
+        Task::Release(options) => release::run(&options),
         Task::Fixtures => record_fixtures(),
         Task::Bench(benchmark) => benchmark.run(),
         Task::Fuzz(options) => fuzz::run(&options),

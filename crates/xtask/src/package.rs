@@ -9,6 +9,7 @@ use crate::publisher::Publisher;
 use anyhow::{Context, Result};
 use e2e::binaries::{self, cargo};
 use e2e::{Json, Run, prerequisites};
+use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -16,7 +17,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// The options with which cargo selects the packages of the programs.
-const PACKAGES: &str = "-p blockd -p metad -p blockctl -p kernel-devices -p backupd";
+pub const PACKAGES: &str = "-p blockd -p metad -p blockctl -p kernel-devices -p backupd";
 /// Where metad reads the manual. A host may be configured not to install anything in `/usr/share/doc`.
 const MANUAL_DIR: &str = "usr/share/blockd/docs";
 
@@ -74,7 +75,8 @@ pub struct Options {
 }
 
 impl Options {
-    fn version(&self) -> String {
+    /// Returns the version of the packages, as Debian writes it.
+    pub fn version(&self) -> String {
         // Debian sorts `0.2.0~dev` before `0.2.0`, as Cargo does with `0.2.0-dev`.
         self.version.clone().unwrap_or(env!("CARGO_PKG_VERSION").replace('-', "~"))
     }
@@ -233,21 +235,30 @@ impl Tree {
     }
 }
 
-/// Lists the libraries that are linked into some programs, followed by the license files that they ship.
-/// `packages` selects the programs with cargo's `-p` options.
-pub fn third_party_licenses(packages: &str) -> Result<String> {
+/// Returns cargo's metadata of the third-party libraries that are linked into some programs. `packages` selects the
+/// programs with cargo's `-p` options.
+pub fn linked_libraries(packages: &str) -> Result<Vec<Value>> {
     let tree = cargo(&format!("tree --edges normal,no-proc-macro --prefix none {packages}")).run()?;
     let linked: BTreeSet<Vec<&str>> = tree.lines().map(|line| line.split(' ').take(2).collect()).collect();
     let metadata =
         cargo("metadata --format-version 1 --filter-platform host-tuple").outcome()?.success()?.json()?;
-
-    let (mut list, mut users_by_text) = (String::new(), BTreeMap::<String, Vec<&str>>::new());
+    let mut libraries = Vec::new();
     for package in metadata.list("packages")?.iter().filter(|package| !package["source"].is_null()) {
-        let (name, version) = (package.string("name")?, format!("v{}", package.string("version")?));
-        if !linked.contains(&vec![name, &version]) {
-            continue;
+        let version = format!("v{}", package.string("version")?);
+        if linked.contains(&vec![package.string("name")?, version.as_str()]) {
+            libraries.push(package.clone());
         }
-        list += &format!("{name} {version}: {}\n", package.string("license").unwrap_or("see below"));
+    }
+    Ok(libraries)
+}
+
+/// Lists the [`linked_libraries`], followed by the license files that they ship.
+pub fn third_party_licenses(packages: &str) -> Result<String> {
+    let libraries = linked_libraries(packages)?;
+    let (mut list, mut users_by_text) = (String::new(), BTreeMap::<String, Vec<&str>>::new());
+    for package in &libraries {
+        let (name, version) = (package.string("name")?, package.string("version")?);
+        list += &format!("{name} v{version}: {}\n", package.string("license").unwrap_or("see below"));
         for entry in fs::read_dir(Path::new(package.string("manifest_path")?).with_file_name(""))? {
             let entry = entry?;
             let file_name = entry.file_name().to_string_lossy().to_uppercase();

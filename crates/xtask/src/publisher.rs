@@ -33,6 +33,19 @@ impl Publisher {
         if self.maintainer.is_empty() { NO_MAINTAINER } else { &self.maintainer }
     }
 
+    /// Returns the keys whose values are empty.
+    pub fn unset(&self) -> Vec<&'static str> {
+        let values = [
+            ("maintainer", &self.maintainer),
+            ("security_contact", &self.security_contact),
+            ("source", &self.source),
+            ("site", &self.site),
+            ("image", &self.image),
+            ("signing_key", &self.signing_key),
+        ];
+        values.into_iter().filter(|(_, value)| value.is_empty()).map(|(key, _)| key).collect()
+    }
+
     /// Returns the URL at which this version of a source file can be read, if the source is published.
     pub fn source_url(&self, path: &str) -> Option<String> {
         (!self.source.is_empty())

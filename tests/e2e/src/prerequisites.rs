@@ -47,6 +47,7 @@ fn package_of(program: &str) -> &str {
         "promtool" => "prometheus",
         "chromedriver" => "chromium-driver",
         "dpkg-shlibdeps" => "dpkg-dev",
+        "apt-ftparchive" => "apt-utils",
         "ping" => "iputils-ping",
         "pkill" => "procps",
         "xz" => "xz-utils",

@@ -6,7 +6,7 @@
 
 mod default;
 mod harness;
-mod results;
+pub mod results;
 mod runner;
 mod suites;
 

@@ -157,6 +157,14 @@ impl Results {
         !self.has_begun(DEFAULT, source) && is_commit(source) && self.has_passed(CLEAN_ROOM, source)
     }
 
+    /// Returns the names of the suites that have not passed on `source`.
+    pub fn outstanding(&self, source: &str) -> Vec<&'static str> {
+        let has_passed = |name: &str| {
+            self.has_passed(name, source) || (name == DEFAULT && self.clean_room_covers_default(source))
+        };
+        SUITES.iter().map(|suite| suite.name).filter(|name| !has_passed(name)).collect()
+    }
+
     /// Returns the table of all suites, with their last results. `source` is that of the work tree.
     pub fn table(&self, source: &str) -> String {
         let mut table = String::new();
@@ -235,6 +243,17 @@ mod tests {
         assert!(!run(CLEAN_ROOM, "one", false));
         assert!(run(CLEAN_ROOM, "one", true));
         assert!(!run(DEFAULT, "one", false));
+    }
+
+    #[test]
+    fn a_suite_is_outstanding_until_it_has_passed_on_the_same_source() {
+        let mut results = Results::default();
+        for suite in SUITES.iter().filter(|suite| suite.name != DEFAULT) {
+            results.begin(suite.name, "one", std::iter::empty());
+            results.record(suite.name, "a", suite.name != "faults", MINUTE);
+        }
+        assert_eq!(results.outstanding("one"), ["faults"]);
+        assert_eq!(results.outstanding("two").len(), SUITES.len());
     }
 
     #[test]
