@@ -4,6 +4,7 @@ on:
   schedule:
     - cron: "17 1 * * *"
   workflow_dispatch:
+  workflow_call:
 
 permissions:
   contents: read
@@ -45,11 +46,37 @@ jobs:
       - run: cargo xtask verify --all --restart
       - if: always()
         run: cargo xtask verify --list | sed 's/^/    /' >>"$GITHUB_STEP_SUMMARY"
+      - uses: actions/upload-artifact@v4
+        with:
+          name: results
+          path: target/verify/results.json
       - if: failure()
         uses: actions/upload-artifact@v4
         with:
           name: logs
           path: target/verify
+
+  arm64:
+    runs-on: ubuntu-24.04-arm
+    timeout-minutes: 90
+    # The demo needs io_uring.
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged --init
+    # There is no cache, because a release publishes this package.
+    steps:
+      - uses: actions/checkout@v4
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: cargo install --locked mdbook@0.5.2
+      - run: cargo xtask package
+      - name: Kill a node under load, with the packaged programs
+        run: |
+          dpkg-deb --extract target/package/blockd_*_arm64.deb target/unpacked
+          BLOCKD_BIN_DIR=target/unpacked/usr/bin cargo xtask demo
+      - uses: actions/upload-artifact@v4
+        with:
+          name: arm64
+          path: target/package/blockd_*_arm64.deb
 
   # An advisory can appear without any change to the source, so it must not fail a pull request.
   advisories:
