@@ -7,8 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// The packages of every host, besides apt and the essential ones.
-const HOST_PACKAGES: &str =
-    "systemd,systemd-sysv,dbus,iproute2,lvm2,nftables,openssh-server,perl,python3,python3-apt,qemu-utils";
+const HOST_PACKAGES: &str = "systemd,systemd-sysv,dbus,iproute2,lvm2,nftables,openssh-server,perl,python3,python3-apt,qemu-utils,wget";
 const ANSIBLE_PACKAGES: &str = "ansible-core ansible-lint";
 
 /// The operating system of a host.

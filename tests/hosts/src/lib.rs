@@ -24,6 +24,7 @@
 //! | Variable | Effect |
 //! | --- | --- |
 //! | `BLOCKD_PACKAGE`, `BLOCKD_PVE_PACKAGE`, `BLOCKD_PREVIOUS_PACKAGE` | The packages to test, and that of the previous release. `cargo xtask verify` builds them. |
+//! | `BLOCKD_RELEASE` | The output of `cargo xtask release`. `cargo xtask verify` builds a draft. |
 //! | `BLOCKD_HOSTS_CACHE` | Where root file systems and Ansible are cached, by default `/var/cache/blockd-hosts`. |
 //! | `TMPDIR` | Where the hosts' changed files and their drives are stored. |
 
@@ -55,6 +56,11 @@ pub fn proxmox_package() -> Result<PathBuf> {
 /// Returns the path of the package of the previous release.
 pub fn previous_package() -> Result<PathBuf> {
     path_in("BLOCKD_PREVIOUS_PACKAGE")
+}
+
+/// Returns the directory of the release under test, which contains `files` and `site`.
+pub fn release_dir() -> Result<PathBuf> {
+    path_in("BLOCKD_RELEASE")
 }
 
 fn path_in(variable: &str) -> Result<PathBuf> {

@@ -3,7 +3,7 @@
 use super::harness::{self, IgnoredTest};
 use super::results::{self, Results, clock_time};
 use super::suites::{self, Need, Queue, Suite, Work};
-use crate::{package, previous, tools};
+use crate::{package, previous, release, tools};
 use anyhow::{Context, Result, ensure};
 use e2e::{Run, binaries};
 use std::collections::{BTreeMap, BTreeSet};
@@ -258,6 +258,12 @@ fn provide(need: Need) -> Result<Variables> {
                 ("BLOCKD_PACKAGE", package::build(&options)?.into()),
                 ("BLOCKD_PVE_PACKAGE", package::build_plugin(&options)?.into()),
             ]
+        }
+        Need::Release => {
+            let bin_dir = Some(binaries::optimized_with_test_tools()?);
+            let dir = binaries::target_dir().join("draft");
+            release::build(&release::Options { bin_dir, ..Default::default() }, &dir)?;
+            vec![("BLOCKD_RELEASE", dir.into())]
         }
         Need::PreviousRelease => {
             let release = previous::build()?;

@@ -70,6 +70,8 @@ pub enum Need {
     Programs,
     /// The Debian package of those programs, in the file `BLOCKD_PACKAGE`, and the plugin in `BLOCKD_PVE_PACKAGE`.
     Package,
+    /// A draft release of those programs, in the directory `BLOCKD_RELEASE`.
+    Release,
     /// The previous release, in `BLOCKD_PREVIOUS_BIN_DIR` and `BLOCKD_PREVIOUS_PACKAGE`.
     PreviousRelease,
     /// A program that Debian does not package, on the `PATH`. It is installed from conda-forge if it is missing.
@@ -207,6 +209,14 @@ pub const SUITES: &[Suite] = &[
         needs: &[Need::Programs, Need::Package],
         queue: Queue::Platforms,
         work: Work::Tests(&["hosts::"]),
+    },
+    Suite {
+        name: "release",
+        description: "The files of a release, and the README's installation from its APT repository",
+        needs_root: true,
+        needs: &[Need::Release],
+        queue: Queue::Platforms,
+        work: Work::Tests(&["hosts::release::"]),
     },
     Suite {
         name: "guests",

@@ -11,6 +11,7 @@ mod guest;
 mod package;
 mod procedures;
 mod proxmox_setup;
+mod release;
 mod samples;
 
 use anyhow::{Context, Result, ensure};

@@ -1,0 +1,148 @@
+//! The output of `cargo xtask release`, used as a stranger would use it.
+
+use crate::{boot, read, with_logs, write};
+use anyhow::{Context, Result, ensure};
+use e2e::binaries::workspace_root;
+use e2e::webdriver::{Browser, ENTER};
+use e2e::{Json, Process, Run, eventually, prerequisites};
+use hosts::{Host, Lab};
+use serde_json::Value;
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+const VERSION: &str = env!("CARGO_PKG_VERSION");
+/// A web server on the lab's bridge.
+const SITE: &str = "http://10.77.0.254";
+const PASSWORD: &str = "correct horse battery";
+
+#[test]
+#[ignore = "boots hosts, and needs Chromium"]
+fn the_readme_leads_from_apt_to_a_volume_and_the_dashboard_on_debian_12_and_13() -> Result<()> {
+    prerequisites::require(&["chromedriver", "chromium", "curl", "python3"])?;
+    let lab = Lab::new()?;
+    let _server = serve_site(&lab)?;
+    with_logs(boot(&lab, 2)?, |hosts| {
+        for host in hosts.iter() {
+            // The lab cannot reach Debian's mirrors.
+            host.sh("rm -f /etc/apt/sources.list /etc/apt/sources.list.d/*")?;
+        }
+        let printed = follow_readme(hosts)?;
+        write(&hosts[0], "web", 1)?;
+        read(&hosts[1], "web", 1)?;
+
+        let browser = Browser::start_with(lab.command("chromedriver"), lab.command("curl"), &lab.path(""))?;
+        browser.open(word_with(&printed, "#user=admin")?)?;
+        browser.fill("//input[@name='repeated']", PASSWORD)?;
+        browser.fill("//input[@name='password']", &format!("{PASSWORD}{ENTER}"))?;
+        browser.wait_for("//nav/a[@href='/docs/']")?;
+        browser.visit("volumes")?;
+        browser.wait_for("//main//a[contains(., 'web')]")?;
+        hosts.iter().try_for_each(|host| read_manual(&browser, host))?;
+
+        let signed = lab.path("site/apt/dists/stable/InRelease");
+        fs::write(&signed, fs::read_to_string(&signed)?.replace("Label: blockd", "Label: forged"))?;
+        for host in hosts.iter() {
+            host.sh("apt-cache show blockd-pve; rm -r /var/lib/apt/lists/*")?;
+            host.shell("apt-get update").outcome()?.exit_code(100)?.mentions(&["is not signed"])?;
+        }
+        Ok(())
+    })
+}
+
+/// Serves a copy of the site, which the test may change.
+fn serve_site(lab: &Lab) -> Result<Process> {
+    Command::new("cp").arg("-r").arg(hosts::release_dir()?.join("site")).arg(lab.path("site")).run()?;
+    let server =
+        lab.command("python3").words("-m http.server 80 --directory").arg(lab.path("site")).start()?;
+    eventually(60, || lab.command("curl").words("--silent --fail --noproxy *").arg(SITE).run())?;
+    Ok(server)
+}
+
+/// Runs the commands of the README's section "Install", and returns what they have printed. A command runs on the host
+/// of its prompt, or on all hosts if it has no prompt or its comment says so.
+fn follow_readme(hosts: &[Host]) -> Result<String> {
+    let readme = fs::read_to_string(workspace_root().join("README.md"))?;
+    let section = readme.split("\n## ").find(|section| section.starts_with("Install\n"));
+    let lines = section.context("the README has no section `Install`")?.lines();
+    let mut printed = String::new();
+    for line in lines.filter_map(|line| line.strip_prefix("    ")) {
+        let (prompt, command) =
+            line.split_once("# ").filter(|_| line.starts_with("node")).unwrap_or(("", line));
+        let is_for_all = prompt.is_empty() || command.contains("# on each host");
+        let chosen = Vec::from_iter(hosts.iter().filter(|host| is_for_all || host.name() == prompt));
+        ensure!(!chosen.is_empty(), "this test has no host for `{line}`");
+        for host in chosen {
+            let drive = host.drives()[0];
+            let mut command = command.replace("10.0.0.", "10.77.0.").replace("/dev/nvme0n1", drive);
+            if command.contains("TOKEN") {
+                command = command.replace("TOKEN", word_with(&printed, "blockd1-")?);
+            }
+            // `script` provides a terminal, without which blockctl neither asks nor prints the invitation.
+            let answer = if command.contains("drive add") { drive } else { "" };
+            let mut shell = host.shell(&format!("echo {answer} | SITE={SITE} script -qec \"$0\" /dev/null"));
+            printed += &shell.arg(command).run().with_context(|| format!("on {}", host.name()))?;
+        }
+    }
+    Ok(printed)
+}
+
+fn word_with<'a>(text: &'a str, part: &str) -> Result<&'a str> {
+    let word = text.split_whitespace().find(|word| word.contains(part));
+    word.with_context(|| format!("expected `{part}` in:\n{text}"))
+}
+
+/// A cited guide exists on the host and in its dashboard, where the manual's scripts work under their security policy.
+fn read_manual(browser: &Browser, host: &Host) -> Result<()> {
+    let citation = "docs/guides/upgrade.md";
+    host.sh(&format!("test -s /usr/share/doc/blockd/{citation}"))?;
+    browser.open(&format!("https://{}:7443/{citation}", host.address()))?;
+    browser.wait_for("//nav//a[contains(@class, 'active')][contains(@href, 'upgrade.html')]")?;
+    browser.click("//button[@id='mdbook-search-toggle']")?;
+    browser.fill("//input[@type='search']", "rewind")?;
+    browser.wait_for("//ul[@id='mdbook-searchresults']/li")?;
+    let mut errors = browser.console_errors()?;
+    errors.retain(|entry| entry["source"] != "network");
+    ensure!(errors.is_empty(), "{errors:?}");
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs a release"]
+fn the_files_pass_the_checks_in_the_notes_and_fit_together() -> Result<()> {
+    let files = hosts::release_dir()?.join("files");
+    let home = tempfile::tempdir()?;
+    let sh = |script: &str| {
+        let mut shell = Command::new("sh");
+        shell.env("GNUPGHOME", home.path()).env("ANSIBLE_HOME", home.path()).env("LC_ALL", "C.UTF-8");
+        shell.current_dir(&files).stdin(Stdio::null()).args(["-ec", script]).run()
+    };
+    let notes = fs::read_to_string(files.join("NOTES.md"))?;
+    let commands = notes.split("```").find_map(|block| block.strip_prefix("sh\n"));
+    let checked = sh(commands.context("the notes have no commands")?)?;
+    for name in sh("ls")?.lines().filter(|name| !name.starts_with("SHA256SUMS")) {
+        ensure!(checked.contains(&format!("{name}: OK")), "{name} has no checksum");
+    }
+
+    let manifest: Value = serde_json::from_str(&sh("tar -xOf blockd-csi_*.tar manifest.json")?)?;
+    let objects = sh(&format!("helm template ../site/charts/blockd-csi-{VERSION}.tgz"))?;
+    ensure!(
+        objects.contains(manifest.string("0/RepoTags/0")?),
+        "the chart uses another image than {manifest}"
+    );
+    let galaxy = hosts::ansible_program("ansible-galaxy")?;
+    sh(&format!("{} collection install --offline blockd-cluster-{VERSION}.tar.gz", galaxy.display()))?;
+
+    let libraries = components(&files.join(format!("blockd_{VERSION}.cdx.json")))?;
+    ensure!(libraries.contains("openraft") && !libraries.contains("proptest"), "{libraries:?}");
+    let packages = components(&files.join(format!("blockd-csi_{VERSION}_amd64.cdx.json")))?;
+    ensure!(packages.contains("xfsprogs"), "{packages:?}");
+    Ok(())
+}
+
+/// Returns the names in a bill of materials.
+fn components(file: &Path) -> Result<BTreeSet<String>> {
+    let document: Value = serde_json::from_slice(&fs::read(file)?)?;
+    Ok(BTreeSet::from_iter(document.strings("components", "name")?))
+}
