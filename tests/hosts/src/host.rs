@@ -188,6 +188,18 @@ impl<'lab> Host<'lab> {
         self.sh("apt-get install -y /tmp/package.deb; rm /tmp/package.deb").map(drop)
     }
 
+    /// Creates the device nodes that a FUSE mapping needs, because a container gets none from the kernel. They last
+    /// until the host stops.
+    pub fn create_fuse_and_loop_nodes(&self) -> Result<()> {
+        // The spare nodes are for loop devices that do not exist yet.
+        let script = "[ -e /dev/fuse ] || mknod /dev/fuse c 10 229
+            [ -e /dev/loop-control ] || mknod /dev/loop-control c 10 237
+            last=$(ls /sys/block | sed -n 's/^loop//p' | sort -n | tail -n 1)
+            minors=$(cat /sys/block/loop$last/range)
+            for n in $(seq 0 $((last + 16))); do [ -e /dev/loop$n ] || mknod /dev/loop$n b 7 $((n * minors)); done";
+        self.sh(script).map(drop)
+    }
+
     /// Returns the end of the logs of blockd and metad, to explain a failure.
     pub fn logs(&self) -> String {
         let log = self.sh("journalctl --no-pager --lines 40 --output short-precise -u blockd -u metad");

@@ -9,6 +9,17 @@ use e2e::load::Progress;
 use e2e::wait_until;
 use hosts::Host;
 
+/// Serves a volume at `/run/guest.sock`. `limit`, a property of QEMU's throttle, leaves the processors to the hosts.
+pub fn start_qemu(host: &Host, volume: &str, limit: &str) -> Result<()> {
+    host.sh(&format!(
+        "systemd-run --unit guest --service-type forking qemu-nbd --fork --persistent --socket /run/guest.sock \
+            --object throttle-group,id=slow,{limit} --image-opts driver=throttle,throttle-group=slow,\
+file.driver=nbd,file.export={volume},file.server.type=unix,file.server.path=/run/blockd/nbd.sock,\
+file.reconnect-delay=60"
+    ))
+    .map(drop)
+}
+
 pub struct Guest<'a> {
     host: &'a Host<'a>,
     volume: String,
@@ -18,17 +29,11 @@ impl<'a> Guest<'a> {
     /// Creates a volume and starts writing to it. A host can have one guest.
     pub fn start(host: &'a Host<'a>) -> Result<Guest<'a>> {
         let volume = format!("guest-{}", host.name());
-        // The throttle leaves the processors to the hosts.
-        host.sh(&format!(
-            "blockctl volume create {volume} --size 64MiB
-            systemd-run --unit guest --service-type forking qemu-nbd --fork --persistent --socket /run/guest.sock \
-                --object throttle-group,id=slow,x-iops-total=50 --image-opts driver=throttle,throttle-group=slow,\
-file.driver=nbd,file.export={volume},file.server.type=unix,file.server.path=/run/blockd/nbd.sock,\
-file.reconnect-delay=60
-            touch /root/load.log
+        host.sh(&format!("blockctl volume create {volume} --size 64MiB"))?;
+        start_qemu(host, &volume, "x-iops-total=50")?;
+        host.sh("touch /root/load.log
             systemd-run --unit load blockctl load 'nbd+unix:///?socket=/run/guest.sock' --yes --depth 2 --secs 2h \
-                --log /root/load.log"
-        ))?;
+                --log /root/load.log")?;
         let guest = Guest { host, volume };
         guest.wait_for_writes()?;
         Ok(guest)

@@ -105,13 +105,8 @@ fn check_confinement(host: &Host) -> Result<()> {
 
 /// A FUSE device survives a kill of all processes of its mapper's unit, because the keeper runs outside that unit.
 fn check_fuse_keeper(host: &Host) -> Result<()> {
-    // A container gets no device nodes from the kernel. The spare ones are for loop devices that do not exist yet.
-    host.sh("[ -e /dev/fuse ] || mknod /dev/fuse c 10 229
-        mknod /dev/loop-control c 10 237
-        last=$(ls /sys/block | sed -n 's/^loop//p' | sort -n | tail -n 1)
-        minors=$(cat /sys/block/loop$last/range)
-        for n in $(seq 0 $((last + 16))); do [ -e /dev/loop$n ] || mknod /dev/loop$n b 7 $((n * minors)); done
-        blockctl volume map data --method fuse --no-scan")?;
+    host.create_fuse_and_loop_nodes()?;
+    host.sh("blockctl volume map data --method fuse --no-scan")?;
     eventually(30, || host.sh("grep 'scope$' /proc/$(cat /run/blockd/map/data/keeper.pid)/cgroup"))?;
     let checksum = || {
         host.sh(
