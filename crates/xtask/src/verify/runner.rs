@@ -15,8 +15,8 @@ use std::time::{Duration, Instant};
 
 /// The name under which the table shows the builds and installations that the suites share.
 pub const BUILD: &str = "(build)";
-/// The time after which a test is killed, in the syntax of `timeout`. The longest test needs less than half of it.
-const TEST_TIMEOUT: &str = "90m";
+/// The time after which a test is killed. The longest test needs less than half of it.
+const TEST_TIMEOUT_MINUTES: u64 = 90;
 /// The exit code of `timeout` if the time was up.
 const EXIT_TIMED_OUT: i32 = 124;
 /// The number of lines of a failed test's log that are printed.
@@ -233,7 +233,7 @@ impl Runner<'_> {
         let mut command = Command::new("setpriv");
         command
             .words("--pdeathsig TERM timeout --foreground --kill-after 1m")
-            .arg(TEST_TIMEOUT)
+            .arg(format!("{}m", timeout_minutes(full_name)))
             .arg(&test.program.executable);
         command.words("--ignored --nocapture --exact").arg(&test.name).current_dir(&test.program.package_dir);
         // With `CI`, a test fails instead of being skipped.
@@ -247,6 +247,12 @@ impl Runner<'_> {
         ensure!(status.success(), "{tail}\nThe test {cause}. Its whole output is in {}", path.display());
         Ok(())
     }
+}
+
+/// Returns the time limit of a test. The long run gets its chosen duration in addition, and itself refuses a bad one.
+fn timeout_minutes(test: &str) -> u64 {
+    let chosen = std::env::var("BLOCKD_SOAK_MINUTES").ok().filter(|_| suites::suite_of(test) == Some("soak"));
+    TEST_TIMEOUT_MINUTES.saturating_add(chosen.and_then(|minutes| minutes.parse().ok()).unwrap_or(0))
 }
 
 fn provide(need: Need) -> Result<Variables> {

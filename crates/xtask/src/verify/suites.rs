@@ -235,6 +235,14 @@ pub const SUITES: &[Suite] = &[
         work: Work::Tests(&["guests::adoption::"]),
     },
     Suite {
+        name: "soak",
+        description: "Seven booted hosts with guests, backups and an upgrade, under a fault every minute",
+        needs_root: true,
+        needs: &[Need::Programs, Need::Package, Need::PreviousRelease],
+        queue: Queue::Exclusive,
+        work: Work::Tests(&["hosts::soak::"]),
+    },
+    Suite {
         name: CLEAN_ROOM,
         description: "The README's commands on a minimal Debian 12, in a fresh clone of the last commit",
         needs_root: true,

@@ -13,6 +13,7 @@ mod procedures;
 mod proxmox_setup;
 mod release;
 mod samples;
+mod soak;
 
 use anyhow::{Context, Result, ensure};
 use e2e::{Json, eventually};
@@ -23,11 +24,17 @@ fn serial(host: &Host) -> String {
     format!("SERIAL-{}", host.name())
 }
 
-/// Boots hosts with one drive each. The second runs Debian 13, and the others Debian 12.
+/// Prepares a host with one drive. The second host runs Debian 13, and the others Debian 12.
+fn prepare(lab: &Lab, number: u8) -> Result<Host<'_>> {
+    let mut host = lab.host(number, if number == 2 { Release::Debian13 } else { Release::Debian12 })?;
+    host.add_drive(&serial(&host))?;
+    Ok(host)
+}
+
+/// Prepares and boots hosts.
 fn boot(lab: &Lab, count: u8) -> Result<Vec<Host<'_>>> {
     let boot_one = |number| {
-        let mut host = lab.host(number, if number == 2 { Release::Debian13 } else { Release::Debian12 })?;
-        host.add_drive(&serial(&host))?;
+        let mut host = prepare(lab, number)?;
         host.boot()?;
         Ok(host)
     };

@@ -1,0 +1,191 @@
+//! Chooses, injects and ends the faults. Each affects one host.
+
+use super::cluster::{self, ARCHIVE_BYTE, HOSTS, SPARED_HOSTS, ctl, patiently};
+use super::database::{self, Database};
+use super::evidence::note;
+use anyhow::{Context, Result, ensure};
+use e2e::Json;
+use hosts::{Host, Lab};
+use rand::seq::SliceRandom;
+use rand::{Rng, SeedableRng};
+use rand_xoshiro::Xoshiro256PlusPlus;
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::thread::sleep;
+use std::time::Duration;
+
+const ISOLATE: &str = "nft 'add table inet cut
+    add chain inet cut in { type filter hook input priority 0; }
+    add rule inet cut in iifname host0 drop
+    add chain inet cut out { type filter hook output priority 0; }
+    add rule inet cut out oifname host0 drop'";
+const THROTTLE: &str = "tc qdisc add dev host0 root tbf rate 10mbit burst 64kb latency 1s";
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Kind {
+    KillBlockd,
+    /// Kills the leader, unless its host is spared.
+    KillMetad,
+    KillBackupDaemon,
+    KillHost,
+    /// Kills a host, and keeps it off until its replicas have been rebuilt elsewhere.
+    LoseHost,
+    Freeze,
+    Isolate,
+    IsolateLeader,
+    SlowLink,
+    Corrupt,
+}
+
+/// Deals the kinds like a deck of cards, so that even a short run has each of them.
+pub struct Plan {
+    rng: Xoshiro256PlusPlus,
+    deck: Vec<Kind>,
+}
+
+impl Plan {
+    pub fn new(seed: u64) -> Plan {
+        Plan { rng: Xoshiro256PlusPlus::seed_from_u64(seed), deck: Vec::new() }
+    }
+
+    pub fn draw(&mut self, is_upgraded: bool) -> Fault {
+        use Kind::*;
+        let kind = loop {
+            // Release 0.1.0 may still have the data in its journal, which the scrub does not read.
+            if let Some(index) = self.deck.iter().position(|kind| is_upgraded || *kind != Corrupt) {
+                break self.deck.remove(index);
+            }
+            self.deck = vec![KillBlockd, KillMetad, KillBackupDaemon, KillHost, LoseHost];
+            self.deck.extend([Freeze, Isolate, IsolateLeader, SlowLink, Corrupt]);
+            self.deck.shuffle(&mut self.rng);
+        };
+        let first_host = if matches!(kind, Freeze | Isolate | SlowLink) { 0 } else { SPARED_HOSTS };
+        Fault {
+            kind,
+            delay: Duration::from_secs(self.rng.random_range(0..60)),
+            host: self.rng.random_range(first_host..HOSTS),
+            // Long enough for the node to be marked down, and too short for systemd's watchdog.
+            duration: Duration::from_secs(self.rng.random_range(4..=12)),
+        }
+    }
+}
+
+pub struct Fault {
+    pub kind: Kind,
+    /// The time from the start of its minute.
+    pub delay: Duration,
+    host: usize,
+    duration: Duration,
+}
+
+impl Fault {
+    /// Injects the fault and ends it. Returns the index of the host if it has rebooted, and so has lost its guests.
+    pub fn inject(&self, lab: &Lab, hosts: &mut [Host], database: &mut Database) -> Result<Option<usize>> {
+        let index = self.target(hosts)?;
+        let host = &hosts[index];
+        note(&format!("Fault: {:?} on {}", self.kind, host.name()))?;
+        let signal =
+            |name: &str, units: &str| format!("systemctl kill --kill-whom=main --signal={name} {units}");
+        let hold = |begin: &str, end: &str| {
+            host.sh(begin)?;
+            sleep(self.duration);
+            host.sh(end).map(drop)
+        };
+        match self.kind {
+            Kind::KillBlockd => drop(host.sh(&signal("KILL", "blockd"))?),
+            Kind::KillMetad => drop(host.sh(&signal("KILL", "metad"))?),
+            Kind::KillBackupDaemon => drop(host.sh(&signal("KILL", "blockd-backup"))?),
+            Kind::Freeze => hold(&signal("STOP", "blockd metad"), &signal("CONT", "blockd metad"))?,
+            Kind::Isolate | Kind::IsolateLeader => hold(ISOLATE, "nft delete table inet cut")?,
+            Kind::SlowLink => hold(THROTTLE, "tc qdisc del dev host0 root")?,
+            Kind::Corrupt => corrupt_archive(lab, host)?,
+            Kind::KillHost | Kind::LoseHost => {
+                if index == database::HOST {
+                    database.crash(host)?;
+                }
+                self.kill_and_boot(hosts, index)?;
+            }
+        }
+        note("The fault has ended")?;
+        Ok(matches!(self.kind, Kind::KillHost | Kind::LoseHost).then_some(index))
+    }
+
+    fn target(&self, hosts: &[Host]) -> Result<usize> {
+        match self.kind {
+            Kind::IsolateLeader => cluster::leader(hosts),
+            Kind::KillMetad => {
+                let leader = cluster::leader(hosts)?;
+                Ok(if leader < SPARED_HOSTS { self.host } else { leader })
+            }
+            Kind::Corrupt => {
+                let nodes = ctl(&hosts[0], "volume show archive")?.strings("chunks/0/replicas", "node")?;
+                let index = hosts.iter().position(|host| host.name() == nodes[self.host % nodes.len()]);
+                index.with_context(|| format!("the volume archive is on unknown nodes: {nodes:?}"))
+            }
+            _ => Ok(self.host),
+        }
+    }
+
+    fn kill_and_boot(&self, hosts: &mut [Host], index: usize) -> Result<()> {
+        hosts[index].kill()?;
+        sleep(self.duration);
+        if self.kind == Kind::KillHost {
+            return hosts[index].boot();
+        }
+        let admin = &hosts[0];
+        patiently(|| ctl(admin, "cluster config set down_out=10s"))?;
+        patiently(|| {
+            let status = ctl(admin, "cluster status")?;
+            let is_rebuilt =
+                status.uint("nodes_up")? < HOSTS as u64 && status.uint("volumes_unhealthy")? == 0;
+            ensure!(is_rebuilt, "the lost host's replicas were not rebuilt: {status}");
+            Ok(())
+        })?;
+        ctl(admin, "cluster config set down_out=10m")?;
+        hosts[index].boot()?;
+        cluster::wait_for_recovery(&hosts[0])?;
+        // The host returns empty. Without this, all data would gather on the spared hosts.
+        let balance = patiently(|| ctl(&hosts[0], "cluster balance"))?;
+        ctl(&hosts[0], &format!("job wait {}", balance.string("job")?)).map(drop)
+    }
+}
+
+/// Damages the host's replica of a volume that no guest reads, and waits until the scrub has had it repaired.
+fn corrupt_archive(lab: &Lab, host: &Host) -> Result<()> {
+    let last_event = ctl(host, "events --limit 1")?.uint("events/0/number")?;
+    let drive =
+        File::options().read(true).write(true).open(lab.path(host.name()).join(crate::serial(host)))?;
+    let mut block = [0; 4096];
+    let mut damaged = 0;
+    for offset in (0..drive.metadata()?.len()).step_by(256 << 10) {
+        drive.read_exact_at(&mut block, offset)?;
+        if block.iter().all(|byte| *byte == ARCHIVE_BYTE) {
+            drive.write_all_at(&[0], offset)?;
+            damaged += 1;
+        }
+    }
+    ensure!(damaged > 0, "the drive of {} has no block of the volume archive", host.name());
+    ctl(host, "cluster config set scrub=30s")?;
+    patiently(|| {
+        let events =
+            ctl(host, &format!("events --after {last_event} --limit 10000"))?.strings("events", "text")?;
+        let is_repair = |text: &String| {
+            text.starts_with("Volume archive:") && text.contains(" repaired") && !text.contains(" 0 repaired")
+        };
+        ensure!(events.iter().any(is_repair), "the scrub has repaired none of {damaged} damaged blocks");
+        Ok(())
+    })?;
+    ctl(host, cluster::USUAL_SCRUB)?;
+    // The scrub may not have reached every block yet, and the next fault needs three good copies.
+    patiently(|| ctl(host, "volume verify archive")).map(drop)
+}
+
+#[test]
+fn a_plan_has_every_kind_in_ten_minutes() {
+    for seed in 0..100 {
+        let mut plan = Plan::new(seed);
+        let kinds = Vec::from_iter((0..10).map(|minute| plan.draw(minute > 3).kind));
+        assert!(kinds.iter().enumerate().all(|(index, kind)| !kinds[..index].contains(kind)), "{kinds:?}");
+        assert!(kinds[4..].contains(&Kind::Corrupt), "{kinds:?}");
+    }
+}
