@@ -4037,7 +4037,7 @@ impl ::prost::Name for StageLatency {
 /// A configuration file to apply.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ApplyConfigRequest {
-    /// The text of the file, as YAML or JSON of at most 1 MiB. docs/guides/apply.md describes the format.
+    /// The text of the file, as YAML or JSON of at most 1 MiB. docs/reference/formats.md describes the format.
     #[prost(string, tag = "1")]
     pub file: ::prost::alloc::string::String,
     /// Checks and lists the changes without making them.

@@ -1,4 +1,4 @@
-//! The cache for the chunks that instant restores read from a repository. See `docs/guides/cache.md`.
+//! The cache for the chunks that instant restores read from a repository. See `docs/guides/tuning.md`.
 //!
 //! It has the same settings as the nodes' caches, and its own memory. Plaintext stays in this process: Redis receives
 //! only the repository's encrypted objects. A daemon that serves no backup holds no chunks and polls nothing.

@@ -51,7 +51,7 @@ async fn fetch(control: &Control, filter: ListAuditRequest) -> Result<Log> {
 fn damaged(subject: &str, cause: impl ToString) -> Failure {
     Failure::new(ErrorCode::AUDIT_LOG_DAMAGED, format!("Verification of {subject} has failed"))
         .cause(cause.to_string())
-        .fix("compare it with another copy of the log; see docs/guides/audit.md")
+        .fix("compare it with another copy of the log; see docs/guides/users.md#the-audit-log")
 }
 
 /// List the newest records of the audit log.

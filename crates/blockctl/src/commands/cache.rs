@@ -1,4 +1,4 @@
-//! `blockctl cache`: the read caches of the nodes and of the backup daemons. See `docs/guides/cache.md`.
+//! `blockctl cache`: the read caches of the nodes and of the backup daemons. See `docs/guides/tuning.md`.
 
 use crate::commands::job;
 use crate::prelude::*;

@@ -107,7 +107,7 @@ fn generate(context: &Context, file: Option<PathBuf>) -> Result<Output> {
     let unusable = |error: platform::keys::Error| {
         Failure::new(ErrorCode::KEY_UNAVAILABLE, format!("Cannot add a wrapping key to {file}"))
             .cause(error.to_string())
-            .fix("docs/guides/encryption.md describes the key file")
+            .fix("docs/reference/formats.md describes the key file")
     };
     let access = match is_new {
         true => check_creatable(&path),

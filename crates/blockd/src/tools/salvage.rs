@@ -11,7 +11,7 @@
 //! the table. Data that nothing verifies is never copied, because it may belong to another volume.
 //!
 //! The result is known to be current only if every in-sync replica was read. Otherwise the [`Report`] marks
-//! the range as stale. See `docs/guides/salvage.md`.
+//! the range as stale. See `docs/guides/lost-replicas.md`.
 
 use crate::state_dir::boot_id;
 use anyhow::{Context, bail};

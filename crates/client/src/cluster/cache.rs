@@ -1,4 +1,4 @@
-//! The methods for the read caches. See `docs/guides/cache.md`.
+//! The methods for the read caches. See `docs/guides/tuning.md`.
 
 use super::{Cluster, Result};
 use crate::control::{Rpc, request_id};

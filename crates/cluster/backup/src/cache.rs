@@ -1,4 +1,4 @@
-//! The settings of the read caches. `docs/guides/cache.md` describes them.
+//! The settings of the read caches. `docs/guides/tuning.md` describes them.
 //!
 //! metad passes them to the nodes in its responses to their reports, and the backup daemons read the records. A
 //! cluster without the records uses [`Settings::default`].

@@ -31,7 +31,7 @@ async fn apply(members: &Members, id: &[u8], op: LoginOp) -> Result<Done, Status
 fn invalid(cause: &str) -> Status {
     refuse(
         ErrorCode::INVALID_LOGIN_SETTING,
-        ["invalid setting for the login", cause, "see docs/guides/login.md"],
+        ["invalid setting for the login", cause, "see docs/guides/users.md"],
     )
 }
 

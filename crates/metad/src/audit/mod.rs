@@ -1,4 +1,4 @@
-//! The I/O side of the audit log. `docs/guides/audit.md` describes the result.
+//! The I/O side of the audit log. `docs/guides/users.md` describes the result.
 //!
 //! A change is recorded by its own Raft command, which `meta` arranges. This module handles the rest:
 //!

@@ -240,7 +240,7 @@ async fn authorize(app: &App, caller: &Caller, permission: &Permission) -> Resul
             format!("{kind} \"{name}\" may not make this request"),
         )
         .cause(format!("its role is {role}"))
-        .remedy("ask an administrator for another role; docs/guides/roles.md lists what each may do"));
+        .remedy("ask an administrator for another role; docs/guides/users.md lists what each may do"));
     }
     if permission.needs_leader {
         let request = CheckApiTokenRequest { hash: caller.hash.0.to_vec() };

@@ -42,11 +42,11 @@ impl ErrorCode {
 error_codes! {
     /// Over TCP, metad serves only clients with a certificate of the cluster. On a host of the cluster, run
     /// `blockctl` as root without `--endpoint`. For other machines, create a certificate with
-    /// `blockctl user create`. See `docs/guides/security.md`.
+    /// `blockctl user create`. See `docs/guides/users.md`.
     CERTIFICATE_REQUIRED = 2100, PERMISSION, "Client certificate required"
 
     /// The role of the user or token does not include the request, or the request names an object outside its
-    /// project. `docs/guides/roles.md` lists what each role may do. A node can act only as itself.
+    /// project. `docs/guides/users.md` lists what each role may do. A node can act only as itself.
     FORBIDDEN = 2101, PERMISSION, "Request is not permitted"
 
     /// The user was deleted or has a newer certificate, or the host was removed, revoked or replaced. A user
@@ -78,7 +78,8 @@ error_codes! {
     INVALID_CLIENT_CONFIG = 2107, FAILURE, "Invalid configuration file or credential"
 
     /// A host belongs to one cluster, under one name and address. To move it to another address, see
-    /// `docs/guides/addresses.md`. To start over, run `blockctl node remove` on another host, and then
+    /// `docs/guides/nodes-and-drives.md#change-ip-addresses`.
+    /// To start over, run `blockctl node remove` on another host, and then
     /// `blockctl node reset` on this one.
     HOST_HAS_CLUSTER = 2300, CONFLICT, "Host already belongs to a cluster"
 
@@ -112,7 +113,8 @@ error_codes! {
     NOT_MAPPED = 2401, NOT_FOUND, "Volume is not mapped"
 
     /// The cause gives the reason for each method that was tried. Mapping needs root, and one of the kernel modules
-    /// `ublk_drv` and `nbd`, or else `fuse` and `loop`. See `docs/guides/kernel-devices.md`.
+    /// `ublk_drv` and `nbd`, or else `fuse` and `loop`.
+    /// See `docs/guides/attach.md#block-devices`.
     DEVICE_NOT_CREATED = 2402, PRECONDITION, "Cannot create the device"
 
     /// A device is fenced if another guest has used its volume meanwhile, and has failed if it was removed or has
@@ -214,7 +216,7 @@ error_codes! {
     INVALID_API_TOKEN = 2610, PERMISSION, "Token is missing or invalid"
 
     /// The token's role does not include this route. `blockctl token list` shows the role of each token, and
-    /// `docs/guides/roles.md` what each role may do.
+    /// `docs/guides/users.md` what each role may do.
     API_TOKEN_FORBIDDEN = 2611, PERMISSION, "Token lacks the permission"
 
     /// A change that is authenticated by the dashboard's cookie must come from the dashboard's own page. Programs
@@ -241,7 +243,7 @@ error_codes! {
     BUNDLE_EXISTS = 2640, CONFLICT, "Support bundle already exists"
 
     /// The message lists the properties that the object can have. Quotas belong to projects, and `max_volume_size`
-    /// and `max_snapshots` to projects and classes. The guide "Projects, classes and labels" describes them all.
+    /// and `max_snapshots` to projects and classes. `docs/reference/properties.md` describes them all.
     UNKNOWN_PROPERTY = 2700, USAGE, "Unknown property"
 
     /// The message gives the expected syntax. `none` lifts a limit, and `inherit` removes the property, so neither
@@ -331,7 +333,8 @@ error_codes! {
 
     /// A record does not match its hash, records are missing or out of order, or the log does not end at the expected
     /// head. The `cause` line names the first defect. An export also fails in this way once the cluster has newer
-    /// records; verify it with the head that `audit export` has printed. See `docs/guides/audit.md`.
+    /// records; verify it with the head that `audit export` has printed.
+    /// See `docs/guides/users.md#the-audit-log`.
     AUDIT_LOG_DAMAGED = 2760, FAILURE, "Audit log fails verification"
 
     /// The cluster retains only its newest 50,000 audit records, so it cannot confirm an older one. Verify an old file
@@ -481,7 +484,8 @@ error_codes! {
     NOT_RECOVERED = 2858, STATE, "Volume was not recovered"
 
     /// A cache has at least 1 MiB, or 0 to turn it off. An entry lives for at least a second, read-ahead is at most
-    /// 16 MiB, and there are at most 16 Redis servers, each written as `HOST:PORT`. See `docs/guides/cache.md`.
+    /// 16 MiB, and there are at most 16 Redis servers, each written as `HOST:PORT`.
+    /// See `docs/guides/tuning.md#the-read-cache`.
     INVALID_CACHE_SETTINGS = 2880, USAGE, "Invalid cache settings"
 
     /// A drive can have several slices once all daemons support them, which is from feature level 3 on. The node must
@@ -556,7 +560,8 @@ error_codes! {
     WEAK_PASSWORD = 3124, USAGE, "Password is too weak"
 
     /// The OpenID Connect provider is unreachable or has refused the request, or its response is not valid. If the cause
-    /// names the claim `exp`, compare the clocks. See `docs/guides/login.md`.
+    /// names the claim `exp`, compare the clocks.
+    /// See `docs/guides/users.md#set-up-single-sign-on`.
     OIDC_FAILED = 3125, PRECONDITION, "Single sign-on failed"
 
     /// The provider has identified the person, but none of the groups has a role. If the cause lists no group, make the
@@ -590,7 +595,8 @@ error_codes! {
     DEVICE_NOT_AVAILABLE = 3154, PRECONDITION, "Device is not available"
 
     /// E-mail needs a sender and a recipient, and sends a password only over TLS. The URL for ntfy ends with the topic.
-    /// Gotify needs the token of an application. See `docs/guides/alerts.md`.
+    /// Gotify needs the token of an application.
+    /// See `docs/guides/monitoring.md#send-alerts`.
     INVALID_ALERT_TARGET = 3180, USAGE, "Invalid alert target"
 
     /// The server could not be reached, or refused the login, a recipient or the message. If a private authority has

@@ -60,7 +60,7 @@ def parse(module, text, description):
     except (AttributeError, TypeError, ValueError):
         # The parser's message can quote the file, and with it a secret.
         pass
-    return module.fail_json(msg="%s is not a valid key file. docs/guides/encryption.md has the format." % description)
+    return module.fail_json(msg="%s is not a valid key file. docs/reference/formats.md has the format." % description)
 
 
 def read(path):

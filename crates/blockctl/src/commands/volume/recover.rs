@@ -1,4 +1,4 @@
-//! `blockctl volume recover`. See `docs/guides/disaster-recovery.md`.
+//! `blockctl volume recover`. See `docs/guides/recovery.md`.
 //!
 //! No step deletes anything. A snapshot is restored by a rollback with a safety snapshot. A backup is restored into a
 //! new volume, which takes the name only after it has been verified.

@@ -135,7 +135,7 @@ proto::refusals! {
                 Some(project) => {
                     format!("ask an administrator; the role covers only volumes named {project}/NAME")
                 }
-                None => "ask an administrator; docs/guides/roles.md lists what each role may do".into(),
+                None => "ask an administrator; docs/guides/users.md lists what each role may do".into(),
             },
         }
         /// The refusal does not tell which part of a login is wrong.

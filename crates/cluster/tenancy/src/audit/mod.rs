@@ -1,4 +1,4 @@
-//! The records of the audit log, and the hash chain that connects them. `docs/guides/audit.md` describes both.
+//! The records of the audit log, and the hash chain that connects them. `docs/reference/formats.md` describes both.
 //!
 //! Each [`Record`] contains the hash of the one before it, so the hash in the [`Head`] covers the whole log. The
 //! replicated state holds the head and the newest records. A [`Verifier`] checks records against a head, whether they

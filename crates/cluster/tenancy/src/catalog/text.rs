@@ -51,7 +51,7 @@ proto::refusals! {
                 "its properties are {}",
                 Vec::from_iter(Property::of(*owner).map(Property::key)).join(", ")
             ),
-            fix: "docs/guides/projects.md describes them",
+            fix: "docs/reference/properties.md describes them",
         }
         /// The value is not one of those that `expected` describes.
         BadValue { property: Property, value: String, expected: String } => INVALID_PROPERTY {

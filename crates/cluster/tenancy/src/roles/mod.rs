@@ -1,4 +1,4 @@
-//! Decides who may do what, for gRPC, HTTP and NBD. `docs/guides/roles.md` describes the result.
+//! Decides who may do what, for gRPC, HTTP and NBD. `docs/guides/users.md` describes the result.
 //!
 //! The schema gives the [`Callers`] of each call, and [`privileges`] those of the options that need more. Neither
 //! depends on objects: metad's leader confines a caller to the volumes of its project.

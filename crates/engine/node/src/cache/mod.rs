@@ -2,7 +2,7 @@
 //!
 //! [`Lru`] stores immutable values within [`Limits`], and [`ReadAhead`] decides what to fetch ahead of a sequential
 //! reader. A node uses them for blocks of snapshots on other nodes, and the backup daemon for chunks of a repository.
-//! `docs/guides/cache.md` has the operator's view.
+//! `docs/guides/tuning.md` has the operator's view.
 //!
 //! Neither uses I/O, a clock or randomness.
 

@@ -9,7 +9,7 @@
 //! session is on another node, it is notified with an unsolicited `Busy` reply. The restriction expires by itself, and
 //! needs no timer, because a session that is held back has writes in flight whose completion runs it again.
 //!
-//! See `docs/guides/qos.md` for the operator's view.
+//! See `docs/guides/tuning.md` for the operator's view.
 
 use crate::attachment::Instance;
 use proto::message::{Request, RequestFrame};

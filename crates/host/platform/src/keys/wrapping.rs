@@ -1,4 +1,4 @@
-//! The key file, which lists the wrapping keys. `docs/guides/encryption.md` documents its format.
+//! The key file, which lists the wrapping keys. `docs/reference/formats.md` documents its format.
 
 use crate::keys::local::{LocalKey, SECRET_LEN};
 use crate::keys::vault::VaultKey;

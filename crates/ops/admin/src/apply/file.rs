@@ -116,7 +116,7 @@ impl Problem {
 
 /// Returns the error for a mistake in this line of the file.
 pub fn invalid(line: u64, message: impl Into<String>) -> Problem {
-    let fix = "correct the file; docs/guides/apply.md describes its format";
+    let fix = "correct the file; docs/reference/formats.md describes its format";
     Problem::new(line, Failure::new(ErrorCode::INVALID_APPLY_FILE, message).fix(fix))
 }
 

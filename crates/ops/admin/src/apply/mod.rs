@@ -1,4 +1,4 @@
-//! Applies and exports configuration files. `docs/guides/apply.md` describes the file and the rules.
+//! Applies and exports configuration files. `docs/reference/formats.md` describes the file and the rules.
 //!
 //! `apply` parses the `file`, fetches the `state`, and computes a [`Plan`]. It then sends the
 //! plan twice: as a dry run, so that a mistake in the last entry changes nothing, and for real. No step deletes or

@@ -266,7 +266,7 @@ fn an_export_states_the_encryption_where_a_new_volume_would_differ() {
 
 #[test]
 fn the_example_in_the_guide_is_valid() {
-    let guide = include_str!("../../../../../docs/guides/apply.md");
+    let guide = include_str!("../../../../../docs/guides/automation.md");
     let yaml = guide.split("```yaml\n").nth(1).unwrap().split("```").next().unwrap();
     let drive = |id| v1::Drive {
         id,

@@ -114,7 +114,7 @@ pub fn rehearse(site: &mut Site, choices: &Choices) -> (Vec<PlannedStep>, Vec<Re
     }
 }
 
-/// Estimates the capacity of a drive, erring on the low side (`docs/guides/sizing.md`).
+/// Estimates the capacity of a drive, erring on the low side (`docs/guides/hardware.md`).
 fn capacity(size: u64) -> u64 {
     (size / 100 * if size < 128 * GIB { 94 } else { 98 }).saturating_sub(64 * MIB)
 }

@@ -350,7 +350,7 @@ fn storage_network(site: &Site, options: &Options, cluster: &Cluster) -> Result<
     match enrolled.find(|(_, storage)| !subnet.contains(storage)) {
         Some((host, storage)) => Err(refusal(
             format!("node {} already has the storage address {storage}", host.node.name),
-            "omit --storage-network, or see docs/guides/addresses.md",
+            "omit --storage-network, or see docs/guides/nodes-and-drives.md#change-ip-addresses",
         )),
         None => Ok(Some(subnet)),
     }

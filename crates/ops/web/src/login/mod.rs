@@ -1,4 +1,4 @@
-//! Verifies passwords, codes and the responses of an OpenID Connect provider. `docs/guides/login.md` describes the result.
+//! Verifies passwords, codes and the responses of an OpenID Connect provider. `docs/guides/users.md` describes the result.
 //!
 //! The leader and the dashboards both use these parts. [`tenancy::access::login`] has the stored state.
 

@@ -260,12 +260,12 @@ error_codes! {
 
     /// The volume's history does not have this minute, and blockd never substitutes another one. The minute may be
     /// older than the property `rewind` allows, may have given way on a full drive, or may have been missed during an
-    /// outage. `blockctl volume show` lists the minutes that exist. See `docs/guides/rewind.md`.
+    /// outage. `blockctl volume show` lists the minutes that exist. See `docs/guides/snapshots.md#rewind`.
     NO_REWIND_POINT = 1421, NOT_FOUND, "No state of this minute"
 
     /// Each volume has a state of this minute, but these states are from different instants, so a database that spans
     /// the volumes might not recover from them. If that does not matter, rewind each volume by itself. Volumes with
-    /// the same `rewind_group` are captured at one instant. See `docs/guides/rewind.md`.
+    /// the same `rewind_group` are captured at one instant. See `docs/guides/snapshots.md#rewind`.
     NOT_CAPTURED_TOGETHER = 1431, PRECONDITION, "Volumes were not captured together"
 
     /// A protection that has already ended would protect nothing. Give a later date, or a duration such

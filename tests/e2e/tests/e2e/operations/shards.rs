@@ -1,4 +1,4 @@
-//! Nodes with several shards (`docs/guides/shards.md`). `BLOCKD_TEST_SHARDS=2` runs all other tests with shards.
+//! Nodes with several shards (`docs/guides/tuning.md`). `BLOCKD_TEST_SHARDS=2` runs all other tests with shards.
 
 use anyhow::{Context, Result, ensure};
 use client::nbd_client::{Client, Settings};

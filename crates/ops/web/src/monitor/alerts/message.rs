@@ -1,4 +1,4 @@
-//! The words of an alert. `docs/guides/alerts.md` describes its JSON.
+//! The words of an alert. `docs/reference/formats.md` describes its JSON.
 
 use super::tracker::Change;
 use backup::alerts::Problem;

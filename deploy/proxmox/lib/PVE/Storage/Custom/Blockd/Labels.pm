@@ -1,6 +1,6 @@
 package PVE::Storage::Custom::Blockd::Labels;
 
-# Maintains the labels that group volumes by guest. docs/guides/proxmox.md lists them.
+# Maintains the labels that group volumes by guest. docs/reference/integrations.md lists them.
 #
 # The guests' configurations decide, and not the volumes' names. Proxmox VE does not tell a storage
 # when a configuration changes, so blockd-pve-labels.service calls update_all() periodically.
