@@ -49,6 +49,7 @@ pub mod counts;
 pub mod failover;
 pub mod files;
 pub mod fio;
+pub mod guide;
 mod host;
 mod json;
 pub mod load;

@@ -8,6 +8,7 @@
 mod ansible;
 mod dashboard;
 mod guest;
+mod installation;
 mod package;
 mod procedures;
 mod proxmox_setup;

@@ -10,6 +10,7 @@ mod diagnostics;
 mod drain;
 mod drives;
 pub mod growth;
+mod guides;
 mod health;
 mod installation;
 mod just_stopped;
