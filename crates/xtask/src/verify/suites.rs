@@ -315,6 +315,19 @@ mod tests {
     }
 
     #[test]
+    fn each_feature_in_the_readme_names_suites_that_exist() {
+        let readme = include_str!("../../../../README.md");
+        let (_, table) = readme.split_once("| Feature | Checked by | Not tested |\n").unwrap();
+        for row in table.lines().skip(1).take_while(|line| line.starts_with('|')) {
+            let names = Vec::from_iter(row.split('|').nth(2).unwrap().split('`').skip(1).step_by(2));
+            assert!(!names.is_empty(), "this row names no suite: {row}");
+            for name in names {
+                assert!(SUITES.iter().any(|suite| suite.name == name), "`{name}` is not a suite: {row}");
+            }
+        }
+    }
+
+    #[test]
     fn the_longest_prefix_decides() {
         assert_eq!(suite_of("e2e::faults::fencing::a_test"), Some("faults"));
         assert_eq!(suite_of("e2e::faults::random_faults::a_test"), Some("jepsen-like"));
