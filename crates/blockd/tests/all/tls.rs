@@ -213,3 +213,23 @@ fn outdated_grant_does_not_open_a_new_volume_of_the_same_name() {
     assert_eq!([shard.next_event(), shard.next_event()], ["open", "close"]);
     shard.stop();
 }
+
+#[test]
+fn late_write_over_tcp_does_not_undo_the_write_of_a_successor() {
+    let shard = node(5, true);
+    set_access(&shard, &[5], 1);
+    let open = || open_as(&shard, Subject::User("u".into())).unwrap();
+    let mut silent = open();
+    let mut old = open();
+    let mut new = open();
+    new.read(0, 4096).unwrap();
+    old.write(0, &[1; 4096]).expect("a reader overtakes no writer");
+    new.write(0, &[3; 4096]).unwrap();
+    for late in [&mut silent, &mut old] {
+        assert_eq!(late.read(0, 4096).unwrap(), [3; 4096]);
+        assert!(matches!(late.write(0, &[2; 4096]), Err(Error::Closed | Error::Io(_))));
+    }
+    assert_eq!(new.read(0, 4096).unwrap(), [3; 4096]);
+    open().write(0, &[4; 4096]).expect("a client that is alive can reconnect");
+    shard.stop();
+}

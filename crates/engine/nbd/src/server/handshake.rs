@@ -70,6 +70,7 @@ pub(crate) struct Handshake {
     gather: Gather,
     no_zeroes: bool,
     tls: bool,
+    pub single_writer: bool,
     mode: Mode,
     /// The name of the export for which contexts were selected, and those contexts.
     selected: Option<(String, Vec<Context>)>,
@@ -87,6 +88,7 @@ impl Handshake {
             gather: Gather::default(),
             no_zeroes,
             tls: true,
+            single_writer: false,
             mode: Mode::Simple,
             selected: None,
             draining: false,
@@ -283,7 +285,7 @@ impl Handshake {
             State::Waiting(PendingOption::ExportName { name }) => match response {
                 Ok(export) => {
                     out.u64(export.size);
-                    out.u16(export.flags(self.mode));
+                    out.u16(self.export_flags(&export));
                     if !self.no_zeroes {
                         out.zeroes(ZEROES);
                     }
@@ -353,10 +355,19 @@ impl Handshake {
         reply(out, option, rep::ACK, &[]);
     }
 
+    fn export_flags(&self, export: &Export) -> u16 {
+        let flags = export.flags(self.mode);
+        if self.single_writer && !export.read_only {
+            flags & !crate::wire::tflag::CAN_MULTI_CONN
+        } else {
+            flags
+        }
+    }
+
     fn send_info(&self, option: u32, request: &InfoRequest, export: &Export, out: &mut Output) {
         let mut data = info::EXPORT.to_be_bytes().to_vec();
         data.extend_from_slice(&export.size.to_be_bytes());
-        data.extend_from_slice(&export.flags(self.mode).to_be_bytes());
+        data.extend_from_slice(&self.export_flags(export).to_be_bytes());
         reply(out, option, rep::INFO, &data);
         // Block sizes are sent even if they were not requested, because QEMU otherwise assumes different
         // ones.

@@ -256,6 +256,13 @@ impl Server {
         Server { phase, out: Output::default(), ..Server::new() }
     }
 
+    /// Chooses whether the following replies of the handshake omit `NBD_FLAG_CAN_MULTI_CONN` for a writable export.
+    pub fn set_single_writer(&mut self, single_writer: bool) {
+        if let Phase::Handshake(handshake) = &mut self.phase {
+            handshake.single_writer = single_writer;
+        }
+    }
+
     /// Returns whether the server accepts input. It does not while a handshake query is pending, while it is
     /// paused or at its limit of in-flight requests or bytes, or once the connection is closing.
     pub fn wants_input(&self) -> bool {

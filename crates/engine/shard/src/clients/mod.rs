@@ -47,6 +47,13 @@ pub struct Key {
     pub volume: String,
 }
 
+impl Key {
+    /// Returns whether the name has neither a snapshot nor a ticket. A ticket identifies and fences its owner by itself.
+    pub(crate) fn is_plain_volume(&self) -> bool {
+        !self.volume.contains(['@', ':'])
+    }
+}
+
 /// The disk as its client knows it. A fenced client is shown the same disk again, even if the volume is gone.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Disk {

@@ -54,6 +54,10 @@ struct Export {
     route: Option<String>,
     /// Whether blockd is ending the connection in order to make the client reconnect.
     is_expected_back: bool,
+    /// Whether the client has submitted a write, even one that failed.
+    has_written: bool,
+    /// Whether a possible successor of this client has begun to write to the volume.
+    is_overtaken: bool,
 }
 
 /// A guest request that the state machine has not completed yet.
@@ -175,6 +179,8 @@ impl Hub {
             limited: None,
             route: None,
             is_expected_back: false,
+            has_written: false,
+            is_overtaken: false,
         };
         self.exports.insert(export, entry);
         Ok(export)
@@ -202,11 +208,16 @@ impl Hub {
         self.requests += 1;
         let bytes =
             if let GuestOp::Read { len, .. } | GuestOp::Write { len, .. } = op { len as usize } else { 0 };
+        let mut is_first_write = false;
         let (series, limited) = self.exports.get_mut(&export).map_or((None, None), |entry| {
+            is_first_write = op.writes() && !std::mem::replace(&mut entry.has_written, true);
             entry.in_flight += 1;
             entry.in_flight_bytes += bytes;
             (entry.series, entry.limited)
         });
+        if is_first_write {
+            self.overtake_others(export);
+        }
         if let Some(series) = series {
             self.statistics[series].in_flight += 1;
         }
@@ -231,6 +242,26 @@ impl Hub {
             request = admitted;
         }
         self.events.push_back(Event::Guest { export, request });
+    }
+
+    /// Marks the remote clients that `writer` may have replaced. A later export that has not written is spared, because
+    /// it may be the target of a live migration.
+    fn overtake_others(&mut self, writer: ExportId) {
+        let Some(volume) = self.info(writer).filter(|info| !info.read_only).map(|info| info.volume) else {
+            return;
+        };
+        for (id, other) in &mut self.exports {
+            other.is_overtaken |= *id != writer
+                && (id.0 < writer.0 || other.has_written)
+                && other.key.client.is_remote()
+                && other.key.is_plain_volume()
+                && matches!(&other.phase, Phase::Open(info) if info.volume == volume);
+        }
+    }
+
+    /// Returns whether the network may have delayed the export's further writes past those of a successor.
+    pub(super) fn is_overtaken(&self, export: ExportId) -> bool {
+        self.exports.get(&export).is_some_and(|entry| entry.is_overtaken)
     }
 
     /// Returns whether the export's client is a kernel device.

@@ -67,6 +67,9 @@ fn qemu_and_libnbd_work_over_tls_and_need_a_grant() -> Result<()> {
     qemu_img(&cluster, "convert -O raw --image-opts IMAGE back", "v")?.success()?;
     assert!(std::fs::read(cluster.path("back"))? == vec![7; SIZE]);
 
+    let multi_conn = |uri: &str| cluster.program("nbdinfo").args(["--can", "multi-conn", uri]).outcome();
+    multi_conn(&uri("v")?)?.exit_code(2)?;
+    multi_conn(&uri("v@s")?)?.success()?;
     let listed =
         cluster.program("nbdinfo").args(["--list", "--json", &uri("")?]).outcome()?.success()?.json()?;
     assert_eq!(listed.strings("exports", "export-name")?, ["v"]);

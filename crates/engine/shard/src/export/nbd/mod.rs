@@ -390,6 +390,12 @@ impl Nbd {
             }
             Query::Export { name, open } => self.select_export(cx, id, name, open),
             Query::Contexts { name, since } => self.negotiate_contexts(cx, id, name, since),
+            Query::Request { op, .. } if self.is_late_write(cx, id, &op) => {
+                self.log_rejection(
+                    "it wrote over TCP after another connection had begun to write to its volume",
+                );
+                self.drop_connection(cx, id);
+            }
             Query::Request { id: request, op } => {
                 self.begin_requests(cx, id);
                 let op = self.admit(cx, id, request, op).and_then(|op| self.admit_read(id, request, op));
@@ -485,6 +491,7 @@ impl Nbd {
         let Some(conn) = self.connections.get_mut(&id) else { return };
         (conn.route.name, conn.route.open) = (name.clone(), open);
         let key = Key { client: conn.client.clone(), volume: name };
+        conn.server.set_single_writer(key.client.is_remote() && key.is_plain_volume());
         let opened = match cx.hub.check_shard(&key, conn.route.moves) {
             Ok(()) if !open => return self.describe_export(cx, id, key.volume),
             Ok(()) => cx.hub.open((Protocol::Nbd, id.0), key),

@@ -6,6 +6,10 @@
 //! already submitted stay ahead of the successor's, both in the throttle and in the volume's range lock.
 //!
 //! A superseded connection is still read to its end, because it may hold an `NBD_CMD_DISC`.
+//!
+//! Over TCP, a dead client looks alive while the network stalls. Its connection is therefore *overtaken* as soon as another
+//! one begins to write. It may still read, but a write closes it without a reply. A client that is alive after all then
+//! reconnects and repeats the write, whereas an error would reach its guest.
 
 use super::Nbd;
 use crate::clients::ClientId;
@@ -14,6 +18,14 @@ use crate::ring::tag::ConnId;
 use proto::VolumeId;
 
 impl Nbd {
+    /// Returns whether `op` is a write on an overtaken connection.
+    pub(super) fn is_late_write(&self, cx: &Context, id: ConnId, op: &nbd::Op) -> bool {
+        matches!(op, nbd::Op::Write { .. } | nbd::Op::Discard { .. } | nbd::Op::WriteZeroes { .. })
+            && self.connections.get(&id).is_some_and(|conn| {
+                conn.client.is_remote() && conn.export.is_some_and(|export| cx.hub.is_overtaken(export))
+            })
+    }
+
     /// Supersedes the connections to `volume` whose clients have hung up.
     pub(in crate::export) fn supersede_dead(&mut self, cx: &Context, volume: VolumeId) {
         for conn in self.connections.values_mut() {
