@@ -420,7 +420,10 @@ impl<C: StateMachine> Shard<C> {
 
     fn handle_message(&mut self, now: Time, message: ToShard) {
         match message {
-            ToShard::Meta { token, response } => self.deliver(now, Event::Meta { token, response }),
+            ToShard::Meta { token, response } => {
+                self.exports.nbd(&mut self.ring).0.confirm_access(&response);
+                self.deliver(now, Event::Meta { token, response });
+            }
             ToShard::HeartbeatWanted { after } => self.deliver(now, Event::HeartbeatWanted { after }),
             ToShard::NodeName(name) => self.exports.hub.node = name,
             ToShard::Watch(WatchUpdate::Access(list)) => {

@@ -127,3 +127,28 @@ fn grants_are_enforced_revoked_and_not_inherited() -> Result<()> {
     assert!(open(&uri("renamed")?).is_err(), "the first user's certificate stays invalid");
     cluster.destroy()
 }
+
+#[test]
+#[ignore = "waits for the grants to age"]
+fn node_without_a_leader_admits_only_the_remote_clients_that_it_has() -> Result<()> {
+    let cluster = start()?;
+    cluster.ctl("user create late --role nbd --output late")?;
+    cluster.ctl("volume grant v late")?;
+    cluster.ctl("volume grant v u")?;
+    let uri = tls_uri(&cluster, "u", "v")?;
+    let late = tls_uri(&cluster, "late", "v")?;
+    let mut guest = eventually(60, || open(&uri))?;
+    guest.write(0, &[1; 4096])?;
+    open(&late)?.disconnect();
+
+    cluster.kill("m1")?;
+    // A query leaves no record that would admit the next attempt.
+    wait_until("the grants to age", 120, || Ok(Client::query(&late.parse()?, Settings::default()).is_err()))?;
+    assert!(open(&late).is_err());
+    guest.write(0, &[2; 4096])?;
+    assert_eq!(open(&uri)?.read(0, 4096)?, [2; 4096], "the guest can reconnect");
+
+    cluster.start("m1")?;
+    eventually(60, || open(&late))?.disconnect();
+    cluster.destroy()
+}

@@ -2,19 +2,27 @@
 //!
 //! metad pushes all grants to the node. A name is checked before anything is looked up, so a refusal does not reveal
 //! whether a volume exists. The volume's id is checked afterwards, because the grants may be slightly out of date.
+//!
+//! A node without a leader misses revocations, so it soon refuses new clients. Clients that have a record may still
+//! reconnect, because an outage of metad must not stop a running guest.
 
 use super::Nbd;
 use super::connection::Connection;
-use crate::clients::ClientId;
+use crate::clients::{ClientId, Key};
 use crate::export::front_end::Context;
-use crate::export::nbd::convert::refuse;
+use crate::export::hub::Refusal;
+use crate::export::nbd::convert::{self, refuse};
 use crate::ring::tag::ConnId;
 use crate::to_control::ToControl;
 use api::v1::AuditRecord;
 use nbd::{RefusalKind, Refused};
-use proto::VolumeId;
+use node::ExportError;
 use proto::access::{Grant, UserAccess};
 use proto::control::{MetaRefusal, MetaResponse};
+use proto::{Span, VolumeId};
+
+/// For how long after the leader's last response its grants admit new clients. It outlasts an election.
+const GRANT_AGE_MAX: Span = Span::secs(30);
 
 /// The users and their grants, as metad last sent them.
 #[derive(Default)]
@@ -39,9 +47,17 @@ impl Access {
 }
 
 impl Nbd {
+    /// Renews the grants if `response` shows that this node still reaches the leader.
+    pub fn confirm_access(&mut self, response: &MetaResponse) {
+        if !matches!(response, MetaResponse::Unavailable | MetaResponse::Refused(_)) {
+            self.access_confirmed = self.now;
+        }
+    }
+
     /// Replaces the grants, and disconnects the clients that have lost theirs.
     pub fn set_access(&mut self, cx: &mut Context, users: Vec<UserAccess>) {
         self.access = Access(users);
+        self.access_confirmed = self.now;
         let mut revoked = Vec::new();
         for (id, conn) in &self.connections {
             if let ClientId::User { name, address, .. } = &conn.client
@@ -63,13 +79,19 @@ impl Nbd {
         let volume = volume_of(export);
         let mut grants = self.access.user(&conn.client, conn.key()).into_iter().flat_map(|user| &user.grants);
         conn.grant = grants.find(|grant| grant.name == volume).cloned();
-        if conn.grant.is_some() {
+        let key = Key { client: conn.client.clone(), volume: export.into() };
+        let is_current = self.now < self.access_confirmed + GRANT_AGE_MAX;
+        let (reason, refused) = if conn.grant.is_none() {
+            ("no grant, or no such volume", refusal(&cx.hub.node, &conn.client, export))
+        } else if is_current || cx.hub.records.get(&key).is_some() {
             return Ok(());
-        }
-        let record =
-            audit_record(&conn.client, export).map(|record| record.denied("no grant, or no such volume"));
+        } else {
+            let refusal = Refusal::new(&cx.hub.node, export, ExportError::MetadUnavailable);
+            ("no leader has confirmed the grant", convert::refused(refusal))
+        };
+        let record = audit_record(&conn.client, export).map(|record| record.denied(reason));
         cx.hub.to_control.extend(record.map(|record| ToControl::Audit(Box::new(record))));
-        Err(refusal(&cx.hub.node, &conn.client, export))
+        Err(refused)
     }
 
     /// Reports for the audit log that a client has opened its export, if it is a remote one.

@@ -153,6 +153,8 @@ pub struct Nbd {
     /// The connections that move to other shards, each with the index of its new shard.
     pub(super) departures: Vec<(u8, Adoption)>,
     access: Access,
+    /// When the leader last responded or sent the grants.
+    access_confirmed: Time,
 }
 
 impl Nbd {
