@@ -5435,6 +5435,16 @@ pub mod blockd_devices_client {
         > {
             crate::unary::call(&mut self.inner, "/blockd.v1.BlockdDevices/DetachVhostUser", request.into_request()).await
         }
+        /// Forgets the guests of a volume that have lost their connection and whose exit blockd cannot see.
+        pub async fn forget_guests(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ForgetGuestsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ForgetGuestsResponse>,
+            tonic::Status,
+        > {
+            crate::unary::call(&mut self.inner, "/blockd.v1.BlockdDevices/ForgetGuests", request.into_request()).await
+        }
         /// Lists the vhost-user-blk sockets, sorted by volume.
         pub async fn list_vhost_user(
             &mut self,
@@ -5529,6 +5539,14 @@ pub mod blockd_devices_server {
             request: tonic::Request<super::DetachVhostUserRequest>,
         ) -> std::result::Result<
             tonic::Response<super::DetachVhostUserResponse>,
+            tonic::Status,
+        >;
+        /// Forgets the guests of a volume that have lost their connection and whose exit blockd cannot see.
+        async fn forget_guests(
+            &self,
+            request: tonic::Request<super::ForgetGuestsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ForgetGuestsResponse>,
             tonic::Status,
         >;
         /// Lists the vhost-user-blk sockets, sorted by volume.
@@ -5669,6 +5687,12 @@ pub mod blockd_devices_server {
                     let inner = Arc::clone(&self.inner);
                     let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
                     let handler = |request| async move { <T as BlockdDevices>::detach_vhost_user(&inner, request).await };
+                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
+                }
+                "/blockd.v1.BlockdDevices/ForgetGuests" => {
+                    let inner = Arc::clone(&self.inner);
+                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
+                    let handler = |request| async move { <T as BlockdDevices>::forget_guests(&inner, request).await };
                     crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.BlockdDevices/ListVhostUser" => {

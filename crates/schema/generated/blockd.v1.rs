@@ -12628,6 +12628,36 @@ impl ::prost::Name for DetachVhostUserResponse {
         "/blockd.v1.DetachVhostUserResponse".into()
     }
 }
+/// Request of the `ForgetGuests` call.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ForgetGuestsRequest {
+    /// The name under which the guests opened the volume.
+    #[prost(string, tag = "1")]
+    pub volume: ::prost::alloc::string::String,
+}
+impl ::prost::Name for ForgetGuestsRequest {
+    const NAME: &'static str = "ForgetGuestsRequest";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ForgetGuestsRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ForgetGuestsRequest".into()
+    }
+}
+/// Confirms that the guests were forgotten.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ForgetGuestsResponse {}
+impl ::prost::Name for ForgetGuestsResponse {
+    const NAME: &'static str = "ForgetGuestsResponse";
+    const PACKAGE: &'static str = "blockd.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "blockd.v1.ForgetGuestsResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/blockd.v1.ForgetGuestsResponse".into()
+    }
+}
 /// Request of the `ListVhostUser` call.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListVhostUserRequest {}

@@ -117,6 +117,24 @@ impl BlockdDevices for Devices {
         Ok(Response::new(v1::DetachVhostUserResponse {}))
     }
 
+    async fn forget_guests(
+        &self,
+        request: Request<v1::ForgetGuestsRequest>,
+    ) -> Result<Response<v1::ForgetGuestsResponse>> {
+        let volume = request.into_inner().volume;
+        let name = volume.clone();
+        // All shards share the records.
+        let shard = Handle(self.member.shards().get(0).clone());
+        let guests = from_shard(shard.call(move |exports, _| exports.hub.forget_lost(&name))).await?;
+        if guests == 0 {
+            let message = format!("volume {volume} has no lost guest on this node");
+            let fix = "run the command on the node to which the guest was connected";
+            return Err(error(ErrorCode::NOT_FOUND, message, fix));
+        }
+        tracing::warn!(volume, guests, "an administrator has declared the lost guests dead");
+        Ok(Response::new(v1::ForgetGuestsResponse {}))
+    }
+
     async fn list_vhost_user(
         &self,
         _: Request<v1::ListVhostUserRequest>,

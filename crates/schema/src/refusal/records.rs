@@ -25,7 +25,10 @@ proto::refusals! {
         GuestExpected { name: String, node: String } => VOLUME_ATTACHED {
             message: format!("Volume {name} is in use on node {node}"),
             cause: "a guest has it open, and will reconnect with its next request",
-            fix: format!("stop that guest; if blockd is not running on node {node}, start it"),
+            fix: format!(
+                "stop that guest; if blockd is not running on node {node}, start it; if the guest is gone, run \
+                 `blockctl volume detach {name} --lost-guests` there"
+            ),
         }
         /// A client on `node` has the snapshot `name` open.
         BeingRead { name: String, node: String } => VOLUME_ATTACHED {

@@ -136,7 +136,12 @@ pub const SUITES: &[Suite] = &[
         needs_root: true,
         needs: &[Need::Programs],
         queue: Queue::Clusters,
-        work: Work::Tests(&["e2e::clients::", "e2e::volumes::", "e2e::operations::"]),
+        work: Work::Tests(&[
+            "e2e::clients::",
+            "e2e::data_path::remote_nbd::",
+            "e2e::volumes::",
+            "e2e::operations::",
+        ]),
     },
     Suite {
         name: "faults",

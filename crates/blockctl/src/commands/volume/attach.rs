@@ -128,7 +128,7 @@ Proxmox VE, in /etc/pve/qemu-server/VMID.conf. Proxmox cannot back up, snapshot 
 
 /// Remove a volume's block device or vhost-user-blk socket from this host.
 ///
-/// The command refuses either while it is in use. Without `--device` or `--kubernetes`, it removes the socket.
+/// The command refuses either while it is in use. By default, it removes the socket.
 #[derive(clap::Args, Debug)]
 #[command(after_help = examples!("volume detach data --device --persistent", "volume detach web --vhost-user"))]
 #[command(mut_arg("persistent", |arg| arg.requires("device")))]
@@ -143,6 +143,10 @@ pub struct Detach {
     /// volume. A pod that still writes to it gets I/O errors.
     #[arg(long, group = "how", conflicts_with_all = ["persistent", "force", "node", "socket"])]
     kubernetes: bool,
+    /// Forget the guests that lost their connection to this node, over TCP or from a container. They then neither keep
+    /// the volume in use nor stay fenced. Stop them first: one that returns can corrupt the volume.
+    #[arg(long, group = "how", conflicts_with_all = ["persistent", "force"])]
+    lost_guests: bool,
     #[command(flatten)]
     target: Unmap,
 }
@@ -154,8 +158,21 @@ impl Detach {
             Detach { kubernetes: true, target, .. } => {
                 block_on(Unpublish { volume: target.name }.run(context))
             }
+            detach if detach.lost_guests => block_on(detach.forget_guests(context)),
             detach => block_on(detach.socket(context)),
         }
+    }
+
+    async fn forget_guests(self, context: &Context) -> Result<Output> {
+        let Unmap { name: volume, node, .. } = self.target;
+        let object = format!("the lost guests of volume {volume}");
+        let action = format!("forget {object}, which can corrupt it if they are still running");
+        if let Some(preview) = context.confirm(&action, &volume)? {
+            return Ok(preview);
+        }
+        let mut blockd = BlockdDevicesClient::new(node.connect(context).await?);
+        blockd.forget_guests(v1::ForgetGuestsRequest { volume }).await.map_err(local::failure)?;
+        Ok(Output::message("volume.detach/1", format!("Forgot {object}")))
     }
 
     async fn socket(self, context: &Context) -> Result<Output> {

@@ -10,6 +10,7 @@ use std::io;
 use std::net::IpAddr;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::UnixStream;
+use std::sync::LazyLock;
 
 /// Identifies the guest behind a connection. `boot` is the kernel's boot id in hexadecimal.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -59,6 +60,18 @@ impl ClientId {
     #[must_use]
     pub fn is_remote(&self) -> bool {
         matches!(self, ClientId::User { .. })
+    }
+
+    /// Returns whether several programs can have this identity.
+    pub(super) fn is_shared(&self) -> bool {
+        // Before Linux 6.9, every process has the same inode as blockd itself.
+        static OWN_INODE: LazyLock<u64> =
+            LazyLock::new(|| UnixStream::pair().and_then(|pair| sys::peer_pidfd_inode(&pair.0)).unwrap_or(0));
+        match self {
+            ClientId::User { .. } => true,
+            ClientId::HiddenProcess { inode, .. } => [0, *OWN_INODE].contains(inode),
+            ClientId::Process { .. } | ClientId::Mapping { .. } => false,
+        }
     }
 
     /// Returns whether a client that has lost its connection may still want its disk.

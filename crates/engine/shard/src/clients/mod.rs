@@ -10,6 +10,7 @@
 //! - A client can do I/O only once its record is durable ([`Clients::is_durable`]).
 //! - A record that is [`ResumePoint::Fenced`] stays so until it is removed.
 //! - A record with a connection is never removed.
+//! - The record of a lost guest neither expires nor ends with another program's close ([`Clients::set_lost`]).
 
 mod identity;
 mod shared;
@@ -29,7 +30,7 @@ pub const FILE: &str = "clients";
 /// Interval between checks whether disconnected clients still exist, in seconds.
 const CHECK_INTERVAL_SECS: u64 = 10;
 /// How long a disconnected client is remembered if blockd cannot tell whether it exists, in seconds. Only time
-/// during which blockd runs counts.
+/// during which blockd runs counts. It does not apply to a lost guest.
 const UNKNOWN_EXPIRY_SECS: u64 = 24 * 3600;
 /// The most records without a connection per client. It bounds the records of a long-lived process that opens one
 /// volume after another and never closes them properly.
@@ -52,6 +53,12 @@ impl Key {
     pub(crate) fn is_plain_volume(&self) -> bool {
         !self.volume.contains(['@', ':'])
     }
+
+    /// Returns whether this may be a guest whose exit blockd cannot see.
+    fn can_be_lost(&self) -> bool {
+        self.is_plain_volume()
+            && matches!(self.client, ClientId::User { .. } | ClientId::HiddenProcess { .. })
+    }
 }
 
 /// The disk as its client knows it. A fenced client is shown the same disk again, even if the volume is gone.
@@ -73,6 +80,9 @@ struct Record {
     /// Whether the client itself has ended its last connection. It then no longer keeps the volume in use.
     #[serde(default)]
     has_left: bool,
+    /// See [`Clients::set_lost`]. It is not stored, because a restart loses every guest that has not left.
+    #[serde(skip)]
+    is_lost: bool,
     #[serde(skip)]
     connections: usize,
     /// The shard of the latest connection.
@@ -103,7 +113,11 @@ impl Clients {
     /// # Errors
     /// Fails if a line is not a valid record.
     pub fn load(text: &str, boot: [u8; 16]) -> serde_json::Result<Clients> {
-        let records = text.lines().map(serde_json::from_str::<(Key, Record)>).collect::<Result<_, _>>()?;
+        let mut records: BTreeMap<Key, Record> =
+            text.lines().map(serde_json::from_str::<(Key, Record)>).collect::<Result<_, _>>()?;
+        for (key, record) in &mut records {
+            record.is_lost = key.can_be_lost() && !record.has_left;
+        }
         Ok(Clients { boot: hex::encode(boot), records, check_at: Some(Time::ZERO), ..Clients::default() })
     }
 
@@ -134,6 +148,7 @@ impl Clients {
                 disk,
                 disconnected_secs: 0,
                 has_left: false,
+                is_lost: false,
                 connections: 0,
                 shard,
                 created_by: self.changes,
@@ -156,13 +171,14 @@ impl Clients {
     }
 
     /// Ends a connection. If it is the last one and the client has `closed` the volume deliberately, the client is
-    /// a new guest from now on.
+    /// a new guest from now on, unless it shares its identity with a lost guest.
     pub fn disconnect(&mut self, now: Time, key: &Key, closed: bool) {
         let Some(record) = self.records.get_mut(key) else { return };
         record.connections -= 1;
         if record.connections > 0 {
             return;
         }
+        let closed = closed && !(record.is_lost && key.client.is_shared());
         // No I/O has been done under a record that is not durable.
         if closed || record.created_by > self.saved {
             self.records.remove(key);
@@ -176,9 +192,33 @@ impl Clients {
     /// Records that the client, and not blockd, has ended a connection. Call it after [`Clients::disconnect`].
     pub fn note_left(&mut self, key: &Key) {
         if let Some(record) = self.records.get_mut(key).filter(|record| record.connections == 0) {
-            record.has_left = true;
+            record.is_lost &= key.client.is_shared();
+            record.has_left = !record.is_lost;
             self.changes += 1;
         }
+    }
+
+    /// Records whether a guest may still be running after its connection has broken. Call it before
+    /// [`Clients::disconnect`]. It has no effect on clients whose exit blockd can see.
+    ///
+    /// A new connection does not prove that such a *lost* guest is back: it may come from `qemu-img info` on the same host.
+    pub fn set_lost(&mut self, key: &Key, is_lost: bool) {
+        if let Some(record) = self.records.get_mut(key) {
+            record.is_lost = is_lost && key.can_be_lost();
+        }
+    }
+
+    /// Forgets the lost guests of `volume`, which an administrator has declared dead, and returns their number. A record
+    /// with a connection stays until that is closed.
+    pub fn forget_lost(&mut self, volume: &str) -> u32 {
+        let mut count = 0_u32;
+        self.records.retain(|key, record| {
+            let was_lost = key.volume == volume && std::mem::take(&mut record.is_lost);
+            count += u32::from(was_lost);
+            !was_lost || record.connections > 0
+        });
+        self.changes += u64::from(count);
+        count
     }
 
     /// Returns what the clients have open. A view comes with its client if that has yet to reconnect.
@@ -243,7 +283,7 @@ impl Clients {
             match key.client.presence(&self.boot) {
                 Presence::Running => true,
                 Presence::Gone => false,
-                Presence::Unknown => record.disconnected_secs <= UNKNOWN_EXPIRY_SECS,
+                Presence::Unknown => record.is_lost || record.disconnected_secs <= UNKNOWN_EXPIRY_SECS,
             }
         });
         let failed = !self.saving && self.saved < self.submitted;

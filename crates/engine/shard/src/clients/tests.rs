@@ -83,22 +83,27 @@ fn records_of_clients_that_are_gone_are_removed() {
     let boot = hex::encode(BOOT);
     let exited = key(ClientId::Process { boot: boot.clone(), pid: u32::MAX, start: 1 });
     let hidden = key(ClientId::HiddenProcess { boot, uid: 0, inode: 9 });
-    let all = [exited, hidden, remote(), this_process()];
+    let reader = Key { volume: "v@s".into(), ..remote() };
+    let all = [exited, hidden, remote(), reader, this_process()];
     let known = |clients: &Clients| all.each_ref().map(|key| clients.get(key).is_some());
     let (_, text) = connected(&all);
 
     let mut rebooted = Clients::load(&text, [2; 16]).unwrap();
     rebooted.maintain(Time::ZERO);
-    assert_eq!(known(&rebooted), [false, false, true, false]);
+    assert_eq!(known(&rebooted), [false, false, true, true, false]);
 
     let mut restarted = Clients::load(&text, BOOT).unwrap();
     while restarted.next_wake() < Time::ZERO + Span::secs(UNKNOWN_EXPIRY_SECS) {
         restarted.maintain(restarted.next_wake());
     }
-    assert_eq!(known(&restarted), [false, true, true, true]);
+    assert_eq!(known(&restarted), [false, true, true, true, true]);
     restarted.maintain(restarted.next_wake());
-    assert_eq!(known(&restarted), [false, false, false, true], "a running process is never forgotten");
-    assert_eq!(save(&mut restarted).lines().count(), 1);
+    assert_eq!(
+        known(&restarted),
+        [false, true, true, false, true],
+        "a guest that may run is never forgotten"
+    );
+    assert_eq!(save(&mut restarted).lines().count(), 3);
 }
 
 #[test]
@@ -139,4 +144,20 @@ fn a_client_keeps_its_volume_in_use_across_a_restart_unless_it_has_left_or_exite
 
     let exited = key(ClientId::Process { boot: hex::encode(BOOT), pid: u32::MAX, start: 1 });
     assert!(open_after_restart(&connected(&[exited]).1).is_empty());
+}
+
+#[test]
+fn lost_guest_outlasts_the_close_of_another_program_with_its_identity() {
+    let container = key(ClientId::HiddenProcess { boot: hex::encode(BOOT), uid: 0, inode: 0 });
+    for guest in [remote(), container] {
+        let (_, text) = connected(std::slice::from_ref(&guest));
+        let mut clients = Clients::load(&text, BOOT).unwrap();
+        clients.connect(&guest, disk(1), 0);
+        clients.disconnect(Time::ZERO, &guest, true);
+        clients.note_left(&guest);
+        assert_eq!(clients.views().len(), 1);
+        assert_eq!(clients.forget_lost("other"), 0);
+        assert_eq!(clients.forget_lost("v"), 1);
+        assert_eq!(save(&mut clients), "");
+    }
 }

@@ -52,7 +52,7 @@ struct Export {
     is_exempt: bool,
     /// The name under which the export is counted in the [`Routes`], once it has opened.
     route: Option<String>,
-    /// Whether blockd is ending the connection in order to make the client reconnect.
+    /// Whether the end of the connection does not mean that the client has exited.
     is_expected_back: bool,
     /// Whether the client has submitted a write, even one that failed.
     has_written: bool,
@@ -196,10 +196,17 @@ impl Hub {
         }
     }
 
-    /// Keeps the export's volume in use after blockd has disconnected its client, which may reconnect much later.
+    /// Keeps the export's volume in use if its connection ends without a close. The client may reconnect much later.
     pub(super) fn expect_back(&mut self, export: ExportId) {
         if let Some(entry) = self.exports.get_mut(&export) {
             entry.is_expected_back = true;
+        }
+    }
+
+    /// Stops waiting for a lost guest with the export's identity, because that identity may not write.
+    pub(super) fn dismiss(&mut self, export: ExportId) {
+        if let Some(entry) = self.exports.get(&export) {
+            self.records.change().set_lost(&entry.key, false);
         }
     }
 
@@ -440,6 +447,11 @@ impl Hub {
         waiting.into_iter().filter_map(outcome).collect()
     }
 
+    /// See [`Clients::forget_lost`](crate::clients::Clients::forget_lost).
+    pub fn forget_lost(&mut self, volume: &str) -> u32 {
+        self.records.change().forget_lost(volume)
+    }
+
     /// Records that an open export continues in a new session.
     pub fn continued(&mut self, export: ExportId, point: ResumePoint) {
         if let Some(entry) = self.exports.get(&export) {
@@ -478,7 +490,8 @@ impl Hub {
             volume = entry.key.volume,
             client = ?entry.key.client,
             "export failed: the volume's contents may differ from what the client expects; its requests \
-             fail until it closes the volume or exits"
+             fail until it closes the volume or exits. If a new client fails too, see `blockctl volume detach \
+             --lost-guests`"
         );
         self.records.change().advance(&entry.key, ResumePoint::Fenced);
         match entry.phase {
@@ -531,8 +544,15 @@ impl Hub {
         let entry = self.take(export)?;
         if !matches!(entry.phase, Phase::Opening(_)) {
             let mut records = self.records.change();
+            let may_return = self.draining || entry.is_expected_back;
+            if may_return && !deliberate {
+                records.set_lost(&entry.key, true);
+            } else if entry.has_written {
+                // A writer is the guest itself or has replaced it.
+                records.set_lost(&entry.key, false);
+            }
             records.disconnect(self.now, &entry.key, deliberate);
-            if !self.draining && !entry.is_expected_back {
+            if !may_return {
                 records.note_left(&entry.key);
             }
         }

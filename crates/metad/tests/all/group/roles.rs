@@ -78,6 +78,7 @@ const PLAIN_CALLS: &[(&str, &str)] = &[
     ),
     (ROOT, "BlockdAdmin/Status BlockdAdmin/AddDrive BlockdAdmin/Sessions BlockdAdmin/Shutdown"),
     (ROOT, "BlockdDevices/AttachVhostUser BlockdDevices/DetachVhostUser BlockdDevices/ListVhostUser"),
+    (ROOT, "BlockdDevices/ForgetGuests"),
     (ROOT, "BlockdDevices/OpenMapping BlockdDevices/ServeUblk BlockdDevices/CloseMapping"),
 ];
 

@@ -152,3 +152,47 @@ fn node_without_a_leader_admits_only_the_remote_clients_that_it_has() -> Result<
     eventually(60, || open(&late))?.disconnect();
     cluster.destroy()
 }
+
+#[test]
+fn guest_with_a_broken_connection_keeps_its_volume_and_its_fence() -> Result<()> {
+    let cluster = Host::shared()?.cluster(2).start()?;
+    cluster.enable_nbd_tcp("n1")?;
+    cluster.create_volume("v", "4MiB --copies 1")?;
+    cluster.ctl("user create u --role nbd --output u")?;
+    cluster.ctl("volume grant v u")?;
+    let uri = tls_uri(&cluster, "u", "v")?;
+    let elsewhere = cluster.uri("n2", "v");
+    let wait_for_close = || {
+        wait_until("the connection to end", 60, || {
+            Ok(cluster.plain_metric("n1", "blockd_guest_connections")? == 0)
+        })
+    };
+    let inspect = || {
+        open(&uri)?.disconnect();
+        wait_for_close()
+    };
+
+    let mut guest = eventually(60, || open(&uri))?;
+    guest.write(0, &[1; 4096])?;
+    drop(guest);
+    wait_for_close()?;
+    inspect()?;
+    // The cause differs while the session lasts.
+    eventually(60, || cluster.refused("volume delete v --yes", "E1203")?.mentions(&["will reconnect"]))?;
+    assert!(open(&elsewhere).is_err(), "a client on another node would fence the guest");
+
+    cluster.ctl("volume migrate v --to n2 --force test --yes")?;
+    eventually(60, || write(&elsewhere, &[2; 4096]))?;
+    cluster.wait("v", "detached")?;
+    inspect()?;
+    assert!(matches!(open(&uri)?.write(0, &[3; 4096]), Err(Error::Request(_))));
+    wait_for_close()?;
+
+    cluster.ctl("volume detach v --lost-guests --node n1 --yes")?;
+    assert_eq!(open(&uri)?.read(0, 4096)?, [2; 4096]);
+    wait_for_close()?;
+    // That reader was lost too, but a writer's close releases the volume without a command.
+    write(&uri, &[4; 4096])?;
+    eventually(60, || cluster.ctl("volume delete v --yes"))?;
+    cluster.destroy()
+}

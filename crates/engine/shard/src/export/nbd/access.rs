@@ -39,6 +39,14 @@ impl Access {
         self.user(&conn.client, conn.key())?.grants.iter().find(|grant| grant.volume == volume)
     }
 
+    /// Returns whether a remote client could reconnect and write, if necessary with its user's new key.
+    pub fn may_return_to_write(&self, conn: &Connection) -> bool {
+        let (ClientId::User { name, .. }, Some(used)) = (&conn.client, &conn.grant) else { return false };
+        let mut grants = self.0.iter().filter(|user| user.name == *name).flat_map(|user| &user.grants);
+        conn.route.name == volume_of(&conn.route.name)
+            && grants.any(|grant| grant.volume == used.volume && !grant.read_only)
+    }
+
     /// Returns whether a remote client may still do everything that it could before.
     fn upholds(&self, conn: &Connection) -> bool {
         let Some(used) = &conn.grant else { return self.user(&conn.client, conn.key()).is_some() };

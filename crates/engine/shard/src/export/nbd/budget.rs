@@ -170,7 +170,7 @@ impl Nbd {
             self.log_rejection(
                 "it stalled during a write while the memory limit for partial writes was exceeded",
             );
-            self.drop_connection(cx, oldest);
+            self.evict(cx, oldest);
         }
     }
 

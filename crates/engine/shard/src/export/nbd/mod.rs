@@ -599,12 +599,30 @@ impl Nbd {
         progressed
     }
 
+    /// Drops the connection of a client that has stalled. It may only be paused, so its volume stays in use.
+    fn evict(&mut self, cx: &mut Context, id: ConnId) {
+        if let Some(export) =
+            self.connections.get(&id).filter(|conn| !conn.client.is_remote()).and_then(|conn| conn.export)
+        {
+            cx.hub.expect_back(export);
+        }
+        self.drop_connection(cx, id);
+    }
+
     fn drop_connection(&mut self, cx: &mut Context, id: ConnId) {
         let Some(conn) = self.connections.remove(&id) else { return };
         self.counts.of(conn.client.is_remote()).fetch_sub(1, Ordering::Relaxed);
         self.release(id, conn.partial_write_bytes);
         self.replies.forget(id);
         let (export, deliberate) = (conn.export, conn.server.received_disconnect());
+        // Even an orderly end of a TCP stream may come from a proxy or a firewall, while the guest keeps running.
+        if let Some(export) = export.filter(|_| conn.client.is_remote()) {
+            if self.access.may_return_to_write(&conn) {
+                cx.hub.expect_back(export);
+            } else {
+                cx.hub.dismiss(export);
+            }
+        }
         conn.close(cx.ring, Tag::Guest(id, SocketOp::Send));
         if let Some(export) = export {
             cx.hub.release(export, deliberate);

@@ -122,7 +122,7 @@ impl Nbd {
         });
         for id in stalled.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.log_rejection("it did not read its replies while the memory limit for replies was reached");
-            self.drop_connection(cx, id);
+            self.evict(cx, id);
         }
     }
 }
