@@ -141,14 +141,14 @@ fn node_without_a_leader_admits_only_the_remote_clients_that_it_has() -> Result<
     guest.write(0, &[1; 4096])?;
     open(&late)?.disconnect();
 
-    cluster.kill("m1")?;
+    cluster.kill("m1 m2 m3")?;
     // A query leaves no record that would admit the next attempt.
     wait_until("the grants to age", 120, || Ok(Client::query(&late.parse()?, Settings::default()).is_err()))?;
     assert!(open(&late).is_err());
     guest.write(0, &[2; 4096])?;
     assert_eq!(open(&uri)?.read(0, 4096)?, [2; 4096], "the guest can reconnect");
 
-    cluster.start("m1")?;
+    cluster.start("m1 m2 m3")?;
     eventually(60, || open(&late))?.disconnect();
     cluster.destroy()
 }
