@@ -25,6 +25,7 @@ mod error;
 mod format;
 mod loophole;
 pub mod metadata;
+mod mount;
 mod object_lock;
 mod owner;
 mod packer;

@@ -369,6 +369,22 @@ impl Storage {
         self.optional(name, result).await
     }
 
+    /// Refuses a directory on a caching mount. Each change asks again, because a handle can outlive a mount.
+    async fn check_uncached(&self) -> Result<()> {
+        let Some(directory) = self.directory.clone() else { return Ok(()) };
+        let location = self.url.clone();
+        blocking(move || match crate::mount::missing_options(&directory) {
+            Ok(None) => Ok(()),
+            Ok(Some(options)) => Err(Error::Invalid(format!(
+                "cannot write to {location}: its mount caches listings, so a prune could delete data that another \
+                 host's backup needs. On every node, unmount it and mount it with the options {options}"
+            ))),
+            Err(_) if !directory.exists() => Err(Error::NoRepository { location }),
+            Err(error) => Err(Error::Storage { location, action: "examine", object: "the mount".into(), reason: error.to_string() }),
+        })
+        .await
+    }
+
     fn check_writable(&self, name: &str) -> Result<()> {
         if self.past.is_none() {
             return Ok(());
@@ -436,6 +452,7 @@ impl Storage {
     pub async fn put(&self, name: &str, content: Bytes) -> Result<()> {
         self.check_writable(name)?;
         self.check_mounted().await?;
+        self.check_uncached().await?;
         let result = self.store.put(&Path::from(name), content.into()).await;
         result.map_err(|error| self.error("write", name, &error))?;
         self.check_mounted().await
@@ -451,6 +468,7 @@ impl Storage {
     pub async fn delete_all(&self, names: Vec<String>) -> Result<()> {
         let Some(first) = names.first().cloned() else { return Ok(()) };
         self.check_writable(&first)?;
+        self.check_uncached().await?;
         let paths: Vec<_> = names.into_iter().map(|name| Ok(Path::from(name))).collect();
         let mut results = self.store.delete_stream(stream::iter(paths).boxed());
         while let Some(result) = results.next().await {
