@@ -6,9 +6,44 @@ use crate::v1::volume_capability::access_mode::Mode;
 use crate::{Result, v1};
 use schema::claim;
 use std::collections::BTreeMap;
+use tonic::Status;
+
+const READ_WRITE_MANY: &str = "ReadWriteMany";
+const NOT_SHARED: &str =
+    "ReadWriteMany is not a shared disk: a second pod that writes takes the volume from the first";
+
+/// Returns the labels of a new volume. ReadWriteMany is refused unless the StorageClass allows `live_migration`.
+pub fn of_volume(
+    request: &v1::CreateVolumeRequest,
+    live_migration: bool,
+) -> Result<BTreeMap<String, String>> {
+    let mut labels = of_claim(request)?;
+    let is_migratable = |capability| Access::parse(Some(capability)).is_ok_and(|access| access.migratable);
+    if request.volume_capabilities.iter().any(is_migratable) {
+        if !live_migration {
+            return Err(Status::invalid_argument(format!(
+                "{NOT_SHARED}; use ReadWriteOnce, or for a virtual machine a StorageClass with liveMigration: \"true\""
+            )));
+        }
+        labels.insert(claim::ACCESS.into(), READ_WRITE_MANY.into());
+    }
+    Ok(labels)
+}
+
+/// Refuses ReadWriteMany for a volume that was not created for it, as a handwritten PersistentVolume may ask.
+pub fn check_migratable(volume: &api::v1::Volume) -> Result<()> {
+    if volume.labels.get(claim::ACCESS).is_some_and(|access| access == READ_WRITE_MANY) {
+        return Ok(());
+    }
+    Err(Status::invalid_argument(format!(
+        "{NOT_SHARED}; use ReadWriteOnce, or for a virtual machine run: blockctl volume label {} {}={READ_WRITE_MANY}",
+        volume.name,
+        claim::ACCESS
+    )))
+}
 
 /// The result is empty unless the provisioner runs with `--extra-create-metadata`.
-pub fn of_claim(request: &v1::CreateVolumeRequest) -> Result<BTreeMap<String, String>> {
+fn of_claim(request: &v1::CreateVolumeRequest) -> Result<BTreeMap<String, String>> {
     let parameter = |key: &str| request.parameters.get(&format!("{KUBERNETES_PREFIX}pvc/{key}"));
     let (Some(namespace), Some(name)) = (parameter("namespace"), parameter("name")) else {
         return Ok(BTreeMap::new());
@@ -20,7 +55,6 @@ pub fn of_claim(request: &v1::CreateVolumeRequest) -> Result<BTreeMap<String, St
     };
     let access = match capability.and_then(|capability| capability.access_mode).map(|access| access.mode()) {
         Some(Mode::MultiNodeReaderOnly) => "ReadOnlyMany",
-        Some(Mode::MultiNodeMultiWriter) => "ReadWriteMany",
         Some(Mode::SingleNodeSingleWriter) => "ReadWriteOncePod",
         _ => "ReadWriteOnce",
     };

@@ -70,6 +70,8 @@ pub struct Parameters {
     pub encrypted: bool,
     /// Whether pods may run only on nodes with a replica.
     pub locality_required: bool,
+    /// Whether claims may be ReadWriteMany, with which a second pod takes the volume from the first.
+    pub live_migration: bool,
     pub mkfs_options: Option<String>,
 }
 
@@ -99,6 +101,7 @@ impl Parameters {
                 ("minInSync", _) => parsed.min_in_sync = Some(count()?),
                 ("writeThrough", _) => parsed.write_through = flag()?,
                 ("encrypted", _) => parsed.encrypted = flag()?,
+                ("liveMigration", _) => parsed.live_migration = flag()?,
                 ("trash", "true") => {}
                 ("trash", "false") => {
                     drop(parsed.properties.insert(Property::ClaimTrash.to_string(), "off".into()))
@@ -116,7 +119,7 @@ impl Parameters {
                     let properties = Vec::from_iter(class_properties().into_keys()).join(", ");
                     return Err(Status::invalid_argument(format!(
                         "the parameter {key} is unknown; the known parameters are {properties}, encrypted, \
-                         trash, locality, {MKFS_OPTIONS_KEY}, {PROJECT_KEY} and {KUBERNETES_PREFIX}*"
+                         trash, locality, liveMigration, {MKFS_OPTIONS_KEY}, {PROJECT_KEY} and {KUBERNETES_PREFIX}*"
                     )));
                 }
             }

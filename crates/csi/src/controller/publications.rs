@@ -5,7 +5,7 @@
 //! the publication's round, so that a later publication cannot take a leftover snapshot for its own.
 
 use super::cluster::{Cluster, found};
-use super::cold;
+use super::{cold, labels};
 use crate::access::Access;
 use crate::{Result, names, required, v1};
 use api::v1 as meta;
@@ -22,7 +22,11 @@ pub async fn publish(
     let host = names::host(node_id).ok_or_else(|| {
         Status::not_found(format!("{node_id} is not the id of a node that runs blockd-csi"))
     })?;
-    if let Some(current) = cold::local_volume(&cluster, name).await?.publication
+    let volume = cold::local_volume(&cluster, name).await?;
+    if access.migratable {
+        labels::check_migratable(&volume)?;
+    }
+    if let Some(current) = volume.publication
         && current.read_only != read_only
         && current.hosts.iter().any(|known| known == host)
     {

@@ -40,8 +40,8 @@ pub async fn create(cluster: Cluster, request: v1::CreateVolumeRequest) -> Resul
         name,
         minimum_size: minimum_size(&request.volume_capabilities)?,
         range: SizeRange::parse(request.capacity_range)?,
+        labels: labels::of_volume(&request, parameters.live_migration)?,
         parameters,
-        labels: labels::of_claim(&request)?,
         source: request.volume_content_source.clone().and_then(|source| source.r#type),
     };
     let nodes = cluster.nodes().await?;

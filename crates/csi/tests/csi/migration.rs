@@ -34,7 +34,10 @@ fn check_between(first: &'static str, second: &'static str, nbd_nodes: &[&str]) 
     let controller = Plugin::controller(&cluster)?;
     let (first, second) = (Worker::start(&cluster, first)?, Worker::start(&cluster, second)?);
     let claim = Claim::new("vm", "block").with_mode(Mode::MultiNodeMultiWriter);
-    controller.call(claim.create(16))?;
+    controller.refuses(claim.create(16), Code::InvalidArgument, "liveMigration")?;
+    let mut create = claim.create(16);
+    create.parameters.insert("liveMigration".into(), "true".into());
+    controller.call(create)?;
     let (here, there) = (claim.on(&first)?, claim.on(&second)?);
     there_and_back(&controller, &here, &there).context("there and back")?;
 

@@ -68,6 +68,8 @@ fn access_modes(cluster: &Cluster, controller: &Plugin, first: &Worker, second: 
     let many_writers = claim.with_mode(Mode::MultiNodeMultiWriter);
     controller.refuses(many_writers.create(16), Code::InvalidArgument, "use ReadWriteOnce")?;
     controller.call(claim.create(16))?;
+    let handwritten = Claim { kind: "block", ..many_writers };
+    controller.refuses(handwritten.on(first)?.attach(), Code::InvalidArgument, "not a shared disk")?;
     let writer = claim.on(first)?.start(controller)?;
     writer.write(1)?;
     controller.refuses(claim.on(second)?.attach(), Code::FailedPrecondition, "n1")?;
