@@ -328,6 +328,9 @@ impl Service {
         }
         match self.admin_decision(state, token, request) {
             Ok(Decided::Answer(response)) => self.respond_to_admin(token, Ok(response)),
+            Ok(Decided::Command(ref op)) if let Err(refusal) = state.check_proposal(op) => {
+                self.respond_to_admin(token, Err(refusal));
+            }
             Ok(Decided::Command(op)) => {
                 self.propose_for_admin(token, id, op);
             }

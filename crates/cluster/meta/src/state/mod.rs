@@ -22,6 +22,7 @@ pub mod chunks;
 pub mod clock;
 mod dedup;
 pub mod event;
+mod guards;
 pub mod in_use;
 pub mod index;
 pub mod keys;

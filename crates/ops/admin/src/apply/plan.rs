@@ -5,7 +5,7 @@ use super::state::{State, Values, is_named, location_of, pool_of};
 use crate::values;
 use api::v1::{self, ConfigKind as Kind};
 use proto::error::{ErrorCode, Failure};
-use proto::text::count;
+use proto::text::{count, parse_duration};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
@@ -264,12 +264,23 @@ impl Planner<'_> {
         });
         let lifts_requirement =
             old_value("encryption") == Some("required") && changed.iter().any(|key| *key == "encryption");
-        let consent = if lifts_requirement { Consent::Confirmation } else { Consent::None };
+        // The first value of a class overrides the windows that its volumes have from their projects.
+        let has_volumes =
+            kind == Kind::Class && self.state.volumes.values().any(|volume| volume.info.class == **name);
+        let window = new.get("rewind").map_or("none", String::as_str);
+        let drops_history = changed.iter().any(|key| *key == "rewind")
+            && old_value("rewind").map_or(has_volumes, |old| is_shorter(window, old));
+        let consent = if lifts_requirement || drops_history { Consent::Confirmation } else { Consent::None };
         let keys = properties.0.keys().cloned().collect();
         let step = Step::new(kind, name, details, request);
         self.push(Step { is_new: old.is_none(), keys, consent, is_dependent, ..step });
         Ok(())
     }
+}
+
+/// Compares two values of `rewind`. `inherit` counts as no history, because the same file may change what is inherited.
+pub fn is_shorter(new: &str, old: &str) -> bool {
+    parse_duration(new).unwrap_or_default() < parse_duration(old).unwrap_or_default()
 }
 
 fn find_drive<'a>(state: &'a State, reference: &Text) -> Result<&'a v1::Drive, Problem> {

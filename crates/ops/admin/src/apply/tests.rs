@@ -139,6 +139,27 @@ volumes: {db: {size: 2G, class: standard, properties: {iops: 500}, labels: {app:
 }
 
 #[test]
+fn a_shorter_rewind_history_needs_confirmation() {
+    let state = State {
+        classes: [("gold".into(), pairs("rewind=2h")), ("plain".into(), pairs(""))].into(),
+        projects: [("lab".into(), pairs("rewind=2h"))].into(),
+        volumes: [volume("v", "", "rewind=2h"), volume("lab/w", "plain", "")].into(),
+        ..State::default()
+    };
+    for (yaml, expected) in [
+        ("volumes: {v: {size: 1G, properties: {rewind: 3h}}}", Consent::None),
+        ("volumes: {v: {size: 1G, properties: {rewind: 1h}}}", Consent::Confirmation),
+        ("volumes: {v: {size: 1G, properties: {}}}", Consent::Confirmation),
+        ("classes: {gold: {rewind: 3h}}", Consent::None),
+        ("classes: {gold: {}}", Consent::Confirmation),
+        ("classes: {plain: {rewind: 1h}}", Consent::Confirmation),
+        ("projects: {lab: {rewind: none}}", Consent::Confirmation),
+    ] {
+        assert_eq!(plan(&File::parse(yaml).unwrap(), &state).unwrap()[0].consent, expected, "{yaml}");
+    }
+}
+
+#[test]
 fn moves_and_less_protection_need_consent() {
     use Consent::{Confirmation, Move, None};
     let kept = |fields: &str| format!("volumes: {{kept: {{size: 1G, {fields}}}}}");

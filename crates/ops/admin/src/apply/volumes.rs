@@ -1,7 +1,7 @@
 //! The steps for the volumes of the file.
 
 use super::file::{Problem, Text, Volume, is_same_value, size_text};
-use super::plan::{Consent, Planner, Request, Step, transition, unchangeable};
+use super::plan::{Consent, Planner, Request, Step, is_shorter, transition, unchangeable};
 use super::state::{VolumeState, inherited};
 use api::v1::{self, ConfigKind as Kind};
 use proto::names::project_of;
@@ -239,8 +239,11 @@ impl Difference<'_> {
             config.properties.insert(key.into(), new.unwrap_or("inherit").into());
             details.push(transition(key, old, new));
         }
-        let mut needs_confirmation =
-            config.properties.get("expires_after").is_some_and(|value| value != "none");
+        let mut needs_confirmation = config
+            .properties
+            .get("expires_after")
+            .is_some_and(|value| value != "none")
+            || config.properties.get("rewind").is_some_and(|new| is_shorter(new, self.old.value("rewind")));
         let (copies, min_in_sync) = (self.new.count("copies")?, self.new.count("min_in_sync")?);
         let mut changes_replication = false;
         for (key, old, new) in [("copies", old.copies, copies), ("min_in_sync", old.min_in_sync, min_in_sync)]

@@ -409,6 +409,7 @@ error_codes! {
 
     /// A destructive command asks you to type the object's name. Without a terminal, it requires
     /// `--yes`. Use `--dry-run` to see what the command would do.
+    /// A change of class or project that would shorten a rewind history needs the volume's own `rewind` instead.
     NOT_CONFIRMED = 1921, USAGE, "Confirmation required"
 
     /// `blockctl explain` accepts an error code such as `E1203`, from the first line of an error, or a

@@ -244,7 +244,7 @@ impl MetaState {
     }
 
     /// Fails unless the class, the pool and the policy that `edits` name exist.
-    pub(super) fn check_references(&self, edits: &super::Edits) -> Result<(), AdminRefusal> {
+    pub(crate) fn check_references(&self, edits: &super::Edits) -> Result<(), AdminRefusal> {
         let named = |property| edits.get(&property)?.as_ref()?.name();
         if let Some(name) = named(Property::Class).filter(|name| self.class_named(name).is_none()) {
             return Err(CatalogRefusal::NotFound { owner: Owner::Class, name: name.into() }.into());

@@ -37,7 +37,7 @@ impl Fleet {
         }))
     }
 
-    fn undefine(&mut self, owner: Owner, name: &str) -> Result<(), ErrorCode> {
+    pub(super) fn undefine(&mut self, owner: Owner, name: &str) -> Result<(), ErrorCode> {
         self.code(AdminRequest::Catalog(CatalogRequest::Delete { owner, name: name.into() }))
     }
 

@@ -3,6 +3,7 @@
 use super::guests_first::fleet;
 use crate::common::fleet::{Fleet, Purpose, clone_request, delete_request, snapshot_request};
 use leader::AdminRequest;
+use meta::catalog::Owner;
 use meta::model::Quota;
 use meta::{AdminResponse, MetaState};
 use proto::control::MetaRequest;
@@ -180,4 +181,27 @@ fn the_history_follows_its_volume_through_the_trash() {
     assert_eq!(minutes(&mut fleet, "v"), [1]);
     fleet.code(delete_request("v", true, false)).unwrap();
     assert!(fleet.state.snapshots().is_empty() && fleet.state.branches().is_empty());
+}
+
+#[test]
+fn only_a_request_that_names_the_window_shortens_a_history() {
+    let (mut fleet, [branch]) = with_guests(["v"], "class=standard");
+    fleet.define(Owner::Class, "standard", "rewind=1h").unwrap();
+    fleet.define(Owner::Class, "brief", "rewind=5m").unwrap();
+    fleet.define(Owner::Project, "lab", "rewind=2h").unwrap();
+    run_to(&mut fleet, 2);
+    detach(&mut fleet, branch, true);
+    let refused = Err(ErrorCode::NOT_CONFIRMED);
+    assert_eq!(fleet.configure("v", "class=brief"), refused);
+    assert_eq!(fleet.configure("v", "class=none"), refused);
+    assert_eq!(fleet.define(Owner::Class, "standard", "iops=500"), refused);
+    assert_eq!(fleet.undefine(Owner::Class, "standard"), refused);
+
+    let rename = |name: &str, to: &str| AdminRequest::VolumeRename { name: name.into(), to: to.into() };
+    fleet.code(rename("v", "lab/v")).unwrap();
+    fleet.configure("lab/v", "class=none").unwrap();
+    assert_eq!(fleet.code(rename("lab/v", "v")), refused);
+    assert_eq!(fleet.define(Owner::Project, "lab", ""), refused);
+    fleet.configure("lab/v", "class=brief rewind=inherit").unwrap();
+    fleet.code(rename("lab/v", "v")).unwrap();
 }
