@@ -539,7 +539,13 @@ fn classify(status: &Status) -> Failure {
                     proto::error::Failure::new(ErrorCode::MALFORMED_REQUEST, "the request is malformed");
                 Failure::Refused(Box::new(failure.cause(message).fix("correct the request").into()))
             }
-            Code::Unimplemented | Code::FailedPrecondition | Code::NotFound => Failure::Refused(Box::new(
+            Code::Unimplemented => Failure::Refused(Box::new(
+                proto::error::Failure::new(ErrorCode::UNSUPPORTED_REQUEST, message)
+                    .cause("metad runs another release than this client, as happens during an upgrade")
+                    .fix("finish the upgrade, or run the command on the metad leader's host; see blockctl status")
+                    .into(),
+            )),
+            Code::FailedPrecondition | Code::NotFound => Failure::Refused(Box::new(
                 proto::error::Failure::new(ErrorCode::UNSUPPORTED_REQUEST, message)
                     .cause(format!("metad returned the gRPC status {:?}", status.code()))
                     .fix("use a client of the same version as metad")
@@ -561,6 +567,15 @@ mod tests {
         let certificate =
             authority.issue(&identity, &key.public_key(), &[], std::time::SystemTime::now()).unwrap();
         Tls::new(api::pki::Credential::new(key, certificate, vec![authority.certificate]).unwrap()).unwrap()
+    }
+
+    #[test]
+    fn an_unknown_call_is_explained_by_the_upgrade() {
+        let Failure::Refused(detail) = classify(&Status::unimplemented("unknown call Prune")) else {
+            panic!("a retry cannot help")
+        };
+        assert_eq!(detail.error_code(), ErrorCode::UNSUPPORTED_REQUEST);
+        assert!(detail.fix.contains("finish the upgrade"), "{detail:?}");
     }
 
     #[tokio::test]

@@ -81,6 +81,8 @@ fn all_jobs_have_distinct_ids_before_and_after_an_upgrade() {
         fleet.code(AdminRequest::Records(commit(&late.id.record_name(), &late))),
         Err(ErrorCode::RECORD_CHANGED)
     );
+    let of_old_client = AdminRequest::Records(commit("", &backup::TaskCounter(9)));
+    assert_eq!(fleet.code(of_old_client), Err(ErrorCode::UNSUPPORTED_REQUEST));
     assert_eq!(change(&mut fleet, 3, back_up()), Ok(vec![4]));
 
     fleet.change_leader();
