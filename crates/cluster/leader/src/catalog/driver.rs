@@ -5,6 +5,7 @@ use crate::service::Service;
 use meta::MetaState;
 use meta::catalog::CatalogOp;
 use meta::command::Op;
+use proto::compat::FeatureLevel;
 use proto::{Span, Time};
 
 /// How often an expired volume that is still in use is examined again.
@@ -13,6 +14,11 @@ const EXPIRY_RETRY: Span = Span::secs(5);
 impl Service {
     /// Proposes moving each expired volume to the trash, unless it is in use, is held or has a protected snapshot.
     pub(crate) fn maintain_expiries(&mut self, state: &MetaState) {
+        // The nodes report their idle guests only from this level on, and need a moment for the first report.
+        if state.level() < FeatureLevel::PROPERTIES {
+            (self.expiries.paused_until, self.expiries.next) = (self.now + EXPIRY_RETRY, Time::NEVER);
+            return;
+        }
         if self.expiries.seen == state.applied() && self.now < self.expiries.next {
             return;
         }
@@ -25,7 +31,8 @@ impl Service {
             let remaining = deadline.saturating_sub(uptime_ms);
             let check_at = if remaining > 0 { now + Span::millis(remaining) } else { retry_at };
             self.expiries.next = self.expiries.next.min(check_at);
-            if remaining == 0 && !is_paused && state.check_delete(at, volume, None, true, true).is_ok() {
+            let is_due = remaining == 0 && !is_paused && self.has_listened_full_period(state);
+            if is_due && state.check_delete(at, volume, None, true, true).is_ok() {
                 self.propose_internal(ProposalKey::Expire(volume), Op::Catalog(CatalogOp::Expire { volume }));
                 self.expiries.paused_until = retry_at;
             }

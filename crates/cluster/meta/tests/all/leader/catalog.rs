@@ -292,7 +292,7 @@ fn a_preset_can_be_changed_and_reset_but_not_deleted() {
 
 #[test]
 fn an_expired_volume_goes_to_the_trash_once_it_is_detached_and_stays_restored() {
-    let mut fleet = fleet(3);
+    let mut fleet = upgraded_fleet();
     for name in ["idle", "attached", "extended"] {
         fleet.create_with(name, 8, "class=scratch expires_after=1m").unwrap();
     }

@@ -189,3 +189,19 @@ fn an_operator_neither_erases_indirectly_nor_gives_data_to_a_project() {
         assert_eq!(fleet.response(token, 2).is_ok(), is_allowed, "{request:?}");
     }
 }
+
+fn finish_upgrade(fleet: &mut Fleet) {
+    let metads = [(1, Some(Build::reported("test", 1, 4)))].into();
+    fleet.admin(AdminRequest::Versions { metads }).expect("all nodes support the level");
+}
+
+#[test]
+fn nothing_expires_until_the_nodes_could_report_their_idle_guests() {
+    let mut fleet = super::pools::fleet(3);
+    fleet.create_with("v", 8, "expires_after=1s").unwrap();
+    fleet.run(Span::secs(30));
+    finish_upgrade(&mut fleet);
+    fleet.run(Span::secs(2));
+    assert!(fleet.state.trash().is_empty());
+    fleet.until("the volume has expired", 20, |fleet| fleet.state.volume_named("v").is_none());
+}
