@@ -8,7 +8,7 @@ use crate::state_dir::SOCKETS_FILE;
 use api::v1::SocketState;
 use api::v1::VhostUserExport;
 use proto::ErrorCode;
-use shard::export::vhost_user::{self, Options, State};
+use shard::export::vhost_user::{self, Options, State, Target};
 use shard::group::Group;
 use shard::net::listener;
 use std::collections::BTreeMap;
@@ -16,7 +16,7 @@ use std::io;
 use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::net::UnixListener;
 use tokio::sync::{Mutex, watch};
@@ -39,6 +39,8 @@ struct Activity {
 
 struct Socket {
     options: Options,
+    /// Passes the result of [`Sockets::set_target`] to the listener. Replacing that could drop a reconnecting hypervisor.
+    late_target: Arc<OnceLock<Target>>,
     activity: watch::Sender<Activity>,
     /// The task that accepts connections, unless the socket could not be bound.
     listener: Option<JoinHandle<()>>,
@@ -86,7 +88,12 @@ impl Sockets {
         let directory = std::path::absolute(&directory).unwrap_or(directory);
         let mut sockets = Sockets { member, directory, by_volume: Mutex::default() };
         for options in stored {
-            let mut socket = Socket { options, activity: watch::Sender::default(), listener: None };
+            let mut socket = Socket {
+                options,
+                late_target: Arc::default(),
+                activity: watch::Sender::default(),
+                listener: None,
+            };
             if let Err(error) = sockets.listen(&mut socket).await {
                 tracing::error!(volume = socket.options.volume, %error, "cannot restore a vhost-user socket");
                 socket.activity.send_modify(|activity| activity.last_error = error.to_string());
@@ -107,9 +114,15 @@ impl Sockets {
         let bound = bound.map_err(io::Error::other)?;
         bound.set_nonblocking(true)?;
         let (options, activity) = (socket.options.clone(), socket.activity.clone());
+        let late_target = socket.late_target.clone();
         let shards = self.member.shards().clone();
-        socket.listener =
-            Some(tokio::spawn(accept(UnixListener::from_std(bound)?, options, activity, shards)));
+        socket.listener = Some(tokio::spawn(accept(
+            UnixListener::from_std(bound)?,
+            options,
+            late_target,
+            activity,
+            shards,
+        )));
         Ok(())
     }
 
@@ -122,6 +135,25 @@ impl Sockets {
             let fix = "make sure that blockd's state directory is writable and has free space";
             error(ErrorCode::OS_ERROR, format!("cannot record the vhost-user sockets in {cause}"), fix)
         })
+    }
+
+    /// Returns the names of the sockets that release 0.1.0 has created, and that still lack a target.
+    pub async fn without_target(&self) -> Vec<String> {
+        let all = self.by_volume.lock().await;
+        all.iter()
+            .filter(|(_, socket)| socket.options.target.is_none())
+            .map(|(name, _)| name.clone())
+            .collect()
+    }
+
+    /// Records the target of a socket, unless it has got one or was removed meanwhile.
+    pub async fn set_target(&self, volume: &str, target: Target) -> Result<(), Status> {
+        let mut all = self.by_volume.lock().await;
+        if let Some(socket) = all.get_mut(volume).filter(|socket| socket.options.target.is_none()) {
+            socket.options.target = Some(*socket.late_target.get_or_init(|| target));
+        }
+        let options = Vec::from_iter(all.values().map(|socket| &socket.options));
+        self.save(options.into_iter()).await
     }
 
     /// Adds a socket, or returns the existing one. An empty serial number selects the default or the existing one.
@@ -155,7 +187,12 @@ impl Sockets {
                     let _ = listener.await;
                 }
             }
-            let socket = all.entry(volume.clone()).or_insert(Socket { options, activity, listener: None });
+            let socket = all.entry(volume.clone()).or_insert(Socket {
+                options,
+                late_target: Arc::default(),
+                activity,
+                listener: None,
+            });
             let result = self.listen(socket).await;
             let cause = result.as_ref().err().map(ToString::to_string).unwrap_or_default();
             socket.activity.send_modify(|activity| activity.last_error.clone_from(&cause));
@@ -238,7 +275,13 @@ impl Sockets {
 }
 
 /// Accepts hypervisors, and starts a thread for each.
-async fn accept(listener: UnixListener, options: Options, activity: watch::Sender<Activity>, shards: Group) {
+async fn accept(
+    listener: UnixListener,
+    options: Options,
+    late_target: Arc<OnceLock<Target>>,
+    activity: watch::Sender<Activity>,
+    shards: Group,
+) {
     loop {
         let started = async {
             let connection = listener.accept().await?.0.into_std()?;
@@ -248,7 +291,8 @@ async fn accept(listener: UnixListener, options: Options, activity: watch::Sende
                     "a second hypervisor was refused while the first was connected",
                 ));
             }
-            start(Arc::new(connection), &options, &activity, &shards)
+            let target = options.target.or(late_target.get().copied());
+            start(Arc::new(connection), &Options { target, ..options.clone() }, &activity, &shards)
         };
         if let Err(error) = started.await {
             report(&options.volume, &activity, error.to_string());
