@@ -1,7 +1,9 @@
 //! Backup policies: which volumes are backed up when, and for how long the backups are retained.
 
 use crate::guard::is_in_future;
+use proto::error::Failure;
 use schedule::{Retention, Schedule};
+use schema::claim;
 use schema::selector::Selector;
 use schema::v1;
 use serde::{Deserialize, Serialize};
@@ -106,6 +108,37 @@ impl Policy {
             Policy::can_select(volume) && self.matches_name(&volume.name) && has_labels(volume)
         });
         selected.map(|volume| volume.name.clone()).collect()
+    }
+
+    /// Refuses to select by the labels of claims while a Kubernetes volume lacks them, as those of release 0.1.0 do.
+    ///
+    /// # Errors
+    ///
+    /// Names the volumes that the policy would miss unnoticed.
+    pub fn check_claims(&self, volumes: &[v1::VolumeSummary]) -> Result<(), Failure> {
+        let selector = self.selector.as_deref().unwrap_or_default();
+        let keys = [claim::NAMESPACE, claim::NAME];
+        let missed = volumes.iter().filter(|volume| {
+            claim::is_volume_name(&volume.name)
+                && Policy::can_select(volume)
+                && self.matches_name(&volume.name)
+                && keys.iter().any(|key| selector.contains(*key) && !volume.labels.contains_key(*key))
+        });
+        let selected = self.selected_volumes(volumes);
+        let names =
+            Vec::from_iter(missed.map(|volume| volume.name.clone()).filter(|name| !selected.contains(name)));
+        let Some(first) = names.first() else { return Ok(()) };
+        Err(Failure::usage(
+            format!(
+                "the policy would miss Kubernetes volumes that lack the labels of their claims: {}",
+                proto::text::abbreviate(&names)
+            ),
+            format!(
+                "label each as kubectl get pv shows it: blockctl volume label {first} {}=NAMESPACE {}=NAME",
+                claim::NAMESPACE,
+                claim::NAME
+            ),
+        ))
     }
 
     /// Returns the later of `date_ms` and the policy's creation. A date in the future is ignored, because it would

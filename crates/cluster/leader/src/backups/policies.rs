@@ -134,6 +134,7 @@ pub fn set_backup_policy<'a>(cx: &'a Context, request: v1::SetBackupPolicyReques
         return Err(failure.with_exit(exit::CONFLICT).fix("add --replace, or choose another name").into());
     }
     let (policy, verb) = (parse(cx, spec)?, if exists { "Replaced" } else { "Created" });
+    policy.check_claims(&cx.volumes())?;
     let volumes = count(policy.selected_volumes(&cx.volumes()).len(), "volume");
     let next = policy.next_run_ms(&PolicyStatus::default(), cx.now_ms).map(format_date).unwrap_or_default();
     let message =

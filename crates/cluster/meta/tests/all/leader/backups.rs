@@ -4,6 +4,7 @@ use crate::common::fleet::*;
 use backup::{DaemonStatus, Policy, Record, RepositoryConfig, Task, TaskId, Work};
 use leader::backups::{Call, Inputs, Request};
 use leader::{AdminRequest, Proposal};
+use meta::catalog::{CatalogRequest, Config};
 use meta::command::{Command, Op};
 use meta::records::Commit;
 use meta::{AdminResponse, MetaState};
@@ -214,4 +215,23 @@ fn a_time_zone_is_refused_until_every_metad_can_read_it() {
     change(&mut fleet, 2, policy(schedule)).unwrap();
     fleet.admin(snapshots).unwrap();
     assert!(MetaState::load(fleet.state.rows()).unwrap() == fleet.state);
+}
+
+#[test]
+fn a_policy_for_a_namespace_is_refused_while_a_claim_has_no_labels() {
+    let mut fleet = fleet();
+    fleet.ready("pvc-1", 1);
+    let spec = v1::BackupPolicySpec {
+        name: "p".into(),
+        selector: Some("kubernetes.namespace=shop".into()),
+        schedule: "0 2 * * *".into(),
+        ..Default::default()
+    };
+    let create = Call::SetBackupPolicy(v1::SetBackupPolicyRequest { spec: Some(spec), ..Default::default() });
+    assert_eq!(change(&mut fleet, 1, create.clone()), Err(ErrorCode::USAGE));
+    let config =
+        Config { labels: [("kubernetes.namespace".into(), "blog".into())].into(), ..Config::default() };
+    let label = CatalogRequest::Configure { name: "pvc-1".into(), change: Default::default(), config };
+    fleet.code(AdminRequest::Catalog(label)).unwrap();
+    change(&mut fleet, 2, create).unwrap();
 }
