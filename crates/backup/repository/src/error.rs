@@ -117,10 +117,14 @@ impl Error {
     }
 }
 
+/// How the reason of an [`Obstacle::Caching`] begins.
+pub(crate) const CACHING_MOUNT: &str = "its mount lacks the options";
+
 /// The cause of an [`Error::Storage`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Obstacle {
     Full,
+    Caching,
     Certificate,
     Clock,
     Denied,
@@ -143,6 +147,8 @@ impl Obstacle {
             "cap exceeded",
         ]) {
             Self::Full
+        } else if has(&[CACHING_MOUNT]) {
+            Self::Caching
         } else if has(&["invalid peer certificate"]) {
             Self::Certificate
         } else if has(&["RequestTimeTooSkewed", "Date is too old"]) {
@@ -177,6 +183,9 @@ impl Obstacle {
             Self::Certificate => {
                 "Give the certificate of the server or of its authority with --ca-file, and check that it \
                  names the endpoint's host and has not expired"
+            }
+            Self::Caching => {
+                "Unmount it on every node and mount it with them, or a prune could damage backups"
             }
             Self::Clock => "Correct the clock of this host or of the server",
             Self::Denied => "Check the credentials and permissions, and that the storage is not read-only",
@@ -230,6 +239,7 @@ mod tests {
             (os(30), false, "read-only"),
             (os(111), true, "reachable"),
             (os(116), true, "reachable"),
+            (format!("{CACHING_MOUNT} noac"), false, "Unmount"),
             (untrusted, false, "--ca-file"),
             ("non-2xx status code: 503 Service Unavailable".into(), true, "reachable"),
             ("non-2xx status code: 400 Bad Request: RequestTimeout".into(), true, "reachable"),

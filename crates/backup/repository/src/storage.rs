@@ -20,10 +20,10 @@ use object_store::{ClientOptions, GetOptions, ObjectMeta, ObjectStore, ObjectSto
 use serde::{Deserialize, Serialize};
 
 use crate::bucket::{Bucket, Version};
-use crate::error::Obstacle;
+use crate::error::{CACHING_MOUNT, Obstacle};
 use crate::loophole::{CONSENT, Loophole, refusal};
 use crate::threads::blocking;
-use crate::{Error, Result};
+use crate::{Error, Result, mount};
 
 /// Long enough for the packs in flight to share an uplink of 1 Mbit/s.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
@@ -373,14 +373,14 @@ impl Storage {
     async fn check_uncached(&self) -> Result<()> {
         let Some(directory) = self.directory.clone() else { return Ok(()) };
         let location = self.url.clone();
-        blocking(move || match crate::mount::missing_options(&directory) {
-            Ok(None) => Ok(()),
-            Ok(Some(options)) => Err(Error::Invalid(format!(
-                "cannot write to {location}: its mount caches listings, so a prune could delete data that another \
-                 host's backup needs. On every node, unmount it and mount it with the options {options}"
-            ))),
-            Err(_) if !directory.exists() => Err(Error::NoRepository { location }),
-            Err(error) => Err(Error::Storage { location, action: "examine", object: "the mount".into(), reason: error.to_string() }),
+        blocking(move || {
+            let reason = match mount::missing_options(&directory) {
+                Ok(None) => return Ok(()),
+                Ok(Some(options)) => format!("{CACHING_MOUNT} {options}"),
+                Err(_) if !directory.exists() => return Err(Error::NoRepository { location }),
+                Err(error) => format!("its mount cannot be examined: {error}"),
+            };
+            Err(Error::Storage { location, action: "change", object: "the files".into(), reason })
         })
         .await
     }
