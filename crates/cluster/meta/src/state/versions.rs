@@ -50,6 +50,9 @@ impl MetaState {
         if let Some(from) = self.header.level.replace(to) {
             self.log_event(at, EventKind::LevelRaised { from, to });
         }
+        for (volume, _) in Vec::from_iter(self.expiries()) {
+            self.end_expiry_of_managed_disk(volume);
+        }
         self.record_change(Change::Settings);
         true
     }

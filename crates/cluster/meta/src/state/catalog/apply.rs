@@ -36,6 +36,17 @@ fn edit(properties: &mut Properties, edits: &Edits) {
     }
 }
 
+/// Recognizes names such as `vm-100-data`. After a storage's prefix without a separator, only the usual kinds of disk
+/// count, so that `database-1-copy` does not.
+fn is_proxmox_disk(name: &str) -> bool {
+    Vec::from_iter(name.split(['/', '-', '_', '.'])).windows(3).any(|words| {
+        let prefix = words[0].strip_suffix("vm").or(words[0].strip_suffix("base"));
+        words[1].parse::<u32>().is_ok()
+            && prefix
+                .is_some_and(|prefix| prefix.is_empty() || matches!(words[2], "disk" | "cloudinit" | "state"))
+    })
+}
+
 impl MetaState {
     pub(crate) fn dispatch_catalog(&mut self, at: u64, op: &CatalogOp) -> Decision {
         match op {
@@ -199,6 +210,7 @@ impl MetaState {
         }
         let expiry = resolved.expires_after_ms.map(|lifetime| self.expiry_after(at, lifetime));
         self.set_entry(volume, Entry { expiry, ..entry.clone() });
+        self.end_expiry_of_managed_disk(volume);
         self.limits_changed(volume);
         if let Some(policy) = policy {
             self.apply_policy_attach(at, policy, volume).expect("a new volume has no quota of its own");
@@ -319,6 +331,18 @@ impl MetaState {
         let ended = entry.expiry.take_if(|expiry| is_inherited || expiry.uptime_ms <= self.uptime_ms());
         if ended.is_some() && self.level() >= FeatureLevel::PROPERTIES {
             self.set_entry(volume, entry);
+        }
+    }
+
+    /// Ends the inherited expiry of a disk whose lifetime belongs to Proxmox VE or Kubernetes. Their plugins of release
+    /// 0.1.0 neither opt out nor set labels, so only the name identifies such a disk.
+    pub(crate) fn end_expiry_of_managed_disk(&mut self, volume: VolumeId) {
+        let name = &self.volumes[&volume].name;
+        let is_inherited = self
+            .catalog_entry(volume)
+            .is_some_and(|entry| entry.initial.contains_key(&Property::ExpiresAfter));
+        if is_inherited && (is_proxmox_disk(name) || schema::claim::is_volume_name(name)) {
+            self.end_unintended_expiry(volume);
         }
     }
 

@@ -205,3 +205,18 @@ fn nothing_expires_until_the_nodes_could_report_their_idle_guests() {
     assert!(fleet.state.trash().is_empty());
     fleet.until("the volume has expired", 20, |fleet| fleet.state.volume_named("v").is_none());
 }
+
+#[test]
+fn the_upgrade_ends_the_expiry_that_the_disks_of_old_plugins_inherit() {
+    let mut fleet = super::pools::fleet(3);
+    for name in ["vm-100-data", "labbase-101-disk-0", "pvc-1", "database-1-copy"] {
+        fleet.create_with(name, 8, "class=scratch").unwrap();
+    }
+    fleet.create_with("vm-102-disk-0", 8, "expires_after=1d").unwrap();
+    assert_eq!(fleet.state.expiries().count(), 5, "an older metad must reach the same state");
+    finish_upgrade(&mut fleet);
+    fleet.create_with("vm-103-disk-0", 8, "class=scratch").unwrap();
+    let names =
+        Vec::from_iter(fleet.state.expiries().map(|(id, _)| fleet.state.volumes()[&id].name.as_str()));
+    assert_eq!(names, ["database-1-copy", "vm-102-disk-0"]);
+}
