@@ -10,7 +10,7 @@ use proto::limits::DISCONNECT_NOTICE_DELAY;
 use proto::{BranchId, Time};
 
 impl Service {
-    /// Queues the request if it has to wait, and returns it otherwise.
+    /// Queues the request if it has to wait, refuses it if a guest may be unreported, and returns it otherwise.
     pub(crate) fn delay_while_closing(&mut self, state: &MetaState, arrival: Arrival) -> Option<Arrival> {
         let running = |seen: Option<Time>| seen.is_some_and(|at| at >= arrival.at + DISCONNECT_NOTICE_DELAY);
         let names: &[String] = match &arrival.request {
@@ -43,6 +43,10 @@ impl Service {
                 for branch in branches {
                     self.planner.release_session(branch);
                 }
+            }
+            if let Err(refusal) = names.iter().try_for_each(|name| state.check_no_unreported_guest(name)) {
+                self.respond_to_admin(arrival.token, Err(refusal));
+                return None;
             }
             return Some(arrival);
         }

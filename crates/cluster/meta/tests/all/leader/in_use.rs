@@ -220,3 +220,23 @@ fn the_upgrade_ends_the_expiry_that_the_disks_of_old_plugins_inherit() {
         Vec::from_iter(fleet.state.expiries().map(|(id, _)| fleet.state.volumes()[&id].name.as_str()));
     assert_eq!(names, ["database-1-copy", "vm-102-disk-0"]);
 }
+
+#[test]
+fn a_volume_that_a_restart_has_detached_is_kept_during_the_upgrade() {
+    let mut fleet = super::pools::fleet(3);
+    let branch = fleet.ready("v", 8);
+    fleet.ready("unused", 8);
+    fleet.guest(1, branch);
+    let epoch = fleet.node_mut(1).sessions.remove(&branch).unwrap().epoch;
+    fleet.send(NodeId(1), Purpose::Other, MetaRequest::Detach { branch, epoch, clean: true });
+    fleet.send(
+        NodeId(1),
+        Purpose::Other,
+        MetaRequest::Stopped { node: NodeId(1), process: ProcessNumber(1) },
+    );
+    fleet.kill_until_down(1, 10);
+    for request in changes_of_contents().into_iter().chain([delete_request("v", false, false)]) {
+        assert_eq!(fleet.code(request.clone()), Err(ErrorCode::FEATURE_LEVEL_TOO_LOW), "{request:?}");
+    }
+    fleet.code(delete_request("unused", false, false)).unwrap();
+}
