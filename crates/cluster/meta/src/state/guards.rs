@@ -25,7 +25,7 @@ impl MetaState {
             format!("Volume {name} may still have an idle guest on node {node}"),
         )
         .cause("blockd has restarted there, and reports idle guests only from feature level 4 on")
-        .fix("finish the upgrade; or, if the guest has stopped, open and close the volume once")
+        .fix("finish the upgrade; or, if the guest has stopped, open and close the volume after the node's maintenance")
         .into())
     }
 
@@ -36,7 +36,9 @@ impl MetaState {
         let unused_ms = self.header.clock.wall_ms().saturating_sub(self.activity(volume)?.last_used_ms);
         let is_unused_since =
             unused_ms + STOP_MARGIN_MS >= self.uptime_ms().saturating_sub(node.down_uptime_ms);
-        (is_unused_since && branch.guest().is_none() && self.hold(volume).is_none())
+        // A quick restart does not mark the node down. The end of its maintenance then sets `down_uptime_ms`.
+        let is_uncertain = is_unused_since || node.maintenance_ms.is_some();
+        (is_uncertain && branch.guest().is_none() && self.hold(volume).is_none())
             .then_some(node.name.as_str())
     }
 
