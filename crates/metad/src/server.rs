@@ -10,6 +10,7 @@ use crate::monitoring::Observer;
 use crate::raft::database::Db;
 use crate::raft::election::Elections;
 use crate::raft::network::{Network, Transport};
+use crate::raft::provenance::Provenance;
 use crate::raft::snapshot::Snapshots;
 use crate::raft::state_dirs::StateDirs;
 use crate::raft::state_machine::StateMachine;
@@ -30,6 +31,7 @@ use api::v1::enrollment_service_server::EnrollmentServiceServer;
 use api::v1::node_service_server::NodeServiceServer;
 use api::v1::raft_service_server::RaftServiceServer;
 use meta::MetaState;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
@@ -81,12 +83,7 @@ impl Metad {
         let dir = &config.state_dir;
         let snapshots = Snapshots::open(&dir.join("snapshots"))?;
         let path = dir.join(DATABASE_FILE);
-        let (db, state) = tokio::task::spawn_blocking(move || {
-            let db = Db::open(&path)?;
-            let state = MetaState::load(db.load()?.0).context("cannot load the metadata")?;
-            Ok::<_, anyhow::Error>((db, state))
-        })
-        .await??;
+        let (db, state, provenance) = tokio::task::spawn_blocking(move || load(&path)).await??;
 
         let transport = Transport::new(id, StateDirs::new(dir), tls);
         let (calls, machine) = mpsc::channel(16);
@@ -101,7 +98,7 @@ impl Metad {
         .await
         .context("cannot start Raft")?;
         transport.raft.set(raft.clone()).map_err(|_| anyhow!("the Raft handle was already set"))?;
-        let elections = Elections::new(raft.clone(), transport.clone());
+        let elections = Elections::new(raft.clone(), transport.clone(), provenance);
         tokio::spawn(elections.clone().run());
         let timeout = Duration::from_millis(3 * config.election_ms);
         let leadership = Leadership::new(raft.clone(), transport.clone(), elections.clone(), timeout);
@@ -199,6 +196,15 @@ impl Metad {
         self.raft.shutdown().await.context("cannot shut down Raft")?;
         ended
     }
+}
+
+/// Opens the database and reads the state.
+fn load(path: &Path) -> anyhow::Result<(Db, MetaState, Provenance)> {
+    let db = Db::open(path)?;
+    let state = MetaState::load(db.load()?.0).context("cannot load the metadata")?;
+    let provenance = Provenance::examine(path, db.last_entry()?.or(db.purged()?))
+        .with_context(|| format!("cannot record the creation time of {}", path.display()))?;
+    Ok((db, state, provenance))
 }
 
 /// Returns the services for administrators, which both the local socket and the TCP port offer.

@@ -9,17 +9,20 @@
 //! - A leader probes the voters periodically. If they respond but cannot connect back, it stops sending log
 //!   entries and heartbeats, so that they elect another leader.
 //! - A leader that is being stopped *hands over*: its probes ask the voters to start an election at once.
+//! - A metad that has just started may have been restored from a backup (see `provenance`). It neither leads nor
+//!   supports a candidate with a log that lacks entries which a reachable voter has applied.
 //!
 //! A probe can at most start an election, so it cannot affect Raft's safety.
 
 use super::network::{Transport, decode, encode};
+use super::provenance::Provenance;
 use super::types::{LogId, MetadId, Metrics, Raft, Vote};
-use api::v1::MetadRequest;
 use api::v1::cluster_service_client::ClusterServiceClient;
+use api::v1::{MetadInfo, MetadRequest};
 use openraft::ServerState;
 use platform::locked;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -70,18 +73,25 @@ pub struct Elections {
     transport: Transport,
     /// The vote whose leader has stopped sending heartbeats to this metad.
     lost_leader: Arc<Mutex<Option<Vote>>>,
+    provenance: Arc<Provenance>,
 }
 
 impl Elections {
-    pub fn new(raft: Raft, transport: Transport) -> Elections {
-        Elections { raft, transport, lost_leader: Arc::default() }
+    pub fn new(raft: Raft, transport: Transport, provenance: Provenance) -> Elections {
+        Elections { raft, transport, lost_leader: Arc::default(), provenance: Arc::new(provenance) }
+    }
+
+    /// Returns whether this metad must not lead, because its database is a copy of unknown age.
+    pub fn has_copied_database(&self) -> bool {
+        self.provenance.is_copy()
     }
 
     /// Returns Raft's metrics. openraft names a leader until the next election, which never starts without a
     /// quorum, so a metad that has lost its leader is presented as a candidate.
     pub fn metrics(&self) -> Metrics {
         let mut metrics = self.raft.metrics().borrow().clone();
-        if *locked(&self.lost_leader) == Some(metrics.vote) {
+        let is_barred = metrics.state == ServerState::Leader && self.has_copied_database();
+        if is_barred || *locked(&self.lost_leader) == Some(metrics.vote) {
             (metrics.state, metrics.current_leader) = (ServerState::Candidate, None);
         }
         metrics
@@ -136,7 +146,10 @@ impl Elections {
         while self.is_leader() && self.vote().await.is_some() {
             let round = self.probe_voters(None, Verdict::Reachable).await;
             match round {
-                Round::Passed => self.transport.set_muted(false),
+                Round::Passed => {
+                    self.provenance.confirm();
+                    self.transport.set_muted(false);
+                }
                 Round::Unreachable if failures + 1 == UNREACHABLE_ROUNDS => {
                     self.log_unreachable();
                     self.transport.set_muted(true);
@@ -160,6 +173,11 @@ impl Elections {
         let (mut timeout, mut retry_at, mut logged) = (self.random_timeout(), Instant::now(), false);
         while let Some(before @ (vote, modified)) = self.vote().await.filter(|_| !self.is_leader()) {
             let metrics = self.metrics();
+            // A resumed leader can append to its own log, so only the entry of another leader counts.
+            let added = self.last_log().filter(|last| Some(*last) > self.provenance.last_log);
+            if added.is_some_and(|last| last.leader_id.node_id != metrics.id) {
+                self.provenance.confirm();
+            }
             let is_voter = metrics.membership_config.voter_ids().any(|id| id == metrics.id);
             let lease = if vote.is_committed() { self.lease() } else { Duration::ZERO };
             let due = modified.map_or(retry_at, |at| at + lease + timeout);
@@ -228,8 +246,12 @@ impl Elections {
         );
     }
 
-    /// Probes the other voters, and passes as soon as a quorum has responded with `wanted`.
+    /// Probes the other voters, and passes as soon as a quorum has responded with `wanted`, unless this metad is
+    /// outdated.
     async fn probe_voters(&self, last_log: Option<LogId>, wanted: Verdict) -> Round {
+        if self.has_copied_database() {
+            return Round::NoQuorum;
+        }
         let me = self.transport.id;
         let stored = self.raft.metrics().borrow().membership_config.clone();
         let address = self.transport.address_of(me).unwrap_or_default();
@@ -241,7 +263,7 @@ impl Elections {
         }
         let (mut agreed, mut outcome) = (BTreeSet::from([me]), Round::NoQuorum);
         let configs = stored.membership().get_joint_config();
-        while !configs.iter().all(|voters| voters.intersection(&agreed).count() * 2 > voters.len()) {
+        while !is_quorum(configs, &agreed) {
             let Some(finished) = probes.join_next().await else { return outcome };
             let Ok((id, Some(response))) = finished else { continue };
             match decode(&response) {
@@ -250,23 +272,53 @@ impl Elections {
                 _ => {}
             }
         }
-        Round::Passed
+        if self.provenance.is_confirmed() {
+            return Round::Passed;
+        }
+        let applied = self.applied_by_voters().await;
+        let responded: BTreeSet<MetadId> = applied.keys().copied().chain([me]).collect();
+        if is_quorum(configs, &responded) && covers(self.last_log(), &applied) {
+            Round::Passed
+        } else {
+            Round::NoQuorum
+        }
+    }
+
+    /// Returns the applied index of each other voter that responds. It waits for all of them, because the first quorum
+    /// to respond may consist of restored metads.
+    async fn applied_by_voters(&self) -> BTreeMap<MetadId, u64> {
+        let stored = self.raft.metrics().borrow().membership_config.clone();
+        let mut calls = JoinSet::new();
+        for id in stored.voter_ids().filter(|id| *id != self.transport.id) {
+            let Some(address) = self.transport.address_of(id) else { continue };
+            let elections = self.clone();
+            calls.spawn(async move { elections.contact(id, &address).await.map(|info| (id, info.applied)) });
+        }
+        calls.join_all().await.into_iter().flatten().collect()
+    }
+
+    /// Returns whether this metad would vote for a candidate whose log ends with `last_log`.
+    async fn supports(&self, last_log: Option<LogId>) -> bool {
+        if last_log.is_none() || self.has_leader().await || last_log < self.last_log() {
+            return false;
+        }
+        self.provenance.is_confirmed() || covers(last_log, &self.applied_by_voters().await)
     }
 
     /// Handles a probe from metad `from` and returns the encoded verdict.
     pub async fn on_probe(&self, from: MetadId, payload: &[u8]) -> Result<Vec<u8>, Status> {
         let probe: Probe = decode(payload)?;
         if let Some(vote) = probe.resigning {
-            if self.metrics().vote == vote {
+            if self.metrics().vote == vote && !self.has_copied_database() {
                 // The trigger fails only if Raft has stopped. Reading the vote waits until the election has begun.
                 drop(self.raft.trigger().elect().await);
                 self.vote().await;
             }
             return Ok(encode(&Verdict::Reachable));
         }
-        let verdict = if !self.can_connect(from, &probe.address).await {
+        let verdict = if self.contact(from, &probe.address).await.is_none() {
             Verdict::Unreachable
-        } else if probe.last_log.is_some() && !self.has_leader().await && probe.last_log >= self.last_log() {
+        } else if self.supports(probe.last_log).await {
             Verdict::Supported
         } else {
             Verdict::Reachable
@@ -274,14 +326,15 @@ impl Elections {
         Ok(encode(&verdict))
     }
 
-    /// Returns whether metad `id` accepts a new connection at `address`.
-    async fn can_connect(&self, id: MetadId, address: &str) -> bool {
-        let Ok(channel) = self.transport.channel(address, Some(id)) else { return false };
+    /// Asks metad `id` about itself. Returns `None` unless it accepts a new connection at `address`.
+    async fn contact(&self, id: MetadId, address: &str) -> Option<MetadInfo> {
+        let channel = self.transport.channel(address, Some(id)).ok()?;
         let timeout = Duration::from_millis(self.raft.config().election_timeout_min);
         let info =
             tokio::time::timeout(timeout, ClusterServiceClient::new(channel).metad(MetadRequest::default()))
                 .await;
-        matches!(info, Ok(Ok(info)) if info.get_ref().id == id && self.transport.may_be_same_cluster(&info.get_ref().cluster))
+        let info = info.ok()?.ok()?.into_inner();
+        (info.id == id && self.transport.may_be_same_cluster(&info.cluster)).then_some(info)
     }
 
     /// Returns whether this metad has recently received a heartbeat, or leads a quorum itself.
@@ -292,6 +345,17 @@ impl Elections {
         };
         since_quorum.is_some_and(|age| age <= self.lease()) || self.vote().await.is_none_or(leased)
     }
+}
+
+/// Returns whether `members` are a majority of each set of voters.
+fn is_quorum(configs: &[BTreeSet<MetadId>], members: &BTreeSet<MetadId>) -> bool {
+    configs.iter().all(|voters| voters.intersection(members).count() * 2 > voters.len())
+}
+
+/// Returns whether a log reaches every applied index. Raft elects no shorter log unless a voter has forgotten entries,
+/// so this condition never prevents a legitimate election.
+fn covers(last_log: Option<LogId>, applied: &BTreeMap<MetadId, u64>) -> bool {
+    applied.values().all(|index| *index <= last_log.map_or(0, |last| last.index))
 }
 
 /// Returns the other voters that have this leader's whole log.

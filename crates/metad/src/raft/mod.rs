@@ -10,6 +10,7 @@ pub(crate) mod election;
 mod encoding;
 mod log_store;
 pub(crate) mod network;
+pub(crate) mod provenance;
 pub(crate) mod responsiveness;
 pub(crate) mod snapshot;
 pub(crate) mod state_dirs;

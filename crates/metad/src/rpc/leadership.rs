@@ -114,6 +114,10 @@ impl Leadership {
 
     /// Returns the current term if this metad is the leader and is in contact with a quorum.
     fn term(&self) -> Option<u64> {
+        // openraft lets a single voter resume its term without sending any message that could be withheld.
+        if self.elections.has_copied_database() {
+            return None;
+        }
         let metrics = self.metrics.borrow();
         let has_quorum =
             metrics.millis_since_quorum_ack.is_none_or(|ms| Duration::from_millis(ms) < self.quorum_timeout);

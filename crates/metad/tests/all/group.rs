@@ -22,6 +22,7 @@ use tonic::transport::{Channel, Endpoint};
 mod access;
 mod addresses;
 mod handover;
+mod restored;
 mod roles;
 
 const KEEPALIVE: Duration = Duration::from_secs(20);

@@ -119,7 +119,7 @@ trap 'ctl dev down --wipe --yes' EXIT
 ctl dev up --nodes 1 --drive-size 256MiB
 ctl dev kill all
 for daemon in m1 m2 m3 n1; do
-    rm -rf "$dir/c/$daemon/state/reserve"
+    rm -rf "$dir/c/$daemon/state/reserve" "$dir/c/$daemon/state/metad.created"
     cp -a --sparse=always "$dir/c/$daemon/state" "$dir/disk/$daemon"
     rm -r "$dir/c/$daemon/state"
     ln -s "$dir/disk/$daemon" "$dir/c/$daemon/state"
