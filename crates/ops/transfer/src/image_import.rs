@@ -6,7 +6,7 @@ use crate::image_formats::{Format, Image, Server, container_of};
 use crate::reservation::Reservation;
 use crate::stream_import::{QUEUE_DEPTH, drain};
 use crate::truncation::{has_vhd_footer, partitioned_size};
-use crate::{Result, interrupt};
+use crate::{Result, interrupt, staging};
 use api::v1;
 use client::control::{Rpc, request_id};
 use client::nbd_client::{Client, Settings};
@@ -75,17 +75,13 @@ impl ImageImport {
         }
         let (source, server) = self.open(place)?;
         let request = self.volume_request(source.size)?;
-        interrupt::defer();
-        // If this fails, nothing must be deleted: the name may belong to an existing volume.
-        cluster.call(request.clone(), Rpc::create_volume)?;
-        let name = &request.name;
         // The first bytes of a pipe or an NBD export arrive only with the copy.
         let is_checked = server.is_some() || matches!(source.reader, Reader::Seekable(_));
         let size = source.size;
         let check_head =
             |head: &[u8]| if is_checked { Ok(()) } else { self.check_raw(cluster, head, size, false) };
-        let data_bytes = fill(cluster, name, source, check_head)
-            .map_err(|error| cluster.delete_incomplete(name, error))?;
+        let data_bytes =
+            staging::create(cluster, request.clone(), |name| fill(cluster, name, source, check_head))?;
         Ok(Copied { size: request.size, data_bytes })
     }
 

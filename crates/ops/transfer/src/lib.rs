@@ -20,6 +20,7 @@ mod input;
 pub mod interrupt;
 mod ranges;
 mod reservation;
+mod staging;
 pub mod stream;
 mod stream_export;
 mod stream_import;

@@ -15,7 +15,7 @@ use crate::input::ValidatedStream;
 use crate::reservation::Reservation;
 use crate::stream::{Begin, Item, SnapshotRef};
 use crate::stream_export::zero_runs;
-use crate::{Ranges, Result, interrupt};
+use crate::{Ranges, Result, interrupt, staging};
 use api::v1::{self, SnapshotName};
 use client::control::{Rpc, request_id};
 use client::nbd_client::{Client, Error};
@@ -127,15 +127,20 @@ impl Import<'_> {
     }
 
     fn full(&self) -> Result<()> {
-        let (volume, request) = (self.volume, self.volume_request());
-        interrupt::defer();
-        // If this fails, nothing must be deleted: the name may belong to an existing volume.
-        self.cluster.call(request, Rpc::create_volume)?;
-        let ready = self.cluster.wait_until_ready(volume);
-        let result = ready.and_then(|_| self.write_and_snapshot(self.cluster.connect(volume)?));
-        let Err(error) = result else { return Ok(()) };
-        let error = if error.code == ErrorCode::INTERRUPTED { error } else { import_failed(&error) };
-        Err(self.cluster.delete_incomplete(volume, error))
+        staging::create(self.cluster, self.volume_request(), |volume| {
+            let staged = Import {
+                cluster: self.cluster,
+                stream: self.stream,
+                volume,
+                copies: self.copies,
+                encrypt: self.encrypt,
+            };
+            let ready = self.cluster.wait_until_ready(volume);
+            let result = ready.and_then(|()| staged.write_and_snapshot(self.cluster.connect(volume)?));
+            result.map_err(
+                |error| if error.code == ErrorCode::INTERRUPTED { error } else { import_failed(&error) },
+            )
+        })
     }
 
     fn incremental(&self, base: &SnapshotRef) -> Result<()> {

@@ -82,7 +82,19 @@ fn failed_imports_leave_nothing(cluster: &Cluster) -> Result<()> {
     import.signal(Signal::TERM)?;
     import.wait()?.exit_code(130)?.mentions(&["was deleted"])?;
     assert_eq!(cluster.volumes()?, before);
-    Ok(())
+    killed_import_leaves_its_name_unused(cluster)
+}
+
+fn killed_import_leaves_its_name_unused(cluster: &Cluster) -> Result<()> {
+    let (reader, mut writer) = std::io::pipe()?;
+    let mut import = cluster.command("volume import - killed --size 8MiB").stdin(reader).start()?;
+    writer.write_all(&vec![1; 2 << 20])?;
+    import.signal(Signal::KILL)?;
+    drop(import);
+    assert!(!cluster.volumes()?.iter().any(|name| name == "killed"));
+    cluster.command("volume import disk.img killed").outcome()?.mentions(&["delete killed.importing"])?;
+    cluster.ctl("volume wait killed.importing --state detached")?;
+    cluster.ctl("volume delete killed.importing --with-snapshots --yes").map(drop)
 }
 
 fn export_while_attached(cluster: &Cluster) -> Result<()> {
