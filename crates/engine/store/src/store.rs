@@ -11,8 +11,8 @@ use crate::background::bad_blocks::BadBlockReporter;
 use crate::background::cleaner::Cleaner;
 use crate::background::discard::Discarder;
 use crate::background::gc::{Deps, GarbageCollector};
-use crate::background::pace::Pace;
 use crate::background::scrub::Scrubber;
+use crate::background::timer::BackgroundTimer;
 use crate::background::watchdog::Watchdog;
 use crate::checkpoint::Checkpointer;
 use crate::context::{Context, Job, Phase};
@@ -40,7 +40,7 @@ pub struct Store {
     on_loss: OnLoss,
     /// True if [`Store::advance`] has not run since the last event.
     is_advance_owed: bool,
-    pace: Pace,
+    background_timer: BackgroundTimer,
     /// True once metad has confirmed this mount, or an earlier mount in the same boot.
     pub(crate) trusted: bool,
     /// The bytes of data that have been written to replicas since the mount, each counted once.
@@ -82,7 +82,7 @@ impl Store {
         let mut cx = Context::new(params.now, params.cluster);
         cx.durability.set_volatile_cache(params.volatile_cache);
         Store {
-            pace: Pace::new(cx.now),
+            background_timer: BackgroundTimer::new(cx.now),
             recovery: Some(Box::new(Recovery::start(&mut cx, params, on_loss))),
             cx,
             on_loss,
@@ -159,7 +159,7 @@ impl Store {
             self.admit_unblocked();
             return;
         }
-        if ends_iteration && !self.awaits_background() && self.pace.postpone(self.cx.now) {
+        if ends_iteration && !self.awaits_background() && self.background_timer.postpone(self.cx.now) {
             self.advance_guest_io();
         } else {
             self.advance();
@@ -203,7 +203,7 @@ impl Store {
         if self.can_seal() {
             next = next.min(if cx.intake.has_queued() { cx.now } else { self.watermarks.deadline() });
         }
-        next.min(cx.flusher.deadline()).min(self.pace.deadline())
+        next.min(cx.flusher.deadline()).min(self.background_timer.deadline())
     }
 
     /// Returns the earliest timer of the background parts of a mounted store.
@@ -277,7 +277,7 @@ impl Store {
             self.finish_close();
         }
         if self.cx.phase.is_mounted() {
-            self.pace.on_pass(self.cx.now, self.background_deadline());
+            self.background_timer.on_pass(self.cx.now, self.background_deadline());
         }
     }
 

@@ -6,6 +6,6 @@ pub mod cleaner;
 pub mod discard;
 pub mod gc;
 pub mod merge;
-pub mod pace;
 pub mod scrub;
+pub mod timer;
 pub mod watchdog;

@@ -11,19 +11,19 @@ const BUSY_INTERVAL: Span = Span::millis(2);
 /// make each sleep reprogram the hardware timer.
 const TRAILING_DELAY: Span = Span::millis(20);
 
-pub(crate) struct Pace {
+pub(crate) struct BackgroundTimer {
     last_pass: Time,
     deadline: Time,
 }
 
-impl Pace {
-    pub fn new(now: Time) -> Pace {
-        Pace { last_pass: now, deadline: Time::NEVER }
+impl BackgroundTimer {
+    pub fn new(now: Time) -> BackgroundTimer {
+        BackgroundTimer { last_pass: now, deadline: Time::NEVER }
     }
 
     /// Records a pass, after which the parts' earliest timer is `deadline`.
     pub fn on_pass(&mut self, now: Time, deadline: Time) {
-        *self = Pace { last_pass: now, deadline };
+        *self = BackgroundTimer { last_pass: now, deadline };
     }
 
     /// Postpones the pass after some guest I/O. Returns false if it is due now.
@@ -45,11 +45,11 @@ mod tests {
     #[test]
     fn a_postponed_pass_has_a_deadline() {
         let now = Time::ZERO + Span::secs(1);
-        let mut pace = Pace::new(now);
-        assert!(pace.postpone(now));
-        assert_eq!(pace.deadline(), now + TRAILING_DELAY);
-        assert!(!pace.postpone(now + BUSY_INTERVAL));
-        pace.on_pass(now, now);
-        assert!(!pace.postpone(now));
+        let mut timer = BackgroundTimer::new(now);
+        assert!(timer.postpone(now));
+        assert_eq!(timer.deadline(), now + TRAILING_DELAY);
+        assert!(!timer.postpone(now + BUSY_INTERVAL));
+        timer.on_pass(now, now);
+        assert!(!timer.postpone(now));
     }
 }
