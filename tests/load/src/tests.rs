@@ -165,11 +165,13 @@ fn errors_are_counted_and_leave_writes_unknown() {
 fn a_lost_connection_ends_a_run_unless_it_may_reconnect() {
     let fixture = Fixture::new();
     fixture.shared.faults.drop_after.store(500, Ordering::Relaxed);
-    let report = crate::run(&fixture.options(400)).unwrap();
+    let report = crate::run(&fixture.options(60_000)).unwrap();
     assert!(!report.ok() && report.connection_error.is_some() && report.reconnects == 0, "{report:?}");
-    let mut options = fixture.options(400);
-    options.reconnect = Some(Duration::from_secs(5));
-    let report = crate::run(&options).unwrap();
+    // A slow machine needs a longer run to reach the request at which the server drops the connection.
+    let mut runs = [400, 4_000, 40_000].into_iter().map(|ms| {
+        crate::run(&Options { reconnect: Some(Duration::from_secs(5)), ..fixture.options(ms) }).unwrap()
+    });
+    let report = runs.find(|report| !report.ok() || report.reconnects > 0).unwrap();
     assert!(report.ok() && report.reconnects > 0 && report.unknown > 0, "{report:?}");
     fixture.shared.faults.drop_after.store(0, Ordering::Relaxed);
     let report = fixture.check(false);
