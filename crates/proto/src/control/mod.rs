@@ -322,7 +322,7 @@ pub enum MetaRequest {
         /// the effects of copying outlast it.
         rebuild_cost: Option<u16>,
         /// The median time that each measured drive takes to make a small write durable. It is `None` below
-        /// [`FeatureLevel::PROPERTIES`].
+        /// [`FeatureLevel::PROPERTIES`](crate::compat::FeatureLevel::PROPERTIES).
         flush_latencies: Option<Vec<(DriveId, Span)>>,
     },
     /// Reports that blockd has shut down cleanly and is about to exit. The response is [`MetaResponse::Ok`].
