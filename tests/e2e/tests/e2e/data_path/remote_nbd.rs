@@ -130,7 +130,7 @@ fn grants_are_enforced_revoked_and_not_inherited() -> Result<()> {
 
 #[test]
 #[ignore = "waits for the grants to age"]
-fn node_without_a_leader_admits_only_the_remote_clients_that_it_has() -> Result<()> {
+fn node_without_a_leader_keeps_its_remote_connections_but_admits_none() -> Result<()> {
     let cluster = start()?;
     cluster.ctl("user create late --role nbd --output late")?;
     cluster.ctl("volume grant v late")?;
@@ -142,14 +142,14 @@ fn node_without_a_leader_admits_only_the_remote_clients_that_it_has() -> Result<
     open(&late)?.disconnect();
 
     cluster.kill("m1 m2 m3")?;
-    // A query leaves no record that would admit the next attempt.
     wait_until("the grants to age", 120, || Ok(Client::query(&late.parse()?, Settings::default()).is_err()))?;
     assert!(open(&late).is_err());
     guest.write(0, &[2; 4096])?;
-    assert_eq!(open(&uri)?.read(0, 4096)?, [2; 4096], "the guest can reconnect");
+    assert!(open(&uri).is_err(), "the user may have been deleted, although it has the volume open");
 
     cluster.start("m1 m2 m3")?;
     eventually(60, || open(&late))?.disconnect();
+    assert_eq!(open(&uri)?.read(0, 4096)?, [2; 4096]);
     cluster.destroy()
 }
 

@@ -3,12 +3,12 @@
 //! metad pushes all grants to the node. A name is checked before anything is looked up, so a refusal does not reveal
 //! whether a volume exists. The volume's id is checked afterwards, because the grants may be slightly out of date.
 //!
-//! A node without a leader misses revocations, so it soon refuses new clients. Clients that have a record may still
-//! reconnect, because an outage of metad must not stop a running guest.
+//! A node without a leader misses revocations, so it soon refuses all new connections. Open ones continue, because an
+//! outage of metad must not stop a running guest.
 
 use super::Nbd;
 use super::connection::Connection;
-use crate::clients::{ClientId, Key};
+use crate::clients::ClientId;
 use crate::export::front_end::Context;
 use crate::export::hub::Refusal;
 use crate::export::nbd::convert::{self, refuse};
@@ -21,7 +21,7 @@ use proto::access::{Grant, UserAccess};
 use proto::control::{MetaRefusal, MetaResponse};
 use proto::{Span, VolumeId};
 
-/// For how long after the leader's last response its grants admit new clients. It outlasts an election.
+/// For how long after the leader's last response its grants admit new connections. It outlasts an election.
 const GRANT_AGE_MAX: Span = Span::secs(30);
 
 /// The users and their grants, as metad last sent them.
@@ -87,11 +87,10 @@ impl Nbd {
         let volume = volume_of(export);
         let mut grants = self.access.user(&conn.client, conn.key()).into_iter().flat_map(|user| &user.grants);
         conn.grant = grants.find(|grant| grant.name == volume).cloned();
-        let key = Key { client: conn.client.clone(), volume: export.into() };
         let is_current = self.now < self.access_confirmed + GRANT_AGE_MAX;
         let (reason, refused) = if conn.grant.is_none() {
             ("no grant, or no such volume", refusal(&cx.hub.node, &conn.client, export))
-        } else if is_current || cx.hub.records.get(&key).is_some() {
+        } else if is_current {
             return Ok(());
         } else {
             let refusal = Refusal::new(&cx.hub.node, export, ExportError::MetadUnavailable);
