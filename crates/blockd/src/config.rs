@@ -54,6 +54,8 @@ pub struct Config {
     pub nbd_clients: usize,
     /// Maximum number of simultaneous authenticated NBD connections on `nbd_tcp`.
     pub nbd_tcp_clients: usize,
+    /// Whether ordinary NBD clients may open volumes over TCP, although they cannot be fenced reliably.
+    pub nbd_tcp_unsafe_reconnect: bool,
     /// Whether this node requires encryption on its connections with other nodes. They are always authenticated.
     pub encrypt_replication: bool,
     /// Unix socket for the admin API, `/metrics` and `/healthz`.
@@ -105,6 +107,7 @@ impl Default for Config {
             nbd_tcp: None,
             nbd_clients: DEFAULT_NBD_CLIENTS,
             nbd_tcp_clients: shard::export::nbd::DEFAULT_TCP_CONNECTIONS,
+            nbd_tcp_unsafe_reconnect: false,
             encrypt_replication: true,
             admin_socket: "/run/blockd/admin.sock".into(),
             admin_address: None,

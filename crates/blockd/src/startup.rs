@@ -227,8 +227,13 @@ impl<C: StateMachine, F: Fn(NodeParams) -> C + Sync> Launcher<'_, F> {
         let mut shard = Shard::new(machine, ring, mailbox, self.handshaker.clone(), control);
         shard.join(member.node, index, member.shards().clone(), self.exports.clone());
         let name = Some(member.registration.name.clone()).filter(|name| !name.is_empty());
-        let (connections, tcp_connections) = (config.nbd_clients, config.nbd_tcp_clients);
-        let limits = Limits { connections, tcp_connections, ..Limits::default() }.divided_among(count);
+        let limits = Limits {
+            connections: config.nbd_clients,
+            tcp_connections: config.nbd_tcp_clients,
+            unsafe_reconnect: config.nbd_tcp_unsafe_reconnect,
+            ..Limits::default()
+        }
+        .divided_among(count);
         shard.configure_exports(&name.unwrap_or_else(|| member.node.to_string()), limits);
         shard.configure_drives(config.device_settings());
         let cores = std::thread::available_parallelism().map_or(1, usize::from);

@@ -40,6 +40,12 @@ impl Cluster {
         self.address(node, "nbd")
     }
 
+    /// Like [`Cluster::enable_nbd_tcp`], and lets clients without a ticket open volumes.
+    pub fn enable_plain_nbd_tcp(&self, node: &str) -> Result<SocketAddr> {
+        files::set_key(&self.dir().join(node).join("blockd.toml"), "nbd_tcp_unsafe_reconnect", true)?;
+        self.enable_nbd_tcp(node)
+    }
+
     /// Restarts all nodes with `encrypt_replication` set, and waits until all their links are in that state.
     pub fn set_encryption(&self, encrypt: bool) -> Result<()> {
         let nodes = self.nodes();

@@ -31,7 +31,7 @@ pub fn node_credential(node: u32) -> Credential {
 }
 
 fn node(id: u32, encrypt: bool) -> TestShard {
-    start_node(node_credential(id), encrypt, Limits::default())
+    start_node(node_credential(id), encrypt, Limits { unsafe_reconnect: true, ..Limits::default() })
 }
 
 /// Tells `shard` of the members, and of the user `u` with a grant for the name `mem` and the id `volume`.
@@ -190,7 +190,7 @@ fn open_as(shard: &TestShard, subject: Subject) -> Result<Client, Error> {
 
 #[test]
 fn remote_clients_need_a_users_certificate_and_have_their_own_slots() {
-    let limits = Limits { connections: 1, tcp_connections: 1, ..Limits::default() };
+    let limits = Limits { connections: 1, tcp_connections: 1, unsafe_reconnect: true, ..Limits::default() };
     let (shard, user) = (start_node(node_credential(5), false, limits), || Subject::User("u".into()));
     set_access(&shard, &[5, 6], 1);
     assert!(open_as(&shard, Subject::Node(NodeId(6))).is_err());

@@ -43,7 +43,7 @@ const CLIENTS = {
       if (!address) return ['No node serves NBD over TCP. An administrator enables it with the setting remote_nbd.'];
       const users = format.names(grants.map(({ user }) => user)) || 'none';
       return [
-        `DIRECTORY holds the certificate of a user with a grant, or of an operator of the volume's project. Grants: ${users}.`,
+        `DIRECTORY holds the certificate of a user with a grant, or of an operator of the volume's project. Grants: ${users}. The node must set nbd_tcp_unsafe_reconnect.`,
         `nbds://${address}/${name}?tls-certificates=DIRECTORY`,
       ];
     },

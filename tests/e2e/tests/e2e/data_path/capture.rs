@@ -41,7 +41,7 @@ fn capture_holds_guest_data_only_with_encryption_off() -> Result<()> {
     cluster.create_volume("v", "16MiB --copies 2")?;
     cluster.ctl("user create u --role nbd --output u")?;
     cluster.ctl("volume grant v u")?;
-    cluster.enable_nbd_tcp("n1")?;
+    cluster.enable_plain_nbd_tcp("n1")?;
     cluster.wait("v", "healthy")?;
     assert!(!is_visible(&cluster, "on.pcap")?);
 

@@ -42,7 +42,7 @@ fn flood(address: SocketAddr, start: &[u8]) -> Result<Vec<TcpStream>> {
 
 fn start(nodes: u32) -> Result<Cluster> {
     let cluster = Host::shared()?.cluster(nodes).start()?;
-    cluster.enable_nbd_tcp("n1")?;
+    cluster.enable_plain_nbd_tcp("n1")?;
     cluster.create_volume("v", &format!("64MiB --copies {nodes}"))?;
     cluster.ctl("user create u --role nbd --output u")?;
     cluster.ctl("volume grant v u")?;

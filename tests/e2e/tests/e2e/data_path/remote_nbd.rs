@@ -12,7 +12,7 @@ const NOT_GRANTED: &str = "is not granted to user u";
 
 fn start() -> Result<Cluster> {
     let cluster = Host::shared()?.cluster(1).start()?;
-    cluster.enable_nbd_tcp("n1")?;
+    cluster.enable_plain_nbd_tcp("n1")?;
     for volume in ["v", "other"] {
         cluster.create_volume(volume, "4MiB --copies 1")?;
     }
@@ -156,7 +156,7 @@ fn node_without_a_leader_keeps_its_remote_connections_but_admits_none() -> Resul
 #[test]
 fn guest_with_a_broken_connection_keeps_its_volume_and_its_fence() -> Result<()> {
     let cluster = Host::shared()?.cluster(2).start()?;
-    cluster.enable_nbd_tcp("n1")?;
+    cluster.enable_plain_nbd_tcp("n1")?;
     cluster.create_volume("v", "4MiB --copies 1")?;
     cluster.ctl("user create u --role nbd --output u")?;
     cluster.ctl("volume grant v u")?;
@@ -194,5 +194,25 @@ fn guest_with_a_broken_connection_keeps_its_volume_and_its_fence() -> Result<()>
     // That reader was lost too, but a writer's close releases the volume without a command.
     write(&uri, &[4; 4096])?;
     eventually(60, || cluster.ctl("volume delete v --yes"))?;
+    cluster.destroy()
+}
+
+#[test]
+fn volumes_open_over_tcp_only_if_the_risk_was_accepted() -> Result<()> {
+    const KEY: &str = "nbd_tcp_unsafe_reconnect";
+    let cluster = start()?;
+    let uri = |export| tls_uri(&cluster, "u", export);
+    cluster.ctl("snapshot create other@s")?;
+    cluster.ctl("volume grant other u")?;
+    cluster.ctl("volume grant v u")?;
+    let mut guest = eventually(60, || open(&uri("v")?))?;
+    guest.write(0, &[1; 4096])?;
+    guest.flush()?;
+
+    cluster.restart_with("n1", KEY, "false")?;
+    eventually(60, || open(&uri("other@s")?))?.disconnect();
+    let error = open(&uri("other")?).err().context("a new guest was admitted")?;
+    assert!(format!("{error:#}").contains(KEY), "{error:#}");
+    assert_eq!(open(&uri("v")?)?.read(0, 4096)?, [1; 4096], "a running guest keeps its disk");
     cluster.destroy()
 }

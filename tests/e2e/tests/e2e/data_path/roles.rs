@@ -19,7 +19,7 @@ fn as_user(cluster: &Cluster, user: &str, args: &str) -> Result<Outcome> {
 #[test]
 fn members_see_and_open_only_their_project_and_the_audit_log_proves_it() -> Result<()> {
     let cluster = Host::shared()?.cluster(1).start()?;
-    cluster.enable_nbd_tcp("n1")?;
+    cluster.enable_plain_nbd_tcp("n1")?;
     for command in [
         "cluster config set trash=1h",
         "project create lab",

@@ -60,7 +60,7 @@ fn guest_over_tls_is_fenced_across_restarts() -> Result<()> {
     cluster.create_volume("v", "16MiB")?;
     cluster.ctl("user create host1 --role nbd --output host1")?;
     cluster.ctl("volume grant v host1")?;
-    let port = cluster.enable_nbd_tcp("n1")?.port().to_string();
+    let port = cluster.enable_plain_nbd_tcp("n1")?.port().to_string();
     let server = format!("server.type=inet,server.host=127.0.0.1,server.port={port},tls-creds=tls");
     let credentials = "--object tls-creds-x509,id=tls,endpoint=client,dir=host1";
     let mut guest = StorageDaemon::start_with(&cluster, "n1", "v", &server, credentials)?;

@@ -8,7 +8,7 @@
 
 use super::Nbd;
 use super::connection::Connection;
-use crate::clients::ClientId;
+use crate::clients::{ClientId, Key};
 use crate::export::front_end::Context;
 use crate::export::hub::Refusal;
 use crate::export::nbd::convert::{self, refuse};
@@ -99,6 +99,26 @@ impl Nbd {
         let record = audit_record(&conn.client, export).map(|record| record.denied(reason));
         cx.hub.to_control.extend(record.map(|record| ToControl::Audit(Box::new(record))));
         Err(refused)
+    }
+
+    /// Refuses a remote client that could escape its fence, unless the administrator has accepted that risk.
+    ///
+    /// Without a ticket, an outdated guest that returns from another address or to another node looks like a new one.
+    /// A client with a record was admitted earlier, for example by 0.1.0, and must not lose its disk.
+    pub(super) fn check_fenceable(&self, cx: &Context, id: ConnId, export: &str) -> Result<(), Refused> {
+        let Some(conn) = self.connections.get(&id).filter(|conn| conn.client.is_remote()) else {
+            return Ok(());
+        };
+        let key = Key { client: conn.client.clone(), volume: export.into() };
+        if self.limits.unsafe_reconnect || !key.is_plain_volume() || cx.hub.records.get(&key).is_some() {
+            return Ok(());
+        }
+        let message = format!(
+            "cannot open volume \"{export}\" on node {}: over TCP, an outdated guest could reconnect unrecognized \
+             and corrupt it. Open a snapshot, or accept that risk with nbd_tcp_unsafe_reconnect in blockd.toml",
+            cx.hub.node
+        );
+        Err(refuse(RefusalKind::Policy, message))
     }
 
     /// Reports for the audit log that a client has opened its export, if it is a remote one.

@@ -58,6 +58,8 @@ pub struct Limits {
     pub connections: usize,
     /// Maximum number of simultaneous authenticated connections over TCP.
     pub tcp_connections: usize,
+    /// Whether a client over TCP may open a volume without a ticket, although it cannot be fenced reliably.
+    pub unsafe_reconnect: bool,
     /// Time that a client has from connecting until it selects an export.
     pub handshake: Span,
     /// The process's limit on open files (`RLIMIT_NOFILE`).
@@ -93,6 +95,7 @@ impl Default for Limits {
         Limits {
             connections: DEFAULT_CONNECTIONS,
             tcp_connections: DEFAULT_TCP_CONNECTIONS,
+            unsafe_reconnect: false,
             handshake: HANDSHAKE_TIMEOUT,
             descriptors,
             reserved_descriptors,
@@ -382,6 +385,9 @@ impl Nbd {
     fn dispatch(&mut self, cx: &mut Context, id: ConnId, ask: Query) {
         match ask {
             Query::Export { name, .. } if let Err(refused) = self.check_grant(cx, id, &name) => {
+                self.reply_export(id, Err(refused));
+            }
+            Query::Export { name, open: true } if let Err(refused) = self.check_fenceable(cx, id, &name) => {
                 self.reply_export(id, Err(refused));
             }
             Query::Contexts { name, .. } if let Err(refused) = self.check_grant(cx, id, &name) => {
