@@ -13,6 +13,13 @@ const TEXT_MAX: usize = 1000;
 
 type Result<T> = std::result::Result<T, ControlError>;
 
+/// Returns a new request ID with which the holder of a volume may change it.
+#[must_use]
+pub fn holder_request_id() -> Vec<u8> {
+    let prefix = proto::RequestId::HOLDER_PREFIX;
+    prefix.into_iter().chain(request_id().into_iter().skip(prefix.len())).collect()
+}
+
 /// Returns whether a commit was refused because a record did not have the expected version.
 #[must_use]
 pub fn is_conflict(error: &ControlError) -> bool {

@@ -536,7 +536,7 @@ impl RebuildPace {
         }
     }
 }
-/// The reason why a backup daemon keeps guests away from a volume.
+/// The reason why a backup daemon or an import keeps guests away from a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum HoldKind {
@@ -550,6 +550,8 @@ pub enum HoldKind {
     Restoring = 3,
     /// It is the scratch volume of a restore drill.
     Drill = 4,
+    /// An incremental stream is being written to it, or was interrupted.
+    Importing = 5,
 }
 impl HoldKind {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -563,6 +565,7 @@ impl HoldKind {
             Self::Cold => "HOLD_KIND_COLD",
             Self::Restoring => "HOLD_KIND_RESTORING",
             Self::Drill => "HOLD_KIND_DRILL",
+            Self::Importing => "HOLD_KIND_IMPORTING",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -573,6 +576,7 @@ impl HoldKind {
             "HOLD_KIND_COLD" => Some(Self::Cold),
             "HOLD_KIND_RESTORING" => Some(Self::Restoring),
             "HOLD_KIND_DRILL" => Some(Self::Drill),
+            "HOLD_KIND_IMPORTING" => Some(Self::Importing),
             _ => None,
         }
     }

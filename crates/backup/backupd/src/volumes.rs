@@ -5,6 +5,7 @@ use api::dry_run;
 use api::v1::{self, Marks};
 use client::control::{ControlError, Rpc, request_id};
 use client::records::Commit;
+pub use client::records::holder_request_id;
 use proto::error::Failure;
 use proto::{ErrorCode, exit};
 use serde::{Deserialize, Serialize};
@@ -25,13 +26,6 @@ const CREATED: &str = "created_volume";
 /// Like every function of this module, fails if metad is unreachable or refuses a request.
 pub async fn list(daemon: &Daemon) -> Result<Vec<v1::VolumeSummary>> {
     Ok(daemon.control.call(v1::ListVolumesRequest {}, Rpc::list_volumes).await?.volumes)
-}
-
-/// Returns a new request ID with which a task may change the volume that it holds.
-#[must_use]
-pub fn holder_request_id() -> Vec<u8> {
-    let prefix = proto::RequestId::HOLDER_PREFIX;
-    prefix.into_iter().chain(request_id().into_iter().skip(prefix.len())).collect()
 }
 
 /// Returns the volume with this name, if there is one.

@@ -17,6 +17,8 @@ pub async fn resolve_bases<F: Future<Output = MetaResponse>>(
     snapshots: &[String],
     call: impl Fn(MetaRequest) -> F,
 ) -> Option<ChangeBases> {
+    // A ticket is checked when the export is opened.
+    let export = export.split_once(':').map_or(export, |(volume, _)| volume);
     let volume = export.split_once('@').map_or(export, |(volume, _)| volume);
     let request = lookup_of(export);
     let none_found = ChangeBases { branch: BranchId(0), generations: vec![None; snapshots.len()] };

@@ -12,6 +12,7 @@
 
 mod cluster;
 mod compare;
+mod hold;
 mod image;
 mod image_export;
 mod image_formats;

@@ -4,7 +4,7 @@
 //!
 //! If a full import fails, its volume is deleted. An incremental import writes to the volume's head and
 //! cannot be undone, so it is repeatable instead: the head may differ from the base snapshot only in ranges
-//! that the stream overwrites anyway.
+//! that the stream overwrites anyway. The volume is on [`hold`] until then.
 //!
 //! The volume follows its source. It takes the stream's size, and if the source was rolled back to an older base, the
 //! import undoes the later streams in the head. Their snapshots remain, so no data is lost.
@@ -15,14 +15,15 @@ use crate::input::ValidatedStream;
 use crate::reservation::Reservation;
 use crate::stream::{Begin, Item, SnapshotRef};
 use crate::stream_export::zero_runs;
-use crate::{Ranges, Result, interrupt, staging};
+use crate::{Ranges, Result, hold, interrupt, staging};
 use api::v1::{self, SnapshotName};
 use client::control::{Rpc, request_id};
 use client::nbd_client::{Client, Error};
+use client::records::holder_request_id;
 use nbd::client::Command;
 use proto::error::{ErrorCode, Failure};
 use proto::limits::SECTOR;
-use proto::text::{count, text_if};
+use proto::text::count;
 use std::time::{Duration, Instant};
 
 /// The label that tells imported snapshots from those that may hold the writes of a local guest.
@@ -66,6 +67,11 @@ fn import_failed(error: &Failure) -> Failure {
         .fix(&error.fix)
 }
 
+/// The mark without which metad refuses a snapshot of a held volume. As in a recall, it is removed afterwards.
+fn holder_mark() -> v1::Marks {
+    v1::Marks::for_purpose(v1::Purpose::Recall)
+}
+
 /// The state of the volume to which an incremental stream applies. Its names may differ from those in the stream.
 struct Target {
     /// The stream's base.
@@ -93,9 +99,13 @@ impl Import<'_> {
     /// Makes all checks except the comparison of the volume with its base snapshot, which would attach it.
     fn dry_run(&self) -> Result<()> {
         if let Some(base) = &self.stream.header.from {
+            let is_repeat = self.is_repeat()?;
+            if is_repeat && self.has_snapshot()? {
+                return Ok(());
+            }
             self.prepare(base)?;
             self.cluster.query(self.volume)?;
-            self.cluster.check(self.snapshot_request(), Rpc::create_snapshots)
+            self.cluster.check(self.snapshot_request(is_repeat), Rpc::create_snapshots)
         } else {
             self.cluster.check(self.volume_request(), Rpc::create_volume)
         }
@@ -115,11 +125,12 @@ impl Import<'_> {
     }
 
     /// Returns the request that creates the snapshot, with the ID that it has in the stream.
-    fn snapshot_request(&self) -> v1::CreateSnapshotsRequest {
+    fn snapshot_request(&self, is_held: bool) -> v1::CreateSnapshotsRequest {
         let to = &self.stream.header.to;
         v1::CreateSnapshotsRequest {
             names: vec![SnapshotName::new(self.volume, &to.name)],
             labels: [(IMPORTED.into(), "true".into())].into(),
+            marks: is_held.then(holder_mark),
             ids: vec![parse_snapshot_id(&to.id).expect("the ID was validated with the stream")],
             request_id: request_id(),
             ..Default::default()
@@ -143,23 +154,70 @@ impl Import<'_> {
         })
     }
 
+    /// Returns whether an earlier import of this stream was interrupted.
+    fn is_repeat(&self) -> Result<bool> {
+        hold::is_left_by(&self.cluster.volume(self.volume)?, &self.stream.header.to)
+    }
+
+    /// Returns whether the stream's snapshot exists and is complete.
+    fn has_snapshot(&self) -> Result<bool> {
+        let request = v1::ListSnapshotsRequest { volume: self.volume.into(), include_cold: false };
+        let snapshots = self.cluster.call(request, Rpc::list_snapshots)?.snapshots;
+        Ok(snapshots.iter().any(|found| found.sealed && hex::encode(&found.id) == self.stream.header.to.id))
+    }
+
     fn incremental(&self, base: &SnapshotRef) -> Result<()> {
         let volume = self.volume;
+        let to = &self.stream.header.to;
+        let is_repeat = self.is_repeat()?;
+        if is_repeat && self.has_snapshot()? {
+            return self.finish();
+        }
         let target = self.prepare(base)?;
-        let base = &target.base;
-        // While this connection is open, no other node can attach the volume.
-        let mut head = View::open(self.cluster, volume)?;
-        let stale = self.stale_ranges(&mut head, &target)?;
+        if !is_repeat {
+            // Quotas do not apply to a holder's snapshot.
+            self.cluster.check(self.snapshot_request(false), Rpc::create_snapshots)?;
+            // A volume with a guest's changes must not end up on hold, even if this process is killed.
+            let mut head = View::open(self.cluster, volume)?;
+            self.stale_ranges(&mut head, &target)?;
+            head.client.disconnect();
+            self.wait_until_detached()?;
+        }
         interrupt::defer();
-        self.rewind(head, &target, stale).and_then(|head| self.write_and_snapshot(head)).map_err(|error| {
-            // Only an exceeded quota needs action first. Other failures are transient.
-            let first = text_if(error.code == ErrorCode::SNAPSHOT_QUOTA, format!("{}; then ", error.fix));
+        let export = hold::place(self.cluster, &target.latest, to)?;
+        let failed = |error: Failure| {
             import_failed(&error)
-                .cause(format!(
-                    "volume {volume} may hold part of the stream, but {base} and older snapshots are intact"
-                ))
-                .fix(format!("{first}run the same command again, and do not write to the volume until then"))
-        })
+                .cause(format!("volume {volume} stays on hold, and its snapshots are intact"))
+                .fix("run the same command again")
+        };
+        let mut head = View::open(self.cluster, &export).map_err(failed)?;
+        let stale = match self.stale_ranges(&mut head, &target) {
+            // A guest has written just before the hold began.
+            Err(error) if !is_repeat && error.code == ErrorCode::STREAM_MISMATCH => {
+                head.client.disconnect();
+                hold::release(self.cluster, volume, to)?;
+                return Err(error);
+            }
+            stale => stale.map_err(failed)?,
+        };
+        let head = self.rewind(head, &target, stale).map_err(failed)?;
+        self.write_and_snapshot(head).and_then(|()| self.finish()).map_err(failed)
+    }
+
+    /// Makes the imported snapshot an ordinary one, and releases the volume.
+    fn finish(&self) -> Result<()> {
+        let to = &self.stream.header.to;
+        let request = v1::LabelSnapshotRequest {
+            name: Some(SnapshotName::new(self.volume, &to.name)),
+            unmark: Some(holder_mark()),
+            request_id: holder_request_id(),
+            ..Default::default()
+        };
+        self.cluster.call(request, Rpc::label_snapshot)?;
+        // The release would end the session uncleanly.
+        let detached = self.cluster.control.wait_for(self.volume, v1::WaitFor::Detached, Cluster::TIMEOUT);
+        self.cluster.runtime.block_on(detached)?;
+        hold::release(self.cluster, self.volume, to)
     }
 
     fn mismatch(&self, cause: impl AsRef<str>) -> Failure {
@@ -199,7 +257,7 @@ impl Import<'_> {
                 name: name.into(),
                 size: *size,
                 shrink: *size < volume.size,
-                request_id: request_id(),
+                request_id: holder_request_id(),
                 ..Default::default()
             })
         };
@@ -257,7 +315,7 @@ impl Import<'_> {
         let tracked = if target.is_direct { head.size.min(base.size) } else { 0 };
         let mut suspect = match tracked {
             0 => Ranges::default(),
-            _ => tracked_changes(self.cluster, self.volume, &target.base, tracked)?,
+            _ => tracked_changes(self.cluster, &head.export, &target.base, tracked)?,
         };
         suspect.extend(&Ranges::single(tracked, head.size - tracked));
         // The block status may report unchanged data as changed, so compare the contents.
@@ -279,13 +337,13 @@ impl Import<'_> {
     fn rewind(&self, mut head: View, target: &Target, mut stale: Ranges) -> Result<Client> {
         let failed = nbd_error(self.volume);
         if let Some(resize) = &target.resize {
-            // The shrink itself discards nothing, so it fails if a guest writes there once this connection has closed.
+            // The shrink itself discards nothing, so the data beyond the new end must go first.
             zero(&mut head.client, resize.size, head.size.saturating_sub(resize.size)).map_err(failed)?;
             drain(&mut head.client, 0).and_then(|()| head.client.flush()).map_err(failed)?;
             head.client.disconnect();
             self.wait_until_detached()?;
             self.cluster.resize(resize)?;
-            head = View::open(self.cluster, self.volume)?;
+            head = View::open(self.cluster, &head.export)?;
             stale = self.stale_ranges(&mut head, target)?;
         }
         let mut base = View::open(self.cluster, &target.base.to_string())?;
@@ -311,7 +369,7 @@ impl Import<'_> {
 
     /// Writes the stream to the volume and then creates the snapshot.
     fn write_and_snapshot(&self, mut client: Client) -> Result<()> {
-        let request = self.snapshot_request();
+        let request = self.snapshot_request(self.stream.header.from.is_some());
         let result = self.write(&mut client).and_then(|()| self.cluster.call(request, Rpc::create_snapshots));
         client.disconnect();
         result.map(drop)

@@ -37,7 +37,7 @@ export const icon = (name) =>
 /** The colour of each state. All others are neutral. */
 const TONES = {
   ok: ['HEALTH_OK', 'healthy', 'up', 'done', 'in sync', 'current', 'passed', 'protected', 'ok'],
-  busy: ['creating', 'growing', 'draining', 'running', 'restoring', 'updating', 'promoting'],
+  busy: ['creating', 'growing', 'draining', 'running', 'restoring', 'importing', 'updating', 'promoting'],
   warn: [
     'HEALTH_WARN',
     'warn',

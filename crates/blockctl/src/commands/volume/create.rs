@@ -5,6 +5,7 @@ use crate::commands::key::export_reminder;
 use crate::commands::snapshot::SEAL_TIMEOUT;
 use crate::prelude::*;
 use crate::values::{self, SnapshotName};
+use client::records::{Commit, holder_request_id};
 
 /// The class, properties and labels of a new volume.
 #[derive(clap::Args, Debug, Default)]
@@ -228,11 +229,19 @@ impl Rollback {
         let action = format!("roll volume {volume} back to {snapshot}{loss}");
         let change = context.risky_change(&action, volume, no_safety_snapshot)?.with_timeout(SEAL_TIMEOUT);
         let name = Some(snapshot.clone());
-        let request = v1::RollbackVolumeRequest { name, no_safety_snapshot, request_id: request_id() };
+        let current = change.control().volume(volume).await?;
+        // The remains of an interrupted import must not become a snapshot.
+        let ends_import = no_safety_snapshot
+            && current.hold.as_ref().is_some_and(|hold| hold.kind() == v1::HoldKind::Importing);
+        let request_id = if ends_import { holder_request_id() } else { request_id() };
+        let request = v1::RollbackVolumeRequest { name, no_safety_snapshot, request_id };
         if change.send(request, Rpc::rollback_volume).await?.is_none() {
             return Ok(change.preview());
         }
         wait_until_ready(change.control(), volume).await?;
+        if ends_import {
+            Commit::new().release(current.id).send(change.control()).await?;
+        }
         Ok(Output::message("volume.rollback/1", format!("Rolled volume {volume} back to {snapshot}")))
     }
 }

@@ -39,7 +39,8 @@ fn resync_targets(state: &MetaState, branch: BranchId) -> BTreeSet<Incarnation> 
 fn lifetime_ms(state: &MetaState, volume: VolumeId) -> u64 {
     // A recall or the update of a standby may have to flatten the volume, and cannot wait for hours.
     let has_job = |branch| state.running_job(branch).is_some() && !state.is_consolidating(branch);
-    let is_in_the_way = state.hold(volume).is_some() && state.branches_of(volume).any(has_job);
+    let is_held_by_daemon = state.hold(volume).is_some_and(|hold| hold.kind != "importing");
+    let is_in_the_way = is_held_by_daemon && state.branches_of(volume).any(has_job);
     if is_in_the_way { 0 } else { state.rewind_window_ms(volume) }
 }
 

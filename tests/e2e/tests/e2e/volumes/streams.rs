@@ -4,7 +4,8 @@
 
 use crate::{MIB, TestRng, snapshot_content};
 use anyhow::Result;
-use e2e::{Cluster, Host, Json, Run, prerequisites, qemu};
+use client::nbd_client::{Client, Settings};
+use e2e::{Cluster, Host, Json, Run, prerequisites, qemu, wait_until};
 use rand::{Rng, SeedableRng};
 use std::fs;
 use std::time::Duration;
@@ -83,7 +84,7 @@ fn imported_increments_reproduce_every_snapshot() -> Result<()> {
     let import = cluster.command("snapshot import s2.stream copy").start()?;
     std::thread::sleep(Duration::from_millis(60));
     drop(import);
-    if cluster.snapshots("copy")?.len() == 1 {
+    if cluster.snapshots("copy")?.len() == 1 || is_held(&cluster, "copy")? {
         cluster.ctl("snapshot import s2.stream copy")?;
     }
     cluster.check("n2", "copy", "s2.log")?;
@@ -106,6 +107,49 @@ fn imported_increments_reproduce_every_snapshot() -> Result<()> {
     cluster.write("n3", "modified", "modified.log", 1, "")?;
     cluster.refused("snapshot import s2.stream modified", "E1944")?;
     cluster.check("n3", "modified", "modified.log")?;
+    cluster.destroy()
+}
+
+fn is_held(cluster: &Cluster, volume: &str) -> Result<bool> {
+    Ok(!cluster.show(volume)?["hold"].is_null())
+}
+
+#[test]
+fn killed_increment_is_unusable_until_it_is_repeated_or_rolled_back() -> Result<()> {
+    const SIZE: usize = 32 << 20;
+    let cluster = Host::shared()?.cluster(1).start()?;
+    let open = |export: &str| -> Result<Client> {
+        Ok(Client::connect(&cluster.uri("n1", export).parse()?, Settings::default())?)
+    };
+    cluster.create_volume("v", "32MiB")?;
+    cluster.ctl("snapshot create v@a")?;
+    let mut source = open("v")?;
+    source.write(0, &vec![1; SIZE])?;
+    source.disconnect();
+    cluster.ctl("snapshot create v@b")?;
+    cluster.ctl("snapshot export v@a a")?;
+    cluster.ctl("snapshot export v@b b --from a")?;
+    cluster.ctl("snapshot import a copy")?;
+
+    for (remedy, byte) in
+        [("volume rollback copy@a --no-safety-snapshot --yes", 0), ("snapshot import b copy", 1)]
+    {
+        // At this rate, the import takes six seconds.
+        cluster.ctl("volume set copy throughput=5MB/s")?;
+        let import = cluster.command("snapshot import b copy").start()?;
+        wait_until("the hold", 60, || is_held(&cluster, "copy"))?;
+        drop(import);
+        cluster.wait("copy", "detached")?;
+        assert!(open("copy").is_err());
+        cluster.refused("snapshot create copy@mixed", "E2812")?;
+        cluster.refused("volume clone copy mixed", "E2812")?;
+
+        cluster.ctl("volume set copy throughput=none")?;
+        cluster.ctl(remedy)?;
+        let mut guest = open("copy")?;
+        assert!(guest.read(0, SIZE)? == vec![byte; SIZE], "wrong contents after {remedy}");
+        guest.disconnect();
+    }
     cluster.destroy()
 }
 
