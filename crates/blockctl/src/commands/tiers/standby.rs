@@ -163,7 +163,10 @@ impl Promote {
             true => "without any backup that has not been applied yet",
             false => "and refuse further backups from the other cluster",
         };
-        let change = context.destructive_change(&format!("make {objects} writable, {consequence}"), &word)?;
+        let risk =
+            "guests that still run at the other site are not stopped, and their writes will be missing here";
+        let change =
+            context.destructive_change(&format!("make {objects} writable, {consequence} ({risk})"), &word)?;
         let request = v1::PromoteStandbysRequest { names, offline, latest, request_id: request_id() };
         self.waiting.run(&change, "standby.promote/1", request, Rpc::promote_standbys).await
     }
