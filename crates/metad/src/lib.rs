@@ -34,6 +34,7 @@ mod metrics;
 mod monitoring;
 mod procedures;
 pub mod raft;
+mod rollback;
 mod rpc;
 mod server;
 mod versions;

@@ -16,6 +16,7 @@ use crate::raft::state_dirs::StateDirs;
 use crate::raft::state_machine::StateMachine;
 use crate::raft::types::{MetadId, Raft};
 use crate::raft::{LogStore, settings};
+use crate::rollback::Verdict;
 use crate::rpc::backup::Backups;
 use crate::rpc::dry_run::WithDryRuns;
 use crate::rpc::execute::ClusterRpc;
@@ -84,10 +85,12 @@ impl Metad {
         let snapshots = Snapshots::open(&dir.join("snapshots"))?;
         let path = dir.join(DATABASE_FILE);
         let (db, state, provenance) = tokio::task::spawn_blocking(move || load(&path)).await??;
+        let verdict = Arc::new(Verdict::load(dir, &state).context("cannot read the state directory")?);
 
         let transport = Transport::new(id, StateDirs::new(dir), tls);
         let (calls, machine) = mpsc::channel(16);
-        let driver = Driver::start(state, machine, transport.raft.clone(), transport.cluster.clone());
+        let driver =
+            Driver::start(state, machine, transport.raft.clone(), transport.cluster.clone(), verdict.clone());
         let raft = Raft::new(
             id,
             settings(config.heartbeat_ms, config.election_ms)?,
@@ -101,7 +104,8 @@ impl Metad {
         let elections = Elections::new(raft.clone(), transport.clone(), provenance);
         tokio::spawn(elections.clone().run());
         let timeout = Duration::from_millis(3 * config.election_ms);
-        let leadership = Leadership::new(raft.clone(), transport.clone(), elections.clone(), timeout);
+        let leadership =
+            Leadership::new(raft.clone(), transport.clone(), elections.clone(), verdict, timeout);
         let observer = Arc::<Observer>::default();
         let follow = tokio::spawn(leadership.clone().follow(driver.clone(), observer.clone())).abort_handle();
         let upstream = Upstream::open(transport.clone(), leadership.clone(), dir, own.clone())?;

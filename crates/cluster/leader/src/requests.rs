@@ -623,7 +623,7 @@ fn session_command(request: MetaRequest) -> Op {
 }
 
 /// Returns the branch whose session sent the request.
-fn session_branch(request: &MetaRequest) -> Option<BranchId> {
+pub fn session_branch(request: &MetaRequest) -> Option<BranchId> {
     match request {
         MetaRequest::Detach { branch, .. }
         | MetaRequest::HandOver { branch, .. }

@@ -184,6 +184,8 @@ pub struct Service {
     pub(crate) wall_ms: u64,
     /// The cluster's feature level as of the current event.
     level: Option<FeatureLevel>,
+    /// Set by the I/O layer while the metadata may be outdated. Schedules and expiries then wait.
+    pub holds_timers: bool,
     next_proposal: u64,
     pending: BTreeMap<Proposal, Waiter>,
     /// Internal proposals in flight. At most one is in flight for each key.
@@ -355,6 +357,10 @@ impl Service {
         if !self.leader {
             return Time::NEVER;
         }
+        if self.holds_timers {
+            // The held timers are overdue, and would wake the service without a pause.
+            return self.now + Span::millis(20);
+        }
         let seals = self
             .seals
             .next_wake()
@@ -389,14 +395,16 @@ impl Service {
         self.maintain_freezes(state);
         self.maintain_seals(state);
         self.maintain_clones(state);
-        self.maintain_consolidations(state);
-        self.maintain_trash(state);
-        self.maintain_expiries(state);
-        self.maintain_policies(state);
-        self.maintain_history(state);
-        self.maintain_backups(state);
-        self.maintain_auto_balance(state);
-        self.maintain_following(state);
+        if !self.holds_timers {
+            self.maintain_consolidations(state);
+            self.maintain_trash(state);
+            self.maintain_expiries(state);
+            self.maintain_policies(state);
+            self.maintain_history(state);
+            self.maintain_backups(state);
+            self.maintain_auto_balance(state);
+            self.maintain_following(state);
+        }
         self.maintain_planner(state);
         self.maintain_spaces(state);
         self.maintain_watch(state);

@@ -8,6 +8,7 @@ use crate::monitoring::Observer;
 use crate::raft::election::Elections;
 use crate::raft::network::Transport;
 use crate::raft::types::{MetadId, Metrics, Raft};
+use crate::rollback::Verdict;
 use api::error;
 use openraft::ServerState;
 use std::sync::Arc;
@@ -27,6 +28,7 @@ pub struct Leadership {
     metrics: watch::Receiver<Metrics>,
     transport: Transport,
     elections: Elections,
+    verdict: Arc<Verdict>,
     /// A leader that has had no response from a quorum for this long stops acting as the leader.
     quorum_timeout: Duration,
     /// Whether the driver is acting as the leader. Requests are forwarded to it only then.
@@ -67,6 +69,7 @@ impl Leadership {
         raft: Raft,
         transport: Transport,
         elections: Elections,
+        verdict: Arc<Verdict>,
         quorum_timeout: Duration,
     ) -> Leadership {
         let metrics = raft.metrics();
@@ -79,6 +82,7 @@ impl Leadership {
             metrics,
             transport,
             elections,
+            verdict,
             quorum_timeout,
             acting,
             applied_at,
@@ -115,7 +119,7 @@ impl Leadership {
     /// Returns the current term if this metad is the leader and is in contact with a quorum.
     fn term(&self) -> Option<u64> {
         // openraft lets a single voter resume its term without sending any message that could be withheld.
-        if self.elections.has_copied_database() {
+        if self.elections.has_copied_database() || self.verdict.is_outdated() {
             return None;
         }
         let metrics = self.metrics.borrow();
@@ -136,6 +140,9 @@ impl Leadership {
     /// Always fails, with the leader's address if it is known.
     fn redirect(&self) -> Result<(), Status> {
         let leader = self.metrics().current_leader.filter(|id| *id != self.id);
+        if leader.is_none() {
+            self.verdict.check()?;
+        }
         Err(error::not_leader(leader.and_then(|id| self.transport.address_of(id))))
     }
 

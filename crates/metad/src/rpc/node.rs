@@ -75,7 +75,7 @@ fn claim(request: &MetaRequest) -> Claim {
     }
 }
 
-/// Returns whether the request is served directly from the state, which requires confirmed leadership.
+/// Returns whether the request is served from the state or compared with it, which requires confirmed leadership.
 fn is_read(request: &MetaRequest) -> bool {
     matches!(
         request,
@@ -84,6 +84,7 @@ fn is_read(request: &MetaRequest) -> bool {
             | MetaRequest::Snapshot { .. }
             | MetaRequest::Volumes { .. }
             | MetaRequest::Unlock { .. }
+            | MetaRequest::Inventory { .. }
     )
 }
 

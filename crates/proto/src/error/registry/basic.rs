@@ -404,6 +404,12 @@ error_codes! {
     /// another backup, or run the version of metad that wrote this one.
     METADATA_NOT_RESTORED = 1916, PRECONDITION, "metad cannot restore the backup"
 
+    /// A drive has stored a change that the metadata lacks, so the state directories of the voters were rolled
+    /// back, for example with a ZFS snapshot or a disk image. metad refuses all requests to protect the newer
+    /// data. Run `blockctl cluster backup FILE --allow-stale`, and restore that file as described in
+    /// `docs/guides/metadata-recovery.md`. The restore reads the missing changes from the drives.
+    METADATA_OUTDATED = 1917, PRECONDITION, "The metadata is older than the drives"
+
     /// The command line is invalid. Add `--help` to a command to see its arguments and examples.
     USAGE = 1920, USAGE, "Invalid usage"
 

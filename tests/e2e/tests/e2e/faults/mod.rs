@@ -9,6 +9,7 @@ mod hung_drive;
 mod last_copy;
 mod lost_writes;
 pub mod metadata_loss;
+mod metadata_rollback;
 mod node_failure;
 pub mod power_loss;
 mod random_faults;
