@@ -11,6 +11,8 @@ use proto::limits::SLICES_MAX;
 const GROW_TIMEOUT: Duration = Duration::from_secs(30);
 /// The same for the checks of a new device and for its mount.
 const ADD_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long a confirmation waits for the list of drives. A drive can be added without a leader.
+const LIST_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(clap::Subcommand, Debug)]
 pub enum Command {
@@ -142,6 +144,13 @@ pub struct Add {
     slices: Option<u8>,
 }
 
+/// Returns true unless the cluster is known to have a drive.
+async fn may_be_first(context: &Context) -> bool {
+    let Ok(control) = context.control() else { return true };
+    let listed = control.with_timeout(LIST_TIMEOUT).call(v1::ListDrivesRequest {}, Rpc::list_drives).await;
+    listed.unwrap_or_default().drives.is_empty()
+}
+
 impl Add {
     async fn run(self, context: &Context) -> Result<Output> {
         // The default socket belongs to this machine's own blockd, which is not part of a development cluster.
@@ -165,7 +174,13 @@ impl Add {
         };
         let preview = match self.no_format {
             true => context.preview(&format!("add drive {place}")),
-            false => context.confirm(&format!("format {place} and add it as a drive"), &path)?,
+            false => {
+                let risk = text_if(
+                    !context.dry_run && may_be_first(context).await,
+                    ". Until a second host has a drive, volumes have one copy, and a failed drive loses their data",
+                );
+                context.confirm(&format!("format {place} and add it as a drive{risk}"), &path)?
+            }
         };
         let slices = self.slices.map_or(0, u32::from);
         let Some(added) = self.send(context, path.clone(), serial, slices).await? else {

@@ -163,7 +163,8 @@ impl Init {
             format!("Cluster {name} already exists")
         };
         let next = format!(
-            "{ADD_DRIVES}\n\nAdd the next host by running this on it within an hour:\n\n    blockctl cluster join {token}\n\n\
+            "Until a second host joins, this one has the only copy of the metadata and of each volume.\n\n\
+             {ADD_DRIVES}\n\nAdd the next host by running this on it within an hour:\n\n    blockctl cluster join {token}\n\n\
              Each token admits one host. For each further host, get another with: blockctl node add\n\n\
              {login}"
         );

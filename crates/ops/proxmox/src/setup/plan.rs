@@ -239,8 +239,9 @@ impl Plan {
         }
         if let nodes @ 1..3 = with_drives.len() {
             self.notes.push(format!(
-                "With drives on only {}, disks have fewer than three copies.",
-                count(nodes, "node")
+                "With drives on only {}, disks have fewer than three copies.{}",
+                count(nodes, "node"),
+                if nodes == 1 { " They have one, so a failed drive loses their data." } else { "" }
             ));
         }
         Ok(!with_drives.is_empty())

@@ -81,7 +81,7 @@ export const addDrives = task(async (node) => {
     );
   return {
     title: 'Add drives',
-    text: 'The devices that you select are formatted. Any data on them is lost.',
+    text: 'The devices that you select are formatted. Any data on them is lost. While only one host has drives, volumes have one copy, and a failed drive loses their data.',
     fields: () => [
       unused.map(choice),
       notes,
