@@ -288,8 +288,11 @@ impl Member {
     }
 
     /// Keeps metad informed of the volumes and snapshots that the node's clients have open. Never returns.
+    ///
+    /// Below level 4 there are no reports, so the shards keep the volumes attached until the first one is accepted.
     pub async fn report_clients(self: Arc<Self>, clients: SharedClients) {
         let mut accepted = None;
+        let mut has_stand_ins = false;
         for number in 0..u64::MAX {
             let _ = tokio::time::timeout(CLIENT_CHECK_INTERVAL, self.clients_changed.notified()).await;
             let level = locked(&self.snapshot).level;
@@ -299,6 +302,15 @@ impl Member {
                 let report = ClientReport { sequence: (self.process, number), views: views.clone() };
                 let response = self.call(&MetaRequest::Clients { node: self.node, report }).await;
                 accepted = (response == MetaResponse::Ok).then_some(views);
+            }
+            let is_too_low = level.is_some_and(|level| level < FeatureLevel::PROPERTIES);
+            if is_too_low || has_stand_ins {
+                has_stand_ins = is_too_low || accepted.is_none();
+                let departed = has_stand_ins.then(|| clients.departed());
+                self.shards.broadcast(|| {
+                    let departed = departed.clone();
+                    ToShard::Exports(Box::new(move |exports, _| exports.hub.stand_in(departed)))
+                });
             }
         }
     }
@@ -355,7 +367,10 @@ impl Member {
                         locked(&self.snapshot).nodes.clone_from(nodes);
                         self.shards.broadcast(|| ToShard::NodeName(self.name()));
                     }
-                    WatchUpdate::FeatureLevel(level) => locked(&self.snapshot).level = Some(*level),
+                    WatchUpdate::FeatureLevel(level) => {
+                        locked(&self.snapshot).level = Some(*level);
+                        self.clients_changed.notify_one();
+                    }
                     WatchUpdate::Access(list) => drop(self.members.send_replace(list.nodes.clone())),
                     _ => {}
                 }

@@ -123,7 +123,10 @@ impl Service {
                 let holder_unreachable = self.is_holder_unreachable(state, branch);
                 let guest_age = branch.and_then(|branch| self.guest_age(state, branch));
                 let op = Op::Attach { volume, node, process, kind, force, holder_unreachable, after };
-                self.propose_attach(token, request, op, guest_age);
+                match self.restarts.attach_refusal(state, &op) {
+                    Some(refusal) => self.respond_to_node(token, MetaResponse::Refused(refusal)),
+                    None => self.propose_attach(token, request, op, guest_age),
+                }
             }
             MetaRequest::Clients { node, report } => {
                 let known = state.client_report(node);

@@ -41,6 +41,7 @@ use crate::watch::Watch;
 use meta::answer::Response;
 use meta::command::{Command, Op};
 use meta::refusal::AdminRefusal;
+use meta::state::restarts::Restarts;
 use meta::{AdminResponse, MetaState};
 use proto::compat::FeatureLevel;
 use proto::control::{MetaRefusal, MetaRequest, MetaResponse, WatchUpdate};
@@ -209,6 +210,7 @@ pub struct Service {
     pub(crate) reservations: Reservations,
     pub(crate) shortages: Shortages,
     pub(crate) delayed: DelayedRequests,
+    pub(crate) restarts: Restarts,
     pub(crate) trash_timer: TrashTimer,
     pub(crate) expiries: ExpiryTimer,
     pub(crate) backups: BackupScheduler,
@@ -391,6 +393,7 @@ impl Service {
         }
         self.maintain_uptime(state);
         self.maintain_liveness(state);
+        self.restarts.observe(state, self.now);
         self.maintain_delayed(state);
         self.maintain_freezes(state);
         self.maintain_seals(state);

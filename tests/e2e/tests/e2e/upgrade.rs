@@ -5,6 +5,7 @@ use crate::{BLOCK_SIZE, random_bytes};
 use anyhow::{Context, Result, ensure};
 use client::nbd_client::{Client, Settings};
 use e2e::load::Load;
+use e2e::qemu::{self, StorageDaemon};
 use e2e::{Cluster, Host, Json, Outcome, Run, eventually};
 use proto::compat::{SUPPORTED, VERSION};
 use std::collections::BTreeSet;
@@ -63,6 +64,37 @@ fn a_cluster_of_the_previous_release_is_upgraded_under_load() -> Result<()> {
     }
     check_objects(&cluster, &backup)?;
     assert_eq!(drive_ids(&cluster)?, drives);
+    cluster.destroy()
+}
+
+#[test]
+#[ignore = "needs the previous release"]
+fn an_idle_guest_keeps_its_volume_under_a_leader_of_the_previous_release() -> Result<()> {
+    let host = Host::optimized()?;
+    let mut cluster = host.with_binaries(&previous_binaries()?).cluster(3).shards(1).start()?;
+    cluster.create_volume("v", "4MiB")?;
+    let mut guest = StorageDaemon::start(&cluster, "n1", "v")?;
+    guest.io(&["write -P 7 0 64k"])?;
+    cluster.use_binaries(host.bin_dir());
+    cluster.set_shards("n1", 2)?;
+    let recorded = || std::fs::read_to_string(cluster.dir().join("n1/state/clients"));
+    let restart = |signal: &str| -> Result<()> {
+        cluster.signal("n1", signal)?;
+        let before = recorded()?;
+        cluster.start("n1")?;
+        e2e::wait_until("a new session in the guest's record", 60, || Ok(recorded()? != before))?;
+        cluster.wait("v", "healthy")?;
+        cluster.refused("volume delete v --yes", "E1203")?;
+        ensure!(qemu::io(&cluster.uri("n2", "v"), &["write -P 8 0 64k"]).is_err(), "n2 took the volume");
+        Ok(())
+    };
+    restart("TERM")?;
+    restart("KILL")?;
+    guest.io(&["read -P 7 0 64k"])?;
+    restart("TERM")?;
+    drop(guest);
+    cluster.wait("v", "detached")?;
+    cluster.ctl("volume delete v --yes")?;
     cluster.destroy()
 }
 

@@ -44,7 +44,7 @@ impl Service {
                     self.planner.release_session(branch);
                 }
             }
-            if let Err(refusal) = names.iter().try_for_each(|name| state.check_no_unreported_guest(name)) {
+            if let Err(refusal) = names.iter().try_for_each(|name| self.restarts.check_unused(state, name)) {
                 self.respond_to_admin(arrival.token, Err(refusal));
                 return None;
             }

@@ -12,36 +12,7 @@ use proto::error::{ErrorCode, Failure};
 use schema::refusal::AdminRefusal;
 use tenancy::catalog::Layers;
 
-/// A session that ends this soon after its node has stopped is taken to have ended for that reason.
-const STOP_MARGIN_MS: u64 = 5000;
-
 impl MetaState {
-    /// Refuses to take away a volume that may have an idle guest. Below level 4, such a guest leaves no trace once its
-    /// blockd has restarted, so every volume counts that has not been used since.
-    pub fn check_no_unreported_guest(&self, name: &str) -> Result<(), AdminRefusal> {
-        let Some(node) = self.node_of_unreported_guest(name) else { return Ok(()) };
-        Err(Failure::new(
-            ErrorCode::FEATURE_LEVEL_TOO_LOW,
-            format!("Volume {name} may still have an idle guest on node {node}"),
-        )
-        .cause("blockd has restarted there, and reports idle guests only from feature level 4 on")
-        .fix("finish the upgrade; or, if the guest has stopped, open and close the volume after the node's maintenance")
-        .into())
-    }
-
-    fn node_of_unreported_guest(&self, name: &str) -> Option<&str> {
-        let (volume, row) = self.volume_named(name).filter(|_| self.level() < FeatureLevel::PROPERTIES)?;
-        let branch = &self.branches[&row.branch];
-        let node = self.nodes.get(&branch.guests[0]?.0).filter(|node| node.stopped.is_some())?;
-        let unused_ms = self.header.clock.wall_ms().saturating_sub(self.activity(volume)?.last_used_ms);
-        let is_unused_since =
-            unused_ms + STOP_MARGIN_MS >= self.uptime_ms().saturating_sub(node.down_uptime_ms);
-        // A quick restart does not mark the node down. The end of its maintenance then sets `down_uptime_ms`.
-        let is_uncertain = is_unused_since || node.maintenance_ms.is_some();
-        (is_uncertain && branch.guest().is_none() && self.hold(volume).is_none())
-            .then_some(node.name.as_str())
-    }
-
     /// Refuses a command whose effect its sender cannot have foreseen.
     pub fn check_proposal(&self, op: &Op) -> Result<(), AdminRefusal> {
         self.check_client_release(op)?;

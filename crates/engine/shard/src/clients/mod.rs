@@ -93,6 +93,15 @@ struct Record {
     created_by: u64,
 }
 
+impl Record {
+    /// Returns whether the client is connected or expected back, provided that it still exists.
+    fn keeps_in_use(&self, client: &ClientId) -> bool {
+        let is_prompt =
+            matches!(client, ClientId::Mapping { .. }) || (client.is_remote() && self.disk.read_only);
+        !(self.has_left || (is_prompt && self.disconnected_secs > PROMPT_RETURN_SECS))
+    }
+}
+
 /// The records of all clients of a node.
 #[derive(Debug, Default)]
 pub struct Clients {
@@ -231,10 +240,9 @@ impl Clients {
                 ResumePoint::Snapshot { branch, generation, .. } => OpenView::Snapshot(branch, generation),
                 ResumePoint::Fenced => return None,
             };
-            let is_prompt = matches!(key.client, ClientId::Mapping { .. })
-                || (key.client.is_remote() && record.disk.read_only);
-            let is_over = record.has_left || (is_prompt && record.disconnected_secs > PROMPT_RETURN_SECS);
-            (!is_over).then(|| (view, (record.connections == 0).then(|| key.client.clone())))
+            record
+                .keeps_in_use(&key.client)
+                .then(|| (view, (record.connections == 0).then(|| key.client.clone())))
         };
         self.records.iter().filter_map(view).collect()
     }

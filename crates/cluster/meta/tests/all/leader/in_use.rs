@@ -221,22 +221,43 @@ fn the_upgrade_ends_the_expiry_that_the_disks_of_old_plugins_inherit() {
     assert_eq!(names, ["database-1-copy", "vm-102-disk-0"]);
 }
 
-#[test]
-fn a_volume_that_a_restart_has_detached_is_kept_during_the_upgrade() {
+/// Returns a cluster below level 4 whose node 1 has just stopped under the guest of `v`.
+fn stopped_during_upgrade() -> (Fleet, BranchId) {
     let mut fleet = super::pools::fleet(3);
     let branch = fleet.ready("v", 8);
     fleet.ready("unused", 8);
     fleet.guest(1, branch);
-    let epoch = fleet.node_mut(1).sessions.remove(&branch).unwrap().epoch;
+    let epoch = fleet.node_mut(1).sessions.remove(&branch).expect("the set-up succeeds").epoch;
     fleet.send(NodeId(1), Purpose::Other, MetaRequest::Detach { branch, epoch, clean: true });
     fleet.send(
         NodeId(1),
         Purpose::Other,
         MetaRequest::Stopped { node: NodeId(1), process: ProcessNumber(1) },
     );
+    (fleet, branch)
+}
+
+#[test]
+fn a_restarting_node_gets_time_to_attach_its_volumes_again_during_the_upgrade() {
+    let (mut fleet, branch) = stopped_during_upgrade();
+    fleet.kill(1);
+    assert!(matches!(fleet.try_guest(2, branch), Some(MetaRefusal::AttachedElsewhere { .. })));
+    fleet.start(1);
+    fleet.run(Span::secs(1));
+    assert!(matches!(fleet.try_guest(2, branch), Some(MetaRefusal::AttachedElsewhere { .. })));
+    fleet.run(Span::secs(6));
+    assert_eq!(fleet.try_guest(2, branch), None);
+}
+
+#[test]
+fn the_volume_of_a_stopped_node_is_kept_during_the_upgrade_but_can_fail_over() {
+    let (mut fleet, branch) = stopped_during_upgrade();
     fleet.kill_until_down(1, 10);
+    fleet.change_leader();
+    fleet.run(Span::secs(10));
     for request in changes_of_contents().into_iter().chain([delete_request("v", false, false)]) {
-        assert_eq!(fleet.code(request.clone()), Err(ErrorCode::FEATURE_LEVEL_TOO_LOW), "{request:?}");
+        assert_eq!(fleet.code(request.clone()), Err(ErrorCode::VOLUME_ATTACHED), "{request:?}");
     }
+    assert_eq!(fleet.try_guest(2, branch), None);
     fleet.code(delete_request("unused", false, false)).unwrap();
 }
