@@ -119,12 +119,15 @@ impl Error {
 
 /// How the reason of an [`Obstacle::Caching`] begins.
 pub(crate) const CACHING_MOUNT: &str = "its mount lacks the options";
+/// How the reason of an [`Obstacle::Fuse`] begins.
+pub(crate) const FUSE_MOUNT: &str = "its mount uses FUSE";
 
 /// The cause of an [`Error::Storage`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Obstacle {
     Full,
     Caching,
+    Fuse,
     Certificate,
     Clock,
     Denied,
@@ -149,6 +152,8 @@ impl Obstacle {
             Self::Full
         } else if has(&[CACHING_MOUNT]) {
             Self::Caching
+        } else if has(&[FUSE_MOUNT]) {
+            Self::Fuse
         } else if has(&["invalid peer certificate"]) {
             Self::Certificate
         } else if has(&["RequestTimeTooSkewed", "Date is too old"]) {
@@ -186,6 +191,10 @@ impl Obstacle {
             }
             Self::Caching => {
                 "Unmount it on every node and mount it with them, or a prune could damage backups"
+            }
+            Self::Fuse => {
+                "If the mount caches listings, a prune can destroy another host's backups. Use S3, NFS or SMB, \
+                 or accept that risk by creating the file on every node"
             }
             Self::Clock => "Correct the clock of this host or of the server",
             Self::Denied => "Check the credentials and permissions, and that the storage is not read-only",
@@ -240,6 +249,7 @@ mod tests {
             (os(111), true, "reachable"),
             (os(116), true, "reachable"),
             (format!("{CACHING_MOUNT} noac"), false, "Unmount"),
+            (FUSE_MOUNT.into(), false, "accept that risk"),
             (untrusted, false, "--ca-file"),
             ("non-2xx status code: 503 Service Unavailable".into(), true, "reachable"),
             ("non-2xx status code: 400 Bad Request: RequestTimeout".into(), true, "reachable"),

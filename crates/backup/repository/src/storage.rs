@@ -20,7 +20,7 @@ use object_store::{ClientOptions, GetOptions, ObjectMeta, ObjectStore, ObjectSto
 use serde::{Deserialize, Serialize};
 
 use crate::bucket::{Bucket, Version};
-use crate::error::{CACHING_MOUNT, Obstacle};
+use crate::error::Obstacle;
 use crate::loophole::{CONSENT, Loophole, refusal};
 use crate::threads::blocking;
 use crate::{Error, Result, mount};
@@ -374,9 +374,9 @@ impl Storage {
         let Some(directory) = self.directory.clone() else { return Ok(()) };
         let location = self.url.clone();
         blocking(move || {
-            let reason = match mount::missing_options(&directory) {
+            let reason = match mount::objection(&directory) {
                 Ok(None) => return Ok(()),
-                Ok(Some(options)) => format!("{CACHING_MOUNT} {options}"),
+                Ok(Some(reason)) => reason,
                 Err(_) if !directory.exists() => return Err(Error::NoRepository { location }),
                 Err(error) => format!("its mount cannot be examined: {error}"),
             };
