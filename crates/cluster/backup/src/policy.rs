@@ -98,11 +98,18 @@ impl Policy {
     }
 
     /// Returns the names of the volumes that the policy selects. Held and retired volumes are never selected.
+    ///
+    /// A CSI driver of release 0.1.0 may create volumes after the policy. They have no labels, so they count as belonging
+    /// to every namespace and claim.
     #[must_use]
     pub fn selected_volumes(&self, volumes: &[v1::VolumeSummary]) -> Vec<String> {
         let selector = self.selector.as_deref().map(str::parse::<Selector>);
-        let has_labels = |volume| {
-            selector.as_ref().is_none_or(|selector| selector.as_ref().is_ok_and(|s| s.matches(volume)))
+        let has_labels = |volume: &v1::VolumeSummary| {
+            let unknown: &[&str] =
+                if claim::is_volume_name(&volume.name) { &[claim::NAMESPACE, claim::NAME] } else { &[] };
+            selector
+                .as_ref()
+                .is_none_or(|selector| selector.as_ref().is_ok_and(|s| s.may_match(volume, unknown)))
         };
         let selected = volumes.iter().filter(|volume| {
             Policy::can_select(volume) && self.matches_name(&volume.name) && has_labels(volume)
@@ -114,23 +121,15 @@ impl Policy {
     ///
     /// # Errors
     ///
-    /// Names the volumes that the policy would miss unnoticed.
+    /// Names the volumes that the policy would select only because their labels are missing.
     pub fn check_claims(&self, volumes: &[v1::VolumeSummary]) -> Result<(), Failure> {
-        let selector = self.selector.as_deref().unwrap_or_default();
-        let keys = [claim::NAMESPACE, claim::NAME];
-        let missed = volumes.iter().filter(|volume| {
-            claim::is_volume_name(&volume.name)
-                && Policy::can_select(volume)
-                && self.matches_name(&volume.name)
-                && keys.iter().any(|key| selector.contains(*key) && !volume.labels.contains_key(*key))
-        });
-        let selected = self.selected_volumes(volumes);
-        let names =
-            Vec::from_iter(missed.map(|volume| volume.name.clone()).filter(|name| !selected.contains(name)));
+        let Some(Ok(selector)) = self.selector.as_deref().map(str::parse::<Selector>) else { return Ok(()) };
+        let others = Vec::from_iter(volumes.iter().filter(|volume| !selector.matches(volume)).cloned());
+        let names = self.selected_volumes(&others);
         let Some(first) = names.first() else { return Ok(()) };
         Err(Failure::usage(
             format!(
-                "the policy would miss Kubernetes volumes that lack the labels of their claims: {}",
+                "the policy cannot tell apart Kubernetes volumes that lack the labels of their claims: {}",
                 proto::text::abbreviate(&names)
             ),
             format!(

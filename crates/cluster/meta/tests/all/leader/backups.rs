@@ -234,4 +234,9 @@ fn a_policy_for_a_namespace_is_refused_while_a_claim_has_no_labels() {
     let label = CatalogRequest::Configure { name: "pvc-1".into(), change: Default::default(), config };
     fleet.code(AdminRequest::Catalog(label)).unwrap();
     change(&mut fleet, 2, create).unwrap();
+
+    // A driver of release 0.1.0 may go on creating volumes.
+    let policy: Policy = fleet.state.backups().value("p").unwrap();
+    let later = ["pvc-2", "other"].map(|name| v1::VolumeSummary { name: name.into(), ..Default::default() });
+    assert_eq!(policy.selected_volumes(&later), ["pvc-2"]);
 }
