@@ -69,26 +69,17 @@ impl Restarts {
         .into())
     }
 
-    /// Refuses a new guest that would fence a presumed one. As with a session, that ends when the node is down and
-    /// unreachable, so that a failover still works.
+    /// Refuses a new guest that would fence a presumed one. As with a session, that ends when the node is down,
+    /// so that a failover still works.
     pub fn attach_refusal(&self, state: &MetaState, op: &Op) -> Option<MetaRefusal> {
-        let Op::Attach {
-            volume,
-            node: from,
-            kind: SessionKind::Guest,
-            force: false,
-            holder_unreachable,
-            after: None,
-            ..
-        } = op
+        let Op::Attach { volume, node: from, kind: SessionKind::Guest, force: false, after: None, .. } = op
         else {
             return None;
         };
         let branch = state.resolve(volume)?;
         let node = self.presumed_guest(state, branch).filter(|node| node != from)?;
         let has_ticket = matches!(volume, VolumeRef::Name(name) if name.contains(':'));
-        if has_ticket || state.may_take_over(branch, *from) || (state.node_down(node) && *holder_unreachable)
-        {
+        if has_ticket || state.may_take_over(branch, *from) || state.node_down(node) {
             return None;
         }
         let epoch = state.branches[&branch].epoch;

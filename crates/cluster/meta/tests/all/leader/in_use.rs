@@ -243,6 +243,9 @@ fn a_restarting_node_gets_time_to_attach_its_volumes_again_during_the_upgrade() 
     fleet.kill(1);
     assert!(matches!(fleet.try_guest(2, branch), Some(MetaRefusal::AttachedElsewhere { .. })));
     fleet.start(1);
+    // The fake node does not register, so metad learns of its new process from an attach.
+    let other = fleet.state.volume_named("unused").unwrap().1.branch;
+    fleet.guest(1, other);
     fleet.run(Span::secs(1));
     assert!(matches!(fleet.try_guest(2, branch), Some(MetaRefusal::AttachedElsewhere { .. })));
     fleet.run(Span::secs(6));
