@@ -30,11 +30,13 @@ pub(crate) struct Depot<B> {
     buffers: Mutex<Vec<B>>,
     /// A copy of their number, which can be read without the lock.
     len: AtomicUsize,
+    /// The number of batches that threads have taken.
+    refills: AtomicUsize,
 }
 
 impl<B> Depot<B> {
     pub const fn new() -> Depot<B> {
-        Depot { buffers: Mutex::new(Vec::new()), len: AtomicUsize::new(0) }
+        Depot { buffers: Mutex::new(Vec::new()), len: AtomicUsize::new(0), refills: AtomicUsize::new(0) }
     }
 
     /// Moves up to `batch` buffers to `own` if that is empty. Returns their number.
@@ -43,6 +45,7 @@ impl<B> Depot<B> {
             return 0;
         }
         self.change(|buffers| own.extend(buffers.drain(buffers.len().saturating_sub(batch)..)));
+        self.refills.fetch_add(1, Relaxed);
         own.len()
     }
 
@@ -55,9 +58,12 @@ impl<B> Depot<B> {
         batch
     }
 
-    /// Frees the buffers. The depot fills again if threads still use this kind.
-    pub fn clear(&self) {
-        self.change(Vec::clear);
+    /// Frees the buffers if no thread has taken any since the previous call with the same `seen_refills`.
+    pub fn clear_if_unused(&self, seen_refills: &mut usize) {
+        let refills = self.refills.load(Relaxed);
+        if std::mem::replace(seen_refills, refills) == refills {
+            self.change(Vec::clear);
+        }
     }
 
     #[cold]
@@ -98,5 +104,19 @@ mod tests {
             depot.restock(&mut consumer, BATCH);
         }
         assert_eq!(allocated, 2 * BATCH);
+    }
+
+    #[test]
+    fn a_depot_keeps_its_buffers_only_while_threads_take_them() {
+        join();
+        let depot = Depot::new();
+        let mut surplus = vec![0_u8; 3 * BATCH];
+        while depot.restock(&mut surplus, BATCH) > 0 {}
+        depot.refill(&mut Vec::new(), BATCH);
+        let mut seen_refills = 0;
+        for kept in [BATCH, 0] {
+            depot.clear_if_unused(&mut seen_refills);
+            assert_eq!(depot.len.load(Relaxed), kept);
+        }
     }
 }

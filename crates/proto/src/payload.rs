@@ -65,16 +65,23 @@ const COUNTS_MAX: usize = 16 << 10;
 /// The number of blocks after which one call of `trim` stops. It is small because the call delays I/O.
 const TRIM_BATCH: usize = 4 << 10;
 
+/// One thread's free buffers of one size class.
+#[derive(Default)]
+struct FreeList {
+    buffers: Vec<Vec<Page>>,
+    /// The fewest buffers during the current sampling period, which is the number that was never needed.
+    unused: usize,
+    /// The number of buffers that `trim` has yet to release.
+    excess: usize,
+    /// The count of refills from the class's depot at the start of the period.
+    seen_refills: usize,
+}
+
 #[derive(Default)]
 struct Pool {
-    /// The free buffers of each size class.
-    free: [Vec<Vec<Page>>; SIZE_CLASSES],
+    free: [FreeList; SIZE_CLASSES],
     /// The total length of the free buffers in blocks.
     blocks: usize,
-    /// The minimum of `blocks` during the current sampling period, which is the amount that was never needed.
-    unused: usize,
-    /// The number of blocks that `trim` has yet to release.
-    excess: usize,
     /// The reference counts of dropped payloads. None is shared, and none has pages.
     counts: Vec<Arc<Pages>>,
 }
@@ -87,20 +94,20 @@ struct Pool {
 pub fn trim(new_period: bool) {
     let _ = POOL.try_with(|pool| {
         let mut pool = pool.borrow_mut();
-        if new_period {
-            PAGE_DEPOTS.iter().for_each(Depot::clear);
-            pool.excess = pool.unused;
-            pool.unused = pool.blocks;
-        }
         let mut released = 0;
-        for class in (0..SIZE_CLASSES).rev() {
-            while released < pool.excess.min(TRIM_BATCH) && pool.free[class].pop().is_some() {
+        for (class, free) in pool.free.iter_mut().enumerate().rev() {
+            if new_period {
+                PAGE_DEPOTS[class].clear_if_unused(&mut free.seen_refills);
+                free.excess = std::mem::replace(&mut free.unused, free.buffers.len());
+            }
+            while released < TRIM_BATCH && free.excess > 0 && free.buffers.pop().is_some() {
+                free.excess -= 1;
                 released += class_blocks(class);
             }
+            free.unused = free.unused.min(free.buffers.len());
+            free.excess = free.excess.min(free.unused);
         }
         pool.blocks -= released;
-        pool.excess = pool.excess.saturating_sub(released).min(pool.blocks);
-        pool.unused = pool.unused.min(pool.blocks);
     });
 }
 
@@ -115,12 +122,13 @@ impl Pages {
         let Some(class) = class(blocks) else { return (Pages(vec![Page::ZERO; blocks]), true) };
         // The pool is inaccessible while the thread is exiting.
         let pooled = POOL.try_with(|pool| {
-            let mut pool = pool.borrow_mut();
+            let pool = &mut *pool.borrow_mut();
+            let free = &mut pool.free[class];
             pool.blocks +=
-                PAGE_DEPOTS[class].refill(&mut pool.free[class], class_batch(class)) * class_blocks(class);
-            let taken = pool.free[class].pop()?;
+                PAGE_DEPOTS[class].refill(&mut free.buffers, class_batch(class)) * class_blocks(class);
+            let taken = free.buffers.pop()?;
             pool.blocks -= taken.len();
-            pool.unused = pool.unused.min(pool.blocks);
+            free.unused = free.unused.min(free.buffers.len());
             Some(Pages(taken))
         });
         match pooled {
@@ -149,9 +157,10 @@ impl Drop for Pages {
             let mut pool = pool.borrow_mut();
             if pool.blocks + blocks <= POOL_CAPACITY {
                 pool.blocks += blocks;
-                pool.free[class].push(std::mem::take(&mut self.0));
+                pool.free[class].buffers.push(std::mem::take(&mut self.0));
             }
-            pool.blocks -= PAGE_DEPOTS[class].restock(&mut pool.free[class], class_batch(class)) * blocks;
+            pool.blocks -=
+                PAGE_DEPOTS[class].restock(&mut pool.free[class].buffers, class_batch(class)) * blocks;
         });
     }
 }
@@ -347,6 +356,16 @@ mod tests {
             trim(false);
         }
         assert_eq!(pooled(), 3_000);
+    }
+
+    #[test]
+    fn unused_buffers_of_one_size_do_not_cost_the_buffers_of_another() {
+        drop(Vec::from_iter((0..100).map(|_| PageBuf::zeroed(1))));
+        for _ in 0..2 {
+            drop(PageBuf::zeroed(8));
+            trim(true);
+        }
+        assert_eq!(POOL.with(|p| [0, 7].map(|class| p.borrow().free[class].buffers.len())), [0, 1]);
     }
 
     #[test]
