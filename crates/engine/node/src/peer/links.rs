@@ -129,6 +129,8 @@ pub(crate) struct Links {
     next_connection: u64,
     /// Empty output buffers, kept for reuse.
     spare: Vec<Vec<u8>>,
+    /// Their total capacity in bytes.
+    spare_bytes: usize,
     /// Links with output to send at the end of this event loop iteration.
     dirty: Vec<LinkId>,
     /// The number of links that share the node's window.
@@ -153,6 +155,7 @@ impl Links {
             next_link: 1,
             next_connection: 1,
             spare: Vec::new(),
+            spare_bytes: 0,
             dirty: Vec::new(),
             busy: 0,
             backlogged: 0,
@@ -394,9 +397,11 @@ impl Links {
     }
     /// Keeps a sent buffer for reuse, unless it is very large or enough are kept already.
     pub fn recycle(&mut self, mut buffer: Vec<u8>) {
-        const SPARE_BUFFERS_MAX: usize = 16;
+        // A sibling returns buffers only with its replies, so each request in flight may need its own.
+        const SPARE_BYTES_MAX: usize = 32 << 20;
         const SPARE_CAPACITY_MAX: usize = 4 << 20;
-        if self.spare.len() < SPARE_BUFFERS_MAX && buffer.capacity() <= SPARE_CAPACITY_MAX {
+        if self.spare_bytes < SPARE_BYTES_MAX && (1..=SPARE_CAPACITY_MAX).contains(&buffer.capacity()) {
+            self.spare_bytes += buffer.capacity();
             buffer.clear();
             self.spare.push(buffer);
         }
@@ -409,7 +414,9 @@ impl Links {
     }
     fn send(&mut self, id: LinkId, out: &mut VecDeque<Effect>) {
         if let Some(link) = self.links.get_mut(&id).filter(|link| link.has_output()) {
-            let bytes = link.take_output(self.spare.pop().unwrap_or_default());
+            let spare = self.spare.pop().unwrap_or_default();
+            self.spare_bytes -= spare.capacity();
+            let bytes = link.take_output(spare);
             out.push_back(Effect::Send { link: id, bytes });
         }
     }
