@@ -60,16 +60,9 @@ impl Selector {
     /// Returns whether the volume's labels meet all conditions.
     #[must_use]
     pub fn matches(&self, volume: &VolumeSummary) -> bool {
-        self.may_match(volume, &[])
-    }
-
-    /// Like [`Selector::matches`], but a condition on one of the `unknown` keys holds if the volume lacks that label.
-    #[must_use]
-    pub fn may_match(&self, volume: &VolumeSummary, unknown: &[&str]) -> bool {
         self.0.iter().all(|Condition { key, value, negated }| {
             let label = volume.labels.get(key);
             label.is_some_and(|label| value.as_ref().is_none_or(|value| value == label)) != *negated
-                || (label.is_none() && unknown.contains(&key.as_str()))
         })
     }
 }

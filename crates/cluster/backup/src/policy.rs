@@ -98,18 +98,11 @@ impl Policy {
     }
 
     /// Returns the names of the volumes that the policy selects. Held and retired volumes are never selected.
-    ///
-    /// A CSI driver of release 0.1.0 may create volumes after the policy. They have no labels, so they count as belonging
-    /// to every namespace and claim.
     #[must_use]
     pub fn selected_volumes(&self, volumes: &[v1::VolumeSummary]) -> Vec<String> {
         let selector = self.selector.as_deref().map(str::parse::<Selector>);
-        let has_labels = |volume: &v1::VolumeSummary| {
-            let unknown: &[&str] =
-                if claim::is_volume_name(&volume.name) { &[claim::NAMESPACE, claim::NAME] } else { &[] };
-            selector
-                .as_ref()
-                .is_none_or(|selector| selector.as_ref().is_ok_and(|s| s.may_match(volume, unknown)))
+        let has_labels = |volume| {
+            selector.as_ref().is_none_or(|selector| selector.as_ref().is_ok_and(|s| s.matches(volume)))
         };
         let selected = volumes.iter().filter(|volume| {
             Policy::can_select(volume) && self.matches_name(&volume.name) && has_labels(volume)
@@ -121,15 +114,23 @@ impl Policy {
     ///
     /// # Errors
     ///
-    /// Names the volumes that the policy would select only because their labels are missing.
+    /// Names the volumes that the policy would miss unnoticed.
     pub fn check_claims(&self, volumes: &[v1::VolumeSummary]) -> Result<(), Failure> {
-        let Some(Ok(selector)) = self.selector.as_deref().map(str::parse::<Selector>) else { return Ok(()) };
-        let others = Vec::from_iter(volumes.iter().filter(|volume| !selector.matches(volume)).cloned());
-        let names = self.selected_volumes(&others);
+        let selector = self.selector.as_deref().unwrap_or_default();
+        let keys = [claim::NAMESPACE, claim::NAME];
+        let missed = volumes.iter().filter(|volume| {
+            claim::is_volume_name(&volume.name)
+                && Policy::can_select(volume)
+                && self.matches_name(&volume.name)
+                && keys.iter().any(|key| selector.contains(*key) && !volume.labels.contains_key(*key))
+        });
+        let selected = self.selected_volumes(volumes);
+        let names =
+            Vec::from_iter(missed.map(|volume| volume.name.clone()).filter(|name| !selected.contains(name)));
         let Some(first) = names.first() else { return Ok(()) };
         Err(Failure::usage(
             format!(
-                "the policy cannot tell apart Kubernetes volumes that lack the labels of their claims: {}",
+                "the policy would miss Kubernetes volumes that lack the labels of their claims: {}",
                 proto::text::abbreviate(&names)
             ),
             format!(
@@ -138,6 +139,23 @@ impl Policy {
                 claim::NAME
             ),
         ))
+    }
+
+    /// Warns of the first policy that fails [`Policy::check_claims`], because a driver of release 0.1.0 has since created a
+    /// volume. Backing that volume up instead could copy one tenant's data to another's repository.
+    #[must_use]
+    pub fn claims_warning<'a>(
+        policies: impl Iterator<Item = (&'a str, &'a Policy)>,
+        volumes: impl FnOnce() -> Vec<v1::VolumeSummary>,
+    ) -> Option<v1::HealthCheck> {
+        let volumes = std::cell::LazyCell::new(volumes);
+        let is_by_claim =
+            |selector: &str| selector.contains(claim::NAMESPACE) || selector.contains(claim::NAME);
+        let (name, failure) = policies
+            .filter(|(_, policy)| policy.selector.as_deref().is_some_and(is_by_claim))
+            .find_map(|(name, policy)| Some((name, policy.check_claims(&volumes).err()?)))?;
+        let text = format!("Backup policy {name}: {}", failure.message);
+        Some(v1::HealthCheck::warning(proto::health_codes::BACKUP_UNCOVERED, text, failure.fix))
     }
 
     /// Returns the later of `date_ms` and the policy's creation. A date in the future is ignored, because it would

@@ -59,7 +59,8 @@ impl Service {
     /// Returns the health warnings that need more than the records.
     pub(crate) fn backup_checks(&self, state: &MetaState) -> Vec<v1::HealthCheck> {
         let cx = &Context::new(self, state, None, Inputs::default());
-        review::warning(cx).into_iter().chain(policies::uncovered(cx)).collect()
+        let claims = backup::Policy::claims_warning(cx.records.named::<backup::Policy>(), || cx.volumes());
+        review::warning(cx).into_iter().chain(policies::uncovered(cx)).chain(claims).collect()
     }
 
     pub(crate) fn backup_request(

@@ -236,7 +236,11 @@ fn a_policy_for_a_namespace_is_refused_while_a_claim_has_no_labels() {
     change(&mut fleet, 2, create).unwrap();
 
     // A driver of release 0.1.0 may go on creating volumes.
+    let code = "BACKUP_UNCOVERED".to_owned();
+    assert!(!fleet.health_codes().contains(&code));
+    fleet.ready("pvc-2", 1);
+    assert!(fleet.health_codes().contains(&code));
     let policy: Policy = fleet.state.backups().value("p").unwrap();
-    let later = ["pvc-2", "other"].map(|name| v1::VolumeSummary { name: name.into(), ..Default::default() });
-    assert_eq!(policy.selected_volumes(&later), ["pvc-2"]);
+    let later = v1::VolumeSummary { name: "pvc-2".into(), ..Default::default() };
+    assert!(policy.selected_volumes(&[later]).is_empty());
 }
