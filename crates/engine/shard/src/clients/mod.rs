@@ -33,7 +33,8 @@ const CHECK_INTERVAL_SECS: u64 = 10;
 /// during which blockd runs counts. It does not apply to a lost guest.
 const UNKNOWN_EXPIRY_SECS: u64 = 24 * 3600;
 /// The most records without a connection per client. It bounds the records of a long-lived process that opens one
-/// volume after another and never closes them properly.
+/// volume after another and never closes them properly. Plain volumes are counted apart from the other exports,
+/// because only a record fences their guests: see [`Clients::has_room_for`].
 const DISCONNECTED_MAX: usize = 1024;
 /// How long blockd expects a kernel device or a remote reader to reconnect, in seconds. Either may have been removed or
 /// have moved to another node, which blockd cannot see.
@@ -211,9 +212,14 @@ impl Clients {
     /// [`Clients::disconnect`]. It has no effect on clients whose exit blockd can see.
     ///
     /// A new connection does not prove that such a *lost* guest is back: it may come from `qemu-img info` on the same host.
+    ///
+    /// A fenced local guest with a shared identity stays lost until [`Clients::forget_lost`]. Another container could
+    /// otherwise lift its fence. For remote guests, the administrator has accepted that risk.
     pub fn set_lost(&mut self, key: &Key, is_lost: bool) {
         if let Some(record) = self.records.get_mut(key) {
-            record.is_lost = is_lost && key.can_be_lost();
+            let keeps_fence =
+                record.disk.point == ResumePoint::Fenced && key.client.is_shared() && !key.client.is_remote();
+            record.is_lost = (is_lost && key.can_be_lost()) || (record.is_lost && keeps_fence);
         }
     }
 
@@ -247,18 +253,32 @@ impl Clients {
         self.records.iter().filter_map(view).collect()
     }
 
-    fn limit_records_of(&mut self, client: &ClientId) {
+    /// Returns false if `key` is a further plain volume of a client that has left too many unclosed.
+    #[must_use]
+    pub fn has_room_for(&self, key: &Key) -> bool {
+        !key.is_plain_volume()
+            || self.records.contains_key(key)
+            || self.disconnected(&key.client).filter(|(key, _)| key.is_plain_volume()).count()
+                < DISCONNECTED_MAX
+    }
+
+    fn disconnected(&self, client: &ClientId) -> impl Iterator<Item = (&Key, &Record)> {
         let first = Key { client: client.clone(), volume: String::new() };
-        let own = self.records.range(first..).take_while(|(key, _)| key.client == *client);
-        let disconnected = own.filter(|(_, record)| record.connections == 0);
-        if disconnected.clone().count() > DISCONNECTED_MAX
-            && let Some((oldest, _)) = disconnected.min_by_key(|(_, record)| record.created_by)
+        let own = self.records.range(first..).take_while(move |(key, _)| key.client == *client);
+        own.filter(|(_, record)| record.connections == 0)
+    }
+
+    /// Forgets the client's oldest snapshot or ticket if it has too many. A refusal would stop a long-lived backup program.
+    fn limit_records_of(&mut self, client: &ClientId) {
+        let others = Vec::from_iter(self.disconnected(client).filter(|(key, _)| !key.is_plain_volume()));
+        if others.len() > DISCONNECTED_MAX
+            && let Some((oldest, _)) = others.into_iter().min_by_key(|(_, record)| record.created_by)
         {
             let oldest = oldest.clone();
             tracing::warn!(
                 ?client,
                 volume = oldest.volume,
-                "client has left too many volumes unclosed; forgetting one"
+                "client has left too many exports unclosed; forgetting one"
             );
             self.records.remove(&oldest);
             self.changes += 1;

@@ -57,6 +57,12 @@ impl SharedClients {
         self.locked().get(key)
     }
 
+    /// See [`Clients::has_room_for`].
+    #[must_use]
+    pub fn has_room_for(&self, key: &Key) -> bool {
+        self.locked().has_room_for(key)
+    }
+
     /// See [`Clients::fenced_on`].
     #[must_use]
     pub fn fenced_on(&self, key: &Key) -> Option<u8> {

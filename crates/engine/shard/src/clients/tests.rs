@@ -107,9 +107,34 @@ fn records_of_clients_that_are_gone_are_removed() {
 }
 
 #[test]
-fn client_that_never_closes_its_volumes_displaces_only_its_own_records() {
+fn client_that_never_closes_its_volumes_is_refused_and_not_forgotten() {
+    let many = Vec::from_iter((0..=DISCONNECTED_MAX).map(|n| Key { volume: format!("v{n}"), ..remote() }));
+    let (mut clients, _) = connected(&many);
+    assert!(clients.has_room_for(&remote()));
+    many.iter().for_each(|key| clients.disconnect(Time::ZERO, key, false));
+    assert!(many.iter().all(|key| clients.get(key).is_some() && clients.has_room_for(key)));
+    assert!(!clients.has_room_for(&remote()));
+    assert!(clients.has_room_for(&this_process()));
+}
+
+#[test]
+fn writer_in_another_container_does_not_lift_a_fence() {
+    let guest = key(ClientId::HiddenProcess { boot: hex::encode(BOOT), uid: 0, inode: 0 });
+    let (_, text) = connected(std::slice::from_ref(&guest));
+    let mut clients = Clients::load(&text, BOOT).unwrap();
+    clients.connect(&guest, Disk { point: ResumePoint::Fenced, ..disk(1) }, 0);
+    clients.set_lost(&guest, false);
+    clients.disconnect(Time::ZERO, &guest, true);
+    clients.note_left(&guest);
+    assert_eq!(clients.get(&guest).unwrap().point, ResumePoint::Fenced);
+    assert_eq!(clients.forget_lost("v"), 1);
+    assert_eq!(clients.get(&guest), None);
+}
+
+#[test]
+fn client_that_never_closes_its_snapshots_displaces_only_its_own_records() {
     let many: Vec<Key> =
-        (0..=DISCONNECTED_MAX).map(|n| Key { volume: format!("v{n}"), ..remote() }).collect();
+        (0..=DISCONNECTED_MAX).map(|n| Key { volume: format!("v@{n}"), ..remote() }).collect();
     let all = [vec![this_process()], many].concat();
     let (mut clients, _) = connected(&all);
     all.iter().for_each(|key| clients.disconnect(Time::ZERO, key, false));

@@ -162,6 +162,13 @@ impl Hub {
         if self.draining {
             return Err(Refusal::new(&self.node, &key.volume, ExportError::ShuttingDown));
         }
+        if !self.records.has_room_for(&key) {
+            return Err(Refusal::from(format!(
+                "cannot open volume \"{}\" on node {}: this client has left too many volumes unclosed. Restart \
+                 it, or release the volumes of its stopped guests with `blockctl volume detach --lost-guests`",
+                key.volume, self.node
+            )));
+        }
         let export = ExportId(self.next_export);
         self.next_export += 1;
         let (known, volume) = (self.records.get(&key), key.volume.clone());
