@@ -57,6 +57,7 @@ mod local;
 mod output;
 mod prelude;
 mod progress;
+mod revocation;
 mod runtime;
 mod transfer;
 mod values;

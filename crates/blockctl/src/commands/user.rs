@@ -1,6 +1,7 @@
 //! `blockctl user`: people and programs, with their roles and credentials.
 
 use crate::prelude::*;
+use crate::revocation::Unreached;
 use client::discovery::{CONFIG_FILE, CREDENTIAL_FILES, Config};
 use std::io::Write;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
@@ -64,10 +65,12 @@ impl Command {
             Command::Invite { name, role, project, reset } => {
                 let role = role.map(|role| join_role(&role, project.as_deref())).transpose()?;
                 let change = context.change(&format!("invite user {name}"))?;
+                let unreached = if reset { Unreached::daemons(context).await? } else { Unreached::default() };
                 let request = v1::InviteUserRequest { name, role: role.unwrap_or_default(), reset };
                 let Some(link) = change.send(request, Rpc::invite_user).await? else {
                     return Ok(change.preview());
                 };
+                unreached.warn();
                 let text = format!("To choose a password, open this link within 24 hours:\n\n    {link}");
                 Ok(Output::new("user.invite/1", json::of(&link), text))
             }
@@ -79,16 +82,19 @@ impl Command {
                 if let Some(old) = users.iter().find(|user| user.name == name) {
                     confirm_leaving_project(context, &format!("user {name}"), &old.role, &role)?;
                 }
+                let unreached = Unreached::daemons(context).await?;
                 change
                     .send(v1::SetUserRequest { name, role, request_id: request_id() }, Rpc::set_user)
                     .await?;
+                unreached.warn();
                 Ok(change.done("user.set/1", format!("Gave {effect}")))
             }
             Command::Delete { name } => {
                 let change = context.destructive_change(&format!("delete user {name}"), &name)?;
                 let request = v1::DeleteUserRequest { name: name.clone(), request_id: request_id() };
+                let unreached = Unreached::daemons(context).await?;
                 change.send(request, Rpc::delete_user).await?;
-                Ok(change.done("user.delete/1", format!("Deleted user {name}")))
+                Ok(unreached.report(change.done("user.delete/1", format!("Deleted user {name}"))))
             }
         }
     }
@@ -177,9 +183,11 @@ impl Create {
             replace,
             request_id,
         };
+        let unreached = if replace { Unreached::daemons(context).await? } else { Unreached::default() };
         let Some(certificates) = change.send(request, Rpc::create_user).await? else {
             return Ok(change.preview());
         };
+        unreached.warn();
         let credential = api::enroll::credential(&certificates, key).map_err(invalid)?;
 
         let authorities = credential.authorities().iter().map(api::pki::Certificate::pem).collect();

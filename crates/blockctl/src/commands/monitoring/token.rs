@@ -2,6 +2,7 @@
 
 use crate::commands::user::{confirm_leaving_project, describe_role, join_role};
 use crate::prelude::*;
+use crate::revocation::Unreached;
 
 #[derive(clap::Subcommand, Debug)]
 pub enum Command {
@@ -25,8 +26,9 @@ impl Command {
             Command::Revoke { name } => {
                 let change = context.change(&format!("revoke token {name}"))?;
                 let request = v1::RevokeApiTokenRequest { name: name.clone(), request_id: request_id() };
+                let unreached = Unreached::daemons(context).await?;
                 change.send(request, Rpc::revoke_api_token).await?;
-                Ok(change.done("token.revoke/1", format!("Revoked token {name}")))
+                Ok(unreached.report(change.done("token.revoke/1", format!("Revoked token {name}"))))
             }
         }
     }
@@ -86,9 +88,11 @@ impl Create {
         let ttl_ms = ttl.map(values::millis);
         let request =
             v1::CreateApiTokenRequest { name, role, hash, ttl_ms, replace, user, request_id: request_id() };
+        let unreached = if replace { Unreached::daemons(context).await? } else { Unreached::default() };
         let Some(token) = change.send(request, Rpc::create_api_token).await? else {
             return Ok(change.preview());
         };
+        unreached.warn();
         if context.format == Format::Table {
             let until = token.expires_ms.map(|expires| format!(", valid until {}", format_date(expires)));
             let (name, role, until) = (&token.name, describe_role(&token.role), until.unwrap_or_default());

@@ -1,6 +1,7 @@
 //! `blockctl volume grant` and `revoke`.
 
 use crate::prelude::*;
+use crate::revocation::Unreached;
 
 /// Allow a user to open a volume and its snapshots with NBD over TCP.
 ///
@@ -43,7 +44,9 @@ impl Grant {
             return Ok(change.report(crate::claim::with_objects(output, objects)));
         }
         let request = v1::GrantVolumeRequest { name: volume, user, read_only, request_id: request_id() };
+        let unreached = if read_only { Unreached::nodes(context).await? } else { Unreached::default() };
         change.send(request, Rpc::grant_volume).await?;
+        unreached.warn();
         Ok(change.report(output))
     }
 }
@@ -66,8 +69,9 @@ impl Revoke {
         let object = format!("volume {volume} from user {user}");
         let change = context.change(&format!("revoke {object}"))?;
         let request = v1::RevokeVolumeRequest { name: volume, user, request_id: request_id() };
+        let unreached = Unreached::nodes(context).await?;
         change.send(request, Rpc::revoke_volume).await?;
-        Ok(change.done("volume.revoke/1", format!("Revoked {object}")))
+        Ok(unreached.report(change.done("volume.revoke/1", format!("Revoked {object}"))))
     }
 }
 

@@ -83,6 +83,22 @@ const changeRole = task(async ({ name, role }) => ({
     ),
 }));
 
+/** Deletes a user or a token, and names the daemons that cannot learn of it. It asks first, because the caller may lose access. */
+async function revoke(target, done) {
+  const { nodes } = await getAll('/nodes');
+  const unreached = [
+    ...nodes.filter((node) => !node.up && !node.flap_damping_ms).map(({ name }) => `Node ${name} is down`),
+    ...state.overview.cluster.checks.filter(({ code }) => code === 'METAD_DOWN').map(({ text }) => text),
+  ];
+  await request('DELETE', target);
+  if (unreached.length === 0) return done;
+  return {
+    title: `${done}, but not yet everywhere`,
+    text: 'A daemon that is only cut off may still give access. Make sure that these are stopped, or reconnect them.',
+    fields: effects(...unreached),
+  };
+}
+
 const deleteUser = task(({ name, role, login, tokens, expires_ms: certificate }) => ({
   title: `Delete user ${name}`,
   fields: effects(
@@ -94,7 +110,7 @@ const deleteUser = task(({ name, role, login, tokens, expires_ms: certificate })
   ),
   confirm: name,
   submit: 'Delete',
-  run: () => request('DELETE', path`/users/${name}`).then(() => `Deleted user ${name}`),
+  run: () => revoke(path`/users/${name}`, `Deleted user ${name}`),
 }));
 
 const createToken = task(async (users) => ({
@@ -127,7 +143,7 @@ const revokeToken = task(({ name }) => ({
   text: 'Programs that use it lose their access, and the sessions that were opened with it end.',
   confirm: name,
   submit: 'Revoke',
-  run: () => request('DELETE', path`/tokens/${name}`).then(() => `Revoked token ${name}`),
+  run: () => revoke(path`/tokens/${name}`, `Revoked token ${name}`),
 }));
 
 const expiry = (ms) => (ms < now() ? badge('expired') : `Until ${format.timestamp(ms).slice(0, 10)}`);

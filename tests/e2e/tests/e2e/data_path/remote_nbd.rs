@@ -129,6 +129,20 @@ fn grants_are_enforced_revoked_and_not_inherited() -> Result<()> {
 }
 
 #[test]
+fn revocation_fails_and_names_the_node_that_it_cannot_reach() -> Result<()> {
+    let cluster = start()?;
+    cluster.ctl("volume grant v u")?;
+    cluster.ctl("token create t")?;
+    cluster.kill("n1")?;
+    wait_until("the node to be down", 60, || Ok(cluster.json("node list")?["nodes"][0]["up"] == false))?;
+    for command in ["volume revoke v u", "user delete u --yes", "token revoke t"] {
+        cluster.command(command).outcome()?.exit_code(1)?.mentions(&["not yet in force", "node n1"])?;
+    }
+    assert_eq!(cluster.show("v")?["grants"], json!([]));
+    cluster.destroy()
+}
+
+#[test]
 #[ignore = "waits for the grants to age"]
 fn node_without_a_leader_keeps_its_remote_connections_but_admits_none() -> Result<()> {
     let cluster = start()?;
