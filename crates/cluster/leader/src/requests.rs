@@ -10,7 +10,6 @@ use crate::closing::Arrival;
 use crate::ids::Token;
 use crate::liveness::LastHeartbeat;
 use crate::lookup::{Decided, find_node, find_snapshot, find_volume, nodes_and_zones};
-use crate::planner::placement::Candidate;
 use crate::planner::relocate::placer_in;
 use crate::scope::Scope;
 use crate::service::Service;
@@ -30,6 +29,7 @@ use proto::control::{
 use proto::keys::DataKeyId;
 use proto::limits::CHUNK_SHIFT_DEFAULT;
 use proto::{BranchId, DriveId, Geometry, NodeId, VolumeId};
+use schedule::placement::Candidate;
 
 impl Service {
     pub(crate) fn node_request(

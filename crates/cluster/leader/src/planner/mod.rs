@@ -15,7 +15,6 @@ pub(super) mod capacity;
 mod driver;
 mod follow;
 mod loads;
-pub mod placement;
 mod priority;
 mod provision;
 pub(super) mod relocate;
