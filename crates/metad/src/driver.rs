@@ -13,7 +13,7 @@ use crate::audit::recorder::Recorder;
 use crate::raft::network::ClusterCell;
 use crate::raft::state_machine::{Committed, MachineCall, to_index};
 use crate::raft::types::{EncodedCommand, Raft, Reply};
-use crate::rollback::{RollbackCheck, Verdict, issues_numbers};
+use crate::rollback::Verdict;
 use leader::{AdminRequest, Proposal, Service, ServiceEffect, ServiceEvent, Token};
 use meta::{AdminRefusal, AdminResponse, Command, KeyChange, MetaState, Response, Table};
 use proto::control::{MetaRequest, MetaResponse, SessionKind, WatchUpdate};
@@ -46,8 +46,6 @@ pub struct Driver {
     calls: mpsc::UnboundedSender<Call>,
     roster: watch::Receiver<Arc<Roster>>,
     record_changes: watch::Receiver<()>,
-    /// The latest result of [`RollbackCheck::expects_reports`].
-    expects_reports: watch::Receiver<bool>,
     /// Takes the audit entries that belong to no command.
     pub recorder: Arc<Recorder>,
 }
@@ -70,13 +68,11 @@ impl Driver {
         let (publisher, roster) = watch::channel(Arc::new(Roster::of(&state)));
         let (records_changed, record_changes) = watch::channel(());
         let task = Task {
-            rollback: RollbackCheck::new(&state),
+            service: Service::restarted(&state),
             verdict,
-            expects_reports: watch::Sender::new(false),
             records_changed,
             roster: publisher,
             state,
-            service: Service::new(),
             raft,
             cluster,
             started: Instant::now(),
@@ -86,9 +82,8 @@ impl Driver {
             admins: BTreeMap::new(),
             watches: BTreeMap::new(),
         };
-        let expects_reports = task.expects_reports.subscribe();
         tokio::spawn(task.run(machine, queue));
-        Driver { calls, roster, record_changes, expects_reports, recorder: Arc::default() }
+        Driver { calls, roster, record_changes, recorder: Arc::default() }
     }
 
     /// Returns who has access, according to the local state.
@@ -113,10 +108,6 @@ impl Driver {
             .then(gate::caller)
             .flatten();
         send(&self.calls, move |task| {
-            if let Some(response) = task.check_rollback(from, &request) {
-                let _ = done.send(response);
-                return;
-            }
             let token = task.token();
             if let (Some(mut caller), MetaRequest::Attach { volume, force, .. }) = (caller, &request) {
                 caller.entry.action = "AttachVolume".into();
@@ -144,12 +135,6 @@ impl Driver {
     ) -> Result<AdminResult, ShuttingDown> {
         let (done, wait) = oneshot::channel();
         let caller = gate::caller_of(&request);
-        if issues_numbers(&request) {
-            // The round trip orders this request after a change of leadership that is still queued.
-            self.read(|_| ()).await?;
-            let mut expects_reports = self.expects_reports.clone();
-            expects_reports.wait_for(|expects| !*expects).await.map(drop).map_err(|_| ShuttingDown)?;
-        }
         send(&self.calls, move |task| {
             let token = task.token();
             if let Some(caller) = caller {
@@ -195,7 +180,6 @@ impl Driver {
     pub fn set_leader(&self, is_leader: bool) {
         send(&self.calls, move |task| {
             if is_leader && !task.verdict.is_outdated() {
-                task.rollback.on_became_leader(&task.state);
                 return task.event(ServiceEvent::BecameLeader);
             }
             task.event(ServiceEvent::LostLeader);
@@ -209,7 +193,6 @@ impl Driver {
 struct WatchStream {
     /// Distinguishes this stream from a later one for the same node.
     number: u64,
-    process: ProcessNumber,
     updates: mpsc::Sender<WatchUpdate>,
     /// The task that waits for the reader to disconnect. It holds a sender, so it must be aborted for the
     /// stream to end.
@@ -224,9 +207,7 @@ impl Drop for WatchStream {
 struct Task {
     state: MetaState,
     service: Service,
-    rollback: RollbackCheck,
     verdict: Arc<Verdict>,
-    expects_reports: watch::Sender<bool>,
     roster: watch::Sender<Arc<Roster>>,
     records_changed: watch::Sender<()>,
     raft: Arc<OnceLock<Raft>>,
@@ -276,49 +257,18 @@ impl Task {
 
     fn event(&mut self, event: ServiceEvent) {
         let now = self.now();
-        if self.service.is_leader() || matches!(event, ServiceEvent::BecameLeader) {
-            self.service.holds_timers = self.rollback.holds_timers(now, &self.state);
-        }
         self.service.handle(now, platform::wall_ms(), &self.state, event);
-        let is_leader = self.service.is_leader();
-        self.expects_reports.send_replace(is_leader && self.rollback.expects_reports(now, &self.state));
+        if let Some(evidence) = self.service.rollback_evidence()
+            && !self.verdict.is_outdated()
+        {
+            self.verdict.record(evidence.to_owned());
+        }
         while let Some(effect) = self.service.poll() {
             self.effect(effect);
         }
     }
 
-    /// Shows a node's request to the rollback check. Returns the response if the service must not get the request.
-    fn check_rollback(&mut self, from: NodeId, request: &MetaRequest) -> Option<MetaResponse> {
-        if !self.service.is_leader() {
-            return None;
-        }
-        let now = self.now();
-        let watcher = self.watches.get(&from).map(|watch| watch.process);
-        if watcher.is_some()
-            && let Some(order) = self.rollback.ask(now, &self.state, from, request)
-        {
-            self.push(from, order);
-        }
-        match (self.rollback.examine(now, &self.state, request), watcher) {
-            (Err(evidence), _) => {
-                self.verdict.record(evidence);
-                self.event(ServiceEvent::LostLeader);
-            }
-            // This makes the dropped updates due at once.
-            (Ok(true), Some(process)) => self.event(ServiceEvent::WatchOpened { node: from, process }),
-            (Ok(_), _) => {}
-        }
-        if let MetaRequest::Inventory { drive, .. } = request {
-            // Only a recovery needs inventories in the log.
-            let is_recovering = self.state.recovery().is_some_and(|r| !r.reported.contains(drive));
-            return (!is_recovering).then_some(MetaResponse::Ok);
-        }
-        self.rollback.holds_request(now, &self.state, request).then_some(MetaResponse::Unavailable)
-    }
-
     fn machine(&mut self, call: MachineCall) {
-        let now = self.now();
-        self.rollback.on_commit(now);
         match call {
             MachineCall::Apply { entries, done } => {
                 let outcomes: Result<Vec<_>, _> = entries.into_iter().map(|e| self.apply(e)).collect();
@@ -404,7 +354,7 @@ impl Task {
             send(&calls, move |task| task.close_watch(node, number));
         })
         .abort_handle();
-        self.watches.insert(node, WatchStream { number, process, updates, close_watcher });
+        self.watches.insert(node, WatchStream { number, updates, close_watcher });
         self.event(ServiceEvent::WatchOpened { node, process });
     }
 
@@ -428,10 +378,6 @@ impl Task {
     /// Queues an update for a node. If the queue is full, the stream is closed. The node then opens a new one
     /// and receives the full state.
     fn push(&mut self, node: NodeId, update: WatchUpdate) {
-        let now = self.now();
-        if self.rollback.holds_update(now, &self.state, &update) {
-            return;
-        }
         let Some(watch) = self.watches.get(&node) else { return };
         if let Err(mpsc::error::TrySendError::Full(_)) = watch.updates.try_send(update) {
             let name = self.state.node_name(node);

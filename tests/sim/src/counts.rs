@@ -100,6 +100,7 @@ counted! {
         Flatten = "FLATTEN",
         Clones = "LIN, initial contents of clones",
         Repair = "REPAIR",
+        Alarm = "ALARM",
         Placed = "PLACED",
         Cached = "LIN and VIEWS, blocks from a read cache",
         Shards = "all, processes with several shards",

@@ -24,6 +24,8 @@ pub const SURGE_BANDWIDTH: u64 = GIGABIT / 40;
 #[derive(Clone, Debug)]
 pub struct Scenario {
     pub seed: u64,
+    /// Each new leader has just restarted, and therefore checks the drives for a rollback of the metadata.
+    pub metad_restarts: bool,
     pub nodes: usize,
     pub volumes: Vec<(Layout, RequestMix)>,
     pub sizing: VolumeSizing,
@@ -284,6 +286,7 @@ impl Scenario {
         };
         Scenario {
             seed,
+            metad_restarts: false,
             nodes: 3,
             volumes: vec![(Layout { family: 1, first: 0, blocks: 64, sub_block: 2 }, mix)],
             sizing: VolumeSizing { chunks: 1, ends_early: false, grows: false },
@@ -449,6 +452,7 @@ impl Scenario {
         let drift = |r: &mut Rng| i64::try_from(r.below(4001)).expect("the value is small") - 2000;
         Scenario {
             seed,
+            metad_restarts: Rng::new(seed ^ 0xa1a2).permille(500),
             nodes,
             redundancy: Redundancy::draw(seed, volumes.len(), drive_loss),
             volumes,

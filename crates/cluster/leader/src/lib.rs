@@ -24,6 +24,7 @@
 //! | `policy`, `trash` | actions triggered by the passing of time |
 //! | `backups` | backups, standbys, tiers and lifecycle rules |
 //! | `recovery` | requesting drive inventories after a metadata restore |
+//! | `rollback` | detecting metadata that is older than the drives |
 //! | `stale` | checking that replicas are lost, before a stale one is accepted |
 //! | `status` | read-only views and health checks |
 
@@ -55,6 +56,7 @@ mod recovery;
 mod requests;
 mod reservations;
 mod rewind;
+mod rollback;
 mod scope;
 pub mod service;
 mod snapshot;
@@ -67,6 +69,5 @@ mod watch;
 
 pub use crate::ids::{Caller, Proposal, Token};
 pub use admin::AdminRequest;
-pub use requests::session_branch;
 pub use service::{Service, ServiceEffect, ServiceEvent};
 pub use status::reports::state_dir_check;

@@ -11,6 +11,7 @@ use crate::ids::Token;
 use crate::liveness::LastHeartbeat;
 use crate::lookup::{Decided, find_node, find_snapshot, find_volume, nodes_and_zones};
 use crate::planner::relocate::placer_in;
+use crate::rollback::session_branch;
 use crate::scope::Scope;
 use crate::service::Service;
 use meta::answer::Response;
@@ -622,24 +623,6 @@ fn session_command(request: MetaRequest) -> Op {
             Op::Shrunk { branch, epoch, job, written }
         }
         _ => unreachable!("not a session request"),
-    }
-}
-
-/// Returns the branch whose session sent the request.
-pub fn session_branch(request: &MetaRequest) -> Option<BranchId> {
-    match request {
-        MetaRequest::Detach { branch, .. }
-        | MetaRequest::HandOver { branch, .. }
-        | MetaRequest::Propose { branch, .. }
-        | MetaRequest::Chunks { branch, .. }
-        | MetaRequest::Created { branch, .. }
-        | MetaRequest::Views { branch, .. }
-        | MetaRequest::Sealed { branch, .. }
-        | MetaRequest::ReserveSpace { branch, .. }
-        | MetaRequest::Flattened { branch, .. }
-        | MetaRequest::WritesLost { branch, .. }
-        | MetaRequest::Shrunk { branch, .. } => Some(*branch),
-        _ => None,
     }
 }
 

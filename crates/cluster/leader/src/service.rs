@@ -8,8 +8,8 @@
 //! - Every `Propose` is followed by exactly one `Applied` or `ProposalFailed`, even after `LostLeader`.
 //! - `StateChanged` follows whenever commands were applied. One event may cover many commands.
 //! - `Applied` is delivered only with a state that includes the command.
-//! - An administrative read is delivered only to a leader that has applied everything that was committed when
-//!   the read arrived.
+//! - An administrative read or a drive's inventory is delivered only to a leader that has applied everything that
+//!   was committed when it arrived.
 //! - All effects are drained before the next event.
 
 use crate::admin::AdminRequest;
@@ -30,6 +30,7 @@ use crate::presence::Presence;
 use crate::recovery::InventoryRequests;
 use crate::reservations::Reservations;
 use crate::rewind::Recorder;
+use crate::rollback::RollbackCheck;
 use crate::scope::Scope;
 use crate::snapshot::SealTracker;
 use crate::space::SpaceMeasurements;
@@ -185,8 +186,7 @@ pub struct Service {
     pub(crate) wall_ms: u64,
     /// The cluster's feature level as of the current event.
     level: Option<FeatureLevel>,
-    /// Set by the I/O layer while the metadata may be outdated. Schedules and expiries then wait.
-    pub holds_timers: bool,
+    pub(crate) rollback: RollbackCheck,
     next_proposal: u64,
     pending: BTreeMap<Proposal, Waiter>,
     /// Internal proposals in flight. At most one is in flight for each key.
@@ -195,7 +195,7 @@ pub struct Service {
     internal_keys: BTreeSet<ProposalKey>,
     /// The callers of the requests that await a response.
     pub(crate) callers: BTreeMap<Token, Caller>,
-    effects: VecDeque<ServiceEffect>,
+    pub(crate) effects: VecDeque<ServiceEffect>,
     pub(crate) liveness: Liveness,
     pub(crate) presence: Presence,
     pub(crate) resyncs: Resyncs,
@@ -246,7 +246,10 @@ impl Service {
         self.notice_own_stall(state, before);
         self.isolate_ids(&mut event);
         match event {
-            ServiceEvent::Node { from, token, request } => self.node_request(state, from, token, request),
+            ServiceEvent::Node { from, token, request } => match self.check_rollback(state, from, &request) {
+                Some(response) => self.respond_to_node(token, response),
+                None => self.node_request(state, from, token, request),
+            },
             ServiceEvent::DryRun { token, run, id, request } => {
                 self.dry_runs.begin(token, run, id);
                 // The request may name a class, a pool or a policy that only the run's earlier requests create.
@@ -257,43 +260,19 @@ impl Service {
                 self.admin_request(state, Arrival { token, id: None, request, at: self.now });
             }
             ServiceEvent::Admin { token, id, request } => {
-                self.admin_request(state, Arrival { token, id, request, at: self.now });
+                self.handle_or_hold(state, Arrival { token, id, request, at: self.now });
             }
             ServiceEvent::Applied { proposal, response, .. } => self.applied(state, proposal, response),
             ServiceEvent::ProposalFailed { proposal } => self.failed(proposal),
-            ServiceEvent::BecameLeader => {
-                self.leader = true;
-                (self.leader_since, self.since) = (self.now, self.now);
-                self.liveness = Liveness::default();
-                self.resyncs = Resyncs::default();
-                self.planner = Planner::default();
-                self.pacing = Pacing::default();
-                self.consolidations = Consolidations::default();
-                self.reservations = Reservations::default();
-                self.shortages = Shortages::default();
-                self.trash_timer = TrashTimer::default();
-                self.expiries = ExpiryTimer::default();
-                self.runs = PolicyScheduler::default();
-                self.recorder = Recorder::default();
-                self.clocks = Clocks::default();
-                self.spaces = SpaceMeasurements::default();
-                self.verifications = Verifications::default();
-                self.progress = Progress::default();
-                self.inventory = InventoryRequests::default();
-                self.watch.reset(state);
-            }
-            ServiceEvent::LostLeader => {
-                self.leader = false;
-                self.internal.clear();
-                self.internal_keys.clear();
-                self.abandon_seals();
-                self.abandon_clones();
-                self.maintain_delayed(state);
-            }
+            ServiceEvent::BecameLeader => self.take_over(state),
+            ServiceEvent::LostLeader => self.step_down(state),
             ServiceEvent::WatchOpened { node, process } => {
                 self.watch.open(node, process);
                 self.pacing.resend_to(node);
                 self.inventory.forget(state, node);
+                if let Some(order) = self.rollback.on_watch_opened(self.now, state, node) {
+                    self.push(node, order);
+                }
             }
             ServiceEvent::WatchClosed { node } => self.watch.close(node),
             ServiceEvent::Clock { node, wall_ms } => {
@@ -305,11 +284,50 @@ impl Service {
                 // have their own timers.
                 return;
             }
-            ServiceEvent::StateChanged | ServiceEvent::Wake => {}
+            ServiceEvent::StateChanged => self.rollback.on_commit(self.now),
+            ServiceEvent::Wake => {}
         }
         self.maintain(state);
         self.finish_dry_runs(state);
         self.redact_responses(state);
+        self.drop_held_updates(state);
+    }
+
+    fn take_over(&mut self, state: &MetaState) {
+        if self.rollback_evidence().is_some() {
+            return;
+        }
+        self.leader = true;
+        (self.leader_since, self.since) = (self.now, self.now);
+        self.liveness = Liveness::default();
+        self.resyncs = Resyncs::default();
+        self.planner = Planner::default();
+        self.pacing = Pacing::default();
+        self.consolidations = Consolidations::default();
+        self.reservations = Reservations::default();
+        self.shortages = Shortages::default();
+        self.trash_timer = TrashTimer::default();
+        self.expiries = ExpiryTimer::default();
+        self.runs = PolicyScheduler::default();
+        self.recorder = Recorder::default();
+        self.clocks = Clocks::default();
+        self.spaces = SpaceMeasurements::default();
+        self.verifications = Verifications::default();
+        self.progress = Progress::default();
+        self.inventory = InventoryRequests::default();
+        self.watch.reset(state);
+        self.rollback.on_became_leader(self.now, state);
+    }
+
+    pub(crate) fn step_down(&mut self, state: &MetaState) {
+        self.leader = false;
+        self.internal.clear();
+        self.internal_keys.clear();
+        self.abandon_seals();
+        self.abandon_clones();
+        self.maintain_delayed(state);
+        self.rollback.on_lost_leader();
+        self.maintain_held(state);
     }
 
     /// Names the caller of the request with this token. Call it before delivering the request. A request without a
@@ -359,7 +377,7 @@ impl Service {
         if !self.leader {
             return Time::NEVER;
         }
-        if self.holds_timers {
+        if self.rollback.is_holding() {
             // The held timers are overdue, and would wake the service without a pause.
             return self.now + Span::millis(20);
         }
@@ -395,10 +413,11 @@ impl Service {
         self.maintain_liveness(state);
         self.restarts.observe(state, self.now);
         self.maintain_delayed(state);
+        self.maintain_held(state);
         self.maintain_freezes(state);
         self.maintain_seals(state);
         self.maintain_clones(state);
-        if !self.holds_timers {
+        if !self.rollback.holds_timers(self.now, state) {
             self.maintain_consolidations(state);
             self.maintain_trash(state);
             self.maintain_expiries(state);

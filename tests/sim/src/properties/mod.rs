@@ -7,6 +7,7 @@
 
 mod aba;
 mod ackset;
+mod alarm;
 pub mod cut;
 mod evidence;
 mod flatten;

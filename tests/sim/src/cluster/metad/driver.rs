@@ -88,7 +88,16 @@ impl World {
             let response = self.unlock(keys);
             return self.metad_effect(ServiceEffect::RespondToNode { token: t, response });
         }
+        let is_inventory = matches!(request, MetaRequest::Inventory { .. });
         self.serve(ServiceEvent::Node { from, token: t, request });
+        if is_inventory && self.has_leader_restarted() {
+            self.check_alarm(self.metad.service.rollback_evidence().map(str::to_owned));
+        }
+    }
+
+    /// The first leader of a new or restored cluster has loaded no state from its disk.
+    fn has_leader_restarted(&self) -> bool {
+        self.scenario.metad_restarts && self.metad.term > self.metad.first_term
     }
 
     fn deliver_metad_response(&mut self, host: HostIndex, run_id: u64, token: u64, response: MetaResponse) {
@@ -489,7 +498,8 @@ impl World {
             return;
         }
         self.metad.leader = true;
-        self.metad.service = Service::new();
+        self.metad.service =
+            if self.has_leader_restarted() { Service::restarted(&self.metad.state) } else { Service::new() };
         self.metad.wake = Time::NEVER;
         self.serve(ServiceEvent::BecameLeader);
     }

@@ -25,6 +25,7 @@ mod presence;
 mod rebuild;
 mod records;
 mod rewind;
+mod rollback;
 mod service;
 mod slices;
 mod slow_drives;

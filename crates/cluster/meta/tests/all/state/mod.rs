@@ -10,7 +10,7 @@ mod migration;
 mod nodes;
 mod policies;
 mod provisioning;
-mod recovery;
+pub mod recovery;
 mod rewind;
 mod sessions;
 mod shrink;

@@ -22,7 +22,7 @@ const RESTORE_MS: u64 = 1_893_456_000_000;
 
 /// Returns the inventory of `drive`, assuming that it is up to date with `truth`, the state of the lost
 /// metad.
-fn inventory_of(truth: &MetaState, drive: DriveId) -> Vec<BranchInventory> {
+pub fn inventory_of(truth: &MetaState, drive: DriveId) -> Vec<BranchInventory> {
     let each = |(id, row): (&BranchId, &meta::Branch)| {
         let replicas: Vec<ReplicaInventory> = truth
             .chunks(*id)?
