@@ -29,7 +29,7 @@ const LTO_MIN_SEEDS: u64 = 3_000;
 enum Task {
     /// Run the checks that every change must pass, or with --all every suite
     ///
-    /// Without options, it checks formatting and clippy, runs all tests that are not ignored and 150 simulator
+    /// Without options, it checks formatting and clippy, runs all tests that are not ignored and 50 simulator
     /// seeds, and requires the simulator to find every seeded bug. As root on Debian, it first installs missing NBD
     /// clients and network tools with apt-get. Otherwise it skips the tests that need them and lists these at the
     /// end. With CI=true, a skipped test is a failure.

@@ -123,9 +123,10 @@ fn run_background_steps(steps: &Steps, built: mpsc::Sender<Vec<TestProgram>>) {
         let mut simulator = binaries::simulator_in(&binaries::target_dir().join("debug"));
         simulator.words(args).run().map(|text| eprint!("\n{text}"))
     };
-    steps.run("simulator: 150 seeds", || simulate("--seeds 150"));
+    steps.run("simulator: 50 seeds", || simulate("--seeds 50"));
     steps.run("simulator: seeded bugs", || simulate("--bugs all"));
-    steps.run("clippy", || cargo("clippy --quiet --all-targets -- -D warnings").run());
+    // The tests would double this step's time, so the suite `clippy` checks them.
+    steps.run("clippy", || cargo("clippy --quiet -- -D warnings").run());
 }
 
 fn run_tests(programs: &[TestProgram], options: &str, skips: Skips, skip_log: &Path) -> Result<()> {

@@ -89,6 +89,14 @@ pub const SUITES: &[Suite] = &[
         work: Work::Check(|| default::run(default::Skips::Fail)),
     },
     Suite {
+        name: "clippy",
+        description: "The tests and examples pass clippy too",
+        needs_root: false,
+        needs: &[],
+        queue: Queue::Background,
+        work: Work::Check(|| binaries::cargo("clippy --all-targets -- -D warnings").run_attached()),
+    },
+    Suite {
         name: "rustdoc",
         description: "The documentation of all crates builds without warnings",
         needs_root: false,
@@ -108,11 +116,11 @@ pub const SUITES: &[Suite] = &[
     },
     Suite {
         name: "models",
-        description: "Long searches in the models of a session and of a backup repository",
+        description: "Long searches in the models of a session, a store, the metadata and a backup repository",
         needs_root: false,
         needs: &[],
         queue: Queue::Background,
-        work: Work::Tests(&["volume::", "repository::tests::races::"]),
+        work: Work::Tests(&["volume::", "store::", "meta::", "repository::tests::races::"]),
     },
     Suite {
         name: "simulator",

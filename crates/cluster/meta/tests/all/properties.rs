@@ -627,6 +627,7 @@ fn run_history(steps: Vec<Step>) -> World {
 }
 
 #[test]
+#[ignore = "slow: takes up to a minute"]
 fn random_histories_cover_the_important_events() {
     let mut runner = proptest::test_runner::TestRunner::deterministic();
     let mut counts: BTreeMap<String, u32> = BTreeMap::new();

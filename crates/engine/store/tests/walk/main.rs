@@ -52,6 +52,7 @@ const NOT_FOUND_BY_WALKS: [Bug; 3] = [Bug::LogTailEarly, Bug::RepairOverNewer, B
 
 /// Most bugs are found within the first thirty seeds.
 #[test]
+#[ignore = "slow: takes up to a minute"]
 fn each_seeded_bug_is_found() {
     let mut missed = Vec::new();
     let of_store = Bug::ALL.iter().copied().filter(|bug| bug.component() == Component::Store);
