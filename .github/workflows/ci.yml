@@ -32,7 +32,7 @@ jobs:
           save-if: ${{ github.ref == 'refs/heads/main' }}
       - run: .ci/run
 
-  rustdoc:
+  lints:
     runs-on: ubuntu-24.04
     timeout-minutes: 20
     container: rust:1.95-bookworm
@@ -42,7 +42,7 @@ jobs:
       - uses: Swatinem/rust-cache@v2
         with:
           save-if: ${{ github.ref == 'refs/heads/main' }}
-      - run: cargo xtask verify --suite rustdoc
+      - run: cargo xtask verify --suite clippy,rustdoc
 
   package:
     runs-on: ubuntu-24.04
