@@ -42,6 +42,7 @@ jobs:
       - uses: Swatinem/rust-cache@v2
         with:
           save-if: ${{ github.ref == 'refs/heads/main' }}
+      - run: rustup component add clippy
       - run: cargo xtask verify --suite clippy,rustdoc
 
   package:

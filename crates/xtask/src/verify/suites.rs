@@ -350,8 +350,8 @@ mod tests {
     fn an_ignored_test_without_a_suite_is_an_error() {
         let mut tests = one_test_per_prefix();
         check_names(&tests).unwrap();
-        tests.push("store::a_test".into());
-        assert!(check_names(&tests).unwrap_err().to_string().contains("store::a_test"));
+        tests.push("unknown::a_test".into());
+        assert!(check_names(&tests).unwrap_err().to_string().contains("unknown::a_test"));
     }
 
     #[test]
