@@ -241,6 +241,10 @@ impl Medium {
             self.flush_to(ignored_flush);
         }
     }
+    /// Makes all completed writes durable, as a drive may do at any time.
+    pub fn persist_completed(&mut self) {
+        self.flush_to(self.stamp);
+    }
 
     /// Simulates the death of the process. Completed writes remain, and a random subset of the sectors in
     /// flight is written.

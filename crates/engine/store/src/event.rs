@@ -68,7 +68,8 @@ pub struct DeviceSettings {
     pub discard: Option<DiscardPolicy>,
     /// Whether the I/O layer and the device honor the `fua` flag of [`IoOp::Write`].
     pub fua: bool,
-    /// Whether the operator has declared that the drive's cache survives a power loss.
+    /// Whether the operator has declared that the drive's cache survives a power loss. Unless this is set before the
+    /// mount ends, even a drive without a volatile cache is in doubt after a power loss.
     pub power_loss_protected: bool,
 }
 

@@ -61,7 +61,8 @@ impl World {
                     io_timeout: IO_TIMEOUT,
                     discard: self.scenario.discard,
                     fua: true,
-                    power_loss_protected: false,
+                    // The checker expects a drive without a cache to be trusted after a power loss.
+                    power_loss_protected: !d.medium.is_volatile(),
                 },
             });
         }

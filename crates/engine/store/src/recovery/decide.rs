@@ -83,7 +83,7 @@ pub const DATA: &[Row<3, DataVerdict>] = &[
 ///
 /// 1. The drive was shut down cleanly.
 /// 2. The machine has not rebooted since the last mount.
-/// 3. The drive has a volatile cache, or had one at the last mount.
+/// 3. The drive may have a volatile cache: it reports one, did so at the last mount, or is not declared as protected.
 pub const DOUBT: &[Row<3, bool>] = &[
     Row { when: [Yes, Any, Any], then: false, why: "everything was flushed" },
     Row { when: [No, Yes, Any], then: false, why: "the drive's cache kept its power" },

@@ -219,12 +219,20 @@ impl Recovery {
         decide(DOUBT, [old.clean, self.params.is_same_boot(old.boot_id), cached])
     }
 
+    /// Returns true if the mount puts the drive's branches in doubt. A replica that is not in doubt overrules its
+    /// peers, so the drive's own claim to have no cache counts only if the operator has `declared` it as protected.
+    fn raises_doubt(&self, old: &Superblock, declared: bool) -> bool {
+        self.may_have_lost_writes(old)
+            || decide(DOUBT, [old.clean, self.params.is_same_boot(old.boot_id), !declared])
+    }
+
     /// Starts the checkpoint that records this mount.
     fn commit(&self, store: &mut Store) -> Stage {
+        let declared = store.cx.durability.is_declared_protected();
         let disk = store.cx.disk_mut();
         let mut next = disk.superblock.clone();
         let next_seq = disk.journal.next_seq();
-        if self.may_have_lost_writes(&next) && !Bug::IgnoreDoubt.fires() {
+        if self.raises_doubt(&next, declared) && !Bug::IgnoreDoubt.fires() {
             next.doubt_at = next_seq;
         } else if next.doubt_at != 0 && Bug::ForgetDoubt.fires() {
             next.doubt_at = 0;

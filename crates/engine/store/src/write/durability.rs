@@ -42,6 +42,10 @@ impl Durability {
         self.settings = settings;
     }
 
+    pub fn is_declared_protected(&self) -> bool {
+        self.settings.power_loss_protected
+    }
+
     /// Returns true if every completed write is durable.
     pub fn is_write_through(&self) -> bool {
         self.uncached || self.settings.power_loss_protected

@@ -33,7 +33,19 @@ pub struct Bench {
 }
 impl Bench {
     pub fn open(medium: Medium, params: MountParams) -> Bench {
-        let mut bench = Bench { medium, store: Store::new(params), now: Time(1), seen: Vec::new() };
+        Bench::mount(medium, Store::new(params))
+    }
+
+    /// Like [`open`](Self::open), for a drive that is declared as protected against power loss.
+    pub fn open_protected(medium: Medium, params: MountParams) -> Bench {
+        let settings = store::event::DeviceSettings { power_loss_protected: true, ..Default::default() };
+        let mut store = Store::new(params);
+        store.handle(Time(1), Event::Device(settings));
+        Bench::mount(medium, store)
+    }
+
+    fn mount(medium: Medium, store: Store) -> Bench {
+        let mut bench = Bench { medium, store, now: Time(1), seen: Vec::new() };
         bench.settle();
         while !bench.store.is_mounted() && !bench.store.has_failed() {
             assert_ne!(bench.store.next_wake(), Time::NEVER, "the mount is stuck");

@@ -176,7 +176,7 @@ fn a_cache_that_is_enabled_while_mounted_is_flushed_and_remembered() {
     assert!(!is_durable(&bench.write(2, 32, 2, 1)));
     assert_eq!(commit(&mut bench, 3, 1).ops, FLUSHED);
     bench.medium.power_loss(&mut |_| 0);
-    let bench = Bench::open(bench.medium, without_cache(2, 12));
+    let bench = Bench::open_protected(bench.medium, without_cache(2, 12));
     assert_eq!(bench.opened().in_doubt, [BRANCH], "although the power loss has disabled the cache again");
     assert_survive(bench, &[1, 2, 3]);
 }

@@ -237,13 +237,15 @@ fn doubt_considers_the_cache_setting_of_the_previous_mount() {
     bench.write(1, 0, 1, 1);
     bench.medium.power_loss(&mut |_| 0);
     let through = |boot, mount| MountParams { volatile_cache: false, ..params(boot, mount) };
-    let mut bench = Bench::open(bench.medium, through(2, 11));
+    let mut bench = Bench::open_protected(bench.medium, through(2, 11));
     assert_eq!(bench.opened().in_doubt, [BRANCH]);
     bench.event(Event::Confirmed);
     assert_eq!(bench.request(5, scope(), Request::ClearDoubt), [Reply::Done]);
-    let bench = Bench::open(bench.medium, through(3, 12));
+    let bench = Bench::open_protected(bench.medium, through(3, 12));
     assert!(bench.opened().in_doubt.is_empty(), "without a cache, completed writes are durable");
-    let bench = Bench::open(bench.medium, params(4, 13));
+    let undeclared = Bench::open(bench.medium.clone(), through(4, 13));
+    assert_eq!(undeclared.opened().in_doubt, [BRANCH], "the drive's own claim is not enough");
+    let bench = Bench::open_protected(bench.medium, params(4, 13));
     assert_eq!(bench.opened().in_doubt, [BRANCH], "the cache is enabled again");
 }
 

@@ -74,7 +74,7 @@ impl World {
                     branch.watermarks.durable, self.session.durable
                 ));
             }
-            self.session.doubt |= power && self.reports_cache();
+            self.session.doubt |= power;
             let may_have_ended = std::mem::take(&mut self.session.doubt_ending) && !power;
             if branch.in_doubt != self.session.doubt && !may_have_ended && (self.session.doubt || power) {
                 return Err(format!("in doubt: {} instead of {}", branch.in_doubt, self.session.doubt));
