@@ -188,6 +188,96 @@ fn a_repeated_reconciliation_does_not_bring_back_discarded_data() {
     assert_reads(&mut cluster, 2, 2, [OLD[0], NEW[1], (2 * EXTENT + 4096, 2)]);
 }
 
+/// Returns a volume that is open as export 1 on node 4, which has no replica. Its first block was written as 1, and flushed
+/// as 2. Then all replicas lost power, and node 1 lost the second write. The drives of `uncached` claim to have no cache.
+fn after_outage(uncached: &[u32], pause: Span) -> (Cluster, BranchId) {
+    let (mut cluster, branch) = with_nodes_and_volume(4, 1);
+    for &node in uncached {
+        stop(&mut cluster, node);
+        cluster.host(node).hides_cache = true;
+        cluster.start(node);
+    }
+    cluster.run(Span::secs(30));
+    cluster.open(4, 1, "v");
+    cluster.write(4, 1, 0, &[1; 4096]);
+    cluster.run(pause);
+    cluster.host(1).media[0].persist_completed();
+    ignore_flushes(&mut cluster, &[1]);
+    cluster.write(4, 1, 0, &[2; 4096]);
+    cluster.execute(4, 1, GuestOp::Flush, Span::secs(8)).unwrap();
+    cluster.run(pause);
+    assert!(cluster.metad.is_healthy(branch));
+    cluster.host(1).media[0].power_loss(&mut |_| 0);
+    cluster.host(1).media[0].honor_flushes();
+    NODES.into_iter().for_each(|node| cluster.power_off(node));
+    (cluster, branch)
+}
+
+/// Restarts the guest of [`after_outage`], and expects the second write on all replicas.
+#[track_caller]
+fn assert_flushed_write_survives(cluster: &mut Cluster, branch: BranchId) {
+    cluster.kill(4);
+    cluster.start(4);
+    cluster.run(Span::secs(20));
+    cluster.open(4, 2, "v");
+    assert_heals(cluster, branch);
+    assert_eq!(cluster.read(4, 2, 0, 4096)[0], 2);
+}
+
+#[test]
+fn a_drive_that_hides_its_cache_does_not_win_reconciliation() {
+    let (mut cluster, branch) = after_outage(&[1], Span(0));
+    NODES.into_iter().for_each(|node| cluster.start(node));
+    assert_flushed_write_survives(&mut cluster, branch);
+}
+
+#[test]
+fn a_drive_that_hides_its_cache_is_no_witness_against_replicas_in_doubt() {
+    let (mut cluster, branch) = after_outage(&[1], Span::secs(5));
+    NODES.into_iter().for_each(|node| cluster.start(node));
+    cluster.run(Span::secs(20));
+    assert_flushed_write_survives(&mut cluster, branch);
+}
+
+#[test]
+fn a_drive_that_hides_its_cache_is_no_witness_against_nodes_that_boot_later() {
+    let (mut cluster, branch) = after_outage(&NODES, Span::secs(5));
+    cluster.start(1);
+    cluster.run(Span::secs(30));
+    [2, 3].into_iter().for_each(|node| cluster.start(node));
+    assert_flushed_write_survives(&mut cluster, branch);
+}
+
+/// The write goes to another block of the extent, before or after node 1 has returned.
+#[test]
+fn a_write_does_not_make_the_first_replica_to_return_look_current() {
+    for resent in [true, false] {
+        let (mut cluster, branch) = after_outage(&[], Span::secs(5));
+        cluster.start(1);
+        if !resent {
+            cluster.run(Span::millis(300));
+        }
+        cluster.submit_write(4, 1, 4096, &[3; 4096]);
+        cluster.run(Span::secs(5));
+        [2, 3].into_iter().for_each(|node| cluster.start(node));
+        assert_flushed_write_survives(&mut cluster, branch);
+    }
+}
+
+#[test]
+fn a_guest_outlives_a_power_loss_of_all_replicas_only_on_uncached_drives_that_are_declared() {
+    for declared in [true, false] {
+        let (mut cluster, _) = after_outage(&NODES, Span::secs(5));
+        [2, 3].into_iter().for_each(|node| cluster.host(node).power_loss_protected = declared);
+        NODES.into_iter().for_each(|node| cluster.start(node));
+        cluster.run(Span::secs(20));
+        assert_eq!(cluster.is_broken(1), !declared);
+        if declared {
+            assert_eq!(cluster.read(4, 1, 0, 4096)[0], 2);
+        }
+    }
+}
+
 #[test]
 fn a_snapshot_is_compared_even_if_the_heads_agree() {
     for pause_ms in [0, 5000] {

@@ -10,6 +10,7 @@
 
 use crate::context::{Context, Phase};
 use crate::index::{DriveIx, OpId, Slot, SlotSet, Table};
+use crate::membership::chunk::Replica;
 use proto::limits::BLOCKS_PER_EXTENT;
 use proto::message::Request;
 use proto::record::Checksum;
@@ -92,7 +93,7 @@ impl Write {
     /// Sends the write to one replica, preceded by the chunk's configuration if the replica lacks it.
     fn transmit(&self, cx: &mut Context, slot: Slot) {
         let replica = &cx.members[self.chunk()][slot];
-        if cx.peers.is_reachable(replica.drive) {
+        if cx.peers.is_reachable(replica.drive) && !awaits_witness(cx, self.chunk(), replica) {
             let record = Record { incarnation: replica.location.incarnation, ..self.record.clone() };
             let payload = self.payload.clone().unwrap_or_else(Payload::empty);
             cx.send_configuration(self.chunk(), slot);
@@ -479,6 +480,18 @@ impl WriteWindow {
             assert!(durable <= committed, "the durable watermark exceeds the committed one");
             assert!(committed <= self.version(self.last_seq), "a write is committed that was never sent");
         }
+    }
+}
+
+/// Whether an in-sync replica is in doubt, and no sound one responds that would justify dropping it.
+///
+/// The next session may then reconcile from this replica. A write would give it the newest version of an extent, although
+/// its drive may have lost flushed blocks there. The write waits until the replica is dropped or the session ends.
+fn awaits_witness(cx: &Context, index: ChunkIndex, replica: &Replica) -> bool {
+    cx.peers.is_in_doubt(replica) && cx.is_serving() && {
+        let chunk = &cx.members[index];
+        chunk.in_sync.contains(replica.slot)
+            && !chunk.replicas(cx.sound_replicas(index)).any(|other| cx.peers.is_responsive(other.drive))
     }
 }
 

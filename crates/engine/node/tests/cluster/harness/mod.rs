@@ -59,6 +59,10 @@ pub struct Host {
     process: ProcessNumber,
     boot_count: u8,
     pub media: Vec<Medium>,
+    /// Whether the drives claim to have no volatile cache, from their next mount on.
+    pub hides_cache: bool,
+    /// Whether the drives are declared as protected against power loss, from their next mount on.
+    pub power_loss_protected: bool,
     /// A paused process gets no input until it is resumed, as with `SIGSTOP`.
     pub paused: bool,
     /// While set, I/O that the process submits never completes.
@@ -260,7 +264,7 @@ impl Cluster {
         let params = DriveParams {
             handle,
             size: host.medium(handle).size(),
-            volatile_cache: host.medium(handle).is_volatile(),
+            volatile_cache: host.medium(handle).is_volatile() && !host.hides_cache,
             path: format!("n{node}/drive{}", handle % HANDLE_STRIDE),
             mount_id,
             previously_failed: host.failed_drives.contains(&handle),
@@ -269,6 +273,7 @@ impl Cluster {
             settings: store::event::DeviceSettings {
                 io_timeout: IO_TIMEOUT,
                 fua: true,
+                power_loss_protected: host.power_loss_protected,
                 ..Default::default()
             },
         };
