@@ -248,7 +248,7 @@ mod tests {
             (os(30), false, "read-only"),
             (os(111), true, "reachable"),
             (os(116), true, "reachable"),
-            (format!("{CACHING_MOUNT} noac"), false, "Unmount"),
+            (format!("{CACHING_MOUNT} noac"), false, "unmount"),
             (FUSE_MOUNT.into(), false, "accept that risk"),
             (untrusted, false, "--ca-file"),
             ("non-2xx status code: 503 Service Unavailable".into(), true, "reachable"),
