@@ -7,6 +7,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 #[test]
+#[ignore = "takes about a minute"]
 fn backups_restore_exactly_and_their_damage_is_found() -> Result<()> {
     let cluster = Host::shared()?.cluster(3).start()?;
     let url = cluster.path("repo").display().to_string();

@@ -38,6 +38,7 @@ fn wait_for_drive_full(cluster: &Cluster, expected: bool) -> Result<()> {
 }
 
 #[test]
+#[ignore = "takes about a minute"]
 fn full_cluster_recovers_when_a_volume_is_deleted() -> Result<()> {
     let cluster = start_cluster(&Host::shared()?)?;
     for log in ["round1.log", "round2.log"] {

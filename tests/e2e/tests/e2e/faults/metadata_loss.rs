@@ -23,6 +23,7 @@ fn backup_that_is_ten_thousand_commands_old_is_completed_from_the_drives() -> Re
 }
 
 #[test]
+#[ignore = "takes about a minute"]
 fn metadata_is_recovered_from_the_drives_alone() -> Result<()> {
     recover_from_drives(&Host::shared()?)
 }

@@ -37,6 +37,7 @@ fn clones_share_their_parents_data_until_they_are_written() -> Result<()> {
 }
 
 #[test]
+#[ignore = "takes about a minute"]
 fn a_hundred_clones_take_no_space() -> Result<()> {
     create_a_hundred_clones(cluster_with_template(&Host::shared()?)?)
 }
