@@ -9,6 +9,7 @@ pub use common::{BRANCH, scope};
 use medium::Medium;
 use proto::message::{BlockState, Reply, Request, RequestFrame, Scope, View};
 use proto::*;
+use store::event::DeviceSettings;
 use store::event::{Failure, MountInfo};
 use store::{Effect, Event, IoId, MountParams, Store};
 
@@ -33,19 +34,21 @@ pub struct Bench {
 }
 impl Bench {
     pub fn open(medium: Medium, params: MountParams) -> Bench {
-        Bench::mount(medium, Store::new(params))
+        Bench::mount(medium, params, None)
     }
 
     /// Like [`open`](Self::open), for a drive that is declared as protected against power loss.
     pub fn open_protected(medium: Medium, params: MountParams) -> Bench {
-        let settings = store::event::DeviceSettings { power_loss_protected: true, ..Default::default() };
-        let mut store = Store::new(params);
-        store.handle(Time(1), Event::Device(settings));
-        Bench::mount(medium, store)
+        let settings = DeviceSettings { power_loss_protected: true, ..Default::default() };
+        Bench::mount(medium, params, Some(settings))
     }
 
-    fn mount(medium: Medium, store: Store) -> Bench {
-        let mut bench = Bench { medium, store, now: Time(1), seen: Vec::new() };
+    fn mount(medium: Medium, params: MountParams, settings: Option<DeviceSettings>) -> Bench {
+        let mut bench = Bench { medium, store: Store::new(params), now: Time(1), seen: Vec::new() };
+        if let Some(settings) = settings {
+            bench.collect_effects();
+            bench.event(Event::Device(settings));
+        }
         bench.settle();
         while !bench.store.is_mounted() && !bench.store.has_failed() {
             assert_ne!(bench.store.next_wake(), Time::NEVER, "the mount is stuck");
