@@ -5,7 +5,7 @@ use e2e::binaries::workspace_root;
 
 /// The file with the values, relative to the workspace.
 pub const FILE: &str = "deploy/release.toml";
-/// A Debian package must have a maintainer with an address. RFC 2606 reserves `.invalid`, so this one reaches nobody.
+/// A Debian package must have a maintainer with an address. RFC 2606 reserves `.invalid`, so mail to this one is never delivered.
 const NO_MAINTAINER: &str = "The blockd authors <unpublished@blockd.invalid>";
 
 /// The contents of [`FILE`]. A value that has not been chosen is empty.

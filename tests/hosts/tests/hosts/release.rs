@@ -1,4 +1,4 @@
-//! The output of `cargo xtask release`, used as a stranger would use it.
+//! The output of `cargo xtask release`, used as a new user would use it.
 
 use crate::{boot, read, with_logs, write};
 use anyhow::{Context, Result, ensure};
