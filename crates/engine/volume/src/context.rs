@@ -154,12 +154,13 @@ impl Context {
     }
 
     /// Whether the chunk can do without its leaving replicas: `copies` nodes hold a replica that stays,
-    /// responds and is not in doubt. Otherwise a leaving replica may be the only good copy.
-    pub fn can_remove_leaving(&self, chunk: ChunkIndex) -> bool {
+    /// responds, satisfies `is_alive` and is not in doubt. Otherwise a leaving replica may be the only good copy.
+    pub fn can_remove_leaving(&self, chunk: ChunkIndex, is_alive: impl Fn(DriveIx) -> bool) -> bool {
         let chunk = &self.members[chunk];
         let sound = chunk.select(chunk.in_sync, |replica| {
             replica.state == MemberState::InSync
                 && self.peers.is_responsive(replica.drive)
+                && is_alive(replica.drive)
                 && !replica.deficient
                 && !self.peers.is_in_doubt(replica)
         });

@@ -43,6 +43,8 @@ pub(crate) enum Purpose {
     Size(u64),
     /// Clear the drive's in-doubt flag for this branch.
     EndDoubt,
+    /// Check that the drive still runs the process that sent its fence report.
+    ConfirmReport,
     /// Get the fingerprint of one replica.
     Compare(RoundId, Slot),
     /// Clear the drive's mark that its replicas of this branch are uncompared.

@@ -13,6 +13,7 @@
 use crate::context::{Context, Phase};
 use crate::event::Effect;
 use crate::index::{DriveIx, Key, Table};
+use crate::recovery::resync::end_doubt_if_resynced;
 use crate::rpc::{MetaPurpose, Purpose, backoff};
 use proto::bugs::Bug;
 use proto::control::MetaRequest;
@@ -40,6 +41,8 @@ struct DriveRecords {
     /// The records that the drive has not confirmed. They are sent one batch at a time, from the front.
     remaining: Vec<ChunkRecord>,
     in_flight: bool,
+    /// The session has tried to end the drive's doubt. The drive counts as failed if that does not succeed in time.
+    doubt_examined: bool,
     failed: bool,
 }
 
@@ -132,18 +135,28 @@ impl Provisioner {
             Creation::new(cx, uncreated.map(|(index, _)| index))
         });
         let timed_out = cx.now.since(creation.last_progress) > RESPONSE_TIMEOUT;
-        for (&drive, records) in
-            creation.drives.iter_mut().filter(|(_, records)| !records.remaining.is_empty())
-        {
+        let mut finished = true;
+        for (&drive, records) in &mut creation.drives {
+            // A drive keeps the doubt of an earlier power loss. If all replicas of a new chunk inherited it, the
+            // running guest would be fenced for a loss that never happened.
+            let in_doubt = cx.is_serving() && cx.peers[drive].in_doubt;
+            if records.remaining.is_empty() && !in_doubt {
+                continue;
+            }
             let absent = cx.peers.is_down(drive) && !cx.peers.is_reachable(drive);
             records.failed |= timed_out || absent || cx.peers[drive].failed;
-            if !records.failed && !records.in_flight && cx.peers.is_reachable(drive) {
+            finished &= records.failed;
+            if records.failed || records.in_flight || !cx.peers.is_reachable(drive) {
+                continue;
+            }
+            if !records.remaining.is_empty() {
                 records.in_flight = true;
                 let chunks = records.remaining.iter().take(RECORD_BATCH).cloned().collect();
                 cx.call_drive(drive, Purpose::Create, Request::Create { info: self.branch_info(cx), chunks });
+            } else if !std::mem::replace(&mut records.doubt_examined, true) {
+                end_doubt_if_resynced(cx, drive);
             }
         }
-        let finished = creation.drives.values().all(|records| records.failed || records.remaining.is_empty());
         if finished && !self.reporting && cx.now >= self.report_after {
             self.reporting = true;
             let failed = creation.drives.iter().filter(|(_, records)| records.failed);

@@ -405,7 +405,7 @@ impl FailureDetector {
         }
         // If the number of copies has been raised since, metad would refuse the removal forever.
         if change.cause == ChangeCause::Removed {
-            return cx.can_remove_leaving(chunk);
+            return cx.can_remove_leaving(chunk, |_| true);
         }
         // A drive that comes back after reporting a failure has still lost data.
         let Some(cause) = self.cause(cx, recovery, chunk, slot) else {

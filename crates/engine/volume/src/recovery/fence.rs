@@ -21,6 +21,8 @@ use std::collections::BTreeMap;
 
 /// The delay after a drive has refused a fence.
 const REFUSED_RETRY: Span = Span::millis(200);
+/// The age at which the report of a chunk's only in-sync replica must be confirmed before the session serves.
+const CONFIRM_AFTER: Span = Span::millis(100);
 
 #[derive(Clone, Debug, Default)]
 struct Fenced {
@@ -28,6 +30,8 @@ struct Fenced {
     report: Option<FenceReport>,
     /// The runs received so far. A long report arrives in several messages.
     runs: Vec<ReportedRun>,
+    /// When the report becomes old enough to need a confirmation. `None` once it has been confirmed.
+    confirm_at: Option<Time>,
 }
 
 /// The outcome of [`Recovery::end_doubt`].
@@ -102,6 +106,7 @@ impl Recovery {
         }
         cx.peers.set_uncompared(drive, report.uncompared);
         self.drives[drive].report = Some(report);
+        self.drives[drive].confirm_at = Some(cx.now + CONFIRM_AFTER);
         cx.dirty = true;
         true
     }
@@ -167,8 +172,9 @@ impl Recovery {
         }
         self.restarts += 1;
         self.discard_reports();
-        use Purpose::{EndDoubt, Fence, Flush, Reconcile};
-        cx.rpc.cancel(|call| matches!(call.purpose, Fence | Reconcile(..) | Flush | EndDoubt));
+        use Purpose::{ConfirmReport, EndDoubt, Fence, Flush, Reconcile};
+        cx.rpc
+            .cancel(|call| matches!(call.purpose, Fence | Reconcile(..) | Flush | EndDoubt | ConfirmReport));
         cx.members.forgive_out_of_space();
         cx.enter(Phase::Fencing);
         true
@@ -202,7 +208,7 @@ impl Recovery {
         let in_doubt: Vec<DriveIx> =
             cx.members.required_drives().filter(|&drive| cx.peers[drive].in_doubt).collect();
         if in_doubt.is_empty() {
-            return DoubtOutcome::Ended;
+            return self.confirm_reports(cx);
         }
         let may_have_lost =
             chunks_in_doubt(cx).any(|c| c.replicas(c.in_sync).all(|r| cx.peers.is_in_doubt(r)));
@@ -224,6 +230,34 @@ impl Recovery {
             }
         }
         DoubtOutcome::Waiting
+    }
+
+    /// Waits for a response from each drive that has an old report and holds the only in-sync replica of a chunk.
+    ///
+    /// The drive may have lost power while recovery was waiting for the other replicas. A guest that started now would
+    /// be fenced as soon as the drive returned.
+    fn confirm_reports(&self, cx: &mut Context) -> DoubtOutcome {
+        let mut outcome = DoubtOutcome::Ended;
+        for drive in cx.peers.drives() {
+            let is_old = self.drives[drive].confirm_at.is_some_and(|at| at <= cx.now);
+            let is_alone = |(chunk, _): (ChunkIndex, _)| cx.members[chunk].in_sync.len() == 1;
+            if cx.is_maintenance() || !is_old || !cx.members.in_sync_on(drive).any(is_alone) {
+                continue;
+            }
+            outcome = DoubtOutcome::Waiting;
+            let pending = cx.rpc.is_pending(drive, |purpose| matches!(purpose, Purpose::ConfirmReport));
+            if cx.peers.is_reachable(drive) && !pending {
+                cx.call_drive(drive, Purpose::ConfirmReport, Request::Credit { wanted: 0, probe: None });
+            }
+        }
+        outcome
+    }
+
+    /// Handles any response to the request of [`confirm_reports`](Self::confirm_reports). A new process would have
+    /// restarted recovery with its handshake.
+    pub fn report_confirmed(&mut self, cx: &mut Context, drive: DriveIx) {
+        self.drives[drive].confirm_at = None;
+        cx.dirty = true;
     }
 
     /// Handles metad's response to the report of a possible loss.

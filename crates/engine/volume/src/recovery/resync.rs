@@ -28,6 +28,7 @@ use crate::membership::failure_detector::FailureDetector;
 use crate::rpc::{AttemptId, Purpose, Token};
 use proto::bugs::Bug;
 use proto::control::ChangeCause;
+use proto::limits::LEASE_HOLDER_VALIDITY;
 use proto::message::{self, ChunkRecord, Request};
 use proto::{ChunkIndex, ConfigNumber, MemberState, ProcessNumber, Refusal, ReplicaLocation, Span, Time};
 use std::collections::BTreeMap;
@@ -153,6 +154,8 @@ pub(crate) enum Action {
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Resync {
+    /// The latest expiry of a lease that was requested before the settings last changed.
+    old_leases_end: Time,
     attempts: BTreeMap<ChunkIndex, Attempt>,
     last_number: u64,
     /// For each number of in-sync copies, where the round-robin scan of the degraded chunks continues.
@@ -263,6 +266,12 @@ impl Resync {
         has_room
     }
 
+    /// Notes that the number of copies may have changed. No replica is removed until those that stay have renewed their
+    /// leases, because a node that has just lost power still looks connected.
+    pub fn settings_changed(&mut self, now: Time) {
+        self.old_leases_end = now + LEASE_HOLDER_VALIDITY;
+    }
+
     /// Begins an attempt if the chunk needs another copy. If it has enough, returns the change that removes a
     /// leaving replica.
     pub fn heal(
@@ -272,6 +281,7 @@ impl Resync {
         window: &WriteWindow,
         detector: &FailureDetector,
         provisioner: &Provisioner,
+        leases: &dyn Leases,
     ) -> Option<Change> {
         let members = &cx.members[chunk];
         if members.proposal.is_some() || self.attempts.contains_key(&chunk) {
@@ -280,7 +290,11 @@ impl Resync {
         if members.is_fully_replicated(cx.attached.settings.copies) {
             let slot = members.in_state(MemberState::Leaving).next()?.slot;
             let removal = Change { slot, state: None, cause: ChangeCause::Removed, only_if_down: vec![] };
-            return cx.can_remove_leaving(chunk).then_some(removal);
+            return cx
+                .can_remove_leaving(chunk, |drive| {
+                    cx.lease_until(drive, leases) > cx.now.max(self.old_leases_end)
+                })
+                .then_some(removal);
         }
         // A drive that is down, overdue or recently slow may fail again. It is used only if writes wait for
         // it.
@@ -576,10 +590,13 @@ fn is_starved(cx: &Context, window: &WriteWindow, chunk: ChunkIndex, drive: Driv
     window.starved_chunks(cx, drive).any(|starved| starved == chunk)
 }
 
-/// Clears a drive's in-doubt flag once all its replicas have been resynced.
+/// Clears a drive's in-doubt flag once all its replicas have been resynced. A chunk that is still being created has no
+/// writes to lose, and needs no resync.
 pub(crate) fn end_doubt_if_resynced(cx: &mut Context, drive: DriveIx) {
-    let resynced =
-        |&chunk: &ChunkIndex| cx.members[chunk].in_sync_on(drive).is_some_and(|r| !cx.peers.is_in_doubt(r));
+    let resynced = |&chunk: &ChunkIndex| {
+        let chunk = &cx.members[chunk];
+        !chunk.is_created() || chunk.in_sync_on(drive).is_some_and(|r| !cx.peers.is_in_doubt(r))
+    };
     if cx.peers[drive].in_doubt && cx.is_serving() && cx.members.chunks_on(drive).iter().all(resynced) {
         cx.call_drive(drive, Purpose::EndDoubt, Request::ClearDoubt);
     }

@@ -31,6 +31,7 @@ impl Session {
         let settings_changed = settings.revision > self.cx.attached.settings.revision;
         if settings_changed {
             self.cx.attached.settings = settings;
+            self.resync.settings_changed(self.cx.now);
         }
         for (chunk, configuration) in chunks {
             let is_newer = |known: &Chunk| configuration.number > known.number;
@@ -225,18 +226,18 @@ impl Session {
             }
         }
         if !self.seal.blocks_resync() || Bug::SealLeavesAttempt.is_enabled() {
-            self.heal_degraded_chunks();
+            self.heal_degraded_chunks(leases);
         }
         self.resync.measure_rate(self.cx.now);
     }
 
-    fn heal_degraded_chunks(&mut self) {
+    fn heal_degraded_chunks(&mut self, leases: &dyn Leases) {
         for (copies, chunk) in self.resync.plan_scan(&self.cx) {
             if !self.resync.scan_to(copies, chunk) {
                 return;
             }
             if let Some(change) =
-                self.resync.heal(&mut self.cx, chunk, &self.window, &self.detector, &self.provisioner)
+                self.resync.heal(&mut self.cx, chunk, &self.window, &self.detector, &self.provisioner, leases)
             {
                 self.propose(chunk, change);
             }

@@ -139,6 +139,7 @@ impl Session {
                 cx.peers.record_size(drive, size);
                 cx.dirty = true;
             }
+            (Purpose::ConfirmReport, _) => self.recovery.report_confirmed(cx, drive),
             (Purpose::EndDoubt, Reply::Done) => {
                 cx.peers.end_doubt(drive);
                 cx.dirty = true;
@@ -218,6 +219,7 @@ impl Session {
             Purpose::CheckAbsence(_) | Purpose::MarkCompared => {
                 self.query_refused(call, token, refusal, None)
             }
+            Purpose::ConfirmReport => self.recovery.report_confirmed(cx, drive),
             // Any other refusal comes from the drive itself, which shows that it serves.
             Purpose::Ping if !is_unavailable(refusal) => self.drive_serves_again(drive),
             Purpose::Ping
@@ -290,7 +292,7 @@ impl Session {
             // The senders of these requests notice by themselves that they need to repeat them.
             Purpose::Flush | Purpose::Fence | Purpose::Size(_) | Purpose::EndDoubt | Purpose::Credits => {}
             Purpose::BeginResync(_) | Purpose::CreateTarget(_) | Purpose::Copy(_) => {}
-            Purpose::Relink(_) | Purpose::Ping | Purpose::Abandoned => {}
+            Purpose::Relink(_) | Purpose::Ping | Purpose::Abandoned | Purpose::ConfirmReport => {}
         }
     }
 

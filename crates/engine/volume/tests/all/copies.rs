@@ -130,6 +130,32 @@ fn surplus_replicas_are_removed_only_while_the_remaining_one_responds() {
 }
 
 #[test]
+fn surplus_replicas_stay_while_the_remaining_one_is_connected_but_grants_no_lease() {
+    let mut world = written_world(5, 1);
+    world.run_rounds(400);
+    world.hosts[0].leases.0.remove(&NodeId(3));
+    keep_only(&mut world, 3);
+    run(&mut world, 0, &[1, 2], 200);
+    assert_eq!([1, 2].map(|node| state(&world, 0, node)), [Some(Leaving); 2]);
+    world.run_rounds(600);
+    assert_eq!([1, 2, 3].map(|node| state(&world, 0, node)), [None, None, Some(InSync)]);
+}
+
+#[test]
+fn a_new_guest_waits_for_the_only_replica_if_it_fell_silent_during_recovery() {
+    let mut world = two_copies(3);
+    world.crash(NodeId(1), false);
+    world.set_down_drives(vec![DriveId(10)]);
+    let host = world.attach(NodeId(3), SessionKind::Guest);
+    run(&mut world, host, &[2, 3], 20);
+    run(&mut world, host, &[3], 300);
+    assert_eq!(state(&world, 0, 1), Some(Stale));
+    assert!(!world.session().is_serving());
+    run(&mut world, host, &[2, 3], 20);
+    assert!(world.session().is_serving());
+}
+
+#[test]
 fn a_removal_is_withdrawn_when_the_number_of_copies_is_raised_again() {
     let mut world = written_world(5, 1);
     world.withhold = |request| matches!(request, MetaRequest::Propose { .. });

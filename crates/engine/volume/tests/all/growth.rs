@@ -159,6 +159,20 @@ fn a_new_session_serves_the_existing_chunks_and_finishes_the_growth() {
     assert_eq!(read_and_wait(&mut world, 1, 1), [11]);
 }
 
+#[test]
+fn a_new_chunk_does_not_inherit_the_doubt_of_an_earlier_power_loss() {
+    let mut world = serving_world(4);
+    world.power_off(&[4, 5]);
+    world.start_node(4);
+    world.start_node(5);
+    let to = grow_in_metad(&mut world, 1, &[4, 5]);
+    notify_session(&mut world, to);
+    run_until_size(&mut world, 2 * CHUNK);
+    world.run_rounds(400);
+    assert_eq!(world.hosts[0].closed, None);
+    write_and_wait(&mut world, CHUNK / 4096, 11);
+}
+
 /// Grows the volume at random times while links and sessions fail. No acknowledged write may be lost.
 fn walk(seed: u64) {
     let mut rng = Rng::seeded(seed);
