@@ -30,7 +30,7 @@ const FILES: usize = 3;
 const ALL_VOLUMES: [&str; 4] = [VOLUMES[0], VOLUMES[1], "bank", "files"];
 
 /// A run of at least this many milliseconds must exercise every activity in `REQUIRED_ACTIVITY`.
-const LONG_RUN_MS: u64 = 300_000;
+pub const LONG_RUN_MS: u64 = 300_000;
 const REQUIRED_ACTIVITY: [&str; 9] = [
     "power cuts",
     "pages lost or torn",

@@ -1,6 +1,7 @@
 //! The fault plan, a pure function of the seed, and the cluster state that a set of active faults requires.
 
 use crate::rng::Rng;
+use crate::run::LONG_RUN_MS;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -10,6 +11,8 @@ pub const METADS: u32 = 3;
 const WARMUP_MS: u64 = 2_000;
 /// The earliest time of the first corruption fault and the minimum interval between two, in milliseconds.
 const CORRUPTION_TIMES_MS: (u64, u64) = (40_000, 120_000);
+/// The time for which a write waits while a full drive frees space, with a margin, in milliseconds.
+pub const SPACE_WAIT_MS: u64 = 12_000;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -157,7 +160,11 @@ fn lane(
             rng.shuffle(&mut round);
             round.pop().expect("the list of kinds is not empty")
         });
-        let length_ms = length(rng, kind);
+        let mut length_ms = length(rng, kind);
+        // A long run must see writes fail for lack of space.
+        if kind == Kind::Full && until_ms >= LONG_RUN_MS {
+            length_ms += SPACE_WAIT_MS;
+        }
         if at_ms + length_ms > until_ms {
             return all;
         }

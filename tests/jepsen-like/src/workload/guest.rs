@@ -1,6 +1,7 @@
 //! The register and log workloads. Every written block is stamped with its operation's ID, and the `oracle`
 //! crate checks the recorded reads for linearizability.
 
+use crate::faults::plan::SPACE_WAIT_MS;
 use crate::history::History;
 use crate::rng::Rng;
 use crate::workload::attachment::{Connector, Placement};
@@ -196,9 +197,12 @@ impl Guest<'_> {
                 self.complete(placement, request, result);
                 served = true;
             }
-            if let Some(request) =
-                in_flight.values().find(|request| request.issued.elapsed() > REQUEST_TIMEOUT)
-            {
+            let timeout = if self.history.may_be_full() {
+                Duration::from_millis(SPACE_WAIT_MS)
+            } else {
+                REQUEST_TIMEOUT
+            };
+            if let Some(request) = in_flight.values().find(|request| request.issued.elapsed() > timeout) {
                 if attachment == placement && self.history.must_complete(request.issued) {
                     self.history.anomaly(format!(
                         "{}: {:?} hangs on n{}",

@@ -20,14 +20,14 @@ fn history_is_valid_after_twenty_seconds_of_faults() -> Result<()> {
 }
 
 #[test]
-#[ignore = "takes ten minutes; needs root"]
-fn history_is_valid_after_four_minutes_of_faults_with_two_seeds() -> Result<()> {
+#[ignore = "takes twelve minutes; needs root"]
+fn history_is_valid_after_five_minutes_of_faults_with_two_seeds() -> Result<()> {
     let host = Host::optimized_with_test_tools()?;
     prerequisites::require(&[prerequisites::CLIENTS, prerequisites::FAULT_INJECTION].concat())?;
-    for seed in 1..=2 {
+    for seed in [2, 57] {
         let mut jepsen = host.command("jepsen-like");
         let summary =
-            jepsen.words(&format!("--minutes 4 --seed {seed} --binaries")).arg(host.bin_dir()).run()?;
+            jepsen.words(&format!("--minutes 5 --seed {seed} --binaries")).arg(host.bin_dir()).run()?;
         println!("seed {seed}: {summary}");
     }
     Ok(())
