@@ -216,17 +216,17 @@ impl Session {
             }
             Purpose::Presence(section) => self.query_refused(call, token, refusal, Some(section.chunk)),
             Purpose::Compare(round, _) => self.query_refused(call, token, refusal, Some(round.chunk)),
-            Purpose::CheckAbsence(_) | Purpose::MarkCompared => {
+            // The drive has erased its replicas since it reported them.
+            Purpose::EndDoubt if refusal == Refusal::UnknownReplica && cx.is_recovering() => {
+                self.restart_recovery()
+            }
+            Purpose::CheckAbsence(_) | Purpose::MarkCompared | Purpose::EndDoubt => {
                 self.query_refused(call, token, refusal, None)
             }
             Purpose::ConfirmReport => self.recovery.report_confirmed(cx, drive),
             // Any other refusal comes from the drive itself, which shows that it serves.
             Purpose::Ping if !is_unavailable(refusal) => self.drive_serves_again(drive),
-            Purpose::Ping
-            | Purpose::EndDoubt
-            | Purpose::Abandoned
-            | Purpose::Size(_)
-            | Purpose::Relink(_) => {}
+            Purpose::Ping | Purpose::Abandoned | Purpose::Size(_) | Purpose::Relink(_) => {}
         }
     }
 
