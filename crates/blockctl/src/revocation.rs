@@ -1,4 +1,4 @@
-//! Reports where a revocation is not yet in force.
+//! Warns where the replacement of a credential, a role or a grant is not yet in force. metad checks deletions itself.
 //!
 //! A daemon without a leader keeps its NBD connections and its recent tokens, so that guests and monitoring survive a
 //! lost quorum. Only the administrator can tell whether such a daemon is stopped or cut off.
@@ -34,7 +34,7 @@ impl Unreached {
         Ok(all)
     }
 
-    /// Only prints the daemons. It suits a command that also gives access, whose new secret a script must not discard.
+    /// Prints the daemons. The command still succeeds, because a script must not discard its new secret.
     pub fn warn(&self) {
         if !self.0.is_empty() {
             eprintln!(
@@ -44,14 +44,5 @@ impl Unreached {
                 self.0.join("; ")
             );
         }
-    }
-
-    /// Prints the daemons, adds them to the JSON, and makes the command fail if there are any.
-    pub fn report(&self, mut output: Output) -> Output {
-        self.warn();
-        if !self.0.is_empty() {
-            output.json.insert("not_in_force".into(), json!(self.0));
-        }
-        output.fail_unless(self.0.is_empty())
     }
 }

@@ -50,6 +50,14 @@ pub struct Driver {
     pub recorder: Arc<Recorder>,
 }
 
+/// A node's last two contacts with this leader. The opening of its current watch stream counts, and each heartbeat since.
+pub struct NodeContacts {
+    pub name: String,
+    pub is_up: bool,
+    pub latest: Option<Instant>,
+    pub previous: Option<Instant>,
+}
+
 /// The driver task has ended, which happens only during shutdown.
 #[derive(Debug, thiserror::Error)]
 #[error("metad is shutting down")]
@@ -115,8 +123,30 @@ impl Driver {
                 caller.entry.detail = if *force { "force".into() } else { String::new() };
                 task.service.set_caller(token, caller);
             }
+            if let MetaRequest::Heartbeat { process, .. } = &request
+                && let Some(watch) = task.watches.get_mut(&from)
+                && watch.process == *process
+            {
+                watch.previous_contact = Some(watch.latest_contact);
+                watch.latest_contact = Instant::now();
+            }
             task.nodes.insert(token, done);
             task.event(ServiceEvent::Node { from, token, request });
+        });
+        wait.await.map_err(|_| ShuttingDown)
+    }
+
+    /// Returns the contacts of every node in the cluster.
+    pub async fn node_contacts(&self) -> Result<Vec<NodeContacts>, ShuttingDown> {
+        let (done, wait) = oneshot::channel();
+        send(&self.calls, move |task| {
+            let nodes = task.state.nodes().iter().map(|(id, node)| NodeContacts {
+                name: node.name.clone(),
+                is_up: node.down.is_none(),
+                latest: task.watches.get(id).map(|watch| watch.latest_contact),
+                previous: task.watches.get(id).and_then(|watch| watch.previous_contact),
+            });
+            let _ = done.send(Vec::from_iter(nodes));
         });
         wait.await.map_err(|_| ShuttingDown)
     }
@@ -193,6 +223,10 @@ impl Driver {
 struct WatchStream {
     /// Distinguishes this stream from a later one for the same node.
     number: u64,
+    process: ProcessNumber,
+    /// See [`NodeContacts`].
+    latest_contact: Instant,
+    previous_contact: Option<Instant>,
     updates: mpsc::Sender<WatchUpdate>,
     /// The task that waits for the reader to disconnect. It holds a sender, so it must be aborted for the
     /// stream to end.
@@ -354,7 +388,15 @@ impl Task {
             send(&calls, move |task| task.close_watch(node, number));
         })
         .abort_handle();
-        self.watches.insert(node, WatchStream { number, updates, close_watcher });
+        let stream = WatchStream {
+            number,
+            process,
+            latest_contact: Instant::now(),
+            previous_contact: None,
+            updates,
+            close_watcher,
+        };
+        self.watches.insert(node, stream);
         self.event(ServiceEvent::WatchOpened { node, process });
     }
 

@@ -92,9 +92,8 @@ impl Command {
             Command::Delete { name } => {
                 let change = context.destructive_change(&format!("delete user {name}"), &name)?;
                 let request = v1::DeleteUserRequest { name: name.clone(), request_id: request_id() };
-                let unreached = Unreached::daemons(context).await?;
                 change.send(request, Rpc::delete_user).await?;
-                Ok(unreached.report(change.done("user.delete/1", format!("Deleted user {name}"))))
+                Ok(change.done("user.delete/1", format!("Deleted user {name}")))
             }
         }
     }

@@ -23,6 +23,7 @@ pub mod provisioning;
 pub mod quorum;
 pub mod raft;
 mod records;
+mod revocation;
 mod snapshots;
 mod watch;
 

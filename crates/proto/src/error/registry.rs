@@ -77,6 +77,11 @@ error_codes! {
     /// must hold `client-key.pem`, `client-cert.pem` and `ca-cert.pem`.
     INVALID_CLIENT_CONFIG = 2107, FAILURE, "Invalid configuration file or credential"
 
+    /// The grant, user or token is deleted, but the named daemons have not been in contact with the leader since.
+    /// A daemon that is cut off keeps its NBD connections, and lets old tokens read for up to two hours. Make sure
+    /// that these daemons are stopped, or reconnect them. Do not repeat the request.
+    REVOCATION_NOT_IN_FORCE = 2108, FAILURE, "Revocation is saved but not yet in force"
+
     /// A host belongs to one cluster, under one name and address. To move it to another address, see
     /// `docs/guides/nodes-and-drives.md#change-ip-addresses`.
     /// To start over, run `blockctl node remove` on another host, and then

@@ -26,9 +26,8 @@ impl Command {
             Command::Revoke { name } => {
                 let change = context.change(&format!("revoke token {name}"))?;
                 let request = v1::RevokeApiTokenRequest { name: name.clone(), request_id: request_id() };
-                let unreached = Unreached::daemons(context).await?;
                 change.send(request, Rpc::revoke_api_token).await?;
-                Ok(unreached.report(change.done("token.revoke/1", format!("Revoked token {name}"))))
+                Ok(change.done("token.revoke/1", format!("Revoked token {name}")))
             }
         }
     }

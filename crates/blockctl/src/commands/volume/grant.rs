@@ -69,9 +69,8 @@ impl Revoke {
         let object = format!("volume {volume} from user {user}");
         let change = context.change(&format!("revoke {object}"))?;
         let request = v1::RevokeVolumeRequest { name: volume, user, request_id: request_id() };
-        let unreached = Unreached::nodes(context).await?;
         change.send(request, Rpc::revoke_volume).await?;
-        Ok(unreached.report(change.done("volume.revoke/1", format!("Revoked {object}"))))
+        Ok(change.done("volume.revoke/1", format!("Revoked {object}")))
     }
 }
 

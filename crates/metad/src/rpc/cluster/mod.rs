@@ -132,7 +132,7 @@ impl ClusterService for ClusterRpc {
 
     async fn delete_user(&self, request: Request<v1::DeleteUserRequest>) -> RpcResult<Done> {
         let v1::DeleteUserRequest { name, request_id } = request.into_inner();
-        self.perform(&request_id, AdminRequest::Access(AccessOp::UserDelete { name })).await
+        self.revoke_access(&request_id, AccessOp::UserDelete { name }).await
     }
 
     async fn invite_user(&self, request: Request<v1::InviteUserRequest>) -> RpcResult<v1::Invitation> {
@@ -352,7 +352,7 @@ impl ClusterService for ClusterRpc {
 
     async fn revoke_api_token(&self, request: Request<v1::RevokeApiTokenRequest>) -> RpcResult<Done> {
         let v1::RevokeApiTokenRequest { name, request_id } = request.into_inner();
-        self.perform(&request_id, AdminRequest::Access(AccessOp::Web(WebOp::TokenRevoke { name }))).await
+        self.revoke_access(&request_id, AccessOp::Web(WebOp::TokenRevoke { name })).await
     }
 
     async fn check_api_token(

@@ -173,7 +173,7 @@ pub async fn grant_volume(rpc: &ClusterRpc, args: v1::GrantVolumeRequest) -> Rpc
 
 pub async fn revoke_volume(rpc: &ClusterRpc, args: v1::RevokeVolumeRequest) -> RpcResult<Done> {
     let v1::RevokeVolumeRequest { name: volume, user, request_id } = args;
-    rpc.perform(&request_id, AdminRequest::Access(AccessOp::Revoke { volume, user })).await
+    rpc.revoke_access(&request_id, AccessOp::Revoke { volume, user }).await
 }
 
 pub async fn verify_volume(rpc: &ClusterRpc, args: v1::VerifyVolumeRequest) -> RpcResult<v1::Verification> {

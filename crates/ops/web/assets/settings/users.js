@@ -6,6 +6,7 @@ import { h } from '../dom.js';
 import * as format from '../format.js';
 import { action, actionColumn, badge, effects, listCard, muted } from '../widgets.js';
 
+const REVOCATION_NOT_IN_FORCE = 'E2108';
 const DAY_MS = 86400000;
 const ROLES = {
   viewer: 'Viewer: changes nothing',
@@ -83,20 +84,19 @@ const changeRole = task(async ({ name, role }) => ({
     ),
 }));
 
-/** Deletes a user or a token, and names the daemons that cannot learn of it. It asks first, because the caller may lose access. */
+/** Deletes a user or a token. If some daemons have not learned of it, the dialog must not offer to try again. */
 async function revoke(target, done) {
-  const { nodes } = await getAll('/nodes');
-  const unreached = [
-    ...nodes.filter((node) => !node.up && !node.flap_damping_ms).map(({ name }) => `Node ${name} is down`),
-    ...state.overview.cluster.checks.filter(({ code }) => code === 'METAD_DOWN').map(({ text }) => text),
-  ];
-  await request('DELETE', target);
-  if (unreached.length === 0) return done;
-  return {
-    title: `${done}, but not yet everywhere`,
-    text: 'A daemon that is only cut off may still give access. Make sure that these are stopped, or reconnect them.',
-    fields: effects(...unreached),
-  };
+  try {
+    await request('DELETE', target);
+    return done;
+  } catch (error) {
+    if (error.code !== REVOCATION_NOT_IN_FORCE) throw error;
+    return {
+      title: `${done}, but not yet everywhere`,
+      text: 'A daemon that is only cut off may still give access. Make sure that these are stopped, or reconnect them.',
+      fields: effects(error.message),
+    };
+  }
 }
 
 const deleteUser = task(({ name, role, login, tokens, expires_ms: certificate }) => ({

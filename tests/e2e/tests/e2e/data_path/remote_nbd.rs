@@ -1,6 +1,7 @@
 //! NBD over TCP with QEMU, libnbd and the `client` crate: TLS is required, and a user gets only what is granted.
 
 use super::{open, tls_uri, write};
+use crate::monitoring::http::Https;
 use crate::random_bytes;
 use anyhow::{Context, Result, ensure};
 use client::nbd_client::{Client, Error, Settings};
@@ -133,10 +134,20 @@ fn revocation_fails_and_names_the_node_that_it_cannot_reach() -> Result<()> {
     let cluster = start()?;
     cluster.ctl("volume grant v u")?;
     cluster.ctl("token create t")?;
+    cluster.ctl("volume grant other u")?;
+    let admin = Https::new(&cluster)?;
+    eventually(60, || admin.get("/api/v1/volumes")?.expect(200))?;
+
+    // The node's connections stay open, and it is not marked down yet.
+    cluster.signal("n1", "STOP")?;
+    let error = admin.send("DELETE", "/api/v1/volumes/other/grants/u", &[], None)?.expect(409)?.json()?;
+    ensure!(error["code"] == "E2108" && error.string("message")?.contains("node n1"), "{error}");
+    assert_eq!(cluster.show("other")?["grants"], json!([]));
+
     cluster.kill("n1")?;
     wait_until("the node to be down", 60, || Ok(cluster.json("node list")?["nodes"][0]["up"] == false))?;
     for command in ["volume revoke v u", "user delete u --yes", "token revoke t"] {
-        cluster.command(command).outcome()?.exit_code(1)?.mentions(&["not yet in force", "node n1"])?;
+        cluster.command(command).outcome()?.exit_code(1)?.mentions(&["E2108", "node n1"])?;
     }
     assert_eq!(cluster.show("v")?["grants"], json!([]));
     cluster.destroy()
