@@ -22,6 +22,13 @@
           {{ blockd_upgrade_node if blockd_package_host.has_node and not blockd_upgrade_allow_interruption | bool else '' }}
         timeout: "{{ blockd_upgrade_timeout }}"
 
+    - name: Accept the risks of an upgrade from 0.1.0
+      ansible.builtin.copy:
+        content: ""
+        dest: /etc/blockd/allow-drive-conversion
+        mode: "0644"
+      when: blockd_upgrade_allow_drive_conversion | bool
+
     - name: Restart the node with the new version
       block:
         - name: Turn maintenance on

@@ -33,13 +33,12 @@ fn the_previous_release_is_upgraded_while_guests_write() -> Result<()> {
         hosts[2].sh("systemctl start blockd")?;
         wait_for_cluster(&hosts[0], 3, 3, 3)?;
 
-        hosts[0].sh("blockctl cluster config set hold_level=on")?;
         ansible.play("upgrade", &inventory, "")?.failed_with("allow-drive-conversion")?;
-        ensure!(installed_packages(hosts)? == old, "drives were converted although the level was held");
-        hosts[0].sh("blockctl cluster config set hold_level=off")?;
+        ensure!(installed_packages(hosts)? == old, "drives were converted without consent");
 
         let guests = hosts.iter().map(Guest::start).collect::<Result<Vec<_>>>()?;
-        ensure!(ansible.play("upgrade", &inventory, "")?.changed_hosts()? == names(hosts));
+        let consent = "-e blockd_upgrade_allow_drive_conversion=true";
+        ensure!(ansible.play("upgrade", &inventory, consent)?.changed_hosts()? == names(hosts));
         eventually(120, || {
             let versions = hosts[0].blockctl("cluster versions")?;
             let is_upgraded = |daemon: &serde_json::Value| {

@@ -104,6 +104,7 @@ pub fn upgrade(admin: &Host, host: &Host) -> Result<()> {
     note(&format!("Upgrading {name}"))?;
     ctl(admin, &format!("node maintenance on {name}"))?;
     patiently(|| ctl(admin, &format!("node ok-to-stop {name}")))?;
+    host.sh("touch /etc/blockd/allow-drive-conversion")?;
     host.install(&hosts::package()?)?;
     patiently(|| ctl(admin, &format!("node maintenance off {name}")))?;
     wait_for_recovery(admin)
