@@ -26,6 +26,8 @@ pub const ADDRESS_HEADER: &str = "blockd-client-address";
 /// How long a daemon relies on its own knowledge of a token. It cannot tell a lost quorum from being cut off, in which
 /// case it misses revocations.
 pub const OUTAGE_GRACE: Duration = Duration::from_hours(1);
+/// How often a daemon asks the leader whether the tokens that it remembers are still valid.
+pub const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long to wait for the leader if the token has been valid before.
 const KNOWN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -127,6 +129,27 @@ impl Authenticator {
         }
     }
 
+    /// Forgets each remembered token soon after its revocation, so that a later outage does not make it valid again.
+    /// Never returns. `lookup` is as for [`check`](Self::check).
+    pub async fn follow_revocations<F>(&self, lookup: impl Fn(Fingerprint) -> F)
+    where
+        F: Future<Output = Option<CheckApiTokenResponse>>,
+    {
+        loop {
+            sleep(RECHECK_INTERVAL).await;
+            self.known().tokens.retain(|_, entry| entry.used_at.elapsed() < REMEMBERED_FOR);
+            let hashes = Vec::from_iter(self.known().tokens.keys().copied());
+            for hash in hashes {
+                let Ok(Some(response)) = timeout(KNOWN_TIMEOUT, lookup(Fingerprint(hash))).await else {
+                    break;
+                };
+                if response.token.is_none() {
+                    self.known().tokens.remove(&hash);
+                }
+            }
+        }
+    }
+
     async fn look_up_unknown(
         &self,
         lookup: impl Future<Output = Option<CheckApiTokenResponse>>,
@@ -159,6 +182,15 @@ mod tests {
             server.known().tokens.values_mut().for_each(|entry| entry.trusted_until -= OUTAGE_GRACE / 2);
             assert_eq!(server.check(hash, std::future::ready(None)).await.is_ok(), is_accepted);
         }
+    }
+
+    #[tokio::test]
+    async fn an_outage_does_not_revive_a_token_that_was_not_used_since_its_revocation() {
+        let (hash, server) = (Fingerprint::of(b"a"), Authenticator::default());
+        let leader = |token| std::future::ready(Some(CheckApiTokenResponse { token }));
+        server.check(hash, leader(Some(ApiToken::default()))).await.unwrap();
+        timeout(RECHECK_INTERVAL * 2, server.follow_revocations(|_| leader(None))).await.unwrap_err();
+        assert_eq!(server.check(hash, std::future::ready(None)).await, Err(Rejection::Unverifiable));
     }
 
     #[tokio::test]

@@ -24,6 +24,10 @@ struct Site {
 pub async fn serve(listener: Listener, member: Arc<Member>, control: Handle) {
     let tls = member.metad.tls().clone();
     let site = Arc::new(Site { member, tokens: Authenticator::default(), control });
+    let follower = site.clone();
+    site.control.spawn(async move {
+        follower.tokens.follow_revocations(|hash| follower.member.metad.check_api_token(hash)).await;
+    });
     let page = axum::routing::get(move |request: Request| site.clone().metrics(request));
     let other = || async { (StatusCode::NOT_FOUND, "This port serves only /metrics.\n") };
     let router = axum::Router::new().route("/metrics", page).fallback(other);

@@ -26,6 +26,10 @@ impl ClusterRpc {
     pub(crate) async fn revoke_access(&self, id: &[u8], op: AccessOp) -> RpcResult<Done> {
         let concerns_metads = !matches!(op, AccessOp::Revoke { .. });
         let done = self.perform(id, AdminRequest::Access(op)).await?;
+        if concerns_metads {
+            // Each daemon forgets the token at its next check.
+            sleep(api::tokens::RECHECK_INTERVAL).await;
+        }
         let committed = Instant::now();
         let mut unreached = Vec::new();
         if concerns_metads {

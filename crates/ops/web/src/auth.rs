@@ -170,6 +170,11 @@ pub async fn authenticate(app: &App, credential: Credential) -> Result<Caller> {
     }
 }
 
+/// Keeps revoked tokens out of those that this metad would accept without a leader.
+pub async fn follow_revocations(app: Arc<App>) {
+    app.authenticator.follow_revocations(|hash| look_up(&app, hash)).await;
+}
+
 /// Renews the lease of the request's connection.
 pub fn trust(request: &Parts) {
     if let Some(client) = request.extensions.get::<api::https::Client>() {

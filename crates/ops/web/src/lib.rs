@@ -50,6 +50,7 @@ pub fn router(monitor: Arc<Monitor>) -> axum::Router {
     let app = Arc::new(app::App::new(monitor));
     tokio::spawn(app.targets.follow(app.monitor.view()));
     tokio::spawn(app.clone().follow_site());
+    tokio::spawn(auth::follow_revocations(app.clone()));
     routes::router(&app)
         .layer(map_response(async |response| with_headers(error::ensure_json(response).await)))
         .with_state(app)
