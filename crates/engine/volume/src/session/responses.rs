@@ -156,9 +156,7 @@ impl Session {
             (
                 Purpose::Presence(_) | Purpose::FindAbsent(..) | Purpose::FindWritten(..),
                 Reply::Map { runs },
-            ) => {
-                self.scan_ended(call, Some(&runs));
-            }
+            ) => self.scan_ended(call, Some(&runs)),
             (Purpose::CheckAbsence(round), Reply::Absence { any }) => self.absence_checked(round, Some(any)),
             (Purpose::Relink(round), Reply::Done) => {
                 cx.dirty = true;
