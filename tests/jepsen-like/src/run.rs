@@ -2,9 +2,10 @@
 //! back, and reports the verdict.
 
 use crate::cluster::{Cluster, ClusterHandle};
+use crate::faults::full;
 use crate::faults::nemesis::{ExecutedFault, Nemesis};
 use crate::faults::network::Network;
-use crate::faults::{full, plan};
+use crate::faults::plan::{self, LONG_RUN_MS};
 use crate::history::{self, History, micros};
 use crate::options::{EXIT_ANOMALY, Options, skip};
 use crate::report::Report;
@@ -29,8 +30,7 @@ const BANK: usize = 2;
 const FILES: usize = 3;
 const ALL_VOLUMES: [&str; 4] = [VOLUMES[0], VOLUMES[1], "bank", "files"];
 
-/// A run of at least this many milliseconds must exercise every activity in `REQUIRED_ACTIVITY`.
-pub const LONG_RUN_MS: u64 = 300_000;
+/// The activities that a run of at least [`LONG_RUN_MS`] must exercise.
 const REQUIRED_ACTIVITY: [&str; 9] = [
     "power cuts",
     "pages lost or torn",

@@ -1,7 +1,6 @@
 //! The fault plan, a pure function of the seed, and the cluster state that a set of active faults requires.
 
 use crate::rng::Rng;
-use crate::run::LONG_RUN_MS;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -11,6 +10,8 @@ pub const METADS: u32 = 3;
 const WARMUP_MS: u64 = 2_000;
 /// The earliest time of the first corruption fault and the minimum interval between two, in milliseconds.
 const CORRUPTION_TIMES_MS: (u64, u64) = (40_000, 120_000);
+/// The length from which a run must exercise every kind of activity, in milliseconds.
+pub const LONG_RUN_MS: u64 = 300_000;
 /// The time for which a write waits while a full drive frees space, with a margin, in milliseconds.
 pub const SPACE_WAIT_MS: u64 = 12_000;
 
