@@ -25,7 +25,7 @@ const DRIVE_FILE: &str = "drive0";
 /// The subdirectory of a node that holds its `forgetful` file system.
 const FORGETFUL: &str = "forgetful";
 /// Flushes are blocked for this long before a power cut.
-const FLUSH_HOLD: Duration = Duration::from_millis(200);
+const FLUSH_HOLD: Duration = Duration::from_millis(500);
 /// The time allowed for a new daemon to become ready.
 const READY_TIMEOUT_SECS: u64 = 60;
 /// The timeout of a command. It exceeds every wait that the commands themselves perform.

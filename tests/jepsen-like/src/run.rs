@@ -81,6 +81,7 @@ pub fn run(options: &Options, dir: &Path) -> Result<u8> {
         history: &test.history,
         threshold: full::Threshold::new(test.handle.clone()),
         start: test.start,
+        is_long_run: options.length_ms() >= LONG_RUN_MS,
         rng: test.rng(9),
         corrupted_node: None,
         executed: Vec::new(),

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Writes must succeed again within this time after the drives stop being full.
 const FULL_GRACE: Duration = Duration::from_secs(5);
-/// A corruption fault is skipped unless all volumes become healthy within this time.
+/// A corruption fault or a power cut is skipped unless all volumes become healthy within this time.
 const HEALTHY_TIMEOUT: Duration = Duration::from_secs(20);
 /// Guests get this long to encounter corruption before verification searches for it.
 const VERIFY_DELAY: Duration = Duration::from_secs(2);
@@ -41,6 +41,8 @@ pub struct Nemesis<'a> {
     pub history: &'a History,
     pub threshold: Threshold,
     pub start: Instant,
+    /// Whether the run must exercise every kind of activity.
+    pub is_long_run: bool,
     pub rng: Rng,
     /// The node whose drive is corrupted. It is always the same one, because blocks that only a snapshot
     /// references are not read and may stay bad.
@@ -68,10 +70,12 @@ impl Nemesis<'_> {
                     fault.nodes = self.cluster.leader().into_iter().collect();
                 }
                 // Losing unflushed data is survivable only if nothing else is wrong.
-                if fault.kind == Kind::Power
-                    && (!active.is_empty() || !self.cluster.may_cut_power(self.volumes))
-                {
-                    fault.kind = Kind::Machine;
+                if fault.kind == Kind::Power {
+                    let begun = Instant::now();
+                    if !before.is_empty() || !active.is_empty() || !self.prepare_power_cut()? {
+                        fault.kind = Kind::Machine;
+                    }
+                    waited += begun.elapsed();
                 }
                 eprintln!("{:7.1} s  {fault}", self.start.elapsed().as_secs_f64());
                 self.move_guests(&fault);
@@ -93,6 +97,20 @@ impl Nemesis<'_> {
             std::thread::sleep(POLL_INTERVAL);
         }
         Ok(())
+    }
+
+    /// Returns whether the power may be cut. A long run must include power cuts, so it waits for the cluster to
+    /// recover from the previous fault.
+    fn prepare_power_cut(&mut self) -> Result<bool> {
+        let until = Instant::now() + HEALTHY_TIMEOUT;
+        while !self.cluster.may_cut_power(self.volumes) {
+            if !self.is_long_run || Instant::now() >= until {
+                return Ok(false);
+            }
+            self.poll_not_full()?;
+            std::thread::sleep(RETRY_INTERVAL);
+        }
+        Ok(true)
     }
 
     /// Corrupts one drive under load, and waits until the corruption is repaired.
