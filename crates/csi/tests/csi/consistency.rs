@@ -3,6 +3,7 @@
 use crate::harness::{Plugin, Worker, can_mount, check_empty, start_cluster};
 use crate::requests::{self, Claim, Use};
 use anyhow::{Context, Result, ensure};
+use csi::v1::Snapshot;
 use csi::v1::volume_capability::access_mode::Mode;
 use e2e::{Cluster, Host, Run, eventually, send_signal, wait_until};
 use rustix::process::Signal;
@@ -30,8 +31,25 @@ struct Scenario<'a> {
 
 impl Scenario<'_> {
     fn snapshots_under_a_writer(&self, pod: &Use, count: usize) -> Result<()> {
-        let closed = &AtomicUsize::new(0);
+        let closed = AtomicUsize::new(0);
+        (0..count).try_for_each(|number| {
+            let name = format!("{}-{number}", pod.claim.name);
+            let (snapshot, files) = self.snapshot_under_a_writer(pod, &name, &closed)?;
+            self.check_snapshot(&pod.claim, &name, &snapshot, files).context(name)
+        })
+    }
+
+    /// Returns a new snapshot, and the number of files that were closed before it was requested.
+    ///
+    /// The writer stops afterwards. If it ran during the checks, a slow check would leave more files for the next one.
+    fn snapshot_under_a_writer(
+        &self,
+        pod: &Use,
+        name: &str,
+        closed: &AtomicUsize,
+    ) -> Result<(Snapshot, usize)> {
         let dir = &pod.target;
+        let before = closed.load(Ordering::SeqCst);
         std::thread::scope(|scope| {
             let (stop, stopped) = mpsc::channel::<()>();
             let writer = scope.spawn(move || {
@@ -42,25 +60,23 @@ impl Scenario<'_> {
                 }
                 anyhow::Ok(())
             });
-            let result = (0..count).try_for_each(|number| {
-                let before = closed.load(Ordering::SeqCst);
-                wait_until("another file", 60, || Ok(closed.load(Ordering::SeqCst) > before))?;
-                let name = format!("{}-{number}", pod.claim.name);
-                self.check_snapshot(&pod.claim, &name, closed.load(Ordering::SeqCst)).context(name)
-            });
+            wait_until("another file", 60, || {
+                Ok(closed.load(Ordering::SeqCst) > before || writer.is_finished())
+            })?;
+            let files = closed.load(Ordering::SeqCst);
+            let response = self.controller.call(requests::create_snapshot(name, &pod.claim.name));
             drop(stop);
-            writer.join().expect("no panic").and(result)
+            writer.join().expect("no panic")?;
+            Ok((response?.snapshot.context("none")?, files))
         })
     }
 
-    /// Takes a snapshot, which must contain the first `files` files when it is restored as ReadOnlyMany.
-    fn check_snapshot(&self, source: &Claim, name: &str, files: usize) -> Result<()> {
-        let snapshot =
-            self.controller.call(requests::create_snapshot(name, &source.name))?.snapshot.context("none")?;
+    /// Restores a snapshot as ReadOnlyMany, checks that it contains the first `files` files, and deletes it.
+    fn check_snapshot(&self, source: &Claim, name: &str, snapshot: &Snapshot, files: usize) -> Result<()> {
         let shown = self.cluster.ctl(&format!("snapshot show {}@{name}", source.name))?;
         ensure!(shown.contains("quiesced"), "{shown}");
         let copy = Claim::new(name, source.kind).with_mode(Mode::MultiNodeReaderOnly);
-        self.controller.call(copy.restore(&snapshot, 300))?;
+        self.controller.call(copy.restore(snapshot, 300))?;
         let pod = copy.on(self.reader)?.start(self.controller)?;
         for index in 0..files {
             let found = fs::read_to_string(pod.target.join(index.to_string())).ok();
@@ -71,7 +87,7 @@ impl Scenario<'_> {
         self.check_file_system(source.kind, &self.reader.device(name)?.path)?;
         raw.stop(self.controller)?;
         self.controller.call(copy.delete())?;
-        self.controller.call(requests::delete_snapshot(&snapshot)).map(drop)
+        self.controller.call(requests::delete_snapshot(snapshot)).map(drop)
     }
 
     fn check_file_system(&self, kind: &str, device: &Path) -> Result<()> {
