@@ -5,6 +5,7 @@
 
 use crate::prelude::*;
 use crate::progress::Progress;
+use crate::watch;
 
 /// The time allowed for a session to open and accept the request.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(30);
@@ -71,8 +72,21 @@ impl Verify {
         let volume = &self.volume;
         let request = v1::VerifyVolumeRequest { name: volume.clone(), request_id: request_id(), repair };
         let (mut progress, mut last_report) = (Progress::new(), Instant::now());
+        let mut has_started = false;
         loop {
-            let state = control.call(request.clone(), Rpc::verify_volume).await?;
+            let state = match control.call(request.clone(), Rpc::verify_volume).await.map_err(Failure::from) {
+                // The node goes on verifying while the metads have no leader.
+                Err(error)
+                    if has_started && watch::is_transient(&error) && start.elapsed() < self.timeout =>
+                {
+                    progress.report(0, 0, || "waiting for a metad leader".to_owned());
+                    tokio::time::sleep(POLL_INTERVAL).await;
+                    last_report = Instant::now();
+                    continue;
+                }
+                result => result?,
+            };
+            has_started |= state.started;
             if state.finished {
                 return Ok(state);
             }
