@@ -41,11 +41,12 @@ pub enum Kind {
 pub struct Plan {
     rng: Xoshiro256PlusPlus,
     deck: Vec<Kind>,
+    corruptions: u64,
 }
 
 impl Plan {
     pub fn new(seed: u64) -> Plan {
-        Plan { rng: Xoshiro256PlusPlus::seed_from_u64(seed), deck: Vec::new() }
+        Plan { rng: Xoshiro256PlusPlus::seed_from_u64(seed), deck: Vec::new(), corruptions: 0 }
     }
 
     pub fn draw(&mut self, is_upgraded: bool) -> Fault {
@@ -60,8 +61,10 @@ impl Plan {
             self.deck.shuffle(&mut self.rng);
         };
         let first_host = if matches!(kind, Freeze | Isolate | SlowLink) { 0 } else { SPARED_HOSTS };
+        self.corruptions += u64::from(kind == Corrupt);
         Fault {
             kind,
+            first_block: self.corruptions,
             delay: Duration::from_secs(self.rng.random_range(0..60)),
             host: self.rng.random_range(first_host..HOSTS),
             // Long enough for the node to be marked down, and too short for systemd's watchdog.
@@ -75,6 +78,8 @@ pub struct Fault {
     /// The time from the start of its minute.
     pub delay: Duration,
     host: usize,
+    /// Where a corruption starts on the drive. It differs each time, because a repair leaves the damaged places unused.
+    first_block: u64,
     duration: Duration,
 }
 
@@ -98,7 +103,7 @@ impl Fault {
             Kind::Freeze => hold(&signal("STOP", "blockd metad"), &signal("CONT", "blockd metad"))?,
             Kind::Isolate | Kind::IsolateLeader => hold(ISOLATE, "nft delete table inet cut")?,
             Kind::SlowLink => hold(THROTTLE, "tc qdisc del dev host0 root")?,
-            Kind::Corrupt => corrupt_archive(lab, host)?,
+            Kind::Corrupt => corrupt_archive(lab, host, self.first_block)?,
             Kind::KillHost | Kind::LoseHost => {
                 if index == database::HOST {
                     database.crash(host)?;
@@ -151,13 +156,13 @@ impl Fault {
 }
 
 /// Damages the host's replica of a volume that no guest reads, and waits until the scrub has had it repaired.
-fn corrupt_archive(lab: &Lab, host: &Host) -> Result<()> {
+fn corrupt_archive(lab: &Lab, host: &Host, first_block: u64) -> Result<()> {
     let last_event = ctl(host, "events --limit 1")?.uint("events/0/number")?;
     let drive =
         File::options().read(true).write(true).open(lab.path(host.name()).join(crate::serial(host)))?;
     let mut block = [0; 4096];
     let mut damaged = 0;
-    for offset in (0..drive.metadata()?.len()).step_by(256 << 10) {
+    for offset in (first_block * 4096..drive.metadata()?.len()).step_by(256 << 10) {
         drive.read_exact_at(&mut block, offset)?;
         if block.iter().all(|byte| *byte == ARCHIVE_BYTE) {
             drive.write_all_at(&[0], offset)?;
