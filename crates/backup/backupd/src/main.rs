@@ -1,8 +1,10 @@
 //! Entry point of `blockd-backup`. The library crate describes its design.
 
+use anyhow::Context;
 use backupd::Options;
 use clap::Parser;
 use platform::LogFormat;
+use platform::heap::{self, Heaps};
 use std::process::ExitCode;
 
 const EXAMPLES: &str = "Examples:
@@ -37,6 +39,7 @@ fn main() -> ExitCode {
 fn run() -> anyhow::Result<ExitCode> {
     let arguments = Arguments::parse();
     platform::abort_on_panic();
+    heap::manage(Heaps::Shared).context("cannot start the thread that releases free memory")?;
     platform::logging::start(&arguments.log, arguments.log_format);
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     let result = runtime.block_on(backupd::run(arguments.options));

@@ -245,16 +245,3 @@ pub fn allocate(file: &File, size: u64) -> io::Result<()> {
     let r = unsafe { libc::posix_fallocate(file.as_raw_fd(), 0, len) };
     if r == 0 { Ok(()) } else { Err(io::Error::from_raw_os_error(r)) }
 }
-
-/// Tunes glibc's allocator to retain freed memory. Otherwise every large request would map new memory, and
-/// the page faults would cost more than the request itself. Call it before starting other threads.
-pub fn retain_freed_memory() {
-    /// The largest mmap threshold that glibc accepts, in bytes.
-    const THRESHOLD: libc::c_int = 32 << 20;
-    // SAFETY: `mallopt` takes only integers, and no other thread is running yet.
-    unsafe {
-        libc::mallopt(libc::M_MMAP_THRESHOLD, THRESHOLD);
-        libc::mallopt(libc::M_TRIM_THRESHOLD, 8 * THRESHOLD);
-        libc::mallopt(libc::M_TOP_PAD, THRESHOLD / 8);
-    }
-}

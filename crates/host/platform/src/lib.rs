@@ -4,6 +4,7 @@
 //! - [`config`] loads a TOML file and reports errors with the offending key.
 //! - [`devices`] lists, examines and measures block devices.
 //! - [`files`] locks and durably replaces the files of a state directory.
+//! - [`heap`] returns a daemon's free memory to the kernel.
 //! - [`installation`] configures, starts and stops this host's daemons.
 //! - [`keys`] has the cipher of encrypted volumes, and the wrapping keys in a file or in Vault.
 //! - [`logging`] writes rate-limited logfmt or JSON lines to stderr.
@@ -21,6 +22,7 @@ mod address;
 pub mod config;
 pub mod devices;
 pub mod files;
+pub mod heap;
 pub mod installation;
 pub mod keys;
 mod log_rotation;

@@ -6,10 +6,13 @@ use e2e::Host;
 const SIZE_MIB: usize = 1024;
 /// The limit on each backup daemon's peak memory. It is well below the size of the volume.
 const MEMORY_MAX: u64 = 300 * MIB;
+/// The limit on each backup daemon's private memory after its jobs have ended.
+const IDLE_MEMORY_MAX: u64 = 32 * MIB;
 
-fn peak_memory(pid: u32) -> Result<u64> {
+/// Returns a field of `/proc/PID/status`, such as `VmHWM:`, in bytes.
+fn memory(pid: u32, field: &str) -> Result<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).context("no VmHWM")?;
+    let line = status.lines().find_map(|line| line.strip_prefix(field)).context("no such field")?;
     Ok(line.trim().trim_end_matches(" kB").parse::<u64>()? << 10)
 }
 
@@ -26,8 +29,11 @@ fn a_large_volume_is_backed_up_and_restored_in_bounded_memory() -> Result<()> {
     cluster.ctl("volume delete v --now --with-snapshots --yes")?;
     check_restore(&cluster, &id, &guest.image)?;
     for pid in cluster.pids(Some("blockd-backup"))? {
-        let memory = peak_memory(pid)?;
-        ensure!(memory < MEMORY_MAX, "a backup daemon has used {} MiB", memory / MIB);
+        let peak = memory(pid, "VmHWM:")?;
+        ensure!(peak < MEMORY_MAX, "a backup daemon has used {} MiB", peak / MIB);
+        e2e::wait_until("a backup daemon to release its memory", 120, || {
+            Ok(memory(pid, "RssAnon:")? < IDLE_MEMORY_MAX)
+        })?;
     }
     cluster.destroy()
 }
