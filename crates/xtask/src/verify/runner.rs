@@ -196,7 +196,7 @@ impl Runner<'_> {
             let start = Instant::now();
             let result = self.variables(suite).and_then(|variables| match suite.work {
                 Work::Check(check) => check(),
-                Work::Tests(_) => self.run_test(&name, variables),
+                Work::Tests(_) => self.run_test(suite, &name, variables),
             });
             let duration = start.elapsed();
             eprintln!(
@@ -222,7 +222,7 @@ impl Runner<'_> {
     }
 
     /// Runs one test in a process of its own, with its output in a log file.
-    fn run_test(&self, full_name: &str, variables: Variables) -> Result<()> {
+    fn run_test(&self, suite: &Suite, full_name: &str, variables: Variables) -> Result<()> {
         let test = self.tests.iter().find(|test| test.full_name() == full_name).context("no such test")?;
         let logs = results::directory().join("logs");
         std::fs::create_dir_all(&logs)?;
@@ -233,8 +233,12 @@ impl Runner<'_> {
         let mut command = Command::new("setpriv");
         command
             .words("--pdeathsig TERM timeout --foreground --kill-after 1m")
-            .arg(format!("{}m", timeout_minutes(full_name)))
-            .arg(&test.program.executable);
+            .arg(format!("{}m", timeout_minutes(full_name)));
+        if suite.needs_root {
+            // A new namespace in another queue would otherwise copy this test's mounts, and keep their devices busy.
+            command.words("unshare --mount");
+        }
+        command.arg(&test.program.executable);
         command.words("--ignored --nocapture --exact").arg(&test.name).current_dir(&test.program.package_dir);
         // With `CI`, a test fails instead of being skipped.
         command.envs(variables).env("PATH", tools::path()?).env("CI", "true");
