@@ -122,6 +122,8 @@ pub fn use_new_features(admin: &Host) -> Result<()> {
     for volume in BUSY_VOLUMES {
         ctl(admin, &format!("volume set {volume} rewind=5m"))?;
     }
+    // A read cache of the default size may take the whole run to fill, which looks like a leak.
+    ctl(admin, "cache set --size 4MiB")?;
     patiently(|| ctl(admin, "repository upgrade nas"))?;
     // The cluster is not healthy until this key has been exported.
     patiently(|| ctl(admin, "key export --metadata /root/metadata.key"))?;

@@ -1,6 +1,6 @@
 //! Samples the daemons' resources and the used space, and finds the figures that rise.
 
-use super::cluster::{self, SPARED_HOSTS, ctl};
+use super::cluster::{self, HOSTS, SPARED_HOSTS, ctl};
 use super::evidence;
 use anyhow::Result;
 use e2e::{Json, eventually};
@@ -10,6 +10,8 @@ use std::io::Write;
 
 /// The figures that `usage.sh` prints, each with the growth that is allowed in addition to a tenth.
 const RESOURCES: [(&str, u64); 3] = [("memory", 4 << 20), ("descriptors", 2), ("threads", 2)];
+/// Other hosts keep their connections to a follower that they have asked for the leader, so these come and go.
+const FOLLOWER_CONNECTIONS: u64 = HOSTS as u64;
 /// A metad may have had one of its roles too briefly to show a trend.
 const SAMPLES_MIN: usize = 15;
 
@@ -63,6 +65,8 @@ impl Trends {
                 let role = if daemon == "metad" && index == leader { " (leader)" } else { "" };
                 for ((resource, slack), figure) in RESOURCES.into_iter().zip(figures.lines()) {
                     let name = format!("{} {daemon}{role} {resource}", host.name());
+                    let varies = daemon == "metad" && index != leader && resource == "descriptors";
+                    let slack = if varies { slack + FOLLOWER_CONNECTIONS } else { slack };
                     record(name, figure.parse()?, slack, index < SPARED_HOSTS)?;
                 }
             }
