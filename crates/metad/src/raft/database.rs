@@ -44,6 +44,9 @@ const FORMAT: u32 = 6;
 const OPEN_WAIT: Duration = Duration::from_secs(10);
 /// Maximum number of writes per transaction, which bounds the duration of a commit.
 const JOBS_PER_COMMIT: usize = 512;
+/// The size of redb's page cache in bytes. metad has the decoded state in memory and the kernel caches the file, so
+/// redb's default of 1 GiB would only hold a third copy.
+const CACHE_BYTES: usize = 1 << 20;
 
 #[derive(Debug, thiserror::Error)]
 pub enum DatabaseError {
@@ -122,7 +125,7 @@ impl Drop for Writer {
 fn create(path: &Path) -> Result<Database, redb::DatabaseError> {
     let deadline = Instant::now() + OPEN_WAIT;
     loop {
-        match Database::builder().create_with_backend(DatabaseFile::open(path)?) {
+        match Database::builder().set_cache_size(CACHE_BYTES).create_with_backend(DatabaseFile::open(path)?) {
             Err(redb::DatabaseError::DatabaseAlreadyOpen) if Instant::now() < deadline => {
                 std::thread::sleep(Duration::from_millis(10));
             }
