@@ -4,6 +4,7 @@ use anyhow::Context;
 use clap::Parser;
 use metad::config::{Config, LogFormat};
 use metad::host::Host;
+use platform::heap::Heaps;
 use platform::logging::FilterHandle;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -50,6 +51,9 @@ fn run() -> anyhow::Result<ExitCode> {
     platform::abort_on_panic();
     let log = platform::logging::start(&config.log, arguments.log_format.unwrap_or(config.log_format));
     platform::priority::raise();
+    // Raft must not wait for a heap that a thread of normal priority has locked. The dashboard's threads therefore get
+    // their own heaps, and the thread that releases memory inherits the raised priority.
+    platform::heap::manage(Heaps::PerThread).context("cannot start the thread that releases free memory")?;
     raise_file_limit();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
