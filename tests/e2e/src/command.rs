@@ -65,6 +65,14 @@ pub fn send_signal(pid: u32, signal: Signal) -> Result<()> {
     kill_process(process, signal).with_context(|| format!("cannot send {signal:?} to process {pid}"))
 }
 
+/// Returns a field of `/proc/PID/status`, such as `VmHWM`, in bytes.
+pub fn process_memory(pid: u32, field: &str) -> Result<u64> {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
+    let value = status.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
+    let value = value.with_context(|| format!("process {pid} has no {field}"))?;
+    Ok(value.trim().trim_end_matches(" kB").parse::<u64>()? << 10)
+}
+
 /// A background process that is killed when dropped.
 ///
 /// Its output is not read before [`Process::wait`], so the process blocks if it prints more than a pipe

@@ -62,7 +62,7 @@ mod wait;
 pub mod webdriver;
 
 pub use cluster::{Cluster, ClusterBuilder};
-pub use command::{Outcome, Process, Run, send_signal};
+pub use command::{Outcome, Process, Run, process_memory, send_signal};
 pub use host::Host;
 pub use json::Json;
 pub use wait::{eventually, settled, wait_until};

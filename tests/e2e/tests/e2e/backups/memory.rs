@@ -1,20 +1,13 @@
 //! The memory of backups and restores. `cargo xtask bench backups` measures their speed.
 
 use super::*;
-use e2e::Host;
+use e2e::{Host, process_memory};
 
 const SIZE_MIB: usize = 1024;
 /// The limit on each backup daemon's peak memory. It is well below the size of the volume.
 const MEMORY_MAX: u64 = 300 * MIB;
 /// The limit on each backup daemon's private memory after its jobs have ended.
 const IDLE_MEMORY_MAX: u64 = 32 * MIB;
-
-/// Returns a field of `/proc/PID/status`, such as `VmHWM:`, in bytes.
-fn memory(pid: u32, field: &str) -> Result<u64> {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
-    let line = status.lines().find_map(|line| line.strip_prefix(field)).context("no such field")?;
-    Ok(line.trim().trim_end_matches(" kB").parse::<u64>()? << 10)
-}
 
 #[test]
 #[ignore = "moves 3 GiB"]
@@ -29,10 +22,10 @@ fn a_large_volume_is_backed_up_and_restored_in_bounded_memory() -> Result<()> {
     cluster.ctl("volume delete v --now --with-snapshots --yes")?;
     check_restore(&cluster, &id, &guest.image)?;
     for pid in cluster.pids(Some("blockd-backup"))? {
-        let peak = memory(pid, "VmHWM:")?;
+        let peak = process_memory(pid, "VmHWM")?;
         ensure!(peak < MEMORY_MAX, "a backup daemon has used {} MiB", peak / MIB);
         e2e::wait_until("a backup daemon to release its memory", 120, || {
-            Ok(memory(pid, "RssAnon:")? < IDLE_MEMORY_MAX)
+            Ok(process_memory(pid, "RssAnon")? < IDLE_MEMORY_MAX)
         })?;
     }
     cluster.destroy()

@@ -14,6 +14,7 @@ mod guides;
 mod health;
 mod installation;
 mod just_stopped;
+mod metad_memory;
 mod old_names;
 mod pools;
 mod preflight;
