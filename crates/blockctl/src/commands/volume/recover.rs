@@ -1,7 +1,7 @@
 //! `blockctl volume recover`. See `docs/guides/recovery.md`.
 //!
 //! No step deletes anything. A snapshot is restored by a rollback with a safety snapshot. A backup is restored into a
-//! new volume, which takes the name only after it has been verified.
+//! new volume, after the old one has been renamed.
 
 use super::show::fault_text;
 use super::verify::Verify;
@@ -15,6 +15,8 @@ use std::io::IsTerminal;
 
 /// The number of recovery points in the text output.
 const POINTS_SHOWN: usize = 20;
+/// Joins the name of a volume that a backup has replaced and the time of that recovery.
+const PREVIOUS_INFIX: &str = "-before-";
 
 /// Diagnose a volume, and return it to a snapshot or a backup.
 ///
@@ -102,10 +104,17 @@ fn guest_node(volume: &v1::Volume) -> Option<&str> {
 
 async fn diagnose_missing(control: &Control, name: &str) -> Result<Vec<String>> {
     let trash = control.call(v1::ListTrashRequest {}, Rpc::list_trash).await?.volumes;
-    Ok(vec![match trash.iter().any(|volume| volume.name == name) {
+    let mut findings = vec![match trash.iter().any(|volume| volume.name == name) {
         true => format!("It is in the trash. To get it back unchanged, run: blockctl volume undelete {name}"),
         false => "It does not exist".into(),
-    }])
+    }];
+    let volumes = control.call(v1::ListVolumesRequest {}, Rpc::list_volumes).await?.volumes;
+    let prefix = format!("{name}{PREVIOUS_INFIX}");
+    let previous = volumes.into_iter().map(|volume| volume.name).filter(|old| old.starts_with(&prefix)).max();
+    findings.extend(previous.map(|old| {
+        format!("A recovery has kept its contents. If that recovery failed, run: blockctl volume rename {old} {name}")
+    }));
+    Ok(findings)
 }
 
 /// Lowers each date that exceeds a later one. The points are given oldest first, and a clock may have been wrong.
@@ -257,17 +266,13 @@ impl Recover {
             }
             (Some(repository), Some(volume)) => {
                 lines.extend(safety_snapshot(&change, volume, &suffix).await);
-                let (restored, old) =
-                    (format!("{name}-recovered-{suffix}"), format!("{name}-before-{suffix}"));
-                restore_backup(&change, repository, point, &restored, Some(name)).await?;
-                lines.push(validate(context, &restored).await?.replace(&restored, name));
-                lines.extend(swap(&change, volume, &restored, &old).await?);
+                let old = format!("{name}{PREVIOUS_INFIX}{suffix}");
+                replace(&change, repository, point, name, &old).await?;
+                lines.extend(inherit(&change, volume, &old).await?);
                 Some(old)
             }
         };
-        if point.repository.is_none() || replaced.is_none() {
-            lines.push(validate(context, target).await?);
-        }
+        lines.push(validate(context, target).await?);
         lines.insert(0, format!("Recovered volume {target} from {what}"));
         lines.extend(previous.iter().map(|previous| format!("The previous contents are in {previous}")));
         let json = json!({"volume": target, "point": point, "previous": previous});
@@ -323,12 +328,12 @@ async fn restore_backup(
     repository: &str,
     point: &Point,
     name: &str,
-    replaces: Option<&String>,
+    replaces: Option<&str>,
 ) -> Result<()> {
     let request = v1::StartRestoreRequest {
         repository: Some(repository.into()),
         backup: point.name.clone(),
-        replaces: replaces.cloned(),
+        replaces: replaces.map(Into::into),
         name: name.into(),
         request_id: request_id(),
         ..Default::default()
@@ -352,15 +357,26 @@ async fn validate(context: &Context, name: &str) -> Result<String> {
     .fix("recover from another snapshot or backup"))
 }
 
-/// Gives the volume `restored` the name and the snapshot policies of `volume`. Returns what it does not inherit.
-async fn swap(change: &Change, volume: &v1::Volume, restored: &str, old: &str) -> Result<Vec<String>> {
-    let name = &volume.name;
-    for (from, to) in [(name.as_str(), old), (restored, name)] {
+/// Renames the volume `name` to `old`, and restores a backup in its place. Undoes the rename if the restore fails.
+///
+/// The job passes the volume's backups and standbys to the new volume. The rename comes first, so that the name passes
+/// with them even if this command is interrupted, and so that no guest starts on the damaged contents meanwhile.
+async fn replace(change: &Change, repository: &str, point: &Point, name: &str, old: &str) -> Result<()> {
+    let rename = async |from: &str, to: &str| {
         let request = v1::RenameVolumeRequest { name: from.into(), to: to.into(), request_id: request_id() };
-        let fix =
-            format!("the backup is in volume {restored}; give it its name with `blockctl volume rename`");
-        change.send(request, Rpc::rename_volume).await.map_err(|error| error.fix(fix))?;
-    }
+        change.send(request, Rpc::rename_volume).await
+    };
+    rename(name, old).await?;
+    let Err(error) = restore_backup(change, repository, point, name, Some(old)).await else { return Ok(()) };
+    Err(match rename(old, name).await {
+        Ok(_) => error.cause(format!("volume {name} is unchanged")),
+        Err(_) => error.cause(format!("the previous contents of {name} are in volume {old}")),
+    })
+}
+
+/// Attaches the snapshot policies of `volume` to the volume that has taken its name. Returns what stays with `old`.
+async fn inherit(change: &Change, volume: &v1::Volume, old: &str) -> Result<Vec<String>> {
+    let name = &volume.name;
     let (mut notes, attached) = (Vec::new(), change.control().volume(name).await?.policies);
     for policy in volume.policies.iter().filter(|policy| !attached.contains(policy)) {
         let request = v1::AttachPolicyRequest {

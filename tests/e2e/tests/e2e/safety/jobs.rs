@@ -3,8 +3,8 @@
 use super::site::{self, check, ended, fill, submit};
 use crate::faults::metadata_loss::replace_all_metads;
 use crate::random_bytes;
-use anyhow::{Result, ensure};
-use e2e::{Cluster, Json, wait_until};
+use anyhow::{Context, Result, ensure};
+use e2e::{Cluster, Json, Run, wait_until};
 
 const SIZE: usize = 1 << 20;
 
@@ -99,6 +99,45 @@ fn backups_and_standbys_follow_the_volume_and_not_its_name() -> Result<()> {
     check(&first, first.json("standby add vm-1 --yes")?.string("safety_snapshots/0")?, &vec![8; SIZE])?;
     second.destroy()?;
     first.destroy()
+}
+
+#[test]
+#[ignore = "takes half a minute"]
+fn a_volume_keeps_its_backups_if_its_recovery_is_cancelled_or_interrupted() -> Result<()> {
+    let cluster = site::start(1)?;
+    let data = random_bytes(8 * SIZE);
+    let (good, damaged) = data.split_at(4 * SIZE);
+    cluster.create_volume("v", "4MiB")?;
+    fill(&cluster, "v", good)?;
+    cluster.ctl("backup create v")?;
+    let backups = backup_ids(&cluster, "v")?;
+    fill(&cluster, "v", damaged)?;
+    cluster.ctl("repository set r --bwlimit 200KB/s")?;
+    let start_recovery = || {
+        let command = cluster.command("volume recover v --from latest-backup --yes").start()?;
+        let job = e2e::eventually(60, || {
+            let jobs = cluster.json("job list")?;
+            let job =
+                jobs.list("jobs")?.iter().find(|job| job["kind"] == "restore" && job["state"] == "running");
+            Ok(job.with_context(|| format!("no restore is running: {jobs}"))?.string("job")?.to_owned())
+        })?;
+        wait_for_transfer(&cluster, &job).map(|()| (command, job))
+    };
+
+    let (command, job) = start_recovery()?;
+    cluster.ctl(&format!("job cancel {job} --yes"))?;
+    command.wait()?.mentions(&["volume v is unchanged"])?;
+    check(&cluster, "v", damaged)?;
+    assert_eq!(backup_ids(&cluster, "v")?, backups);
+
+    let (command, job) = start_recovery()?;
+    drop(command);
+    assert_eq!(ended(&cluster, &job)?["state"], "done");
+    check(&cluster, "v", good)?;
+    assert_eq!(backup_ids(&cluster, "v")?, backups);
+    let previous = cluster.volumes()?.into_iter().find(|name| name.starts_with("v-before-"));
+    check(&cluster, &previous.context("the previous contents are gone")?, damaged)?;
+    cluster.destroy()
 }
 
 #[test]
