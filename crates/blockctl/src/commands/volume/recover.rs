@@ -10,11 +10,14 @@ use crate::commands::job;
 use crate::commands::snapshot::{SEAL_TIMEOUT, time_suffix};
 use crate::prelude::*;
 use crate::values::SnapshotName;
+use schema::marks::BEFORE_ROLLBACK;
 use serde::Serialize;
 use std::io::IsTerminal;
 
 /// The number of recovery points in the text output.
 const POINTS_SHOWN: usize = 20;
+/// The prefix of the snapshot that precedes a recovery from a backup.
+const BEFORE_RECOVERY: &str = "before-recovery-";
 /// Joins the name of a volume that a backup has replaced and the time of that recovery.
 const PREVIOUS_INFIX: &str = "-before-";
 
@@ -54,6 +57,14 @@ struct Point {
 impl Point {
     fn kind(&self) -> &'static str {
         if self.repository.is_some() { "backup" } else { "snapshot" }
+    }
+
+    /// Returns whether `--from` selects this point. `latest-snapshot` skips the safety snapshots of earlier attempts,
+    /// because they hold the damage.
+    fn matches(&self, choice: &str) -> bool {
+        let snapshot = self.name.split_once('@').map_or("", |(_, snapshot)| snapshot);
+        let is_safety = [BEFORE_ROLLBACK, BEFORE_RECOVERY].iter().any(|prefix| snapshot.starts_with(prefix));
+        self.name == choice || (choice.strip_prefix("latest-") == Some(self.kind()) && !is_safety)
     }
 }
 
@@ -216,8 +227,7 @@ impl Recover {
                 return Ok(Output::new("volume.diagnosis/1", json, text + &hint));
             }
         };
-        let point =
-            points.iter().find(|point| point.name == choice || choice == format!("latest-{}", point.kind()));
+        let point = points.iter().find(|point| point.matches(&choice));
         let unknown = || {
             cannot(
                 name,
@@ -295,7 +305,7 @@ async fn roll_back(change: &Change, snapshot: &str) -> Result<String> {
     change.send(request, Rpc::rollback_volume).await?;
     wait_until_ready(change.control(), &snapshot.volume).await?;
     let snapshots = change.control().volume(&snapshot.volume).await?.snapshots;
-    let safety = snapshots.iter().rfind(|name| name.starts_with("before-rollback-"));
+    let safety = snapshots.iter().rfind(|name| name.starts_with(BEFORE_ROLLBACK));
     Ok(SnapshotName::new(&snapshot.volume, safety.map_or("", String::as_str)).to_string())
 }
 
@@ -317,7 +327,7 @@ async fn safety_snapshot(change: &Change, volume: &v1::Volume, suffix: &str) -> 
     if is_unreadable(volume) {
         return Some("No safety snapshot was taken, because the volume is not readable".into());
     }
-    let names = vec![SnapshotName::new(&volume.name, &format!("before-recovery-{suffix}"))];
+    let names = vec![SnapshotName::new(&volume.name, &format!("{BEFORE_RECOVERY}{suffix}"))];
     let request = v1::CreateSnapshotsRequest { names, request_id: request_id(), ..Default::default() };
     let error = change.send(request, Rpc::create_snapshots).await.err()?;
     Some(format!("No safety snapshot was taken: {}", error.message))

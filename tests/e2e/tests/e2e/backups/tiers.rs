@@ -161,6 +161,8 @@ fn recovery_keeps_the_current_contents(cluster: &Cluster, [old, current]: [&[u8]
     let recovered = cluster.json("volume recover data --from data@old --yes")?;
     check(cluster, "data", old)?;
     check(cluster, recovered.string("previous")?, current)?;
+    let preview = cluster.ctl("volume recover data --from latest-snapshot --dry-run")?;
+    ensure!(preview.contains("data@all"), "the latest snapshot must not be the safety snapshot: {preview}");
     let recovered = cluster.json("volume recover data --from latest-backup --yes")?;
     check(cluster, "data", current)?;
     check(cluster, recovered.string("previous")?, old)
