@@ -4,6 +4,7 @@ use super::access::{self, Choice, Source};
 use super::{Limit, with_progress};
 use crate::claim::ForKubernetes;
 use crate::commands::job::Waiting;
+use crate::commands::key::export_reminder;
 use crate::prelude::*;
 use transfer::check_creatable;
 
@@ -70,7 +71,8 @@ impl Restore {
             bwlimit: self.limit.bwlimit,
             request_id: request_id(),
         };
-        let output = self.waiting.run(&change, "backup.restore/2", request, Rpc::start_restore).await?;
+        let mut output = self.waiting.run(&change, "backup.restore/2", request, Rpc::start_restore).await?;
+        output.text += &export_reminder(&change.control().volume(&volume).await.unwrap_or_default());
         self.claim.finish(context, |listed| listed.name == volume, output).await
     }
 

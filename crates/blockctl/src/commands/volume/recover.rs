@@ -7,6 +7,7 @@ use super::show::fault_text;
 use super::verify::Verify;
 use super::wait_until_ready;
 use crate::commands::job;
+use crate::commands::key::export_reminder;
 use crate::commands::snapshot::{SEAL_TIMEOUT, time_suffix};
 use crate::prelude::*;
 use crate::values::SnapshotName;
@@ -286,7 +287,10 @@ impl Recover {
         lines.insert(0, format!("Recovered volume {target} from {what}"));
         lines.extend(previous.iter().map(|previous| format!("The previous contents are in {previous}")));
         let json = json!({"volume": target, "point": point, "previous": previous});
-        Ok(Output::new("volume.recover/1", json, lines.join("\n")))
+        let recovered = change.control().volume(target).await.unwrap_or_default();
+        let has_new_key = volume.is_none_or(|volume| volume.key != recovered.key);
+        let text = lines.join("\n") + &text_if(has_new_key, export_reminder(&recovered));
+        Ok(Output::new("volume.recover/1", json, text))
     }
 }
 
