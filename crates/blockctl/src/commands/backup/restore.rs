@@ -60,6 +60,9 @@ impl Restore {
         let (backup, volume) = (self.backup, self.volume.unwrap_or_default());
         let change = context.change(&format!("restore backup {backup} as volume {volume}"))?;
         self.claim.check(change.control(), Some(&volume)).await?;
+        if context.dry_run {
+            check_listed(change.control(), self.source.choice.repository.clone(), &backup).await?;
+        }
         let properties = values::unique_keys(&self.set)?.into_iter().collect();
         let request = v1::StartRestoreRequest {
             replaces: None,
@@ -114,6 +117,19 @@ impl Restore {
         let text = format!("Restored {what} to {file} ({}){warning}", format_size(backup.size));
         Ok(Output::new("backup.restore-file/1", json, text))
     }
+}
+
+/// Fails unless the cluster's catalog has the backup. A dry run starts no job that would search the repository.
+async fn check_listed(control: &Control, repository: Option<String>, backup: &str) -> Result<()> {
+    let request = v1::ListBackupsRequest { repository, name: Some(backup.into()) };
+    let catalog = control.call(request, Rpc::list_backups).await?;
+    if catalog.backups.is_empty() {
+        let message = format!("repository {} lists no backup {backup}", catalog.repository);
+        return Err(Failure::new(ErrorCode::BACKUP_NOT_FOUND, message)
+            .cause("a dry run knows only the backups that `backup list` shows")
+            .fix("blockctl backup list --refresh"));
+    }
+    Ok(())
 }
 
 /// Test that a backup can be restored, and measure how long that takes.

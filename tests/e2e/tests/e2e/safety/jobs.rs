@@ -111,6 +111,8 @@ fn a_volume_keeps_its_backups_if_its_recovery_is_cancelled_or_interrupted() -> R
     fill(&cluster, "v", good)?;
     cluster.ctl("backup create v")?;
     let backups = backup_ids(&cluster, "v")?;
+    cluster.ctl(&format!("backup restore {} --as w --dry-run", backups[0]))?;
+    cluster.command("backup restore unknown --as w --dry-run").outcome()?.mentions(&["lists no backup"])?;
     fill(&cluster, "v", damaged)?;
     cluster.ctl("repository set r --bwlimit 200KB/s")?;
     let start_recovery = || {
