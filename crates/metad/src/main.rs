@@ -54,6 +54,7 @@ fn run() -> anyhow::Result<ExitCode> {
     // Raft must not wait for a heap that a thread of normal priority has locked. The dashboard's threads therefore get
     // their own heaps, and the thread that releases memory inherits the raised priority.
     platform::heap::manage(Heaps::PerThread).context("cannot start the thread that releases free memory")?;
+    disable_huge_pages();
     raise_file_limit();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
@@ -63,6 +64,17 @@ fn run() -> anyhow::Result<ExitCode> {
         .context("cannot start the async runtime")?;
     runtime.block_on(serve(&config, arguments.config, log))?;
     Ok(ExitCode::SUCCESS)
+}
+
+/// Disables transparent huge pages. Each thread's heap would otherwise grow in steps of 2 MiB, which doubles the memory
+/// of an idle metad.
+fn disable_huge_pages() {
+    let [on, unused]: [libc::c_ulong; 2] = [1, 0];
+    // SAFETY: the call takes only integers, and changes no memory.
+    #[expect(unsafe_code, reason = "std does not wrap prctl")]
+    if unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, on, unused, unused, unused) } != 0 {
+        tracing::warn!(error = %std::io::Error::last_os_error(), "cannot disable transparent huge pages");
+    }
 }
 
 /// Raises the limit of open files to its maximum, because every node and client needs a connection.
