@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use client::control::{Control, Rpc, request_id};
 use client::v1::SetConfigRequest;
-use e2e::{Cluster, Host, Json, eventually, process_memory};
+use e2e::{Cluster, Host, Json, Run, eventually, process_memory};
 use std::time::Duration;
 
 /// The longest log is the audit log, with 50,000 records.
@@ -58,6 +58,13 @@ fn mean_memory(cluster: &Cluster) -> Result<u64> {
 fn changes_and_elections_take_no_more_memory_once_the_logs_are_full() -> Result<()> {
     let cluster = Host::optimized()?.cluster(3).start()?;
     cluster.ctl("user create operator --role admin --output operator")?;
+    // At their real-time priority, three busy metads would starve the tests that run beside this one.
+    for pid in cluster.pids(Some("metad"))? {
+        // The command fails if a thread ends meanwhile.
+        eventually(30, || {
+            cluster.program("chrt").words(&format!("--all-tasks --other --pid 0 {pid}")).run()
+        })?;
+    }
     let empty = mean_memory(&cluster)?;
     change_setting(&cluster, FILLING_CHANGES)?;
     let full = mean_memory(&cluster)?;
