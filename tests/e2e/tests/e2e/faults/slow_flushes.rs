@@ -59,11 +59,12 @@ fn a_low_latency_volume_commits_at_the_speed_of_the_fast_drives() -> Result<()> 
     println!(
         "median commit in us: all fast {all_fast:.0}, slowed {slowed:.0}, moved {moved:.0}, new {created:.0}"
     );
-    // The bound follows the injected delay, so that it does not depend on the machine's speed.
+    // A commit either waits for the injected delay or does not. The bound lies halfway between the two cases,
+    // because other load on the machine can double the latency of the fast drives.
     ensure!(slowed > 10_000.0, "the slow drive has not delayed the ordinary volume");
     ensure!(
-        moved.max(created) < all_fast + slowed / 10.0,
-        "a low-latency volume is slower than the fast drives"
+        moved.max(created) < f64::midpoint(all_fast, slowed),
+        "a low-latency volume still waits for the slow drive"
     );
     cluster.kill(&node)?;
     cluster.destroy()
