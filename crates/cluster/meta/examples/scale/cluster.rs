@@ -114,8 +114,10 @@ impl Cluster {
                         let (response, index) = (self.commit(&command), self.state.header().applied);
                         events.push_back(ServiceEvent::Applied { proposal, index, response });
                     }
+                    // The model needs none of these lists. With 1,000 nodes, they would fill gigabytes of the inbox.
                     ServiceEffect::Push {
-                        update: WatchUpdate::Nodes(_) | WatchUpdate::Access(_), ..
+                        update: WatchUpdate::Nodes(_) | WatchUpdate::Access(_) | WatchUpdate::Down(_),
+                        ..
                     } => {}
                     ServiceEffect::Push { node, update } => self.inbox.push_back((node, update)),
                     response => reply = Some(response),
