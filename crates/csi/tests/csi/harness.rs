@@ -253,7 +253,7 @@ impl<'a> Worker<'a> {
     /// Kills the volume's mapper. The next call that maps the volume starts another.
     pub fn kill_mapper(&self, volume: &str) -> Result<()> {
         let pid = fs::read_to_string(self.freeze_note(volume).with_file_name("alive"))?;
-        self.cluster.program("kill").args(["-KILL", pid.trim()]).run()?;
+        e2e::send_signal(pid.trim().parse()?, rustix::process::Signal::KILL)?;
         wait_until("the mapper to exit", 60, || {
             Ok(self.device(volume)?.state != kernel_devices::host::State::Connected)
         })
