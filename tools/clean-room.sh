@@ -46,6 +46,8 @@ unshare --mount --pid --fork --kill-child bash -c '
     mount --rbind /dev "$root_dir/dev"
     mount -t proc proc "$root_dir/proc"
     mount -t sysfs -o ro sysfs "$root_dir/sys"
+    # A test of the CSI driver injects an error into its own file system through this directory.
+    [ ! -d /sys/fs/ext4 ] || mount --bind /sys/fs/ext4 "$root_dir/sys/fs/ext4"
     while [ $# -gt 0 ]; do
         chroot "$root_dir" chown -R "$1:" /blockd /opt/cargo
         chroot "$root_dir" setpriv --reuid "$1" --regid "$1" --clear-groups --reset-env \
