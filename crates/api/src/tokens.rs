@@ -130,7 +130,7 @@ impl Authenticator {
     }
 
     /// Forgets each remembered token soon after its revocation, so that a later outage does not make it valid again.
-    /// Never returns. `lookup` is as for [`check`](Self::check).
+    /// A session likewise takes on its user's new role. Never returns. `lookup` is as for [`check`](Self::check).
     pub async fn follow_revocations<F>(&self, lookup: impl Fn(Fingerprint) -> F)
     where
         F: Future<Output = Option<CheckApiTokenResponse>>,
@@ -143,8 +143,11 @@ impl Authenticator {
                 let Ok(Some(response)) = timeout(KNOWN_TIMEOUT, lookup(Fingerprint(hash))).await else {
                     break;
                 };
-                if response.token.is_none() {
-                    self.known().tokens.remove(&hash);
+                let tokens = &mut self.known().tokens;
+                if let Some((current, entry)) = response.token.zip(tokens.get_mut(&hash)) {
+                    entry.token = current;
+                } else {
+                    tokens.remove(&hash);
                 }
             }
         }
@@ -191,6 +194,18 @@ mod tests {
         server.check(hash, leader(Some(ApiToken::default()))).await.unwrap();
         timeout(RECHECK_INTERVAL * 2, server.follow_revocations(|_| leader(None))).await.unwrap_err();
         assert_eq!(server.check(hash, std::future::ready(None)).await, Err(Rejection::Unverifiable));
+    }
+
+    #[tokio::test]
+    async fn an_outage_does_not_give_a_session_its_former_role() {
+        let (hash, server) = (Fingerprint::of(b"a"), Authenticator::default());
+        let leader = |role: &str| {
+            let token = Some(ApiToken { role: role.into(), ..ApiToken::default() });
+            std::future::ready(Some(CheckApiTokenResponse { token }))
+        };
+        server.check(hash, leader("admin")).await.unwrap();
+        timeout(RECHECK_INTERVAL * 2, server.follow_revocations(|_| leader("viewer:lab"))).await.unwrap_err();
+        assert_eq!(server.check(hash, std::future::ready(None)).await.unwrap().role, "viewer:lab");
     }
 
     #[tokio::test]
