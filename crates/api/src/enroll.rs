@@ -25,7 +25,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 #[must_use]
 pub fn certificates_of(credential: &Credential) -> Certificates {
     let authorities = credential.authorities().iter().map(|c| c.der().to_vec()).collect();
-    Certificates { certificate: credential.certificate().der().to_vec(), authorities }
+    Certificates { certificate: credential.certificate().der().to_vec(), authorities, ..Default::default() }
 }
 
 /// Combines the certificates with their key.

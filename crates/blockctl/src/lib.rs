@@ -57,7 +57,6 @@ mod local;
 mod output;
 mod prelude;
 mod progress;
-mod revocation;
 mod runtime;
 mod transfer;
 mod values;

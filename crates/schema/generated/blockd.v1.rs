@@ -4549,6 +4549,10 @@ pub struct Invitation {
     /// When the invitation expires, in Unix milliseconds.
     #[prost(uint64, tag = "3")]
     pub expires_ms: u64,
+    /// After a reset, the daemons that may still accept the old sessions, as in `metad m2`.
+    /// Make sure that they are stopped, or reconnect them.
+    #[prost(string, repeated, tag = "4")]
+    pub not_in_force: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 impl ::prost::Name for Invitation {
     const NAME: &'static str = "Invitation";
@@ -6155,6 +6159,10 @@ pub struct ApiToken {
     /// The user to whom the token belongs, if any. With an empty `name`, the message describes that user's login.
     #[prost(string, tag = "5")]
     pub user: ::prost::alloc::string::String,
+    /// After `CreateApiToken` has replaced a token, the daemons that may still accept the old one, as in `node n1`.
+    /// Make sure that they are stopped, or reconnect them.
+    #[prost(string, repeated, tag = "6")]
+    pub not_in_force: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 impl ::prost::Name for ApiToken {
     const NAME: &'static str = "ApiToken";
@@ -7077,6 +7085,10 @@ pub struct Certificates {
     /// The authorities' certificates, the issuer first. There are two during a rotation.
     #[prost(bytes = "vec", repeated, tag = "2")]
     pub authorities: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+    /// After `CreateUser` has replaced a certificate, the daemons that may still accept the old one, as in `node n1`.
+    /// Make sure that they are stopped, or reconnect them.
+    #[prost(string, repeated, tag = "3")]
+    pub not_in_force: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 impl ::prost::Name for Certificates {
     const NAME: &'static str = "Certificates";

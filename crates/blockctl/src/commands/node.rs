@@ -356,19 +356,29 @@ async fn remove(context: &Context, node: String) -> Result<Output> {
 async fn revoke(context: &Context, node: String) -> Result<Output> {
     let change = context.destructive_change(&format!("lock node {node} out of the cluster"), &node)?;
     let HostDaemons { name, has_node, metad } = HostDaemons::find(&change, &node).await?;
-    let mut text = format!("Revoked {name}");
     // The metad goes first, because it could create new tokens.
     if let Some(id) = metad {
         remove_metad(&change, id).await?;
+    }
+    let result = if has_node {
+        change
+            .send(v1::RevokeNodeRequest { name: name.clone(), request_id: request_id() }, Rpc::revoke_node)
+            .await
+    } else {
+        change.send(v1::CancelTokensRequest {}, Rpc::cancel_tokens).await
+    };
+    let mut text = format!("Revoked {name}");
+    if metad.is_some() {
         text += "\nIts metad had access to the CA's key. Check `node list --metads`, `node list` and `user list`, \
                  and then run: blockctl cluster rotate-ca";
     }
-    match has_node {
-        true => {
-            change.send(v1::RevokeNodeRequest { name, request_id: request_id() }, Rpc::revoke_node).await?
-        }
-        false => change.send(v1::CancelTokensRequest {}, Rpc::cancel_tokens).await?,
-    };
+    // This error means that the host is revoked, so the advice applies as well.
+    if context.format == Format::Table
+        && result.as_ref().is_err_and(|failure| failure.code == ErrorCode::REVOCATION_NOT_IN_FORCE)
+    {
+        eprintln!("{text}");
+    }
+    result?;
     Ok(change.done("node.revoke/1", text))
 }
 

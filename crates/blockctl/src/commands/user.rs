@@ -1,7 +1,6 @@
 //! `blockctl user`: people and programs, with their roles and credentials.
 
 use crate::prelude::*;
-use crate::revocation::Unreached;
 use client::discovery::{CONFIG_FILE, CREDENTIAL_FILES, Config};
 use std::io::Write;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
@@ -65,12 +64,11 @@ impl Command {
             Command::Invite { name, role, project, reset } => {
                 let role = role.map(|role| join_role(&role, project.as_deref())).transpose()?;
                 let change = context.change(&format!("invite user {name}"))?;
-                let unreached = if reset { Unreached::daemons(context).await? } else { Unreached::default() };
                 let request = v1::InviteUserRequest { name, role: role.unwrap_or_default(), reset };
                 let Some(link) = change.send(request, Rpc::invite_user).await? else {
                     return Ok(change.preview());
                 };
-                unreached.warn();
+                warn_if_not_in_force(&link.not_in_force);
                 let text = format!("To choose a password, open this link within 24 hours:\n\n    {link}");
                 Ok(Output::new("user.invite/1", json::of(&link), text))
             }
@@ -82,11 +80,9 @@ impl Command {
                 if let Some(old) = users.iter().find(|user| user.name == name) {
                     confirm_leaving_project(context, &format!("user {name}"), &old.role, &role)?;
                 }
-                let unreached = Unreached::daemons(context).await?;
                 change
                     .send(v1::SetUserRequest { name, role, request_id: request_id() }, Rpc::set_user)
                     .await?;
-                unreached.warn();
                 Ok(change.done("user.set/1", format!("Gave {effect}")))
             }
             Command::Delete { name } => {
@@ -182,11 +178,10 @@ impl Create {
             replace,
             request_id,
         };
-        let unreached = if replace { Unreached::daemons(context).await? } else { Unreached::default() };
         let Some(certificates) = change.send(request, Rpc::create_user).await? else {
             return Ok(change.preview());
         };
-        unreached.warn();
+        warn_if_not_in_force(&certificates.not_in_force);
         let credential = api::enroll::credential(&certificates, key).map_err(invalid)?;
 
         let authorities = credential.authorities().iter().map(api::pki::Certificate::pem).collect();
@@ -196,11 +191,27 @@ impl Create {
                 metads.into_iter().filter(|metad| metad.voter).map(|metad| metad.address).collect();
             texts.push(Config { endpoints, certificates: ".".into() }.to_toml());
         }
-        if let Some(output) = &output {
-            return write_files(&name, &role, output, &texts);
-        }
-        let (values, text) = admin::helm::values(&name, &file_names().zip(texts).collect());
-        Ok(Output::new("user.helm/1", json!({"name": name, "values": values}), text))
+        let mut result = if let Some(output) = &output {
+            write_files(&name, &role, output, &texts)?
+        } else {
+            let (values, text) = admin::helm::values(&name, &file_names().zip(texts).collect());
+            Output::new("user.helm/1", json!({"name": name, "values": values}), text)
+        };
+        result.json.insert("not_in_force".into(), json!(certificates.not_in_force));
+        Ok(result)
+    }
+}
+
+/// Names the daemons that may still accept a replaced credential. The command succeeds nevertheless, because a script
+/// must not discard its new secret.
+pub fn warn_if_not_in_force(daemons: &[String]) {
+    if !daemons.is_empty() {
+        eprintln!(
+            "The change is saved, but not yet in force on {}.\n\
+             A daemon that is cut off keeps its connections, and lets old tokens read for up to two hours.\n\
+             Make sure that these daemons are stopped, or reconnect them. Do not repeat the command.",
+            daemons.join(", ")
+        );
     }
 }
 

@@ -74,7 +74,11 @@ fn issue(subject: api::pki::Subject, public_key: &[u8]) -> Certificates {
     let identity = api::pki::Identity { cluster: proto::ClusterId(CLUSTER), subject };
     let expires = std::time::SystemTime::now() + Duration::from_secs(3600);
     let certificate = AUTHORITY.issue(&identity, public_key, &[], expires).unwrap().der().to_vec();
-    Certificates { certificate, authorities: vec![AUTHORITY.certificate.der().to_vec()] }
+    Certificates {
+        certificate,
+        authorities: vec![AUTHORITY.certificate.der().to_vec()],
+        ..Default::default()
+    }
 }
 
 /// Puts a join token for the metad at `address` into the state directory below `dir`.

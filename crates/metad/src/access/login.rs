@@ -5,6 +5,7 @@ use super::{gate, refuse};
 use crate::rpc::convert::refused;
 use crate::rpc::internal;
 use crate::rpc::members::Members;
+use crate::rpc::revocation::Revoked;
 use api::error::refusal;
 use api::pki::Fingerprint;
 use api::v1::{self, Done};
@@ -26,6 +27,12 @@ const SETTINGS_MAX: usize = 32 << 10;
 async fn apply(members: &Members, id: &[u8], op: LoginOp) -> Result<Done, Status> {
     members.issuer.apply(id, AccessOp::Web(WebOp::Login(Box::new(op)))).await?;
     Ok(Done {})
+}
+
+/// Like [`apply`], for a change that ends sessions or reduces their rights.
+async fn revoke(members: &Members, id: &[u8], op: LoginOp) -> Result<Done, Status> {
+    apply(members, id, op).await?;
+    Revoked::Credential.confirm(members).await
 }
 
 fn invalid(cause: &str) -> Status {
@@ -73,12 +80,20 @@ pub async fn invite(members: &Members, request: v1::InviteUserRequest) -> Result
     apply(members, &[], LoginOp::User(name, change)).await?;
     let url =
         if members.dashboard.is_empty() { String::new() } else { format!("{}{path}", members.dashboard) };
-    Ok(v1::Invitation { path, url, expires_ms })
+    let not_in_force = if reset { Revoked::Credential.unreached(members).await? } else { Vec::new() };
+    Ok(v1::Invitation { path, url, expires_ms, not_in_force })
 }
 
 pub async fn set_user(members: &Members, request: v1::SetUserRequest) -> Result<Done, Status> {
     let rights = request.role.parse::<Rights>().map_err(invalid)?;
-    apply(members, &request.request_id, LoginOp::User(request.name, UserChange::SetRole { rights })).await
+    let old = members.issuer.roster().await?.access.users().get(&request.name).map(|user| user.role.rights());
+    let is_promotion = old.is_some_and(|old| old != rights && rights.cover(&old));
+    let op = LoginOp::User(request.name, UserChange::SetRole { rights });
+    if is_promotion {
+        apply(members, &request.request_id, op).await
+    } else {
+        revoke(members, &request.request_id, op).await
+    }
 }
 
 /// Commits a verified login in the name of its user.
@@ -176,7 +191,7 @@ pub async fn set_password(members: &Members, request: v1::SetPasswordRequest) ->
     let (name, stamp) = own_account(members).await?;
     members.issuer.verifier.count_change(&name).await.map_err(refusal)?;
     let password = members.issuer.verifier.hash(request.password).await.map_err(refusal)?;
-    apply(members, &[], LoginOp::User(name, UserChange::SetPassword { stamp, password, next: random() }))
+    revoke(members, &[], LoginOp::User(name, UserChange::SetPassword { stamp, password, next: random() }))
         .await
 }
 
@@ -200,7 +215,7 @@ pub async fn set_totp(members: &Members, request: v1::SetTotpRequest) -> Result<
         }
     };
     members.issuer.verifier.count_change(&name).await.map_err(refusal)?;
-    apply(members, &[], LoginOp::User(name, UserChange::SetTotp { stamp, totp, next: random() })).await
+    revoke(members, &[], LoginOp::User(name, UserChange::SetTotp { stamp, totp, next: random() })).await
 }
 
 fn parse_provider(
@@ -237,13 +252,17 @@ pub async fn set_oidc(members: &Members, request: v1::SetOidcRequest) -> Result<
     check_size(&request)?;
     let v1::SetOidcRequest { provider, client_secret, remove, request_id } = request;
     if remove {
-        return apply(members, &request_id, LoginOp::SetProvider(None)).await;
+        return revoke(members, &request_id, LoginOp::SetProvider(None)).await;
     }
     let roster = members.issuer.roster().await?;
     let provider =
         parse_provider(provider.unwrap_or_default(), client_secret, roster.logins.site.provider.as_ref())?;
     let checked = in_background(move || oidc::check(&provider).map(|()| provider)).await.map_err(refusal)?;
-    apply(members, &request_id, LoginOp::SetProvider(Some(checked.map_err(refusal)?))).await
+    let op = LoginOp::SetProvider(Some(checked.map_err(refusal)?));
+    match roster.logins.site.provider {
+        Some(_) => revoke(members, &request_id, op).await,
+        None => apply(members, &request_id, op).await,
+    }
 }
 
 pub async fn set_certificate(

@@ -141,6 +141,7 @@ impl Roster {
         Ok(api::v1::Certificates {
             certificate: certificate.der().to_vec(),
             authorities: self.trusted(issuer),
+            ..Default::default()
         })
     }
 }

@@ -3,6 +3,7 @@
 use crate::access::roster::Roster;
 use crate::rpc::convert::refused;
 use crate::rpc::members::Members;
+use crate::rpc::revocation::Revoked;
 use api::v1;
 use meta::access::AccessOp;
 use meta::access::login::{LoginOp, UserChange};
@@ -14,7 +15,14 @@ use tonic::Status;
 fn convert(roster: &Roster, (name, token): (&String, &ApiToken)) -> v1::ApiToken {
     let ApiToken { ref rights, created_ms, expires_ms, hash } = *token;
     let user = roster.logins.owners.get(&hash).cloned().unwrap_or_default();
-    v1::ApiToken { name: name.clone(), role: rights.to_string(), created_ms, expires_ms, user }
+    v1::ApiToken {
+        name: name.clone(),
+        role: rights.to_string(),
+        created_ms,
+        expires_ms,
+        user,
+        not_in_force: Vec::new(),
+    }
 }
 
 /// Looks up the digest of a token, or the stamp of a login.
@@ -44,10 +52,16 @@ pub async fn create_token(
         let change = UserChange::CreateToken { name: name.clone(), hash, rights, ttl_ms, replace };
         WebOp::Login(Box::new(LoginOp::User(user, change)))
     };
+    let replaces = replace && members.issuer.roster().await?.web.tokens.contains_key(&name);
     members.issuer.apply(&request_id, AccessOp::Web(op)).await?;
     let roster = members.driver.roster();
     let created = roster.web.tokens.get_key_value(&name).map(|token| convert(&roster, token));
-    created.ok_or_else(|| Status::not_found(format!("token {name} was revoked while it was being created")))
+    let mut created = created
+        .ok_or_else(|| Status::not_found(format!("token {name} was revoked while it was being created")))?;
+    if replaces {
+        created.not_in_force = Revoked::Credential.unreached(members).await?;
+    }
+    Ok(created)
 }
 
 pub async fn list_tokens(members: &Members) -> Result<v1::ApiTokens, Status> {

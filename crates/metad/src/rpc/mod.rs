@@ -23,7 +23,7 @@ pub mod provisioning;
 pub mod quorum;
 pub mod raft;
 mod records;
-mod revocation;
+pub mod revocation;
 mod snapshots;
 mod watch;
 

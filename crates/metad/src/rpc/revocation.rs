@@ -1,19 +1,19 @@
-//! Makes a revocation fail unless the daemons that enforce it were in contact with the leader after its commit.
+//! Checks that the daemons that enforce a revocation were in contact with the leader after its commit.
 //!
 //! A daemon without a leader keeps its NBD connections and its recent tokens, so that guests and monitoring survive a
 //! lost quorum. Only the administrator can tell whether such a daemon is stopped or cut off.
+//!
+//! A call may skip the check if the state before it proves that it only adds access. That must not include the case
+//! in which nothing changes, because such a call may be the retry of a revocation.
 
-use super::RpcResult;
-use super::execute::ClusterRpc;
 use super::members::Members;
 use crate::access::refuse;
 use crate::driver::{Driver, ShuttingDown};
 use api::v1::Done;
-use leader::AdminRequest;
-use meta::access::AccessOp;
 use proto::error::ErrorCode;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
+use tonic::Status;
 
 /// How long to wait for the daemons. It does not follow `node_dead`, because clients retry a call after five seconds.
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -21,37 +21,60 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A node that is marked down is awaited only if it was in contact this recently, as it is while it is held down.
 const RECENT: Duration = Duration::from_millis(1500);
 
-impl ClusterRpc {
-    /// Commits `op` and waits for the daemons. A retry with the same request id waits again.
-    pub(crate) async fn revoke_access(&self, id: &[u8], op: AccessOp) -> RpcResult<Done> {
-        let concerns_metads = !matches!(op, AccessOp::Revoke { .. });
-        let done = self.perform(id, AdminRequest::Access(op)).await?;
-        if concerns_metads {
+/// What a committed change has taken away, which determines the daemons that must learn of it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Revoked<'a> {
+    /// Access to a volume, which the nodes enforce.
+    Grant,
+    /// The certificate of the named node, which the other nodes must refuse.
+    Node(&'a str),
+    /// A user's certificate, role, token or session, which nodes and metads accept.
+    Credential,
+}
+
+impl Revoked<'_> {
+    /// Waits for the daemons, and fails with E2108 if any is missing.
+    pub async fn confirm(self, members: &Members) -> Result<Done, Status> {
+        let unreached = self.unreached(members).await?;
+        if unreached.is_empty() {
+            return Ok(Done {});
+        }
+        let message = format!("the change is saved, but not yet in force on {}", unreached.join(", "));
+        let cause =
+            "a daemon that is cut off keeps its connections, and lets old tokens read for up to two hours";
+        let fix = "make sure that these daemons are stopped, or reconnect them; do not repeat the request";
+        Err(refuse(ErrorCode::REVOCATION_NOT_IN_FORCE, [&message, cause, fix]))
+    }
+
+    /// Waits for the daemons, and names the missing ones, as in `node n1`.
+    ///
+    /// A call that issues a new credential returns this list, because an error would make its caller discard the credential.
+    pub async fn unreached(self, members: &Members) -> Result<Vec<String>, ShuttingDown> {
+        if self == Revoked::Credential {
             // Each daemon forgets the token at its next check.
             sleep(api::tokens::RECHECK_INTERVAL).await;
         }
         let committed = Instant::now();
         let mut unreached = Vec::new();
-        if concerns_metads {
-            unreached.extend(unreached_metads(&self.members, committed + TIMEOUT).await);
+        if self == Revoked::Credential {
+            unreached.extend(unreached_metads(members, committed + TIMEOUT).await);
         }
-        unreached.extend(unreached_nodes(&self.driver, committed).await?);
-        if unreached.is_empty() {
-            return Ok(done);
-        }
-        let message = format!("the change is saved, but not yet in force on {}", unreached.join(", "));
-        let cause = "a daemon that is cut off keeps its NBD connections, and lets old tokens read for up to two hours";
-        let fix = "make sure that these daemons are stopped, or reconnect them; do not repeat the request";
-        Err(refuse(ErrorCode::REVOCATION_NOT_IN_FORCE, [&message, cause, fix]))
+        unreached.extend(unreached_nodes(&members.driver, self, committed).await?);
+        Ok(unreached)
     }
 }
 
 /// Names the nodes that do not make contact twice after `committed`.
 ///
 /// Nodes do not acknowledge the updates on their watch streams, and a single heartbeat may have been sent before the commit.
-async fn unreached_nodes(driver: &Driver, committed: Instant) -> Result<Vec<String>, ShuttingDown> {
+async fn unreached_nodes(
+    driver: &Driver,
+    revoked: Revoked<'_>,
+    committed: Instant,
+) -> Result<Vec<String>, ShuttingDown> {
     loop {
         let mut nodes = driver.node_contacts().await?;
+        nodes.retain(|node| revoked != Revoked::Node(&node.name));
         nodes.retain(|node| node.previous.is_none_or(|at| at <= committed));
         let may_respond =
             nodes.iter().any(|node| node.is_up || node.latest.is_some_and(|at| at.elapsed() < RECENT));

@@ -1,6 +1,6 @@
 // The ways to log in, the dialog for a fresh login, and the user's own password and second factor.
 
-import { get, notify, request, state } from './api.js';
+import { REVOCATION_NOT_IN_FORCE, changes, get, notify, request, state } from './api.js';
 import { field, openDialog, textInput, toast } from './dialog.js';
 import { h } from './dom.js';
 
@@ -79,6 +79,21 @@ export function logInAgain() {
   });
 }
 
+/** Sends a request that ends all sessions of the user, and leaves for the login page. */
+async function changeOwnLogin(method, target, body) {
+  // The response waits for all daemons, so the page may have left by then, and the user may be logging in again.
+  let hasLeft = false;
+  changes.addEventListener('logout', () => (hasLeft = true), { once: true });
+  const leave = () => hasLeft || notify('logout');
+  try {
+    await request(method, target, body);
+    leave();
+  } catch (error) {
+    if (error.code === REVOCATION_NOT_IN_FORCE) leave();
+    throw error;
+  }
+}
+
 export function changePassword() {
   openDialog({
     title: 'Change your password',
@@ -86,8 +101,7 @@ export function changePassword() {
     fields: newPasswordFields(),
     submit: 'Change',
     async run(values) {
-      await request('PUT', '/account/password', { password: newPassword(values) });
-      notify('logout');
+      await changeOwnLogin('PUT', '/account/password', { password: newPassword(values) });
       return 'Changed your password';
     },
   });
@@ -111,8 +125,7 @@ function addApp({ secret, qr_rows }) {
     fields: [qrCode(qr_rows), field('Code from the app', codeInput(true))],
     submit: 'Set up',
     async run({ code }) {
-      await request('PUT', '/account/totp', { secret, code });
-      notify('logout');
+      await changeOwnLogin('PUT', '/account/totp', { secret, code });
       return 'Set up the authenticator app. Log in with its next code.';
     },
   });
@@ -124,8 +137,7 @@ function removeApp() {
     text: 'This ends all your sessions. Your password alone is then enough to log in.',
     submit: 'Remove',
     async run() {
-      await request('DELETE', '/account/totp');
-      notify('logout');
+      await changeOwnLogin('DELETE', '/account/totp');
       return 'Removed the authenticator app';
     },
   });

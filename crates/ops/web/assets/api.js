@@ -1,6 +1,8 @@
 // The client of the HTTP API, and what all pages know about the login and the cluster.
 
 const FRESH_LOGIN_REQUIRED = 'E3122';
+/** The change is saved, but some daemons have not learned of it. */
+export const REVOCATION_NOT_IN_FORCE = 'E2108';
 const RETRY_MS = 3000;
 const POLL_MS = 2000;
 const READ_TIMEOUT_MS = 60000;

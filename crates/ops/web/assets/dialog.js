@@ -1,13 +1,16 @@
 // Modal forms and brief confirmations. They are outside the page, so live updates never touch them.
 
-import { notify, state } from './api.js';
+import { REVOCATION_NOT_IN_FORCE, notify, state } from './api.js';
 import { h, patch } from './dom.js';
-import { failure, icon } from './widgets.js';
+import { effects, failure, icon } from './widgets.js';
 
 const TOAST_MS = 6000;
 /** A preview waits for a pause in the typing. */
 const PREVIEW_DELAY_MS = 400;
 const WATCH_MS = 1000;
+
+export const CUT_OFF_ADVICE =
+  'A daemon that is only cut off may still give access. Make sure that these are stopped, or reconnect them.';
 
 export function toast(text, symbol = 'ok') {
   const element = document.createElement('div');
@@ -126,6 +129,12 @@ export function openDialog({ title, text, fields, submit, confirm, run, preview,
       if (typeof result === 'string') toast(result);
       else if (state.login) openDialog(result);
     } catch (reason) {
+      // The form must not offer to try again. The change may have ended the user's own session.
+      if (reason.code === REVOCATION_NOT_IN_FORCE) {
+        dialog.close();
+        openDialog({ title: 'Saved, but not yet everywhere', text: CUT_OFF_ADVICE, fields: effects(reason.message) });
+        return;
+      }
       if (reason instanceof Error) reportError(reason);
       error = reason;
       if (!dialog.open) toast(`${title} failed: ${reason.message}`, 'error');

@@ -77,8 +77,8 @@ error_codes! {
     /// must hold `client-key.pem`, `client-cert.pem` and `ca-cert.pem`.
     INVALID_CLIENT_CONFIG = 2107, FAILURE, "Invalid configuration file or credential"
 
-    /// The grant, user or token is deleted, but the named daemons have not been in contact with the leader since.
-    /// A daemon that is cut off keeps its NBD connections, and lets old tokens read for up to two hours. Make sure
+    /// Access was removed or reduced, but the named daemons have not been in contact with the leader since.
+    /// A daemon that is cut off keeps its connections, and lets old tokens read for up to two hours. Make sure
     /// that these daemons are stopped, or reconnect them. Do not repeat the request.
     REVOCATION_NOT_IN_FORCE = 2108, FAILURE, "Revocation is saved but not yet in force"
 

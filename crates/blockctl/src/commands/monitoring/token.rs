@@ -1,8 +1,7 @@
 //! `blockctl token`: the tokens for the dashboard, the HTTP API and the metrics pages.
 
-use crate::commands::user::{confirm_leaving_project, describe_role, join_role};
+use crate::commands::user::{confirm_leaving_project, describe_role, join_role, warn_if_not_in_force};
 use crate::prelude::*;
-use crate::revocation::Unreached;
 
 #[derive(clap::Subcommand, Debug)]
 pub enum Command {
@@ -87,11 +86,10 @@ impl Create {
         let ttl_ms = ttl.map(values::millis);
         let request =
             v1::CreateApiTokenRequest { name, role, hash, ttl_ms, replace, user, request_id: request_id() };
-        let unreached = if replace { Unreached::daemons(context).await? } else { Unreached::default() };
         let Some(token) = change.send(request, Rpc::create_api_token).await? else {
             return Ok(change.preview());
         };
-        unreached.warn();
+        warn_if_not_in_force(&token.not_in_force);
         if context.format == Format::Table {
             let until = token.expires_ms.map(|expires| format!(", valid until {}", format_date(expires)));
             let (name, role, until) = (&token.name, describe_role(&token.role), until.unwrap_or_default());

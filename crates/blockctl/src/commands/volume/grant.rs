@@ -1,7 +1,6 @@
 //! `blockctl volume grant` and `revoke`.
 
 use crate::prelude::*;
-use crate::revocation::Unreached;
 
 /// Allow a user to open a volume and its snapshots with NBD over TCP.
 ///
@@ -44,9 +43,7 @@ impl Grant {
             return Ok(change.report(crate::claim::with_objects(output, objects)));
         }
         let request = v1::GrantVolumeRequest { name: volume, user, read_only, request_id: request_id() };
-        let unreached = if read_only { Unreached::nodes(context).await? } else { Unreached::default() };
         change.send(request, Rpc::grant_volume).await?;
-        unreached.warn();
         Ok(change.report(output))
     }
 }

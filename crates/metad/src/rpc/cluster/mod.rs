@@ -17,6 +17,7 @@ use crate::rpc::backup::PartStream;
 use crate::rpc::convert::{refused, unexpected};
 use crate::rpc::execute::{ClusterRpc, Content};
 use crate::rpc::protection::pass_to_leader;
+use crate::rpc::revocation::Revoked;
 use crate::rpc::watch::{self, Messages};
 use crate::rpc::{RpcResult, catalog};
 use api::v1::cluster_service_server::ClusterService;
@@ -123,7 +124,14 @@ impl ClusterService for ClusterRpc {
     }
 
     async fn create_user(&self, request: Request<v1::CreateUserRequest>) -> RpcResult<v1::Certificates> {
-        self.members.issuer.create_user(request.into_inner()).await.map(Response::new)
+        let request = request.into_inner();
+        let replaces =
+            request.replace && self.members.issuer.roster().await?.access.users().contains_key(&request.name);
+        let mut certificates = self.members.issuer.create_user(request).await?;
+        if replaces {
+            certificates.not_in_force = Revoked::Credential.unreached(&self.members).await?;
+        }
+        Ok(Response::new(certificates))
     }
 
     async fn list_users(&self, _: Request<v1::ListUsersRequest>) -> RpcResult<v1::Users> {
@@ -132,7 +140,8 @@ impl ClusterService for ClusterRpc {
 
     async fn delete_user(&self, request: Request<v1::DeleteUserRequest>) -> RpcResult<Done> {
         let v1::DeleteUserRequest { name, request_id } = request.into_inner();
-        self.revoke_access(&request_id, AccessOp::UserDelete { name }).await
+        self.execute(&request_id, AdminRequest::Access(AccessOp::UserDelete { name })).await?;
+        Revoked::Credential.confirm(&self.members).await.map(Response::new)
     }
 
     async fn invite_user(&self, request: Request<v1::InviteUserRequest>) -> RpcResult<v1::Invitation> {
@@ -352,7 +361,8 @@ impl ClusterService for ClusterRpc {
 
     async fn revoke_api_token(&self, request: Request<v1::RevokeApiTokenRequest>) -> RpcResult<Done> {
         let v1::RevokeApiTokenRequest { name, request_id } = request.into_inner();
-        self.revoke_access(&request_id, AccessOp::Web(WebOp::TokenRevoke { name })).await
+        self.execute(&request_id, AdminRequest::Access(AccessOp::Web(WebOp::TokenRevoke { name }))).await?;
+        Revoked::Credential.confirm(&self.members).await.map(Response::new)
     }
 
     async fn check_api_token(

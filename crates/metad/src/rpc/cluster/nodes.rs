@@ -3,6 +3,7 @@
 use crate::procedures::{calls, drives};
 use crate::rpc::RpcResult;
 use crate::rpc::execute::ClusterRpc;
+use crate::rpc::revocation::Revoked;
 use api::v1::{self, Done};
 use leader::AdminRequest;
 use meta::access::AccessOp;
@@ -48,7 +49,8 @@ pub async fn readmit_node(rpc: &ClusterRpc, args: v1::ReadmitNodeRequest) -> Rpc
 
 pub async fn revoke_node(rpc: &ClusterRpc, args: v1::RevokeNodeRequest) -> RpcResult<Done> {
     let v1::RevokeNodeRequest { name, request_id } = args;
-    rpc.perform(&request_id, AdminRequest::Access(AccessOp::NodeRevoke { name })).await
+    rpc.execute(&request_id, AdminRequest::Access(AccessOp::NodeRevoke { name: name.clone() })).await?;
+    Revoked::Node(&name).confirm(&rpc.members).await.map(Response::new)
 }
 
 pub async fn list_versions(rpc: &ClusterRpc, _: v1::ListVersionsRequest) -> RpcResult<v1::Versions> {

@@ -5,6 +5,7 @@ use crate::driver::shutting_down;
 use crate::rpc::catalog::{chunk_shift, class, class_change};
 use crate::rpc::convert::{self, request_id, unexpected};
 use crate::rpc::execute::ClusterRpc;
+use crate::rpc::revocation::Revoked;
 use crate::rpc::{RpcResult, catalog};
 use api::v1::{self, Done};
 use leader::AdminRequest;
@@ -168,12 +169,28 @@ pub async fn move_volume(rpc: &ClusterRpc, args: v1::MoveVolumeRequest) -> RpcRe
 
 pub async fn grant_volume(rpc: &ClusterRpc, args: v1::GrantVolumeRequest) -> RpcResult<Done> {
     let v1::GrantVolumeRequest { name: volume, user, read_only, request_id } = args;
-    rpc.perform(&request_id, AdminRequest::Access(AccessOp::Grant { volume, user, read_only })).await
+    let restricts = read_only && has_grant(rpc, volume.clone(), user.clone()).await?;
+    let done =
+        rpc.perform(&request_id, AdminRequest::Access(AccessOp::Grant { volume, user, read_only })).await?;
+    if restricts {
+        Revoked::Grant.confirm(&rpc.members).await?;
+    }
+    Ok(done)
+}
+
+async fn has_grant(rpc: &ClusterRpc, volume: String, user: String) -> Result<bool, tonic::Status> {
+    rpc.leadership.confirm().await?;
+    let found = rpc.driver.read(move |state| {
+        let grants = state.access().grants().get(&user);
+        state.volume_named(&volume).zip(grants).is_some_and(|((id, _), grants)| grants.contains_key(&id))
+    });
+    Ok(found.await?)
 }
 
 pub async fn revoke_volume(rpc: &ClusterRpc, args: v1::RevokeVolumeRequest) -> RpcResult<Done> {
     let v1::RevokeVolumeRequest { name: volume, user, request_id } = args;
-    rpc.revoke_access(&request_id, AccessOp::Revoke { volume, user }).await
+    rpc.execute(&request_id, AdminRequest::Access(AccessOp::Revoke { volume, user })).await?;
+    Revoked::Grant.confirm(&rpc.members).await.map(Response::new)
 }
 
 pub async fn verify_volume(rpc: &ClusterRpc, args: v1::VerifyVolumeRequest) -> RpcResult<v1::Verification> {

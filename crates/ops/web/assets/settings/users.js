@@ -1,12 +1,11 @@
 // Users and API tokens.
 
 import { get, getAll, hex, now, onRevision, path, randomHex, request, state } from '../api.js';
-import { byName, copyable, field, select, task, textField } from '../dialog.js';
+import { CUT_OFF_ADVICE, byName, copyable, field, select, task, textField } from '../dialog.js';
 import { h } from '../dom.js';
 import * as format from '../format.js';
 import { action, actionColumn, badge, effects, listCard, muted } from '../widgets.js';
 
-const REVOCATION_NOT_IN_FORCE = 'E2108';
 const DAY_MS = 86400000;
 const ROLES = {
   viewer: 'Viewer: changes nothing',
@@ -42,10 +41,14 @@ const roleOf = ({ role, project }) => (project ? `${role}:${project}` : role);
 
 async function invite(name, body) {
   const invitation = await request('POST', path`/users/${name}/invite`, body);
+  const unreached = invitation.not_in_force.join(', ');
   return {
     title: `Send this link to ${name}`,
     text: `Its holder chooses the password. It works once, until ${format.timestamp(invitation.expires_ms)}, and is not shown again.`,
-    fields: copyable(location.origin + invitation.path),
+    fields: [
+      copyable(location.origin + invitation.path),
+      unreached && effects(`The reset is not yet in force on ${unreached}.`, CUT_OFF_ADVICE),
+    ],
   };
 }
 
@@ -84,21 +87,6 @@ const changeRole = task(async ({ name, role }) => ({
     ),
 }));
 
-/** Deletes a user or a token. If some daemons have not learned of it, the dialog must not offer to try again. */
-async function revoke(target, done) {
-  try {
-    await request('DELETE', target);
-    return done;
-  } catch (error) {
-    if (error.code !== REVOCATION_NOT_IN_FORCE) throw error;
-    return {
-      title: `${done}, but not yet everywhere`,
-      text: 'A daemon that is only cut off may still give access. Make sure that these are stopped, or reconnect them.',
-      fields: effects(error.message),
-    };
-  }
-}
-
 const deleteUser = task(({ name, role, login, tokens, expires_ms: certificate }) => ({
   title: `Delete user ${name}`,
   fields: effects(
@@ -110,7 +98,7 @@ const deleteUser = task(({ name, role, login, tokens, expires_ms: certificate })
   ),
   confirm: name,
   submit: 'Delete',
-  run: () => revoke(path`/users/${name}`, `Deleted user ${name}`),
+  run: () => request('DELETE', path`/users/${name}`).then(() => `Deleted user ${name}`),
 }));
 
 const createToken = task(async (users) => ({
@@ -143,7 +131,7 @@ const revokeToken = task(({ name }) => ({
   text: 'Programs that use it lose their access, and the sessions that were opened with it end.',
   confirm: name,
   submit: 'Revoke',
-  run: () => revoke(path`/tokens/${name}`, `Revoked token ${name}`),
+  run: () => request('DELETE', path`/tokens/${name}`).then(() => `Revoked token ${name}`),
 }));
 
 const expiry = (ms) => (ms < now() ? badge('expired') : `Until ${format.timestamp(ms).slice(0, 10)}`);

@@ -146,10 +146,44 @@ fn revocation_fails_and_names_the_node_that_it_cannot_reach() -> Result<()> {
 
     cluster.kill("n1")?;
     wait_until("the node to be down", 60, || Ok(cluster.json("node list")?["nodes"][0]["up"] == false))?;
-    for command in ["volume revoke v u", "user delete u --yes", "token revoke t"] {
+    // These commands only add access.
+    cluster.ctl("volume grant other u --read-only")?;
+    cluster.ctl("user invite ann --role viewer")?;
+    cluster.ctl("user set ann --role admin")?;
+    assert_eq!(cluster.json("token create new --replace")?["not_in_force"], json!([]));
+    // These commands must deliver their new secrets.
+    for command in
+        ["user create u --output u --replace", "token create t --replace", "user invite ann --reset"]
+    {
+        assert_eq!(cluster.json(command)?["not_in_force"], json!(["node n1"]), "{command}");
+    }
+    cluster.command("token create t --replace").outcome()?.mentions(&["not yet in force on node n1"])?;
+    // The second grant changes nothing, like the retry of a request whose response was lost.
+    for command in [
+        "volume grant v u --read-only",
+        "volume grant v u --read-only",
+        "user set ann --role viewer",
+        "dashboard set --no-oidc",
+        "volume revoke v u",
+        "user delete u --yes",
+        "token revoke t",
+    ] {
         cluster.command(command).outcome()?.exit_code(1)?.mentions(&["E2108", "node n1"])?;
     }
     assert_eq!(cluster.show("v")?["grants"], json!([]));
+    cluster.destroy()
+}
+
+#[test]
+fn revoking_a_node_names_only_the_other_nodes_that_it_cannot_reach() -> Result<()> {
+    let cluster = Host::shared()?.cluster(3).start()?;
+    cluster.signal("n2", "STOP")?;
+    let admin = Https::new(&cluster)?;
+    eventually(60, || admin.get("/api/v1/volumes")?.expect(200))?;
+    let error = admin.send("POST", "/api/v1/nodes/n3/revoke", &[], None)?.expect(409)?.json()?;
+    let message = error.string("message")?;
+    ensure!(error["code"] == "E2108" && message.contains("node n2") && !message.contains("n3"), "{error}");
+    cluster.kill("n2")?;
     cluster.destroy()
 }
 

@@ -291,3 +291,36 @@ fn a_browser_accepts_an_invitation_logs_in_again_and_adds_a_second_factor() -> R
     drop(browser);
     cluster.destroy()
 }
+
+#[test]
+#[ignore = "needs Chromium"]
+fn a_browser_shows_where_the_old_sessions_may_outlive_a_password() -> Result<()> {
+    prerequisites::require(&["chromium", "chromedriver"])?;
+    let cluster = Host::exclusive()?.cluster(3).start()?;
+    let browser = Browser::start(&cluster)?;
+    let choose = |password: &str| {
+        browser.fill("//input[@name='password']", password)?;
+        browser.fill("//input[@name='repeated']", &format!("{password}{ENTER}"))
+    };
+    let https = Https::new(&cluster)?;
+    Page::new(&https).invite(&cluster, "bob", "--role viewer")?;
+    browser.open(cluster.json("user invite ann --role admin")?.string("url")?)?;
+    choose(PASSWORD)?;
+    browser.wait_for("//aside//strong[.='ann']")?;
+    cluster.kill("n3")?;
+
+    browser.evaluate("location.hash = '#/settings/users'")?;
+    browser.click("//button[.='Reset login']")?;
+    browser.fill("//input[@name='confirm']", &format!("bob{ENTER}"))?;
+    browser
+        .wait_for("//dialog[contains(., 'invitation=') and contains(., 'not yet in force on node n3')]")?;
+    browser.evaluate("document.querySelector('dialog[open]').close()")?;
+
+    browser.click("//button[@aria-label='Change your password']")?;
+    choose("another long password")?;
+    browser.wait_for("//h1[.='Log in to blockd']")?;
+    browser.wait_for("//dialog[@open and contains(., 'saved, but not yet in force on node n3')]")?;
+    Page::new(&https).log_in("ann", "another long password", "")?.expect(200)?;
+    drop(browser);
+    cluster.destroy()
+}

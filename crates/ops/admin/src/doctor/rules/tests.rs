@@ -342,6 +342,7 @@ fn short_lifetimes_of_daemons_and_tokens_are_not_expiries() {
         expires_ms,
         role: "admin".into(),
         user: String::new(),
+        ..ApiToken::default()
     }];
     assert!(evidence.codes().is_empty());
 
