@@ -21,7 +21,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A node that is marked down is awaited only if it was in contact this recently, as it is while it is held down.
 const RECENT: Duration = Duration::from_millis(1500);
 
-/// What a committed change has taken away, which determines the daemons that must learn of it.
+/// The kind of access that a committed change has removed. It determines which daemons must learn of the change.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Revoked<'a> {
     /// Access to a volume, which the nodes enforce.
