@@ -1,13 +1,11 @@
-//! Makes and serves the unary administrative calls. The generated clients and servers use these functions.
+//! Makes and serves the unary calls. The generated clients and servers use these functions.
 //!
 //! tonic's code is generic over the messages, and compiling it for each call would take a third of metad's build. Here
-//! it sees only encoded messages, and so is compiled once. They are [compatible](compat) with release 0.1.0.
+//! it sees only encoded messages, and so is compiled once.
 
 use crate::codec::malformed;
-use prost::Name;
+use prost::Message;
 use prost::bytes::{Buf, BufMut, Bytes};
-use schema::compat;
-use schema::reflect::descriptor;
 use std::convert::Infallible;
 use tonic::body::Body;
 use tonic::client::{Grpc, GrpcService};
@@ -52,15 +50,15 @@ impl Decoder for Raw {
     }
 }
 
-fn encode<M: Name>(message: &M) -> Result<Bytes, Status> {
-    compat::to_send(&descriptor::<M>(), &message.encode_to_vec()).map(Bytes::from).map_err(malformed)
+fn encode(message: &impl Message) -> Bytes {
+    message.encode_to_vec().into()
 }
 
-fn decode<M: Name + Default>(encoded: &[u8]) -> Result<M, Status> {
-    M::decode(&*compat::received(&descriptor::<M>(), encoded).map_err(malformed)?).map_err(malformed)
+fn decode<M: Message + Default>(encoded: &[u8]) -> Result<M, Status> {
+    M::decode(encoded).map_err(malformed)
 }
 
-pub(crate) async fn call<T, M: Name, R: Name + Default>(
+pub(crate) async fn call<T, M: Message, R: Message + Default>(
     grpc: &mut Grpc<T>,
     path: &'static str,
     request: Request<M>,
@@ -72,7 +70,7 @@ where
 {
     grpc.ready().await.map_err(not_ready)?;
     let (metadata, extensions, message) = request.into_parts();
-    let request = Request::from_parts(metadata, extensions, encode(&message)?);
+    let request = Request::from_parts(metadata, extensions, encode(&message));
     let path = http::uri::PathAndQuery::from_static(path);
     let (metadata, encoded, extensions) = grpc.unary(request, path, Raw).await?.into_parts();
     Ok(Response::from_parts(metadata, decode(&encoded)?, extensions))
@@ -87,7 +85,11 @@ type Limits = (Option<usize>, Option<usize>);
 type Handler = Box<dyn FnOnce(Request<Bytes>) -> BoxFuture<Response<Bytes>, Status> + Send>;
 type Served = BoxFuture<http::Response<Body>, Infallible>;
 
-pub(crate) fn serve<M: Name + Default, R: Name, F: Future<Output = Result<Response<R>, Status>> + Send>(
+pub(crate) fn serve<
+    M: Message + Default,
+    R: Message,
+    F: Future<Output = Result<Response<R>, Status>> + Send,
+>(
     request: http::Request<Body>,
     limits: Limits,
     handler: impl FnOnce(Request<M>) -> F + Send + 'static,
@@ -97,7 +99,7 @@ pub(crate) fn serve<M: Name + Default, R: Name, F: Future<Output = Result<Respon
             let (metadata, extensions, encoded) = request.into_parts();
             let response = handler(Request::from_parts(metadata, extensions, decode(&encoded)?));
             let (metadata, message, extensions) = response.await?.into_parts();
-            Ok(Response::from_parts(metadata, encode(&message)?, extensions))
+            Ok(Response::from_parts(metadata, encode(&message), extensions))
         })
     });
     serve_encoded(request, limits, handler)

@@ -1,7 +1,6 @@
 //! Decides how many shards a process runs. The number is fixed until the process exits.
 
 use crate::state_dir::{StateDir, StateError};
-use proto::compat::FeatureLevel;
 use proto::limits::SHARDS_MAX;
 use serde::{Deserialize, Deserializer, Serialize};
 
@@ -66,19 +65,6 @@ impl Policy {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         Ok(self.setting.for_host(cores, state.drives()?.len().max(self.configured_drives)))
     }
-
-    /// Returns the number of shards for a process that starts now. It is 1 until the cluster is known to have
-    /// [`FeatureLevel::SHARDS`], because older nodes expect a single link.
-    ///
-    /// # Errors
-    /// Fails if the state directory cannot be read.
-    pub fn allowed(self, state: &StateDir) -> Result<u8, StateError> {
-        if state.feature_level()?.is_some_and(|level| level >= FeatureLevel::SHARDS) {
-            self.wanted(state)
-        } else {
-            Ok(1)
-        }
-    }
 }
 
 #[cfg(test)]
@@ -91,18 +77,6 @@ mod tests {
             [(1, 4, 1), (2, 4, 1), (4, 1, 1), (4, 3, 2), (16, 0, 4), (16, 6, 6), (32, 1, 8), (2048, 999, 8)]
         {
             assert_eq!(ShardCount::Auto.for_host(cores, stores), shards, "{cores} cores, {stores} stores");
-        }
-    }
-
-    #[test]
-    fn several_shards_need_the_feature_level() {
-        let dir = tempfile::tempdir().unwrap();
-        let state = StateDir::open(dir.path()).unwrap();
-        let policy = Policy { setting: ShardCount::Fixed(12), configured_drives: 0 };
-        assert_eq!(policy.allowed(&state).unwrap(), 1);
-        for (level, shards) in [(FeatureLevel::PROVISIONING, 1), (FeatureLevel::SHARDS, 12)] {
-            state.set_feature_level(level).unwrap();
-            assert_eq!(policy.allowed(&state).unwrap(), shards);
         }
     }
 }

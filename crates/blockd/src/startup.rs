@@ -23,7 +23,6 @@ use node::NodeParams;
 use platform::logging::FilterHandle;
 use platform::reserve::Reserve;
 use platform::{Address, OptionalPort};
-use proto::compat::FeatureLevel;
 use proto::{DriveId, ProcessNumber, ShardId};
 use shard::export::NodeWide;
 use shard::export::nbd::Limits;
@@ -160,14 +159,7 @@ type Inbox = (Mailbox<ToShard>, OwnedFd);
 
 /// Decides the number of shards, and returns a mailbox for each.
 fn create_mailboxes(policy: Policy, state: &StateDir) -> anyhow::Result<Vec<Inbox>> {
-    let (count, wanted) = (policy.allowed(state)?, policy.wanted(state)?);
-    if count < wanted {
-        let level = FeatureLevel::SHARDS;
-        tracing::info!(
-            wanted,
-            "running one shard; restart blockd once the cluster has feature level {level}"
-        );
-    }
+    let count = policy.wanted(state)?;
     (0..count).map(|_| Mailbox::new().context("cannot create an eventfd")).collect()
 }
 
@@ -389,10 +381,6 @@ fn identify(
         // A reinstalled host continues where its predecessor stopped. The predecessor's record of drive
         // failures is lost, so every drive may have lost unflushed writes.
         state.continue_after(ProcessNumber(response.process))?;
-        // A new node thus has all its shards from the start.
-        if let Ok(level @ 1..) = u16::try_from(response.feature_level) {
-            state.set_feature_level(FeatureLevel(level))?;
-        }
         for known in &response.drives {
             state.set_failed(&DriveId(known.drive).to_string())?;
             state.set_drive(DriveId(known.drive), Path::new(&known.path))?;

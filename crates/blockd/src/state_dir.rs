@@ -7,7 +7,6 @@ use hex::FromHex;
 use platform::locked;
 pub use platform::state_dir::StateError;
 use platform::state_dir::{LOCK_WAIT, LockedDir};
-use proto::compat::FeatureLevel;
 use proto::{ClusterId, DriveId, NodeId, ProcessNumber};
 use serde::{Deserialize, Serialize};
 use shard::clients::{self, Clients};
@@ -31,8 +30,6 @@ const POOLS: &str = "pools";
 const METADS: &str = "metads";
 /// File that holds the last known name of this node.
 const NAME: &str = "name";
-/// File that holds the last known feature level of the cluster.
-const FEATURE_LEVEL: &str = "feature-level";
 /// File that lists the drives that have failed and have not been mounted since, one id per line.
 const FAILED: &str = "failed";
 
@@ -123,25 +120,6 @@ impl StateDir {
     pub fn set_identity(&self, identity: &Identity) -> Result<(), StateError> {
         let file = IdentityFile { cluster: format_cluster(identity.cluster), node: identity.node.0 };
         self.dir.write("node.toml", &toml::to_string(&file).expect("the identity is representable in TOML"))
-    }
-
-    /// Returns the last known feature level of the cluster, if one was recorded.
-    ///
-    /// # Errors
-    /// Fails if the file is unreadable or corrupt.
-    pub fn feature_level(&self) -> Result<Option<FeatureLevel>, StateError> {
-        Ok(self.number(FEATURE_LEVEL)?.map(FeatureLevel))
-    }
-
-    /// Records the feature level of the cluster, unless it is recorded already.
-    ///
-    /// # Errors
-    /// Fails on an I/O error.
-    pub fn set_feature_level(&self, level: FeatureLevel) -> Result<(), StateError> {
-        if self.feature_level().is_ok_and(|stored| stored == Some(level)) {
-            return Ok(());
-        }
-        self.dir.write(FEATURE_LEVEL, &format!("{}\n", level.0))
     }
 
     /// Returns the records of the clients that earlier processes have served.

@@ -2,13 +2,11 @@
 
 use crate::control::{Control, ControlError, Rpc, RpcResult};
 use futures_util::FutureExt;
-use proto::ErrorCode;
 use std::time::Duration;
 use tonic::Streaming;
 
 /// The leader sends a message at least every two seconds, so a stream that is silent for this long is broken.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The client's side of a stream of messages of type `T`.
 ///
@@ -22,13 +20,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Default)]
 pub struct Follower<T> {
     stream: Option<Streaming<T>>,
-    /// Set once a metad of release 0.1.0, which has no streams, has refused the call.
-    polls: bool,
 }
 
 impl<T> Follower<T> {
     /// Waits for the next message. Without a working stream, it sends `request` with `watch` to open one. `read` is the
-    /// call that returns a single message, and is used if metad cannot stream.
+    /// call that returns a single message, and is used if the new stream ends before its first one.
     ///
     /// # Errors
     ///
@@ -43,14 +39,7 @@ impl<T> Follower<T> {
         if let Some(message) = self.receive().await {
             return Ok(message);
         }
-        if self.polls {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        } else {
-            match control.call(request.clone(), watch).await {
-                Err(error) if error.is(ErrorCode::UNSUPPORTED_REQUEST) => self.polls = true,
-                stream => self.stream = Some(stream?),
-            }
-        }
+        self.stream = Some(control.call(request.clone(), watch).await?);
         if let Some(message) = self.receive().await {
             return Ok(message);
         }

@@ -28,8 +28,6 @@ pub async fn reserve(control: &Control, volume: &str, bytes: u64) -> Result<(), 
         let Err(ControlError::Refused(detail)) = &result else { return result };
         let code = Failure::from((**detail).clone()).code;
         match code {
-            // During an upgrade, the leader may be of a release without reservations.
-            ErrorCode::UNSUPPORTED_REQUEST => return Ok(()),
             ErrorCode::NO_SPACE_FOR_JOB if start.elapsed() < WAIT_MAX => {
                 tokio::time::sleep(RENEWAL_INTERVAL).await
             }

@@ -13,17 +13,10 @@ use std::fmt;
 pub struct FeatureLevel(pub u16);
 
 impl FeatureLevel {
-    /// The formats of the first release.
-    pub const FIRST: FeatureLevel = FeatureLevel(1);
-    /// Adds the role `provisioner`, publications, retired volumes, API tokens, the webhook, pools, projects, classes,
-    /// labels, I/O limits, roles, the audit log, encryption, records and holds.
-    pub const PROVISIONING: FeatureLevel = FeatureLevel(2);
-    /// Adds several shards per node, sliced drives, faster flushes and the pace of rebuilds.
-    pub const SHARDS: FeatureLevel = FeatureLevel(3);
-    /// Lets classes and projects set `min_in_sync`, `write_through`, `fail_when_degraded` and `chunk_size`.
-    pub const PROPERTIES: FeatureLevel = FeatureLevel(4);
+    /// The oldest formats that this build knows. Lower numbers belong to builds that it cannot work with.
+    pub const FIRST: FeatureLevel = FeatureLevel(5);
     /// The newest level that this release defines.
-    pub const NEWEST: FeatureLevel = FeatureLevel::PROPERTIES;
+    pub const NEWEST: FeatureLevel = FeatureLevel::FIRST;
 }
 
 impl fmt::Display for FeatureLevel {
@@ -63,7 +56,7 @@ pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// A daemon's report about its program.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Build {
-    /// The release, such as `0.1.0`. It is only displayed.
+    /// The release, such as `0.3.0`. It is only displayed.
     pub version: String,
     /// The levels at which the daemon can run.
     pub levels: Levels,

@@ -250,12 +250,6 @@ health_codes! {
     /// moment after a restart or an election. Otherwise check the node's log, its load and its network to the metads.
     NODE_UNRESPONSIVE "Node has not examined itself"
 
-    /// Release 0.1.0 accepted patterns for files, such as `tmp/**` or `*.log`, although blockd sees only whole
-    /// volumes. A lifecycle rule with such a pattern selects nothing. A backup policy or a standby pattern keeps its
-    /// volumes, so that they stay protected. Replace the pattern with `blockctl lifecycle rule set`, with
-    /// `blockctl backup policy create --replace`, or with `blockctl standby remove` and `standby add`.
-    PATTERN_FOR_FILES "A pattern seems to be meant for files"
-
     /// A policy's snapshot has been due for ten minutes. `blockctl snapshot policy show POLICY` gives the
     /// reason. For example, policies skip a volume that has a replica on a full drive, because
     /// overwrites after a snapshot need new space. Once the cause is resolved, the most recent missed

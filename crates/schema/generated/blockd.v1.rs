@@ -1552,7 +1552,7 @@ pub struct VolumeUse {
     /// When the volume was created, in Unix milliseconds.
     #[prost(uint64, tag = "1")]
     pub created_ms: u64,
-    /// When a guest last attached or detached, in Unix milliseconds. 0 if none has since feature level 2.
+    /// When a guest last attached or detached, in Unix milliseconds. 0 if none has.
     #[prost(uint64, tag = "2")]
     pub last_used_ms: u64,
     /// When guests attached, in Unix milliseconds: the latest 32 times, oldest first. Attaches less than a minute after
@@ -3443,7 +3443,7 @@ impl ::prost::Name for ReplaceDriveRequest {
         "/blockd.v1.ReplaceDriveRequest".into()
     }
 }
-/// An order of the leader for one node. It is sent from feature level 4 on.
+/// An order of the leader for one node.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HostOrder {
     /// The work to do.
@@ -5140,8 +5140,8 @@ pub struct PublishVolumeRequest {
     /// Request id, 16 random bytes. A retry with the same id returns the original response.
     #[prost(bytes = "vec", tag = "4")]
     pub request_id: ::prost::alloc::vec::Vec<u8>,
-    /// Whether a second host may join for a live migration. Both must be published with this field, which needs feature
-    /// level 4 and is ignored with `read_only`. The newer device reads until its first write fences the older one.
+    /// Whether a second host may join for a live migration. Both must be published with this field, which is ignored
+    /// with `read_only`. The newer device reads until its first write fences the older one.
     #[prost(bool, tag = "11")]
     pub migratable: bool,
 }
@@ -5295,9 +5295,9 @@ pub struct Publication {
     /// The second device, until it writes.
     #[prost(message, optional, tag = "13")]
     pub target: ::core::option::Option<MigrationTarget>,
-    /// A number that rises whenever a host or a device is added. It is absent below feature level 4.
-    #[prost(uint64, optional, tag = "14")]
-    pub revision: ::core::option::Option<u64>,
+    /// A number that rises whenever a host or a device is added.
+    #[prost(uint64, tag = "14")]
+    pub revision: u64,
 }
 impl ::prost::Name for Publication {
     const NAME: &'static str = "Publication";
@@ -5621,13 +5621,13 @@ pub struct NodeReport {
     /// blockd's resident memory in bytes.
     #[prost(uint64, tag = "9")]
     pub memory_bytes: u64,
-    /// The `host:port` at which the node serves NBD over TCP, or empty. Unset for a release in which it cannot change.
-    #[prost(string, optional, tag = "10")]
-    pub nbd_address: ::core::option::Option<::prost::alloc::string::String>,
+    /// The `host:port` at which the node serves NBD over TCP, or empty.
+    #[prost(string, tag = "10")]
+    pub nbd_address: ::prost::alloc::string::String,
     /// The state of its read cache.
     #[prost(message, optional, tag = "200")]
     pub cache: ::core::option::Option<CacheStats>,
-    /// Its shards, by index. Empty for a release that has no shards.
+    /// Its shards, by index.
     #[prost(message, repeated, tag = "210")]
     pub shards: ::prost::alloc::vec::Vec<ShardActivity>,
     /// The number of shards that it would run after a restart.
@@ -5679,7 +5679,7 @@ pub struct ReportResponse {
     /// The cluster setting `remote_nbd`.
     #[prost(bool, tag = "2")]
     pub remote_nbd: bool,
-    /// The node's drives, from feature level 2 on.
+    /// The node's drives.
     #[prost(message, repeated, tag = "185")]
     pub drives: ::prost::alloc::vec::Vec<DriveRecord>,
     /// The settings of the read cache. Without them, the node keeps its current ones.
@@ -5705,9 +5705,6 @@ pub struct DriveRecord {
     /// Name of its pool.
     #[prost(string, tag = "2")]
     pub pool: ::prost::alloc::string::String,
-    /// Whether its media type is known.
-    #[prost(bool, tag = "3")]
-    pub has_media: bool,
 }
 impl ::prost::Name for DriveRecord {
     const NAME: &'static str = "DriveRecord";
@@ -5880,7 +5877,7 @@ pub struct ExaminationOrder {
     /// The subjects of the examination.
     #[prost(message, optional, tag = "2")]
     pub request: ::core::option::Option<ExamineRequest>,
-    /// If set, the node grows a drive instead. It is sent from feature level 4 on.
+    /// If set, the node grows a drive instead.
     #[prost(message, optional, tag = "3")]
     pub growth: ::core::option::Option<GrowthOrder>,
     /// If set, the node carries out this order instead.
@@ -6070,9 +6067,6 @@ pub struct LinkProbe {
     /// direction is broken, but this does.
     #[prost(bool, tag = "7")]
     pub received_datagrams: bool,
-    /// True if the peer runs a release that cannot take part in the test.
-    #[prost(bool, tag = "8")]
-    pub unsupported: bool,
 }
 impl ::prost::Name for LinkProbe {
     const NAME: &'static str = "LinkProbe";
@@ -7360,7 +7354,7 @@ pub struct ClusterStatus {
     /// A short form of each of `problems`, in the same order.
     #[prost(message, repeated, tag = "2")]
     pub checks: ::prost::alloc::vec::Vec<HealthCheck>,
-    /// Current problems. Each cause is followed by its consequences. A leader of release 0.1.0 sends only `checks`.
+    /// Current problems. Each cause is followed by its consequences.
     #[prost(message, repeated, tag = "380")]
     pub problems: ::prost::alloc::vec::Vec<Finding>,
     /// The voters and the standbys.
@@ -7414,7 +7408,7 @@ pub struct ClusterStatus {
     /// The setting `rebuild_pace`.
     #[prost(enumeration = "RebuildPace", tag = "330")]
     pub rebuild_pace: i32,
-    /// The share of the time in which resyncs copy, in percent. 0 if the feature level is too low for pacing.
+    /// The share of the time in which resyncs copy, in percent.
     #[prost(uint32, tag = "31")]
     pub rebuild_share_percent: u32,
 }
@@ -13459,9 +13453,6 @@ pub struct RegisterResponse {
     /// The drives that metad knows for the node, with their last paths.
     #[prost(message, repeated, tag = "91")]
     pub drives: ::prost::alloc::vec::Vec<RegisterDrive>,
-    /// The cluster's feature level. A release that does not report it sends 0.
-    #[prost(uint32, tag = "210")]
-    pub feature_level: u32,
 }
 impl ::prost::Name for RegisterResponse {
     const NAME: &'static str = "RegisterResponse";

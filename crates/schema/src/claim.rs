@@ -23,7 +23,7 @@ pub fn of(labels: &BTreeMap<String, String>) -> Option<String> {
     Some(format!("{}/{}", labels.get(NAMESPACE)?, labels.get(NAME)?))
 }
 
-/// Returns whether a volume is named as Kubernetes names those of its claims. Release 0.1.0 set no labels on them.
+/// Returns whether a volume is named as Kubernetes names those of its claims.
 #[must_use]
 pub fn is_volume_name(name: &str) -> bool {
     name.split_once('/').map_or(name, |(_, own)| own).starts_with("pvc-")

@@ -19,7 +19,6 @@
 pub mod audit;
 pub mod calls;
 pub mod claim;
-pub mod compat;
 pub mod event;
 pub mod json;
 pub mod marks;

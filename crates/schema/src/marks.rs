@@ -1,7 +1,7 @@
 //! The stored form of [`Marks`].
 //!
-//! Release 0.1.0 keeps marks in the map of an object's labels, and a released encoding never changes. So rows and
-//! cold copies still hold one map, which is separated here. A user can neither see nor change a mark as a label.
+//! Rows and cold copies hold an object's labels and marks in one map, which is separated here. Repositories keep that
+//! map, so its keys must not change. A user can neither see nor change a mark as a label.
 
 use crate::v1::{self, Marks, Purpose};
 use std::collections::BTreeMap;
@@ -121,17 +121,6 @@ impl v1::VolumeSummary {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::compat::{received, to_send};
-    use crate::reflect::descriptor;
-    use prost::Name;
-
-    fn sent<M: Name + Default>(message: &M) -> M {
-        M::decode(&*to_send(&descriptor::<M>(), &message.encode_to_vec()).unwrap()).unwrap()
-    }
-
-    fn arrived<M: Name + Default>(message: &M) -> M {
-        M::decode(&*received(&descriptor::<M>(), &message.encode_to_vec()).unwrap()).unwrap()
-    }
 
     fn stored() -> Stored {
         let pairs = "app=db blockd.backup-policy= blockd.backup-for=r blockd.held=standby blockd.backup-recalled= \
@@ -144,9 +133,8 @@ mod tests {
     }
 
     #[test]
-    fn both_releases_read_each_others_snapshots() {
-        let new = arrived(&v1::Snapshot { labels: stored(), ..Default::default() });
-        assert_eq!(Vec::from_iter(new.labels.keys()), ["app"]);
+    fn a_stored_map_is_separated_into_labels_and_marks() {
+        assert_eq!(Vec::from_iter(labels(&stored()).into_keys()), ["app"]);
         let expected = Marks {
             policy: Some(String::new()),
             repository: Some("r".into()),
@@ -155,21 +143,8 @@ mod tests {
             job: Some("t1".into()),
             ..Marks::equal_to("r", "b1")
         };
-        assert_eq!(new.marks(), expected);
-        assert_eq!(sent(&new).labels, stored());
-        assert_eq!(arrived(&sent(&new)), new);
-        assert_eq!(arrived(&sent(&v1::Snapshot::default())).marks, None);
-    }
-
-    #[test]
-    fn only_the_labels_of_the_previous_release_become_marks() {
-        let request =
-            v1::LabelSnapshotRequest { set: stored(), remove: vec![PURPOSE.into()], ..Default::default() };
-        let from_old = arrived(&request);
-        assert_eq!((&from_old.set, &from_old.marks), (&labels(&stored()), &decode(&stored())));
-        assert!(from_old.remove.is_empty() && from_old.unmark.is_some());
-        assert_eq!((sent(&from_old).set, sent(&from_old).remove), (stored(), request.remove.clone()));
-        assert_eq!(arrived(&sent(&from_old)), from_old);
-        assert_eq!(arrived(&sent(&request)), request);
+        assert_eq!(decode(&stored()).as_ref(), Some(&expected));
+        assert_eq!(encode(labels(&stored()), Some(&expected)), stored());
+        assert_eq!(decode(&labels(&stored())), None);
     }
 }

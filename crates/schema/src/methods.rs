@@ -25,10 +25,7 @@ impl From<Failure> for ErrorDetail {
 impl From<ErrorDetail> for Failure {
     fn from(detail: ErrorDetail) -> Failure {
         let exit = u8::try_from(detail.exit_code).ok().filter(|exit| *exit != 0).unwrap_or(exit::FAILURE);
-        // An older metad responds to an unknown call without a message.
-        let message =
-            if detail.message.is_empty() { "metad does not support the request" } else { &detail.message };
-        Failure::new(detail.error_code(), message).with_exit(exit).cause(detail.cause).fix(detail.fix)
+        Failure::new(detail.error_code(), detail.message).with_exit(exit).cause(detail.cause).fix(detail.fix)
     }
 }
 
@@ -222,15 +219,6 @@ impl fmt::Display for v1::ConfigChange {
         let sign = if self.action() == v1::ConfigAction::Create { '+' } else { '~' };
         write!(f, "{sign} {} {}", self.kind(), self.name)?;
         if self.details.is_empty() { Ok(()) } else { write!(f, ": {}", list(&self.details)) }
-    }
-}
-
-impl v1::Snapshot {
-    /// Derives `full_name` from `name`.
-    #[must_use]
-    pub fn with_full_name(self) -> v1::Snapshot {
-        let full_name = self.name.iter().map(SnapshotName::to_string).collect();
-        v1::Snapshot { full_name, ..self }
     }
 }
 

@@ -40,8 +40,6 @@ pub struct Field {
     pub key: String,
     /// How its value appears in JSON.
     pub json: JsonOptions,
-    /// The number of the string field that this enum was in release 0.1.0.
-    pub(crate) was_string: Option<u32>,
 }
 
 impl Field {
@@ -55,7 +53,6 @@ impl Field {
                 .as_message()
                 .and_then(|json| json.transcode_to().ok())
                 .unwrap_or_default(),
-            was_string: option(&options, "was_string").as_u32().filter(|number| *number != 0),
             descriptor,
         }
     }

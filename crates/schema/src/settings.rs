@@ -36,14 +36,14 @@ pub struct Settings {
     pub overcommit_percent: u64,
     /// Whether the feature level stays where it is, so that the daemons can still be downgraded.
     pub hold_level: bool,
-    /// How much resyncs may slow down guests. `None` until it is first set. See [`Settings::rebuild_pace()`].
-    pub rebuild_pace: Option<RebuildPace>,
-    /// `None` until it is first set. See [`Settings::trash_gives_way()`].
-    pub trash_gives_way: Option<bool>,
-    /// `None` until it is first set. See [`Settings::block_map()`].
-    pub block_map: Option<u64>,
-    /// Whether every node accepts NBD clients over TCP. `None` until it is first set, which means off.
-    pub remote_nbd: Option<bool>,
+    /// How much resyncs may slow down guests.
+    pub rebuild_pace: RebuildPace,
+    /// Whether volumes in the trash are erased early when a guest's write needs their space.
+    pub trash_gives_way: bool,
+    /// The bytes of memory that each drive may use for its block map and its checksum cache.
+    pub block_map: u64,
+    /// Whether every node accepts NBD clients over TCP.
+    pub remote_nbd: bool,
 }
 impl Default for Settings {
     fn default() -> Settings {
@@ -59,10 +59,10 @@ impl Default for Settings {
             auto_voters: true,
             overcommit_percent: 400,
             hold_level: false,
-            rebuild_pace: None,
-            trash_gives_way: None,
-            block_map: None,
-            remote_nbd: None,
+            rebuild_pace: RebuildPace::default(),
+            trash_gives_way: true,
+            block_map: MAP_BYTES_DEFAULT,
+            remote_nbd: false,
         }
     }
 }
@@ -119,11 +119,11 @@ pub enum Setting {
     OvercommitPercent(u64),
     /// See [`Settings::hold_level`].
     HoldLevel(bool),
-    /// See [`Settings::rebuild_pace()`].
+    /// See [`Settings::rebuild_pace`].
     RebuildPace(RebuildPace),
-    /// See [`Settings::trash_gives_way()`].
+    /// See [`Settings::trash_gives_way`].
     TrashGivesWay(bool),
-    /// See [`Settings::block_map()`].
+    /// See [`Settings::block_map`].
     BlockMap(u64),
     /// See [`Settings::remote_nbd`].
     RemoteNbd(bool),
@@ -292,10 +292,10 @@ impl Settings {
             Setting::HoldLevel(on) => self.hold_level = on,
             Setting::AutoVoters(on) => self.auto_voters = on,
             Setting::OvercommitPercent(n) => self.overcommit_percent = n,
-            Setting::RebuildPace(pace) => self.rebuild_pace = Some(pace),
-            Setting::TrashGivesWay(on) => self.trash_gives_way = Some(on),
-            Setting::BlockMap(bytes) => self.block_map = Some(bytes),
-            Setting::RemoteNbd(on) => self.remote_nbd = Some(on),
+            Setting::RebuildPace(pace) => self.rebuild_pace = pace,
+            Setting::TrashGivesWay(on) => self.trash_gives_way = on,
+            Setting::BlockMap(bytes) => self.block_map = bytes,
+            Setting::RemoteNbd(on) => self.remote_nbd = on,
         }
         Ok(())
     }
@@ -313,24 +313,11 @@ impl Settings {
             Setting::AutoVoters(self.auto_voters),
             Setting::OvercommitPercent(self.overcommit_percent),
             Setting::HoldLevel(self.hold_level),
-            Setting::RebuildPace(self.rebuild_pace()),
-            Setting::TrashGivesWay(self.trash_gives_way()),
-            Setting::BlockMap(self.block_map()),
-            Setting::RemoteNbd(self.remote_nbd == Some(true)),
+            Setting::RebuildPace(self.rebuild_pace),
+            Setting::TrashGivesWay(self.trash_gives_way),
+            Setting::BlockMap(self.block_map),
+            Setting::RemoteNbd(self.remote_nbd),
         ]
-    }
-    /// Returns how much resyncs may slow down guests.
-    pub fn rebuild_pace(&self) -> RebuildPace {
-        self.rebuild_pace.unwrap_or_default()
-    }
-    /// Returns whether volumes in the trash are erased early when a guest's write needs their space.
-    pub fn trash_gives_way(&self) -> bool {
-        self.trash_gives_way.unwrap_or(true)
-    }
-
-    /// Returns the bytes of memory that each drive may use for its block map and its checksum cache.
-    pub fn block_map(&self) -> u64 {
-        self.block_map.unwrap_or(MAP_BYTES_DEFAULT)
     }
 
     /// Returns the usage level of a drive that is `percent` full. A drive keeps its `previous` level down to

@@ -62,7 +62,7 @@ enum Task {
     ///
     /// Run it as root on Debian 12. It installs its tools with apt-get, pip and micromamba.
     Release(release::Options),
-    /// Record the formats of the current version in tests/fixtures/releases, as part of making a release
+    /// Record the formats that tests/fixtures/formats lacks for the newest feature level
     Fixtures,
     /// Measure performance and compare it with the project's targets
     ///

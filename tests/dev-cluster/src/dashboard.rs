@@ -2,25 +2,24 @@
 
 use crate::error::{Result, io_error, read_optional};
 use crate::layout::{Daemon, DevCluster};
-use crate::lifecycle::{POLL_INTERVAL, probe_metad};
+use crate::lifecycle::probe_metad;
 use crate::process::{Process, ProcessState};
 use api::v1;
 use client::control::{Control, ControlError, Rpc, request_id};
-use proto::ErrorCode;
 use std::io::Write;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// The name of the token in `blockctl token list`.
 const TOKEN_NAME: &str = "dev";
-/// How long to wait for a leader, and then for the feature level to rise.
+/// How long to wait for a leader.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The way into a development cluster's dashboard.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Dashboard {
-    /// The address of one metad's dashboard, preferably a running one's. Older releases have none.
+    /// The address of one metad's dashboard, preferably a running one's.
     pub url: Option<String>,
-    /// The secret of the admin token that `dev up` has created, if the cluster supports tokens.
+    /// The secret of the admin token that `dev up` has created, unless that has failed.
     pub token: Option<String>,
 }
 
@@ -89,37 +88,15 @@ pub(super) async fn ensure_token(cluster: &DevCluster, sockets: Vec<String>) -> 
 
 async fn create_token(control: &Control) -> std::result::Result<String, ControlError> {
     let secret = api::pki::generate_api_token();
-    let create = async || {
-        let request = v1::CreateApiTokenRequest {
-            name: TOKEN_NAME.into(),
-            role: "admin".into(),
-            hash: api::pki::api_token_hash(&secret).expect("a generated token is well-formed").0.to_vec(),
-            ttl_ms: None,
-            replace: true,
-            user: String::new(),
-            request_id: request_id(),
-        };
-        control.call(request, Rpc::create_api_token).await
+    let request = v1::CreateApiTokenRequest {
+        name: TOKEN_NAME.into(),
+        role: "admin".into(),
+        hash: api::pki::api_token_hash(&secret).expect("a generated token is well-formed").0.to_vec(),
+        ttl_ms: None,
+        replace: true,
+        user: String::new(),
+        request_id: request_id(),
     };
-    match create().await {
-        // Tokens need a feature level that a new or just upgraded cluster may be about to reach.
-        Err(ControlError::Refused(refusal)) if refusal.error_code() == ErrorCode::FEATURE_LEVEL_TOO_LOW => {
-            wait_for_level(control).await?;
-            create().await?
-        }
-        result => result?,
-    };
+    control.call(request, Rpc::create_api_token).await?;
     Ok(secret)
-}
-
-/// Waits until the feature level is as high as the daemons and the settings allow.
-async fn wait_for_level(control: &Control) -> std::result::Result<(), ControlError> {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        let versions = control.call(v1::ListVersionsRequest {}, Rpc::list_versions).await?;
-        if versions.hold || versions.level >= versions.supported || Instant::now() >= deadline {
-            return Ok(());
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
 }

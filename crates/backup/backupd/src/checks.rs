@@ -89,8 +89,6 @@ async fn check(daemon: &Daemon, need: &Need) -> Result<()> {
 }
 
 async fn check_repository(daemon: &Daemon, name: &str) -> Result<()> {
-    // After an upgrade, this creates the key, so that it can be exported before the first backup needs it.
-    repositories::metadata_key(daemon).await?;
     let repo = repositories::open(daemon, name).await?;
     if repo.config.witness == 0 || repo.witness(&repo.cluster).await? >= repo.config.witness {
         return Ok(());

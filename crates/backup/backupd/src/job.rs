@@ -60,7 +60,7 @@ impl Job {
 
     /// Returns the ID by which users know the task.
     pub fn id(&self) -> JobId {
-        self.daemon.records().job_id(self.task().id)
+        self.task().id.job()
     }
 
     /// Returns a name part that is the same in every attempt, and that no other task has, not even after the

@@ -90,10 +90,6 @@ pub async fn open(daemon: &Daemon, name: &str) -> Result<Repo> {
     let tables = platform::locked(&daemon.tables).entry(name.into()).or_default().clone();
     let repository = reach(daemon, location, key).await?.with_time(daemon.now_ms()).with_tables(tables);
     check_identity(name, &config, &repository)?;
-    if config.connected && config.id.is_empty() {
-        // Release 0.1.0 did not record the ID.
-        update_config(daemon, name, &config, |config| config.id = repository.id().into()).await?;
-    }
     let (cluster, cluster_name) = identify_cluster(daemon).await?;
     Ok(Repo {
         name: name.into(),
@@ -105,16 +101,11 @@ pub async fn open(daemon: &Daemon, name: &str) -> Result<Repo> {
     })
 }
 
-/// Returns the key for backups of the metadata, and creates it first if necessary. There is none while the cluster can
-/// still return to release 0.1.0, which could not restore such a backup.
-pub(crate) async fn metadata_key(daemon: &Daemon) -> Result<Option<Key>> {
+/// Returns the key for backups of the metadata, and creates it first if necessary.
+pub(crate) async fn metadata_key(daemon: &Daemon) -> Result<Key> {
     loop {
         if let Some(stored) = records::get::<backup::MetadataKey>(&daemon.control, "").await? {
-            return Ok(Some(Key::new(&stored.value.key)?));
-        }
-        let level = daemon.control.call(v1::ListVersionsRequest {}, Rpc::list_versions).await?.level;
-        if level < u32::from(proto::compat::FeatureLevel::PROPERTIES.0) {
-            return Ok(None);
+            return Ok(Key::new(&stored.value.key)?);
         }
         let new = backup::MetadataKey { key: Key::generate().expose().into(), exported: false };
         Commit::new().replace("", 0, &new).try_send(&daemon.control).await?;

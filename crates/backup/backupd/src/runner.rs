@@ -211,7 +211,7 @@ impl Runner {
             match self.claim(task).await {
                 // One task that metad refuses must not keep the others from running.
                 Err(error) if !error.is_temporary() => {
-                    tracing::warn!(task = %records.job_id(id), %error, "cannot claim a task")
+                    tracing::warn!(task = %id.job(), %error, "cannot claim a task")
                 }
                 result => result?,
             }
@@ -267,7 +267,7 @@ impl Runner {
         let commit = Commit::new().replace(&name, version, &task);
         let Some(version) = commit.try_send(&self.daemon.control).await? else { return Ok(()) };
         let (id, is_short, is_background) = (task.id, is_short(&task), is_background(&task.work));
-        tracing::info!(task = %self.daemon.records().job_id(id), kind = %task.work.kind(), target = task.work.target(), attempt = task.claims, "task started");
+        tracing::info!(task = %id.job(), kind = %task.work.kind(), target = task.work.target(), attempt = task.claims, "task started");
         let (job, runtime) =
             (Job::new(self.daemon.clone(), task, version), tokio::runtime::Handle::current());
         let thread = std::thread::Builder::new().name(format!("task-{id}")).spawn(move || {

@@ -126,7 +126,7 @@ impl Daemon {
         }
     }
 
-    /// Retries until the announcement is written, which needs a metad leader and the cluster's feature level.
+    /// Retries until the announcement is written, which needs a metad leader.
     pub(crate) async fn announce_start(&self) {
         let status = DaemonStatus {
             version: env!("CARGO_PKG_VERSION").into(),

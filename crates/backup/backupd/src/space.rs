@@ -49,7 +49,7 @@ pub async fn allocated(connection: &Connection, volume: &str) -> Result<u64> {
 /// then stop a job that does not fit.
 fn estimate(manifest: &Manifest, present: u64, base: Option<&str>) -> u64 {
     let recorded = manifest.properties.get(ALLOCATED).and_then(|bytes| bytes.parse::<u64>().ok());
-    // A backup of release 0.1.0 shows only that each of its chunks has at least one extent.
+    // Without that property, the manifest shows only that each of its chunks has at least one extent.
     let whole = recorded.unwrap_or(manifest.data_bytes / EXTENTS_PER_CHUNK).min(manifest.data_bytes);
     // The volume keeps a snapshot of the base, so changed data takes new space too.
     let is_next = base.is_some() && base == manifest.base.as_deref();

@@ -179,7 +179,7 @@ pub async fn describe(daemon: &Daemon, name: &str) -> Result<VolumeSpec> {
         "expires" => false,
         // A field that is false would leave the choice to the class or the project.
         "write_through" | "fail_when_degraded" if property.value == "off" => property.source == "local",
-        // These have fields of their own, which release 0.1.0 can also restore.
+        // These have fields of their own.
         "encryption" | "min_in_sync" | "write_through" | "fail_when_degraded" | "chunk_size" => false,
         "class" => property.value != "none",
         _ => property.source == "local",

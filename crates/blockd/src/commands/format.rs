@@ -35,8 +35,7 @@ pub struct Arguments {
     /// Overwrite existing data on the drive. That data is lost.
     #[arg(long)]
     force: bool,
-    /// Divide the drive into this many slices, so that as many shards can serve it. More than 1 needs a cluster at
-    /// feature level 3.
+    /// Divide the drive into this many slices, so that as many shards can serve it.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=i64::from(SLICES_MAX)))]
     slices: u8,
 }

@@ -89,8 +89,11 @@ async fn choose_slices(
 ) -> Result<u8, RpcStatus> {
     let requested = u8::try_from(requested).ok().filter(|count| *count <= proto::limits::SLICES_MAX);
     let requested = requested.ok_or_else(|| RpcStatus::invalid_argument("too many slices"))?;
-    let (path, requested) = (path.to_owned(), (requested > 0).then_some(requested));
-    blocking(member, move |member| mount::choose_slices(member, &path, requested)).await
+    if requested > 0 {
+        return Ok(requested);
+    }
+    let path = path.to_owned();
+    blocking(member, move |_| Ok(shard::device::slices::default_count(&path))).await
 }
 
 /// Runs a step of a mount on a thread that may block.

@@ -69,7 +69,7 @@ mod tests {
         let snapshot = |branch, generation| {
             let level = Level { branch: BranchId(branch), generation: Generation(generation), size: 1 << 30 };
             MetaResponse::Snapshot(Box::new(SnapshotInfo {
-                id: None,
+                id: 1,
                 keys: None,
                 volume: VolumeId(1),
                 geometry: geometry(),

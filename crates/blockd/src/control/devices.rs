@@ -8,7 +8,7 @@ use api::v1;
 use api::v1::blockd_devices_server::BlockdDevices;
 use proto::control::{MetaRefusal, MetaResponse};
 use proto::error::{ErrorCode, Failure};
-use proto::{VolumeId, exit};
+use proto::exit;
 use shard::export::Exports;
 use shard::export::handle::Handle;
 use shard::export::mapping::State;
@@ -16,16 +16,12 @@ use shard::export::vhost_user::{Options, Target};
 use shard::ring::Ring;
 use shard::ring::tag::Tag;
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 /// The kernel's `UBLK_MAX_QUEUE_DEPTH`.
 const UBLK_DEPTH_MAX: u16 = 1 << 12;
-/// The target of a socket whose volume is gone. No volume has this ID.
-const DELETED: Target = Target::Volume(VolumeId(u64::MAX));
-const IDENTIFY_RETRY: Duration = Duration::from_secs(2);
 
 type Result<T> = std::result::Result<T, Status>;
 
@@ -60,33 +56,6 @@ pub(super) async fn on_shards<T: Send + 'static>(
 }
 
 impl Devices {
-    /// Ties each socket of release 0.1.0 to the present owner of its name, so that it never serves a later one.
-    pub async fn identify_old_sockets(self: Arc<Self>) {
-        for volume in self.sockets.without_target().await {
-            while let Err(status) = self.identify_old_socket(&volume).await {
-                tracing::warn!(
-                    volume,
-                    error = status.message(),
-                    "cannot tie a vhost-user socket to its volume; retrying"
-                );
-                tokio::time::sleep(IDENTIFY_RETRY).await;
-            }
-        }
-    }
-
-    async fn identify_old_socket(&self, name: &str) -> Result<()> {
-        let target = match self.identify(name).await {
-            Err(status)
-                if api::error::detail(&status)
-                    .is_some_and(|detail| detail.error_code() == ErrorCode::NOT_FOUND) =>
-            {
-                DELETED
-            }
-            result => result?,
-        };
-        self.sockets.set_target(name, target).await
-    }
-
     /// Looks up a volume or snapshot, which also ensures that its name is safe in a path.
     async fn identify(&self, name: &str) -> Result<Target> {
         let kind = if name.contains('@') { "snapshot" } else { "volume" };
@@ -130,7 +99,7 @@ impl BlockdDevices for Devices {
             let fix = "use at most 20 printable ASCII characters, without spaces";
             return Err(error(ErrorCode::USAGE, format!("invalid serial number {serial:?}"), fix));
         }
-        let target = Some(self.identify(&volume).await?);
+        let target = self.identify(&volume).await?;
         let read_only = read_only || volume.contains('@');
         self.sockets
             .attach(Options { volume, serial, read_only, target }, is_dry_run)

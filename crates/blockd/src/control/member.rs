@@ -11,7 +11,6 @@ use crate::state_dir::{StateDir, StateError};
 use api::v1::{DeviceHealth, RegisterDrive, RegisterRequest, WatchRequest};
 use node::{Combined, Combiner};
 use platform::locked;
-use proto::compat::FeatureLevel;
 use proto::control::clients::ClientReport;
 use proto::control::health::{FileSystemSpace, Stall};
 use proto::control::{
@@ -70,8 +69,6 @@ pub struct ClusterSnapshot {
     pub refused: Option<String>,
     /// The number of shards that the node would run after a restart, or 0 if that is not known yet.
     pub shards_after_restart: u8,
-    /// The cluster's feature level, once the watch stream has reported it.
-    pub level: Option<FeatureLevel>,
 }
 
 impl ClusterSnapshot {
@@ -288,29 +285,17 @@ impl Member {
     }
 
     /// Keeps metad informed of the volumes and snapshots that the node's clients have open. Never returns.
-    ///
-    /// Below level 4 there are no reports, so the shards keep the volumes attached until the first one is accepted.
     pub async fn report_clients(self: Arc<Self>, clients: SharedClients) {
+        self.wait_until_registered().await;
         let mut accepted = None;
-        let mut has_stand_ins = false;
         for number in 0..u64::MAX {
             let _ = tokio::time::timeout(CLIENT_CHECK_INTERVAL, self.clients_changed.notified()).await;
-            let level = locked(&self.snapshot).level;
             let views = clients.open_views();
             let is_due = accepted.as_ref() != Some(&views) || number.is_multiple_of(CHECKS_PER_REPORT);
-            if is_due && level >= Some(FeatureLevel::PROPERTIES) {
+            if is_due {
                 let report = ClientReport { sequence: (self.process, number), views: views.clone() };
                 let response = self.call(&MetaRequest::Clients { node: self.node, report }).await;
                 accepted = (response == MetaResponse::Ok).then_some(views);
-            }
-            let is_too_low = level.is_some_and(|level| level < FeatureLevel::PROPERTIES);
-            if is_too_low || has_stand_ins {
-                has_stand_ins = is_too_low || accepted.is_none();
-                let departed = has_stand_ins.then(|| clients.departed());
-                self.shards.broadcast(|| {
-                    let departed = departed.clone();
-                    ToShard::Exports(Box::new(move |exports, _| exports.hub.stand_in(departed)))
-                });
             }
         }
     }
@@ -366,10 +351,6 @@ impl Member {
                         platform::logging::set_node_names(names);
                         locked(&self.snapshot).nodes.clone_from(nodes);
                         self.shards.broadcast(|| ToShard::NodeName(self.name()));
-                    }
-                    WatchUpdate::FeatureLevel(level) => {
-                        locked(&self.snapshot).level = Some(*level);
-                        self.clients_changed.notify_one();
                     }
                     WatchUpdate::Access(list) => drop(self.members.send_replace(list.nodes.clone())),
                     _ => {}

@@ -312,7 +312,7 @@ impl MetadClient {
     /// Asks for the drive of another node. Returns the leader's refusal, if any, with its error code intact.
     ///
     /// # Errors
-    /// Fails if no leader responds within ten seconds, or if its release lacks the call.
+    /// Fails if no leader responds within ten seconds.
     pub async fn adopt_drive(&self, request: &v1::AdoptDriveRequest) -> Result<Option<Status>, CallError> {
         let is_final =
             |detail: ErrorDetail| detail.error_code() != ErrorCode::NOT_LEADER && detail.leader.is_none();
@@ -345,7 +345,7 @@ impl MetadClient {
     }
 }
 
-/// The calls for monitoring. Each returns `None` after any failure, including that of a leader whose release lacks it.
+/// The calls for monitoring. Each returns `None` after any failure.
 impl MetadClient {
     /// Makes one attempt with the presumed leader. Finding the leader is left to the heartbeats, which a slow or
     /// unsupported call here must not send elsewhere.

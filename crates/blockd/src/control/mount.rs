@@ -14,10 +14,9 @@ use crate::convert::convert;
 use crate::state_dir::StateError;
 use crate::tools::format::{self, FormatError, SuperblockError, remedy};
 use platform::locked;
-use proto::compat::FeatureLevel;
 use proto::{DriveId, MountId, NodeId};
 use shard::device::claims::{Claim, Claims};
-use shard::device::{self, Access, DeviceError, Drive, slices};
+use shard::device::{self, Access, DeviceError, Drive};
 use shard::to_shard::ToShard;
 use std::collections::BTreeMap;
 use std::io;
@@ -29,8 +28,6 @@ use store::format::superblock::Superblock;
 
 /// How long an `AddDrive` call waits for the mount. The mount continues after the timeout.
 const ADD_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long an `AddDrive` call waits for the cluster's feature level, which a new process does not know at first.
-const LEVEL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The reason why a drive could not be mounted.
 #[derive(Debug, thiserror::Error)]
@@ -54,12 +51,6 @@ pub enum MountError {
     /// A slice failed to mount after another had been mounted. The drive counts as failed, and is not retried.
     #[error("{path}: {source}. {}", remedy(.source))]
     SliceFailed { path: PathBuf, source: Failure },
-    #[error(
-        "{0}: a drive with several slices needs feature level {level}, which metad has not reported. Finish the \
-         upgrade (see blockctl node list --versions), or use --slices 1", level = FeatureLevel::SHARDS
-    )]
-    /// The cluster may still have daemons that do not support slices.
-    SlicesUnsupported(PathBuf),
     #[error(
         "{path}: journal replay is still running after {} s and continues in the background. Check \
          blockd's log or /healthz for the result", waited.as_secs()
@@ -163,27 +154,6 @@ pub struct Mounted {
     pub slices: u8,
 }
 
-/// Returns the number of slices with which to format `path`. Blocks briefly if the feature level is not known yet.
-///
-/// # Errors
-/// Fails if several slices were `requested`, and the cluster does not support that.
-pub fn choose_slices(member: &Member, path: &Path, requested: Option<u8>) -> Result<u8, MountError> {
-    let (count, deadline) =
-        (requested.unwrap_or_else(|| slices::default_count(path)), Instant::now() + LEVEL_TIMEOUT);
-    while count > 1 && member.snapshot().level.is_none() && Instant::now() < deadline {
-        std::thread::sleep(Duration::from_millis(20));
-    }
-    match requested {
-        _ if count == 1 || supports_slices(member) => Ok(count),
-        Some(_) => Err(MountError::SlicesUnsupported(path.into())),
-        None => Ok(1),
-    }
-}
-
-fn supports_slices(member: &Member) -> bool {
-    member.snapshot().level >= Some(FeatureLevel::SHARDS)
-}
-
 /// Makes the checks with which [`add`] begins, and writes nothing.
 ///
 /// # Errors
@@ -208,13 +178,8 @@ pub fn check(
 fn own_slices(member: &Member, drive: Drive) -> Result<Vec<(Drive, Superblock)>, MountError> {
     let (path, first) = (drive.path.clone(), format::drive_superblock(&drive)?);
     let owned = first.check_owner(member.cluster, member.node, drive.size);
-    owned.map_err(|source| MountError::Failed { path: path.clone(), source })?;
-    let slices = format::checked_slices(drive, &first)?;
-    // A drive that has been in use must be mounted even while metad is unreachable.
-    if slices.len() > 1 && first.mounts.is_empty() && !supports_slices(member) {
-        return Err(MountError::SlicesUnsupported(path));
-    }
-    Ok(slices)
+    owned.map_err(|source| MountError::Failed { path, source })?;
+    Ok(format::checked_slices(drive, &first)?)
 }
 
 /// Mounts a drive on an operator's request.

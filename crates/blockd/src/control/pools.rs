@@ -35,13 +35,12 @@ pub(super) fn registration(
     })
 }
 
-/// Adopts the pools that metad has recorded, and registers a drive again if metad lacks its media type. That is the
-/// case after the feature level has risen.
+/// Adopts the pools that metad has recorded.
 pub async fn reconcile(member: &Member, records: Vec<DriveRecord>) {
     for record in records {
         let pool = if record.pool == DEFAULT_POOL { String::new() } else { record.pool };
         let Some(known) = member.registered_drive(record.drive) else { continue };
-        if known.pool == pool && (record.has_media || known.media.is_empty()) {
+        if known.pool == pool {
             continue;
         }
         let (drive, stored) = (DriveId(record.drive), pool.clone());

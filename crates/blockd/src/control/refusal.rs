@@ -34,7 +34,6 @@ fn error_code(error: &MountError) -> ErrorCode {
         MountError::Superblock(SuperblockError::Bad { source, .. })
         | MountError::Failed { source, .. }
         | MountError::SliceFailed { source, .. } => of_failure(source),
-        MountError::SlicesUnsupported(_) => ErrorCode::SLICES_UNAVAILABLE,
         MountError::Format(FormatError::TooManySlices { .. }) => ErrorCode::TOO_MANY_SLICES,
         MountError::Superblock(SuperblockError::NotFirstSlice { .. } | SuperblockError::BadSlice { .. }) => {
             ErrorCode::SLICE_MISSING

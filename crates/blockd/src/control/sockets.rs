@@ -8,7 +8,7 @@ use crate::state_dir::SOCKETS_FILE;
 use api::v1::SocketState;
 use api::v1::VhostUserExport;
 use proto::ErrorCode;
-use shard::export::vhost_user::{self, Options, State, Target};
+use shard::export::vhost_user::{self, Options, State};
 use shard::group::Group;
 use shard::net::listener;
 use std::collections::BTreeMap;
@@ -16,7 +16,7 @@ use std::io;
 use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::UnixListener;
 use tokio::sync::{Mutex, watch};
@@ -39,8 +39,6 @@ struct Activity {
 
 struct Socket {
     options: Options,
-    /// Passes the result of [`Sockets::set_target`] to the listener. Replacing that could drop a reconnecting hypervisor.
-    late_target: Arc<OnceLock<Target>>,
     activity: watch::Sender<Activity>,
     /// The task that accepts connections, unless the socket could not be bound.
     listener: Option<JoinHandle<()>>,
@@ -66,7 +64,7 @@ fn shorten(name: &str, max: usize) -> String {
 
 /// Returns why an `existing` socket is not the `wanted` one, as the end of a sentence.
 fn conflict(existing: &Options, wanted: &Options) -> Option<&'static str> {
-    if existing.target.is_some() && existing.target != wanted.target {
+    if existing.target != wanted.target {
         return Some("that belongs to an earlier volume or snapshot of this name");
     }
     (existing.serial != wanted.serial || existing.read_only != wanted.read_only)
@@ -88,12 +86,7 @@ impl Sockets {
         let directory = std::path::absolute(&directory).unwrap_or(directory);
         let mut sockets = Sockets { member, directory, by_volume: Mutex::default() };
         for options in stored {
-            let mut socket = Socket {
-                options,
-                late_target: Arc::default(),
-                activity: watch::Sender::default(),
-                listener: None,
-            };
+            let mut socket = Socket { options, activity: watch::Sender::default(), listener: None };
             if let Err(error) = sockets.listen(&mut socket).await {
                 tracing::error!(volume = socket.options.volume, %error, "cannot restore a vhost-user socket");
                 socket.activity.send_modify(|activity| activity.last_error = error.to_string());
@@ -114,15 +107,9 @@ impl Sockets {
         let bound = bound.map_err(io::Error::other)?;
         bound.set_nonblocking(true)?;
         let (options, activity) = (socket.options.clone(), socket.activity.clone());
-        let late_target = socket.late_target.clone();
         let shards = self.member.shards().clone();
-        socket.listener = Some(tokio::spawn(accept(
-            UnixListener::from_std(bound)?,
-            options,
-            late_target,
-            activity,
-            shards,
-        )));
+        socket.listener =
+            Some(tokio::spawn(accept(UnixListener::from_std(bound)?, options, activity, shards)));
         Ok(())
     }
 
@@ -135,25 +122,6 @@ impl Sockets {
             let fix = "make sure that blockd's state directory is writable and has free space";
             error(ErrorCode::OS_ERROR, format!("cannot record the vhost-user sockets in {cause}"), fix)
         })
-    }
-
-    /// Returns the names of the sockets that release 0.1.0 has created, and that still lack a target.
-    pub async fn without_target(&self) -> Vec<String> {
-        let all = self.by_volume.lock().await;
-        all.iter()
-            .filter(|(_, socket)| socket.options.target.is_none())
-            .map(|(name, _)| name.clone())
-            .collect()
-    }
-
-    /// Records the target of a socket, unless it has got one or was removed meanwhile.
-    pub async fn set_target(&self, volume: &str, target: Target) -> Result<(), Status> {
-        let mut all = self.by_volume.lock().await;
-        if let Some(socket) = all.get_mut(volume).filter(|socket| socket.options.target.is_none()) {
-            socket.options.target = Some(*socket.late_target.get_or_init(|| target));
-        }
-        let options = Vec::from_iter(all.values().map(|socket| &socket.options));
-        self.save(options.into_iter()).await
     }
 
     /// Adds a socket, or returns the existing one. An empty serial number selects the default or the existing one.
@@ -175,22 +143,12 @@ impl Sockets {
         if is_dry_run {
             return Err(api::dry_run::passed());
         }
-        if existing.is_none_or(|socket| socket.listener.is_none() || socket.options != options) {
+        if existing.is_none_or(|socket| socket.listener.is_none()) {
             let others = all.values().map(|socket| &socket.options).filter(|other| other.volume != volume);
             self.save(others.chain([&options])).await?;
-            let mut activity = watch::Sender::default();
-            // A socket from release 0.1.0 gets its target here. Its hypervisor stays connected.
-            if let Some(previous) = all.remove(&volume) {
-                activity = previous.activity;
-                if let Some(listener) = previous.listener {
-                    listener.abort();
-                    let _ = listener.await;
-                }
-            }
             let socket = all.entry(volume.clone()).or_insert(Socket {
                 options,
-                late_target: Arc::default(),
-                activity,
+                activity: watch::Sender::default(),
                 listener: None,
             });
             let result = self.listen(socket).await;
@@ -275,13 +233,7 @@ impl Sockets {
 }
 
 /// Accepts hypervisors, and starts a thread for each.
-async fn accept(
-    listener: UnixListener,
-    options: Options,
-    late_target: Arc<OnceLock<Target>>,
-    activity: watch::Sender<Activity>,
-    shards: Group,
-) {
+async fn accept(listener: UnixListener, options: Options, activity: watch::Sender<Activity>, shards: Group) {
     loop {
         let started = async {
             let connection = listener.accept().await?.0.into_std()?;
@@ -291,8 +243,7 @@ async fn accept(
                     "a second hypervisor was refused while the first was connected",
                 ));
             }
-            let target = options.target.or(late_target.get().copied());
-            start(Arc::new(connection), &Options { target, ..options.clone() }, &activity, &shards)
+            start(Arc::new(connection), &options, &activity, &shards)
         };
         if let Err(error) = started.await {
             report(&options.volume, &activity, error.to_string());

@@ -77,14 +77,9 @@ pub fn run(runtime: &tokio::runtime::Runtime, setup: Setup) -> io::Result<()> {
         let socket = UnixListenerStream::new(tokio::net::UnixListener::from_std(admin_socket)?);
         let sockets = Sockets::restore(member.clone(), info.nbd_socket.as_ref(), setup.vhost_user).await;
         let mappings = Arc::new(MappingTable::new(member.shards().clone()));
-        let devices = Arc::new(Devices {
-            member: member.clone(),
-            sockets,
-            mappings,
-            nbd_socket: info.nbd_socket.clone(),
-        });
-        tokio::spawn(devices.clone().identify_old_sockets());
-        let routes = admin::routes(&member, &info).add_service(BlockdDevicesServer::from_arc(devices));
+        let devices =
+            Devices { member: member.clone(), sockets, mappings, nbd_socket: info.nbd_socket.clone() };
+        let routes = admin::routes(&member, &info).add_service(BlockdDevicesServer::new(devices));
         serve(Server::builder().accept_http1(true).add_routes(routes).serve_with_incoming(socket));
         if let Some(port) = setup.admin_port {
             let port = shard::net::accept::bounded(port)?;

@@ -109,16 +109,12 @@ async fn store_members(member: Arc<Member>) {
     }
 }
 
-/// Stores the cluster's feature level, and reports when a restart would change the number of shards. The next start
-/// needs the level even without metad.
+/// Reports when a restart would change the number of shards.
 async fn plan_shards(member: Arc<Member>, policy: Policy) {
     let mut has_failed = false;
     loop {
-        let (level, state) = (member.snapshot().level, member.state.clone());
-        let plan = move || {
-            level.map(|level| state.set_feature_level(level)).transpose()?;
-            policy.allowed(&state)
-        };
+        let state = member.state.clone();
+        let plan = move || policy.wanted(&state);
         let planned = tokio::task::spawn_blocking(plan).await.expect("state directory updates do not panic");
         let running = member.shards().count();
         match &planned {
@@ -130,7 +126,7 @@ async fn plan_shards(member: Arc<Member>, policy: Policy) {
                 );
             }
             Err(error) if !has_failed => {
-                tracing::warn!(%error, "cannot record the feature level in state_dir")
+                tracing::warn!(%error, "cannot read the list of drives in state_dir")
             }
             Ok(_) | Err(_) => {}
         }

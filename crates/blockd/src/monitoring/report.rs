@@ -47,7 +47,7 @@ pub async fn run(
         let mut report = measure(&member, &windows, &status, &snapshot, &mut previous);
         report.metrics_address.clone_from(&metrics_address);
         report.space = space.unsent(&member, &snapshot, status.now).await;
-        report.nbd_address = Some(nbd_port.address());
+        report.nbd_address = nbd_port.address();
         report.wall_ms = platform::wall_ms();
         if let Some(response) = member.metad.report(report).await {
             space.is_delivered = !response.needs_space;

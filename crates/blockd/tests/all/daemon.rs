@@ -125,7 +125,6 @@ impl NodeService for FakeMetad {
     }
     async fn call(&self, request: Request<NodeRequest>) -> Result<Response<NodeResponse>, Status> {
         let request: MetaRequest = postcard::from_bytes(&request.into_inner().request).unwrap();
-        let MetaRequest::Volumes { .. } = request else { panic!("the fake node sends no other request") };
         let geometry = Geometry { size: SIZE, chunk_shift: 24 };
         let summary = VolumeSummary {
             volume: VolumeId(1),
@@ -134,7 +133,12 @@ impl NodeService for FakeMetad {
             geometry,
             ready: true,
         };
-        let response = postcard::to_stdvec(&MetaResponse::Volumes(vec![summary])).unwrap();
+        let response = match request {
+            MetaRequest::Volumes { .. } => MetaResponse::Volumes(vec![summary]),
+            MetaRequest::Clients { .. } => MetaResponse::Ok,
+            _ => panic!("the fake node sends no other request"),
+        };
+        let response = postcard::to_stdvec(&response).unwrap();
         Ok(Response::new(NodeResponse { response, metad: Vec::new() }))
     }
     async fn adopt_drive(
@@ -149,7 +153,7 @@ impl NodeService for FakeMetad {
     ) -> Result<Response<api::v1::DriveIds>, Status> {
         Ok(Response::new(api::v1::DriveIds::default()))
     }
-    // This metad is of a release without monitoring, with which a node must work too.
+    // A node must keep working while its calls for monitoring fail.
     async fn report(&self, _: Request<v1::NodeReport>) -> Result<Response<v1::ReportResponse>, Status> {
         Err(Status::unimplemented(""))
     }

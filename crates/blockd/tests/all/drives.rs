@@ -147,15 +147,14 @@ fn add_reports_the_store_error_and_a_failed_drive_can_be_added_again() {
 }
 
 #[test]
-fn slices_wait_for_the_feature_level_and_fail_together() {
+fn slices_fail_together() {
     let failure = Failure::Io { errno: 5, offset: 4096 };
     let shard = start(vec![DriveState::Serving, DriveState::Failed(failure)]);
     let path = shard.path("drive");
     let options = FormatOptions { size: Some(512 << 20), slices: 2, ..format_options() };
     let drive = format(&path, &options).unwrap().drive;
-    assert!(shard.add(&path).unwrap_err().contains("needs feature level 3"));
 
-    // A drive that another state directory has mounted needs no level, and may have lost its cache.
+    // A drive that another state directory has mounted may have lost its cache.
     let file = std::fs::File::options().read(true).write(true).open(&path).unwrap();
     let mut superblock = blockd::tools::format::read_superblock(&file).unwrap().unwrap();
     superblock.add_mount(proto::MountId(1));

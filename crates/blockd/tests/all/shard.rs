@@ -105,7 +105,7 @@ fn volumes(query: &VolumeQuery) -> MetaResponse {
         if name == "mem@s" {
             let (volume, geometry) = (VolumeId(1), Geometry { size: SIZE / 2, ..geometry });
             return MetaResponse::Snapshot(Box::new(SnapshotInfo {
-                id: None,
+                id: 1,
                 volume,
                 geometry,
                 levels: vec![],

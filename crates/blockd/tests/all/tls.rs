@@ -128,7 +128,7 @@ fn probes_are_served_only_for_members_and_never_reach_the_shard() {
     set_access(&shard, &[5, 6], 1);
     shard.status();
     let passed = probe(&node_credential(6), 5, shard.data);
-    assert_eq!((&*passed.small_error, &*passed.large_error, passed.unsupported), ("", "", false));
+    assert_eq!((&*passed.small_error, &*passed.large_error), ("", ""));
     assert!(passed.mtu >= 1280 && passed.round_trip_seconds.is_some(), "{passed:?}");
     let status = shard.status();
     assert_eq!((status.links, status.link_bytes_in, status.failed_handshakes), (0, 0, 0));
@@ -142,10 +142,10 @@ fn probes_are_served_only_for_members_and_never_reach_the_shard() {
 }
 
 #[test]
-fn probe_recognizes_a_release_without_probes_and_limits_its_packets() {
+fn probe_limits_its_packets_and_reports_a_peer_that_declines_it() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let (address, tls) = (listener.local_addr().unwrap(), api::pki::Tls::new(node_credential(5)).unwrap());
-    let old_node = std::thread::spawn(move || {
+    let peer = std::thread::spawn(move || {
         [(); 2].map(|()| {
             let mut socket = listener.accept().unwrap().0;
             api::pki::rustls::ServerConnection::new(tls.server()).unwrap().complete_io(&mut socket).unwrap();
@@ -153,8 +153,8 @@ fn probe_recognizes_a_release_without_probes_and_limits_its_packets() {
         })
     });
     let result = probe(&node_credential(6), 5, address);
-    assert_eq!((&*result.small_error, &*result.large_error, result.unsupported), ("", "", true));
-    let [small, large] = old_node.join().unwrap();
+    assert!(result.small_error.contains("declined") && result.large_error.contains("declined"), "{result:?}");
+    let [small, large] = peer.join().unwrap();
     assert!(small <= 536 && large > 1000, "the peer sends segments of {small} and {large} bytes");
 }
 

@@ -41,8 +41,8 @@ pub use status::{
     ChunkCacheStats, DaemonStatus, DrillResult, HostCheck, Incident, Need, VolumeStatus, volume_record_name,
 };
 pub use task::{
-    BackupWork, DrillWork, PruneWork, Receipt, RestoreWork, Task, TaskCounter, TaskId, TaskState, VerifyWork,
-    Work, volume_lock,
+    BackupWork, DrillWork, PruneWork, Receipt, RestoreWork, Task, TaskId, TaskState, VerifyWork, Work,
+    volume_lock,
 };
 
 /// The prefix of the records that every daemon watches.

@@ -110,7 +110,7 @@ impl Policy {
         selected.map(|volume| volume.name.clone()).collect()
     }
 
-    /// Refuses to select by the labels of claims while a Kubernetes volume lacks them, as those of release 0.1.0 do.
+    /// Refuses to select by the labels of claims while a Kubernetes volume lacks them.
     ///
     /// # Errors
     ///
@@ -141,8 +141,8 @@ impl Policy {
         ))
     }
 
-    /// Warns of the first policy that fails [`Policy::check_claims`], because a driver of release 0.1.0 has since created a
-    /// volume. Backing that volume up instead could copy one tenant's data to another's repository.
+    /// Warns of the first policy that fails [`Policy::check_claims`], because a volume without those labels has since
+    /// appeared. Backing that volume up instead could copy one tenant's data to another's repository.
     #[must_use]
     pub fn claims_warning<'a>(
         policies: impl Iterator<Item = (&'a str, &'a Policy)>,

@@ -12,7 +12,7 @@ use crate::tiers::{
 };
 use crate::{
     Catalog, DaemonStatus, DrillResult, MetadataKey, Policy, PolicyStatus, Receipt, RepositoryConfig,
-    RepositorySecret, RepositoryStatus, Task, TaskCounter, VolumeStatus,
+    RepositorySecret, RepositoryStatus, Task, VolumeStatus,
 };
 use proto::error::{ErrorCode, Failure};
 use proto::limits::JUMP_HOLD_MS;
@@ -89,7 +89,6 @@ kinds! {
     RepositoryConfig = "backup/repository/",
     StandbySource = "backup/standby-source/",
     Standby = "backup/standby/",
-    TaskCounter = "backup/task-counter",
     Task = "backup/task/",
     TierConfig = "backup/tier/",
     VolumeStatus = "backup/volume/",
@@ -118,7 +117,8 @@ impl Object {
         let (code, noun, result) = match self {
             Object::Policy(policy) => (ErrorCode::USAGE, "backup policy", policy.validate()),
             Object::Rule(rule) => {
-                (ErrorCode::INVALID_TIER_OR_RULE, "lifecycle rule", rule.validate().map_err(String::from))
+                let result = rule.validate().map_err(String::from).and_then(|()| rule.check_pattern());
+                (ErrorCode::INVALID_TIER_OR_RULE, "lifecycle rule", result)
             }
             Object::Settings(settings) => {
                 (ErrorCode::INVALID_CACHE_SETTINGS, "read cache", settings.validate())
@@ -162,7 +162,7 @@ impl FromIterator<(String, String, u64)> for Records {
 }
 
 impl Records {
-    /// Adds or replaces a record. Release 0.1.0 let programs store keys of their own, and those are ignored.
+    /// Adds or replaces a record. A key of an unknown kind is ignored.
     pub fn insert(&mut self, key: &str, json: &str, version: u64) {
         self.remove(key);
         match Object::decode(key, json) {

@@ -24,13 +24,10 @@ pub struct RepositoryConfig {
     pub added_ms: u64,
     /// Whether a daemon has opened it. Until then, only [`Work::Connect`](crate::Work::Connect) uses it.
     pub connected: bool,
-    /// The ID that the repository at this address must have. Empty until a daemon of a release after 0.1.0 has opened it.
+    /// The ID that the repository at this address must have. Empty until a daemon has opened it.
     pub id: String,
     /// The counter that a daemon last wrote into the directory, or 0. A node that reads less sees only a copy.
     pub witness: u64,
-    /// Whether the cluster's feature level allowed packs when it was added. A new repository then gets format 2.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub create_packed: bool,
     /// For how many milliseconds S3 Object Lock protects each new backup.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lock_ms: Option<u64>,
@@ -155,13 +152,13 @@ pub struct CatalogEntry {
     pub encrypted: bool,
     /// Whether a standby or a cold volume needs it, so that it cannot be deleted.
     pub pinned: bool,
-    /// The ID of the cluster that made it, in hexadecimal. Empty in the entries of release 0.1.0.
+    /// The ID of the cluster that made it, in hexadecimal.
     pub cluster_id: String,
     /// The ID of the volume in that cluster, or 0 if it is not known.
     pub volume_id: u64,
     /// Orders the backups of one volume, whatever the clocks have shown. It is 0 for the backup of an outdated state.
     pub sequence: u64,
-    /// A short hash of its [`Lineage::id`]. Empty in the entries of release 0.1.0.
+    /// A short hash of its [`Lineage::id`].
     pub lineage: String,
 }
 

@@ -32,10 +32,6 @@ impl fmt::Display for TaskId {
     }
 }
 
-/// The number of the latest task that was submitted below feature level 4. The record's name is empty.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct TaskCounter(pub u64);
-
 /// The response to a request, which a retry gets again. The record is named by the request's ID.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Receipt {

@@ -5,7 +5,6 @@
 use crate::service::Service;
 use meta::MetaState;
 use meta::refusal::AdminRefusal;
-use proto::compat::FeatureLevel;
 use proto::error::{ErrorCode, Failure};
 use proto::{DriveId, MountId, NodeId};
 use std::collections::BTreeMap;
@@ -32,9 +31,6 @@ impl Service {
         }
         if node == to {
             return Ok(());
-        }
-        if state.level() < FeatureLevel::PROPERTIES {
-            return Err(AdminRefusal::LevelTooLow { needed: FeatureLevel::PROPERTIES, level: state.level() });
         }
         if !state.is_out_of_use(drive) || self.may_have_open(state, node, drive) {
             return Err(AdminRefusal::DriveOnOtherNode { drive, node, name: state.node_name(node) });

@@ -5,7 +5,6 @@
 
 use meta::MetaState;
 use proto::VolumeId;
-use proto::compat::FeatureLevel;
 use proto::control::WatchUpdate;
 use proto::qos::{Limits, LimitsUpdate};
 use std::collections::BTreeMap;
@@ -13,19 +12,16 @@ use std::collections::BTreeMap;
 /// The limits as last sent.
 #[derive(Debug, Default)]
 pub(super) struct SentLimits {
-    /// `None` while the cluster's feature level has no limits.
-    table: Option<BTreeMap<VolumeId, Limits>>,
+    table: BTreeMap<VolumeId, Limits>,
 }
 
 impl SentLimits {
     /// Reads the current limits, and returns the update for the nodes that have the previous ones.
     pub(super) fn refresh(&mut self, state: &MetaState) -> Option<WatchUpdate> {
-        let table = (state.level() >= FeatureLevel::PROVISIONING).then(|| {
-            let all = state.volumes().keys().map(|&id| (id, state.limits(id)));
-            all.filter(|(_, limits)| limits.is_limited()).collect()
-        });
-        let Some(old) = std::mem::replace(&mut self.table, table) else { return self.complete() };
-        let new = self.table.as_ref()?;
+        let all = state.volumes().keys().map(|&id| (id, state.limits(id)));
+        let table = all.filter(|(_, limits)| limits.is_limited()).collect();
+        let old = std::mem::replace(&mut self.table, table);
+        let new = &self.table;
         let lifted = old.keys().filter(|id| !new.contains_key(id)).map(|&id| (id, Limits::default()));
         let changed = new.iter().filter(|&(id, limits)| old.get(id) != Some(limits));
         let volumes: Vec<_> = lifted.chain(changed.map(|(&id, &limits)| (id, limits))).collect();
@@ -33,8 +29,8 @@ impl SentLimits {
     }
 
     /// Returns the update for a node that may have missed earlier ones.
-    pub(super) fn complete(&self) -> Option<WatchUpdate> {
-        let volumes = self.table.as_ref()?.iter().map(|(&id, &limits)| (id, limits)).collect();
-        Some(WatchUpdate::Limits(LimitsUpdate { complete: true, volumes }))
+    pub(super) fn complete(&self) -> WatchUpdate {
+        let volumes = self.table.iter().map(|(&id, &limits)| (id, limits)).collect();
+        WatchUpdate::Limits(LimitsUpdate { complete: true, volumes })
     }
 }

@@ -10,7 +10,6 @@
 use crate::service::Service;
 use meta::MetaState;
 use meta::settings::RebuildPace;
-use proto::compat::FeatureLevel;
 use proto::control::WatchUpdate;
 use proto::control::rebuild::RebuildSchedule;
 use proto::{NodeId, Span, Time};
@@ -90,18 +89,16 @@ impl Pacing {
 }
 
 impl Service {
-    /// Returns the share of the time in which resyncs copy, or `None` if the feature level is too low for pacing.
-    pub(crate) fn rebuild_share_percent(&self, state: &MetaState) -> Option<u8> {
-        (state.level() >= FeatureLevel::SHARDS)
-            .then(|| self.pacing.share_percent(state.settings().rebuild_pace()))
+    /// Returns the share of the time in which resyncs copy.
+    pub(crate) fn rebuild_share_percent(&self, state: &MetaState) -> u8 {
+        self.pacing.share_percent(state.settings().rebuild_pace)
     }
 
     /// Records the cost in a node's heartbeat, and sends the schedule to the node if it needs one.
     pub(crate) fn pace_rebuilds(&mut self, state: &MetaState, node: NodeId, cost: Option<u16>) {
         self.pacing.record(self.now, node, cost);
-        if state.level() >= FeatureLevel::SHARDS
-            && !state.index().unhealthy.is_empty()
-            && let Some(schedule) = self.pacing.schedule_for(self.now, node, state.settings().rebuild_pace())
+        if !state.index().unhealthy.is_empty()
+            && let Some(schedule) = self.pacing.schedule_for(self.now, node, state.settings().rebuild_pace)
         {
             self.notify(node, WatchUpdate::RebuildSchedule(schedule));
         }

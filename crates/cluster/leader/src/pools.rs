@@ -6,10 +6,9 @@ use backup::tiers::{Tier, TierConfig};
 use meta::command::Op;
 use meta::model::JobKind;
 use meta::pools::rules::Placements;
-use meta::pools::{Placement, PoolOp, PoolRefusal, PoolRequest, Registration};
+use meta::pools::{Placement, PoolOp, PoolRefusal, PoolRequest};
 use meta::refusal::AdminRefusal;
 use meta::{AdminResponse, MetaState, abbreviate, total};
-use proto::compat::FeatureLevel;
 use proto::text::count as counted;
 use proto::{BranchId, DriveId, VolumeId, health_codes};
 use schema::v1::{Health, HealthCheck};
@@ -28,16 +27,6 @@ impl Service {
     ) -> Result<Decided, AdminRefusal> {
         let (op, used) = match request {
             PoolRequest::List => return Ok(Decided::Answer(AdminResponse::Pools(state.pool_views()))),
-            // After a recovery, a drive with a pool waits for the moment that the leader needs to choose a level.
-            PoolRequest::Change(PoolOp::Register(Registration {
-                node, drive, capacity, path, pool, ..
-            })) if state
-                .header()
-                .level
-                .map_or(pool.is_none(), |level| level < FeatureLevel::PROVISIONING) =>
-            {
-                return Ok(Decided::Command(Op::DriveAdd { node, drive, capacity, path }));
-            }
             PoolRequest::Change(mut op) => {
                 if let PoolOp::Assign { drives, .. } = &mut op {
                     drives.extend(Vec::from_iter(drives.iter().flat_map(|drive| state.slices_of(*drive))));

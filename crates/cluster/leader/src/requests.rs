@@ -97,7 +97,7 @@ impl Service {
         self.note_corruption(&drives);
         self.note_uncompared(&drives);
         let reaches = reachable.into_iter().collect();
-        let flush_latencies = flush_latencies.into_iter().flatten().collect();
+        let flush_latencies = flush_latencies.into_iter().collect();
         let heartbeat =
             LastHeartbeat { at: now, process, drives, reaches, sessions, stalls, state_dir, flush_latencies };
         self.liveness.record_heartbeat(node, heartbeat);
@@ -124,10 +124,7 @@ impl Service {
                 let holder_unreachable = self.is_holder_unreachable(state, branch);
                 let guest_age = branch.and_then(|branch| self.guest_age(state, branch));
                 let op = Op::Attach { volume, node, process, kind, force, holder_unreachable, after };
-                match self.restarts.attach_refusal(state, &op) {
-                    Some(refusal) => self.respond_to_node(token, MetaResponse::Refused(refusal)),
-                    None => self.propose_attach(token, request, op, guest_age),
-                }
+                self.propose_attach(token, request, op, guest_age);
             }
             MetaRequest::Clients { node, report } => {
                 let known = state.client_report(node);

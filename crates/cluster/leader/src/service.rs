@@ -42,7 +42,6 @@ use crate::watch::Watch;
 use meta::answer::Response;
 use meta::command::{Command, Op};
 use meta::refusal::AdminRefusal;
-use meta::state::restarts::Restarts;
 use meta::{AdminResponse, MetaState};
 use proto::compat::FeatureLevel;
 use proto::control::{MetaRefusal, MetaRequest, MetaResponse, WatchUpdate};
@@ -210,7 +209,6 @@ pub struct Service {
     pub(crate) reservations: Reservations,
     pub(crate) shortages: Shortages,
     pub(crate) delayed: DelayedRequests,
-    pub(crate) restarts: Restarts,
     pub(crate) trash_timer: TrashTimer,
     pub(crate) expiries: ExpiryTimer,
     pub(crate) backups: BackupScheduler,
@@ -411,7 +409,6 @@ impl Service {
         }
         self.maintain_uptime(state);
         self.maintain_liveness(state);
-        self.restarts.observe(state, self.now);
         self.maintain_delayed(state);
         self.maintain_held(state);
         self.maintain_freezes(state);
@@ -441,13 +438,11 @@ impl Service {
         if needed > level { Err(AdminRefusal::LevelTooLow { needed, level }) } else { Ok(()) }
     }
 
-    /// Makes the command of a caller record itself in the audit log, if the feature level allows that.
+    /// Makes the command of a caller record itself in the audit log.
     fn audited(&self, waiter: Waiter, op: Op) -> Op {
         let (Waiter::Admin(token) | Waiter::Attach(token, _)) = waiter else { return op };
         match self.callers.get(&token) {
-            Some(caller)
-                if self.level >= Some(FeatureLevel::PROVISIONING) && !matches!(op, Op::AuditAppend(_)) =>
-            {
+            Some(caller) if !matches!(op, Op::AuditAppend(_)) => {
                 // Nodes repeat their registrations, and the attaches that were refused.
                 // Daemons on the cluster's own hosts write their progress to records.
                 let is_routine = caller.principal == Principal::Node

@@ -50,7 +50,7 @@ const FIELDS: [(&str, usize, usize, &str); 5] = [
 ];
 
 /// Rewrites one element of a field as a list of numbers, or returns `None` if it is invalid. Programs disagree about
-/// elements such as `5/20` and `mon/2`, and a stored schedule must keep the meaning that it had in release 0.1.0.
+/// elements such as `5/20` and `mon/2`, and a stored schedule must keep its meaning when the library changes.
 fn expand(element: &str, min: usize, max: usize, names: &str) -> Option<String> {
     let number = |word: &str| {
         let named = names.split_whitespace().position(|name| name.eq_ignore_ascii_case(word));
@@ -118,7 +118,7 @@ impl Schedule {
         &self.text
     }
 
-    /// Returns whether the schedule names a time zone. Release 0.1.0 cannot read such a schedule.
+    /// Returns whether the schedule names a time zone.
     #[must_use]
     pub fn has_zone(&self) -> bool {
         self.zone.is_some()
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn the_time_zones_are_those_of_feature_level_4() {
+    fn the_time_zones_are_those_of_the_first_feature_level() {
         assert_eq!(
             chrono_tz::TZ_VARIANTS.len(),
             597,

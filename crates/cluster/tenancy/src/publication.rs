@@ -25,8 +25,8 @@ pub struct Publication {
     pub claim: Option<Claim>,
     /// Set if a second host may join for a live migration.
     pub migration: Option<Migration>,
-    /// The log index at which the latest host or device was added. It is `None` below feature level 4.
-    pub revision: Option<LogIndex>,
+    /// The log index at which the latest host or device was added.
+    pub revision: LogIndex,
 }
 
 /// A block device's right to write a published volume.
@@ -65,12 +65,12 @@ impl Publication {
     #[must_use]
     pub fn new(read_only: bool, migratable: bool, round: LogIndex) -> Publication {
         let migration = migratable.then(Migration::default);
-        Publication { hosts: BTreeSet::new(), read_only, round, claim: None, migration, revision: None }
+        Publication { hosts: BTreeSet::new(), read_only, round, claim: None, migration, revision: round }
     }
 
     /// Invalidates the requests that were made before a host or device was added at `index`.
     pub fn revise(&mut self, index: LogIndex) {
-        self.revision = self.revision.and(Some(index));
+        self.revision = index;
     }
 
     /// Returns the host whose device may write, if there is such a device.

@@ -154,10 +154,6 @@ impl Cluster {
             meta::RecallVolumeRequest { name: name.into(), request_id: request_id(), ..Default::default() };
         match self.0.call(request, Rpc::recall_volume).await {
             Err(error) if error.is(ErrorCode::NOT_COLD) => Ok(()),
-            // An older metad lets only administrators recall.
-            Err(error) if error.is(ErrorCode::FORBIDDEN) => Err(Status::failed_precondition(format!(
-                "volume {name} is in the cold tier; run `blockctl volume move --recall {name}`"
-            ))),
             result => retry_on(Code::NotFound, result.map(drop).map_err(status)),
         }
     }
@@ -178,11 +174,11 @@ impl Cluster {
         self.0.call(request, Rpc::publish_volume).await.map(drop).map_err(status)
     }
 
-    pub async fn unpublish(&self, name: &str, host: &str, revision: Option<u64>) -> Result<()> {
+    pub async fn unpublish(&self, name: &str, host: &str, revision: u64) -> Result<()> {
         let request = meta::UnpublishVolumeRequest {
             name: name.into(),
             host: host.into(),
-            revision,
+            revision: Some(revision),
             request_id: request_id(),
         };
         self.0.call(request, Rpc::unpublish_volume).await.map(drop).map_err(status)

@@ -124,9 +124,7 @@ fn merge_heartbeats(mut merged: MetaRequest, part: MetaRequest) -> MetaRequest {
     sessions.extend(more_sessions);
     stalls.extend(more_stalls);
     *rebuild_cost = cost.max(*rebuild_cost);
-    if let Some(more) = more_latencies {
-        flush_latencies.get_or_insert_default().extend(more);
-    }
+    flush_latencies.extend(more_latencies);
     reachable.extend(peers);
     reachable.sort_unstable();
     reachable.dedup();
@@ -157,7 +155,7 @@ mod tests {
             stalls: Vec::new(),
             state_dir: None,
             rebuild_cost: None,
-            flush_latencies: None,
+            flush_latencies: Vec::new(),
         }
     }
 

@@ -26,9 +26,7 @@ pub struct NodeParams {
     pub node: NodeId,
     /// Increases with every start. The daemon counts it in its state directory, while holding that directory's lock.
     pub process: ProcessNumber,
-    /// Which of the process's shards this is. There may be several only from [`FeatureLevel::SHARDS`] on.
-    ///
-    /// [`FeatureLevel::SHARDS`]: proto::compat::FeatureLevel::SHARDS
+    /// Which of the process's shards this is.
     pub shard: ShardId,
     /// The kernel's boot id.
     pub boot_id: [u8; 16],
@@ -247,9 +245,8 @@ pub enum ResumePoint {
         branch: BranchId,
         /// The snapshot's generation.
         generation: Generation,
-        /// The snapshot's ID, if metad has reported it.
-        #[serde(default)]
-        id: Option<u128>,
+        /// The snapshot's ID.
+        id: u128,
     },
     /// The client's export was broken, so the client may never continue.
     Fenced,

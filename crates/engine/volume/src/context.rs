@@ -13,7 +13,6 @@ use crate::membership::chunk::Replica;
 use crate::membership::peers::Peers;
 use crate::request::{GuestError, GuestReply};
 use crate::rpc::{MetaPurpose, Purpose, Rpc, Token};
-use proto::compat::FeatureLevel;
 use proto::control::{Attached, MetaRequest, SessionKind};
 use proto::limits::WATERMARK_INTERVAL;
 use proto::message::{Request, RequestFrame, Scope, View};
@@ -71,8 +70,6 @@ pub(crate) struct Context {
     pub geometry: Geometry,
     pub keys: Keyring,
     pub phase: Phase,
-    /// The cluster's feature level, which says what metad understands.
-    pub level: FeatureLevel,
     /// Set when something other than ordinary guest I/O has changed. The session then advances all its parts
     /// before it returns from the current event.
     pub dirty: bool,
@@ -100,7 +97,6 @@ impl Context {
             geometry: attached.geometry,
             keys: Keyring::new(attached.keys.as_ref()),
             phase: if attached.placement.is_some() { Phase::Creating } else { Phase::Fencing },
-            level: FeatureLevel::FIRST,
             dirty: true,
             flush_dirty: false,
             peers,

@@ -93,8 +93,6 @@ pub enum Event {
         /// The affected chunks.
         chunks: Vec<ChunkIndex>,
     },
-    /// The cluster's feature level. Until it is announced, the session assumes the lowest.
-    FeatureLevel(proto::compat::FeatureLevel),
     /// metad announces which drives it considers down.
     DrivesDown {
         /// The complete list, which replaces the previous one.

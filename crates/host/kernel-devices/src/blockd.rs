@@ -109,7 +109,6 @@ impl Blockd {
     pub fn close(&self) {
         let request = v1::CloseMappingRequest { id: self.id };
         while let Err(status) = self.runtime.block_on(self.client.clone().close_mapping(request))
-            && status.code() != tonic::Code::Unimplemented
             && UnixStream::connect(&self.socket).is_ok()
         {
             tracing::warn!(error = api::error::root_cause(&status), "cannot close the volume; retrying");

@@ -60,10 +60,7 @@ impl Options {
 
     /// Returns whether the device shows a snapshot, and keeps writes on this host.
     pub(crate) fn has_overlay(&self) -> bool {
-        matches!(
-            self.published,
-            Some(Published { snapshot: Some(Snapshot { id_under_overlay: Some(_), .. }), .. })
-        )
+        matches!(self.published, Some(Published { snapshot: Some(Snapshot { has_overlay: true, .. }), .. }))
     }
 
     /// Returns whether the mapping service of a container has made the mapping. No other service selects NBD.
@@ -89,21 +86,9 @@ pub struct Published {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Snapshot {
     pub name: String,
-    id: Vec<u8>,
-    /// Replaces `id` if the device accepts writes, which stay on this host. A mapper of 0.1.0 would ignore those
-    /// writes. This way it finds no such snapshot, and fails the device instead of returning old blocks.
-    id_under_overlay: Option<Vec<u8>>,
-}
-
-impl Snapshot {
-    pub fn new(name: String, mut id: Vec<u8>, has_overlay: bool) -> Snapshot {
-        let id_under_overlay = has_overlay.then(|| std::mem::take(&mut id));
-        Snapshot { name, id, id_under_overlay }
-    }
-
-    pub fn id(&self) -> &[u8] {
-        self.id_under_overlay.as_ref().unwrap_or(&self.id)
-    }
+    pub id: Vec<u8>,
+    /// Whether the device accepts writes, which stay on this host.
+    pub has_overlay: bool,
 }
 
 /// The lifecycle state of a mapping.

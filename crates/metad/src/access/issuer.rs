@@ -122,7 +122,7 @@ impl Issuer {
     pub async fn create_user(&self, request: v1::CreateUserRequest) -> Result<Certificates, Status> {
         let v1::CreateUserRequest { name, role, public_key, ttl_ms, replace, request_id } = request;
         meta::validate::check_name(&name).map_err(|refusal| refused(&refusal))?;
-        let role = role.parse::<tenancy::roles::Rights>().map_err(Status::invalid_argument)?.into();
+        let role = role.parse::<tenancy::roles::Rights>().map_err(Status::invalid_argument)?;
         let expires_ms = wall_ms() + ttl_ms.min(TTL_MAX_MS);
         let expires = SystemTime::UNIX_EPOCH + Duration::from_millis(expires_ms);
         let roster = self.roster().await?;
@@ -138,7 +138,7 @@ impl Issuer {
         let newest = roster.newest()?.certificate.key_id();
         let users = roster.access.users().iter().map(|(name, user)| v1::User {
             name: name.clone(),
-            role: user.role.rights().to_string(),
+            role: user.role.to_string(),
             expires_ms: user.expires_ms,
             outdated: user.key != NO_KEY && user.issuer != newest,
             login: i32::from(match roster.logins.method(name) {

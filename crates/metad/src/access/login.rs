@@ -86,7 +86,7 @@ pub async fn invite(members: &Members, request: v1::InviteUserRequest) -> Result
 
 pub async fn set_user(members: &Members, request: v1::SetUserRequest) -> Result<Done, Status> {
     let rights = request.role.parse::<Rights>().map_err(invalid)?;
-    let old = members.issuer.roster().await?.access.users().get(&request.name).map(|user| user.role.rights());
+    let old = members.issuer.roster().await?.access.users().get(&request.name).map(|user| user.role.clone());
     let is_promotion = old.is_some_and(|old| old != rights && rights.cover(&old));
     let op = LoginOp::User(request.name, UserChange::SetRole { rights });
     if is_promotion {

@@ -69,7 +69,7 @@ impl Roster {
     /// Returns the name and the current rights of the user whose sessions have this stamp.
     pub fn login(&self, stamp: &[u8]) -> Option<(&String, Rights)> {
         let name = self.logins.stamped(stamp)?;
-        Some((name, self.access.users().get(name)?.role.rights()))
+        Some((name, self.access.users().get(name)?.role.clone()))
     }
 
     /// Returns the names of a user's API tokens.

@@ -39,7 +39,7 @@ async fn deliver(members: &Members) {
         let request_id = platform::random_u128().map(|id| id.to_be_bytes().to_vec()).unwrap_or_default();
         let request = v1::RecordAuditRequest { record: Some(entry.into()), request_id };
         while let Err(status) = members.upstream.record_audit(&request).await {
-            // Any other refusal is permanent. The usual one is that the cluster is still at feature level 1.
+            // Any other refusal is permanent.
             if !matches!(status.code(), Code::Unavailable | Code::Unknown | Code::Cancelled) {
                 tracing::debug!(error = status.message(), "the leader has refused an audit record");
                 break;

@@ -1,9 +1,8 @@
 //! The calls that manage the targets of alerts. `alerts.proto` documents them.
 //!
-//! Targets are records, except for the one named `webhook`, which stays where release 0.1.0 looks for it.
+//! Targets are records, except for the one named `webhook`, which is the URL that `SetWebhook` stores.
 
 use crate::access::refuse;
-use crate::rpc::convert::refused;
 use crate::rpc::dry_run;
 use crate::rpc::execute::ClusterRpc;
 use crate::rpc::members::Members;
@@ -11,12 +10,11 @@ use api::v1::{self, AlertKind, EventKind};
 use backup::Record;
 use backup::alerts::{AlertTarget, Announced, Protocol};
 use leader::AdminRequest;
+use meta::MetaState;
 use meta::access::AccessOp;
 use meta::access::web::{WebOp, WebhookUrl};
 use meta::records::{Commit, RecordEvent};
-use meta::{AdminRefusal, MetaState};
 use platform::locked;
-use proto::compat::FeatureLevel;
 use proto::error::Failure;
 use proto::{ErrorCode, exit, health_codes};
 use std::collections::BTreeMap;
@@ -115,12 +113,6 @@ pub async fn set(rpc: &ClusterRpc, request: v1::SetAlertTargetRequest) -> Result
             return Err(invalid("the name webhook is reserved for a webhook that has only a URL"));
         }
         return set_webhook(&rpc.members, v1::SetWebhookRequest { url: target.url, request_id }).await;
-    }
-    // A leader of release 0.1.0 would send nothing to the target.
-    rpc.leadership.confirm().await?;
-    let level = rpc.driver.read(MetaState::level).await?;
-    if level < FeatureLevel::PROPERTIES {
-        return Err(refused(&AdminRefusal::LevelTooLow { needed: FeatureLevel::PROPERTIES, level }));
     }
     let commit = Commit {
         writes: [(AlertTarget::key(&name), Some(target.encode()))].into(),

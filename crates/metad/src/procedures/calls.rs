@@ -1,6 +1,6 @@
 //! The calls that plan, start and cancel a reboot, a shutdown and a fire drill.
 
-use super::{orders, store, survey};
+use super::{store, survey};
 use crate::access::gate;
 use crate::rpc::convert::{refused, request_id};
 use crate::rpc::execute::ClusterRpc;
@@ -19,7 +19,7 @@ type Draft = (Procedure, Vec<String>);
 
 /// Serves `PlanProcedure`.
 pub async fn plan(rpc: &ClusterRpc, request: v1::PlanProcedureRequest) -> Result<v1::ProcedurePlan, Status> {
-    orders::check_support(rpc).await?;
+    rpc.leadership.confirm().await?;
     let (procedure, effects) = draft(rpc, request.kind(), request.node).await?;
     Ok(v1::ProcedurePlan { nodes: names(&procedure.targets), effects })
 }
@@ -27,7 +27,7 @@ pub async fn plan(rpc: &ClusterRpc, request: v1::PlanProcedureRequest) -> Result
 /// Serves `StartProcedure`.
 pub async fn start(rpc: &ClusterRpc, request: v1::StartProcedureRequest) -> Result<v1::Job, Status> {
     request_id(&request.request_id)?;
-    orders::check_support(rpc).await?;
+    rpc.leadership.confirm().await?;
     if let Some(job) = started_by(rpc, request.request_id.clone()).await? {
         return Ok(job);
     }

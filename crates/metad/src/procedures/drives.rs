@@ -12,7 +12,6 @@ use backup::{Hardware, Record};
 use leader::AdminRequest;
 use meta::pools::PoolRequest;
 use meta::records::Commit;
-use proto::compat::FeatureLevel;
 use proto::error::{ErrorCode, Failure};
 use proto::text::text_if;
 use proto::{DriveId, MountId};
@@ -27,7 +26,7 @@ const HARDWARE_INTERVAL: Duration = Duration::from_secs(5);
 const HARDWARE_TEXT_MAX: usize = 64;
 
 async fn find_node(rpc: &ClusterRpc, node: String) -> Result<v1::Node, Status> {
-    orders::check_support(rpc).await?;
+    rpc.leadership.confirm().await?;
     Ok(rpc.ask_one::<v1::Node>(AdminRequest::NodeShow { node }).await?.into_inner())
 }
 
@@ -69,7 +68,7 @@ pub async fn add(rpc: &ClusterRpc, mut request: v1::AddDeviceRequest) -> Result<
 /// Serves `ReplaceDrive`.
 pub async fn replace(rpc: &ClusterRpc, request: v1::ReplaceDriveRequest) -> Result<v1::Job, Status> {
     let v1::ReplaceDriveRequest { drive, path, serial, force } = request;
-    orders::check_support(rpc).await?;
+    rpc.leadership.confirm().await?;
     let old = rpc.ask_one::<v1::Drive>(AdminRequest::DriveShow { drive: DriveId(drive) }).await?.into_inner();
     let id = DriveId(old.id);
     let kind = Kind::Replace(old.id);
@@ -114,11 +113,8 @@ pub async fn follow_hardware(rpc: ClusterRpc) {
 /// Asks about each drive once per mount. `asked` has the mounts for which a node has replied.
 async fn record_hardware(rpc: &ClusterRpc, asked: &mut BTreeMap<DriveId, MountId>) -> Result<(), Status> {
     let read = rpc.driver.read(|state| {
-        let is_supported = state.level() >= FeatureLevel::PROPERTIES;
-        let up = state
-            .drives()
-            .iter()
-            .filter(|(id, _)| is_supported && state.is_whole_drive(**id) && !state.drive_down(**id));
+        let up =
+            state.drives().iter().filter(|(id, _)| state.is_whole_drive(**id) && !state.drive_down(**id));
         let up = up.filter_map(|(id, row)| {
             Some((*id, row.node, *row.mounts.last()?, state.backups().hardware(*id)))
         });

@@ -1,13 +1,10 @@
 //! Sends orders to the nodes, over the streams of the examinations.
 
-use crate::rpc::convert::refused;
 use crate::rpc::execute::ClusterRpc;
 use crate::rpc::internal;
 use api::error::refusal;
 use api::v1::{self, HostAction, HostOrder, HostReply};
-use meta::AdminRefusal;
 use proto::NodeId;
-use proto::compat::FeatureLevel;
 use proto::error::{ErrorCode, Failure};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,16 +23,6 @@ fn timeout(action: HostAction) -> Duration {
         HostAction::CheckDevice | HostAction::ReadBack => 25,
         _ => 8,
     })
-}
-
-/// Confirms the leadership, and refuses a cluster that may have daemons without orders and procedures.
-pub async fn check_support(rpc: &ClusterRpc) -> Result<(), Status> {
-    rpc.leadership.confirm().await?;
-    let level = rpc.driver.read(|state| state.level()).await?;
-    if level < FeatureLevel::PROPERTIES {
-        return Err(refused(&AdminRefusal::LevelTooLow { needed: FeatureLevel::PROPERTIES, level }));
-    }
-    Ok(())
 }
 
 /// Sends one order to several nodes, and returns the replies that arrive in time.

@@ -2,15 +2,12 @@
 //!
 //! The call changes no metadata. The leader records the new capacity when the node reports it.
 
-use super::convert::refused;
 use super::execute::ClusterRpc;
 use super::{dry_run, internal};
 use crate::access::gate;
 use api::error::refusal;
 use api::v1;
 use leader::AdminRequest;
-use meta::AdminRefusal;
-use proto::compat::FeatureLevel;
 use proto::error::{ErrorCode, Failure};
 use proto::text::{drive_id, text_if};
 use proto::{DriveId, NodeId};
@@ -24,10 +21,6 @@ impl ClusterRpc {
     ) -> Result<v1::DriveGrowth, Status> {
         let show = AdminRequest::DriveShow { drive: DriveId(request.drive) };
         let drive = self.ask_one::<v1::Drive>(show).await?.into_inner();
-        let level = self.driver.read(|state| state.level()).await?;
-        if level < FeatureLevel::PROPERTIES {
-            return Err(refused(&AdminRefusal::LevelTooLow { needed: FeatureLevel::PROPERTIES, level }));
-        }
         let id = drive_id(drive.id);
         if !matches!(drive.state(), v1::DriveState::Up | v1::DriveState::Draining) {
             let failure = Failure::new(ErrorCode::DRIVE_CANNOT_GROW, format!("cannot grow drive {id}"))

@@ -101,7 +101,6 @@ fn register_response(
         cluster: cluster.0.to_be_bytes().to_vec(),
         metad,
         process: state.nodes().get(&node).map_or(0, |row| row.process.0),
-        feature_level: state.level().0.into(),
         drives: drives
             .map(|(id, drive)| RegisterDrive {
                 drive: id.0,
@@ -288,14 +287,12 @@ impl NodeService for NodeRpc {
         self.leadership.check()?;
         let node = gate::node()?;
         let report = request.into_inner();
-        if let Some(address) = &report.nbd_address {
-            self.nbd_addresses.set(node, address.clone());
-        }
+        self.nbd_addresses.set(node, report.nbd_address.clone());
         let response = self.observer.record(node, report);
         let read = self.driver.read(move |state| v1::ReportResponse {
             drives: pools::drive_records(state, node),
             cache: Some(cache::settings(state)),
-            remote_nbd: state.settings().remote_nbd == Some(true),
+            remote_nbd: state.settings().remote_nbd,
             ..response
         });
         Ok(Response::new(read.await?))

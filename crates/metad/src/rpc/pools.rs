@@ -8,7 +8,6 @@ use api::v1;
 use leader::AdminRequest;
 use meta::MetaState;
 use meta::pools::{PoolOp, PoolRefusal, PoolRequest, Registration};
-use proto::compat::FeatureLevel;
 use proto::{DriveId, NodeId};
 use std::str::FromStr;
 use tonic::{Response, Status};
@@ -102,14 +101,10 @@ pub fn registration(node: NodeId, drive: &v1::RegisterDrive) -> AdminRequest {
     }))
 }
 
-/// Lists what the cluster has recorded about the node's drives, if it can record pools.
+/// Lists what the cluster has recorded about the node's drives.
 pub fn drive_records(state: &MetaState, node: NodeId) -> Vec<v1::DriveRecord> {
-    let has_records = state.level() >= FeatureLevel::PROVISIONING;
-    let own = state.drives().iter().filter(|(_, row)| has_records && row.node == node);
-    let record = |(drive, _): (&DriveId, _)| v1::DriveRecord {
-        drive: drive.0,
-        pool: state.pool_of(*drive).into(),
-        has_media: state.media_of(*drive).is_some(),
-    };
+    let own = state.drives().iter().filter(|(_, row)| row.node == node);
+    let record =
+        |(drive, _): (&DriveId, _)| v1::DriveRecord { drive: drive.0, pool: state.pool_of(*drive).into() };
     own.map(record).collect()
 }

@@ -132,7 +132,7 @@ fn log_file_is_rotated_at_its_size_limit() {
 fn version_lists_levels_and_errors_have_no_backtrace() {
     let output = Command::new(METAD).arg("--version").output().unwrap();
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    assert!(text.contains("feature levels: 1..="), "{text}");
+    assert!(text.contains(&format!("feature levels: {}", proto::compat::SUPPORTED)), "{text}");
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("metad.toml");
     std::fs::write(&path, "id = 1\nadress = 'x'").unwrap();

@@ -298,12 +298,14 @@ async fn registration_requires_the_nodes_own_id_cluster_and_version() {
         name: "a".into(),
         data_address: "127.0.0.1:11".into(),
         process: 1,
-        level_min: 1,
+        level_min: proto::compat::SUPPORTED.min.0.into(),
         level_max: proto::compat::SUPPORTED.max.0.into(),
         ..Default::default()
     };
     assert_eq!(node.register(own.clone()).await.unwrap().into_inner().node, 1);
     let moved = v1::RegisterRequest { data_address: "127.0.0.1:12".into(), ..own };
+    let too_old = v1::RegisterRequest { level_min: 1, level_max: 4, ..moved.clone() };
+    assert_eq!(code(node.register(too_old).await), 1109);
     let too_new = v1::RegisterRequest { level_min: 99, level_max: 99, ..moved.clone() };
     m1.local().list_versions(v1::ListVersionsRequest {}).await.unwrap();
     // The survey has proposed the first level, and a later command shows that it is committed.

@@ -104,7 +104,7 @@ export function problemList(findings) {
   );
 }
 
-/** Returns the findings of a status. A leader of release 0.1.0 sends only the checks. */
+/** Returns the findings of a status. A project's members get only the checks. */
 export const findingsOf = ({ checks, problems }) =>
   checks.map((check, index) => ({
     ...check,

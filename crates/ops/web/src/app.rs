@@ -103,7 +103,7 @@ impl App {
                 match self.read_site().await {
                     Ok(site) => self.monitor.site().update(site),
                     Err(error) if error.status.is_server_error() => asked_at = None,
-                    // The leader runs an older release.
+                    // Asking again would not change a refusal.
                     Err(_) => {}
                 }
             }

@@ -321,9 +321,8 @@ pub enum MetaRequest {
         /// without active guests, or without a recent [`WatchUpdate::RebuildSchedule`]. It can exceed 100, because
         /// the effects of copying outlast it.
         rebuild_cost: Option<u16>,
-        /// The median time that each measured drive takes to make a small write durable. It is `None` below
-        /// [`FeatureLevel::PROPERTIES`](crate::compat::FeatureLevel::PROPERTIES).
-        flush_latencies: Option<Vec<(DriveId, Span)>>,
+        /// The median time that each measured drive takes to make a small write durable.
+        flush_latencies: Vec<(DriveId, Span)>,
     },
     /// Reports that blockd has shut down cleanly and is about to exit. The response is [`MetaResponse::Ok`].
     Stopped {
@@ -567,7 +566,7 @@ pub enum MetaRequest {
         /// The keys to unwrap.
         keys: Vec<DataKeyId>,
     },
-    /// Reports what the node's clients have open, from feature level 4 on. The response is [`MetaResponse::Ok`].
+    /// Reports what the node's clients have open. The response is [`MetaResponse::Ok`].
     Clients {
         /// The sender.
         node: NodeId,
@@ -576,7 +575,7 @@ pub enum MetaRequest {
     },
     /// Reports that a client's write is about to fail for lack of space. The response is [`MetaResponse::Ok`] if the
     /// write should wait because space may become free, and otherwise [`MetaRefusal::NoSpace`]. The session repeats the
-    /// request while the write waits. It is sent from feature level 4 on.
+    /// request while the write waits.
     NeedSpace {
         /// The branch that the message concerns.
         branch: BranchId,
@@ -674,8 +673,8 @@ pub struct SnapshotInfo {
     pub levels: Vec<Level>,
     /// The keys of the branch and of its parents, or `None` if none of them is encrypted.
     pub keys: Option<BranchKeys>,
-    /// The snapshot's ID, from feature level 4 on. It changes when `recovery accept-stale` changes the contents.
-    pub id: Option<u128>,
+    /// The snapshot's ID. It changes when `recovery accept-stale` changes the contents.
+    pub id: u128,
 }
 
 /// One volume in the response to [`MetaRequest::Volumes`].

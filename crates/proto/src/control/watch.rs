@@ -127,11 +127,11 @@ pub enum WatchUpdate {
     FeatureLevel(FeatureLevel),
     /// The nodes and users whose connections the node accepts. It replaces the previous list.
     Access(access::AccessList),
-    /// The limits on the volumes' I/O. It is sent from feature level 2 on.
+    /// The limits on the volumes' I/O.
     Limits(crate::qos::LimitsUpdate),
-    /// When resyncs may copy data. It is sent from feature level 3 on, while any chunk is unhealthy.
+    /// When resyncs may copy data. It is sent while any chunk is unhealthy.
     RebuildSchedule(rebuild::RebuildSchedule),
-    /// Sets the memory for block maps and checksum caches. It is sent from feature level 4 on.
+    /// Sets the memory for block maps and checksum caches.
     MapLimit {
         /// The bytes for each drive, which its slices share.
         bytes: u64,

@@ -431,9 +431,6 @@ error_codes! {
     /// The job was cancelled, or the daemons that ran it died again and again. Earlier backups are not affected.
     TASK_INTERRUPTED = 2832, FAILURE, "Backup job was interrupted"
 
-    /// Only release 0.1.0 reports this code. `blockctl job list` shows the jobs.
-    UNKNOWN_TASK = 2833, NOT_FOUND, "Backup job is unknown or has ended"
-
     /// `blockctl backup policy list` shows the backup policies. `backup policy create --replace` changes one.
     UNKNOWN_BACKUP_POLICY = 2834, NOT_FOUND, "Backup policy is unknown or already exists"
 
@@ -492,10 +489,6 @@ error_codes! {
     /// 16 MiB, and there are at most 16 Redis servers, each written as `HOST:PORT`.
     /// See `docs/guides/tuning.md#the-read-cache`.
     INVALID_CACHE_SETTINGS = 2880, USAGE, "Invalid cache settings"
-
-    /// A drive can have several slices once all daemons support them, which is from feature level 3 on. The node must
-    /// also have reached metad since it started. `blockctl node list --versions` shows the level.
-    SLICES_UNAVAILABLE = 2910, PRECONDITION, "Slices are not available yet"
 
     /// Each slice needs at least 256 MiB. Use a lower number with `--slices`. The drive was not changed.
     TOO_MANY_SLICES = 2911, PRECONDITION, "Drive is too small for its slices"

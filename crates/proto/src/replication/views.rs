@@ -36,7 +36,6 @@ impl CommitIndex {
 /// Names are reused, so only the newest label of a branch counts, and of two branches with the same name,
 /// only the one with the newer label can still have it.
 #[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
-#[serde(from = "EncodedLabel", into = "EncodedLabel")]
 pub struct VolumeLabel {
     /// The volume's name.
     pub name: String,
@@ -47,40 +46,6 @@ pub struct VolumeLabel {
     /// The data key of an encrypted branch, which never changes. Without it, a branch that is recovered from the drives
     /// would be taken for an unencrypted one.
     pub key: Option<DataKeyId>,
-}
-
-/// The encoding of a [`VolumeLabel`]. Labels lie in the middle of other messages, where no field can be added.
-#[derive(Serialize, Deserialize)]
-struct EncodedLabel(String, LabelState, CommitIndex);
-
-/// The first two variants are encoded like the `bool` that feature level 1 has in this place.
-#[derive(Serialize, Deserialize)]
-enum LabelState {
-    Live,
-    InTrash,
-    Encrypted { in_trash: bool, key: DataKeyId },
-}
-
-impl From<VolumeLabel> for EncodedLabel {
-    fn from(VolumeLabel { name, in_trash, as_of, key }: VolumeLabel) -> EncodedLabel {
-        let state = match key {
-            Some(key) => LabelState::Encrypted { in_trash, key },
-            None if in_trash => LabelState::InTrash,
-            None => LabelState::Live,
-        };
-        EncodedLabel(name, state, as_of)
-    }
-}
-
-impl From<EncodedLabel> for VolumeLabel {
-    fn from(EncodedLabel(name, state, as_of): EncodedLabel) -> VolumeLabel {
-        let (in_trash, key) = match state {
-            LabelState::Live => (false, None),
-            LabelState::InTrash => (true, None),
-            LabelState::Encrypted { in_trash, key } => (in_trash, Some(key)),
-        };
-        VolumeLabel { name, in_trash, as_of, key }
-    }
 }
 
 impl VolumeLabel {

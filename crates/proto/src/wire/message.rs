@@ -349,7 +349,7 @@ pub struct Ack {
     /// delay.
     pub service_micros: u32,
     /// Whether this write, and every write that the drive has acknowledged before it, survives a power loss without a
-    /// flush. It is sent from feature level 3 on, and only if it holds for all acknowledgements of a frame.
+    /// flush. It is sent only if it holds for all acknowledgements of a frame.
     pub durable: bool,
 }
 
@@ -634,7 +634,7 @@ pub enum Reply {
     /// The resync source is also serving guests, so the target should pause between rounds. It precedes the
     /// reply to a resync read and has the same token.
     ///
-    /// From feature level 2 on, it is also sent with token 0. The branch's session should then keep few writes in
+    /// It is also sent with token 0. The branch's session should then keep few writes in
     /// flight, because they delay the small requests of other volumes.
     Busy,
     /// The read with this token waits behind other reads on this connection, and its drive is not at fault. The

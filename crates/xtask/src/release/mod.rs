@@ -92,9 +92,6 @@ fn obstacles(publisher: &Publisher, source: &str, results: &Results, changelog: 
     if !changelog.contains(&format!("\n## {VERSION} (")) {
         obstacles.push(format!("CHANGELOG.md lacks this version; name its first section `{VERSION} (DATE)`"));
     }
-    if !Path::new("tests/fixtures/releases").join(VERSION).exists() {
-        obstacles.push("the formats of this version are not recorded; run `cargo xtask fixtures`".into());
-    }
     if !results::is_commit(source) {
         obstacles.push("the work tree has changes; commit them".into());
     }

@@ -46,22 +46,17 @@ struct Services(Rc<RefCell<String>>);
 
 impl ServiceGenerator for Services {
     fn generate(&mut self, service: Service, _messages: &mut String) {
-        let builder = tonic_prost_build::configure();
-        let mut generator = match &*service.name {
-            "MonitorService" => return,
-            // Only the messages of these services have changed since release 0.1.0.
-            "ClusterService" | "LocalService" | "BlockdAdmin" | "BlockdDevices" => {
-                builder.codec_path("crate::codec::Codec").service_generator()
-            }
-            _ => builder.service_generator(),
-        };
+        if service.name == "MonitorService" {
+            return;
+        }
+        let mut generator = tonic_prost_build::configure().service_generator();
         let code = &mut *self.0.borrow_mut();
         generator.generate(service, code);
         generator.finalize(code);
     }
 }
 
-/// Replaces tonic's code for each unary call that has our codec by a call of `api::unary`, which gives the reason.
+/// Replaces tonic's code for each unary call by a call of `api::unary`, which gives the reason.
 fn share_unary_code(code: &str) -> Result<String> {
     let within =
         |text: &str, start, end| Some(text.split_once(start)?.1.split_once(end)?.0.trim().to_owned());
@@ -84,7 +79,7 @@ fn share_unary_code(code: &str) -> Result<String> {
     Ok(code.replace("B: Body + ", "B: Body<Data = Bytes> + "))
 }
 
-/// Rewrites each block from `start` up to `end` that makes or serves a unary call with our codec.
+/// Rewrites each block from `start` up to `end` that makes or serves a unary call.
 fn replace_unary(
     code: &str,
     start: &str,
@@ -96,8 +91,8 @@ fn replace_unary(
     let mut output = head.to_owned();
     for part in rest.split(start) {
         let (block, tail) = part.split_at(part.find(end).context(CHANGED)?);
-        let is_ours = block.contains(".unary(") && block.contains("crate::codec::Codec");
-        output += &if is_ours { rewrite(block).context(CHANGED)? + tail } else { start.to_owned() + part };
+        let is_unary = block.contains(".unary(");
+        output += &if is_unary { rewrite(block).context(CHANGED)? + tail } else { start.to_owned() + part };
     }
     Ok(output)
 }

@@ -9,7 +9,7 @@ use leader::backups::{Call, Inputs, Request};
 use leader::{AdminRequest, Service, ServiceEffect, ServiceEvent, Token};
 use meta::records::Commit;
 use meta::{AdminRefusal, AdminResponse, MetaState, Op};
-use proto::compat::{Build, FeatureLevel};
+use proto::compat::{Build, SUPPORTED};
 use proto::control::clients::{ClientReport, OpenView};
 use proto::control::{DriveStatus, MetaRequest, SessionKind, SessionState, SessionStatus, VolumeRef};
 use proto::{
@@ -65,7 +65,7 @@ impl Cluster {
         }
     }
 
-    /// Forms a cluster of feature level 4.
+    /// Forms a cluster at the newest feature level.
     pub fn start(&mut self) {
         self.handle(ServiceEvent::BecameLeader);
         self.must(AdminRequest::ClusterInit { cluster: ClusterId(7), name: "sim".into() });
@@ -90,8 +90,8 @@ impl Cluster {
             self.open_watch(node);
         }
         self.listen();
-        self.must(AdminRequest::Versions { metads: [(1, Some(Build::reported("sim", 1, 4)))].into() });
-        assert_eq!(self.state.level(), FeatureLevel::PROPERTIES);
+        let build = Build { version: "sim".into(), levels: SUPPORTED };
+        self.must(AdminRequest::Versions { metads: [(1, Some(build))].into() });
     }
 
     pub fn next_id(&mut self) -> u64 {
@@ -321,7 +321,7 @@ impl Cluster {
             stalls: vec![],
             state_dir: None,
             rebuild_cost: None,
-            flush_latencies: None,
+            flush_latencies: Vec::new(),
         }
     }
 }

@@ -7,9 +7,7 @@
 use crate::counts::{Fault, Operator};
 use crate::workload::cipher::Pad;
 use crate::world::{Phase, World};
-use meta::Op;
 use meta::catalog::{Config, Property, Value};
-use proto::compat::FeatureLevel;
 use proto::control::{MetaRefusal, MetaResponse};
 use proto::keys::{Cipher, DataKey, DataKeyId, WrappedKey};
 use std::sync::Arc;
@@ -20,13 +18,6 @@ pub fn new_cipher(key: &DataKey) -> Arc<dyn Cipher> {
 }
 
 impl World {
-    /// Raises the feature level, if the scenario has encryption.
-    pub fn allow_encryption(&mut self) {
-        if self.scenario.encryption.is_some() {
-            self.metad.apply_directly(Op::LevelRaise { to: FeatureLevel::PROVISIONING });
-        }
-    }
-
     /// Returns the key of the volume `name`, or `None` if it is not encrypted. `source` is the volume that it clones.
     fn draw_key(&self, name: &str, source: Option<&str>) -> Option<DataKeyId> {
         let hash = proto::checksum::xxh3(self.scenario.seed, name.as_bytes());

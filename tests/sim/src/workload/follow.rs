@@ -9,7 +9,6 @@ use leader::AdminRequest;
 use meta::catalog::{CatalogRequest, Config, Property, Value};
 use meta::command::PlaceItem;
 use proto::BranchId;
-use proto::compat::FeatureLevel;
 
 /// The value of `follow_after`. It is the shortest one, so that moves start between two faults.
 const WAIT_MS: u64 = 1000;
@@ -18,10 +17,8 @@ impl World {
     /// Sets `follow_after` on the attached volumes that lack it. Small drives have no space for the moves.
     pub fn follow_step(&mut self) {
         let state = &self.metad.state;
-        let follows = self.scenario.seed % 3 == 1
-            && !self.scenario.small_drives
-            && !self.script.is_directed()
-            && state.level() >= FeatureLevel::PROPERTIES;
+        let follows =
+            self.scenario.seed % 3 == 1 && !self.scenario.small_drives && !self.script.is_directed();
         if !follows || self.phase != Phase::Faults {
             return;
         }

@@ -8,7 +8,6 @@ use crate::world::{Phase, World};
 use leader::AdminRequest;
 use meta::catalog::{CatalogRequest, Config, Property, Value};
 use proto::Span;
-use proto::compat::FeatureLevel;
 use std::collections::BTreeSet;
 
 /// The longest of the flush latencies that scenarios draw for all their drives.
@@ -18,10 +17,8 @@ impl World {
     /// Slows the first node's drives, and sets the property on the attached volumes that lack it.
     pub fn low_latency_step(&mut self) {
         let state = &self.metad.state;
-        let is_enabled = self.scenario.seed % 5 == 2
-            && !self.scenario.small_drives
-            && !self.script.is_directed()
-            && state.level() >= FeatureLevel::PROPERTIES;
+        let is_enabled =
+            self.scenario.seed % 5 == 2 && !self.scenario.small_drives && !self.script.is_directed();
         if !is_enabled || self.phase != Phase::Faults || self.in_surge() {
             return;
         }

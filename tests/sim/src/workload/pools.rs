@@ -9,7 +9,6 @@ use leader::AdminRequest;
 use meta::pools::{DEFAULT_POOL, FailureDomain, PoolOp, PoolRequest};
 use meta::{JobKind, JobState, Op};
 use proto::Span;
-use proto::compat::FeatureLevel;
 
 const POOLS: [&str; 2] = [DEFAULT_POOL, "second"];
 /// With this many nodes, a pool can lose one drive and still hold any number of copies that the operator chooses.
@@ -22,7 +21,6 @@ impl World {
             let drives = self.hosts.iter().map(|host| host.disks[1].id).collect();
             let op =
                 PoolOp::Assign { pool: POOLS[1].into(), create: true, from: None, drives, keep_data: false };
-            self.metad.apply_directly(Op::LevelRaise { to: FeatureLevel::PROVISIONING });
             self.metad.apply_directly(Op::Pools(op));
         }
     }

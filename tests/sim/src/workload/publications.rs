@@ -79,7 +79,7 @@ impl World {
 
     /// Returns the request for `action` at the current revision, and sometimes keeps a copy to deliver it late.
     fn revised_request(&mut self, volume: usize, action: Action) -> AdminRequest {
-        let revision = self.publication_of(volume).and_then(|own| own.revision);
+        let revision = self.publication_of(volume).map(|own| own.revision);
         let request = self.provision(volume, action.at(revision));
         if self.rng.permille(300) {
             let due = self.now + Span::millis(self.rng.within(100, 15_000));

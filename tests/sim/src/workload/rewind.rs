@@ -9,7 +9,6 @@ use crate::workload::operator::SnapshotRow;
 use crate::world::World;
 use leader::AdminRequest;
 use meta::catalog::{CatalogRequest, Config, Property, Value};
-use proto::compat::FeatureLevel;
 use proto::text::format_minute;
 
 /// How long a minute lasts. A run is shorter than a real one.
@@ -62,7 +61,7 @@ impl World {
 
     /// Keeps the histories on, and sometimes clones or rewinds a minute of a random volume.
     pub fn rewind_step(&mut self, may_clone: bool) {
-        if !self.has_rewind() || self.metad.state.level() < FeatureLevel::PROPERTIES {
+        if !self.has_rewind() {
             return;
         }
         self.switch_history(true);

@@ -28,14 +28,10 @@ impl World {
             self.create_drives(i);
             self.schedule(Span::millis(1), Scheduled::Start { host: i });
         }
-        if self.scenario.shards != [1] || self.scenario.drive_growths > 0 || self.scenario.publications {
-            self.metad.apply_directly(Op::LevelRaise { to: proto::compat::FeatureLevel::NEWEST });
-        }
+        self.metad.apply_directly(Op::LevelRaise { to: proto::compat::FeatureLevel::NEWEST });
         self.create_pools();
-        self.allow_encryption();
         self.choose_rebuild_pace();
         if let Some(bytes) = self.scenario.block_map {
-            self.metad.apply_directly(Op::LevelRaise { to: proto::compat::FeatureLevel::NEWEST });
             self.metad.apply_directly(Op::SettingSet { setting: meta::Setting::BlockMap(bytes) });
         }
         if let Some(d) = self.scenario.down_out {
@@ -59,11 +55,10 @@ impl World {
         self.schedule(Span::millis(100), Scheduled::PeriodicCheck);
     }
 
-    /// Sets each pace in a quarter of the seeds. The rest keep their feature level, which may be too low for pacing.
+    /// Sets each pace in a quarter of the seeds. The rest keep the default.
     fn choose_rebuild_pace(&mut self) {
         let choice = proto::checksum::xxh3(self.scenario.seed, b"rebuild_pace") % 4;
         if let Some(&pace) = meta::RebuildPace::ALL.get(choice as usize) {
-            self.metad.apply_directly(Op::LevelRaise { to: proto::compat::FeatureLevel::NEWEST });
             self.metad.apply_directly(Op::SettingSet { setting: meta::Setting::RebuildPace(pace) });
         }
     }

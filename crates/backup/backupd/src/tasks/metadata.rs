@@ -41,10 +41,7 @@ pub async fn run(job: &Job, repository: &str, only_new_keys: bool) -> Result<Out
     };
     // The key comes first, so that the backup contains it and a restored cluster goes on using it.
     let key = repositories::metadata_key(daemon).await?;
-    let mut file = download(daemon, &repo.cluster).await?;
-    if let Some(key) = &key {
-        file = repository::metadata::seal(key, &file);
-    }
+    let file = repository::metadata::seal(&key, &download(daemon, &repo.cluster).await?);
     let manifest = repo.backup_blob(&request, file.into()).await?;
     let succeed = |status: &mut RepositoryStatus| {
         (status.metadata_ms, status.metadata_keys, status.metadata_failure) = (now, keys.clone(), None);

@@ -89,7 +89,7 @@ async fn mark_incomplete(job: &Job, volume: &str) -> Result<()> {
         let marks =
             v1::Marks { policy: Some(String::new()), ..v1::Marks::for_purpose(v1::Purpose::Incomplete) };
         match volumes::create_snapshots(&job.daemon, &[volume.into()], MARKER, marks).await {
-            // Below feature level 4, the snapshot counts against the volume's quota.
+            // The volume may have reached its limit of snapshots, which must not prevent the restore.
             Err(error) if !error.is_temporary() => return Ok(()),
             created => drop(created?),
         }

@@ -10,7 +10,7 @@ use client::records::{self, Commit};
 use proto::ErrorCode;
 use proto::text::{count, format_size};
 use repository::cluster::lineage;
-use repository::{Format, Geometry, PruneOptions, Repository};
+use repository::{PruneOptions, Repository};
 use serde_json::json;
 use std::collections::BTreeSet;
 
@@ -23,9 +23,8 @@ pub async fn connect(job: &Job, name: &str, create: bool) -> Result<Outcome> {
     if config.connected {
         return super::address::change(job, name, config).await;
     }
-    let format = if config.create_packed { Format::Packed } else { Format::Loose };
     let created = create
-        && match Repository::init_with(&location, &key, Geometry::default(), format).await {
+        && match Repository::init(&location, &key).await {
             // An earlier attempt may have created it.
             Err(error @ repository::Error::AlreadyExists { .. }) => {
                 match Repository::open(&location, &key).await {

@@ -10,7 +10,7 @@
 
 use crate::Result;
 use crate::repositories::Repo;
-use backup::tiers::{ColdVolume, ListedSnapshot};
+use backup::tiers::ColdVolume;
 use repository::Pin;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -100,21 +100,7 @@ impl ColdPins {
     /// Returns the description of a copy, if it is sealed.
     pub fn sealed(&self, id: CopyId) -> Option<ColdCopy> {
         let seal = self.0.get(&id)?.iter().find(|pin| pin.name.ends_with(SEAL_SUFFIX))?;
-        let mut copy: ColdCopy = serde_json::from_str(&seal.note).ok()?;
-        // Release 0.1.0 did not list the snapshots in the record.
-        if copy.record.snapshots.is_none() {
-            let created_ms = copy.record.since_ms;
-            let manual =
-                copy.snapshots.iter().filter(|cold| !cold.labels.contains_key(schema::marks::POLICY));
-            let listed = manual.map(|cold| ListedSnapshot {
-                name: cold.name.clone(),
-                id: cold.id.clone(),
-                size: 0,
-                created_ms,
-            });
-            copy.record.snapshots = ListedSnapshot::list(listed.collect());
-        }
-        Some(copy)
+        serde_json::from_str(&seal.note).ok()
     }
 
     /// Returns the sealed copy of a volume whose branch is now `branch`. If the record is outdated, that may be a

@@ -77,12 +77,6 @@ impl<'a> Index<'a> {
     pub fn followed(&self, name: &str, standby: &Standby) -> &[&'a Manifest] {
         let id = match &standby.point {
             None => self.newest.get(name).map(|newest| lineage(newest)),
-            Some(point) if point.lineage.is_empty() => self
-                .lineages
-                .values()
-                .flatten()
-                .find(|manifest| manifest.id == point.backup)
-                .map(|held| lineage(held)),
             Some(point) => Some(point.lineage.clone()),
         };
         id.and_then(|id| self.lineages.get(&id)).map_or(&[], Vec::as_slice)

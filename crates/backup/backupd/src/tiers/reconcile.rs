@@ -155,13 +155,6 @@ async fn check_pins(daemon: &Daemon, name: &str, unheld: &mut BTreeSet<u64>) -> 
             {
                 cold_pins.release(&repo, id).await?
             }
-            (Some(ColdState::Cold), Some(copy)) => {
-                // A daemon of release 0.1.0 leaves the list of snapshots out of the record.
-                if let Some(old) = record.filter(|old| old.value.snapshots != copy.record.snapshots) {
-                    let new = ColdVolume { snapshots: copy.record.snapshots, ..old.value.clone() };
-                    Commit::new().replace(&old.name, old.version, &new).try_send(&daemon.control).await?;
-                }
-            }
             (Some(ColdState::Recalled), _) => cold_pins.release(&repo, id).await?,
             _ => {}
         }

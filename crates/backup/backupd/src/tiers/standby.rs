@@ -551,23 +551,10 @@ async fn promote_group(job: &Job, repo: &Repo, targets: &[&Manifest]) -> Result<
     job.commit(forget(&job.daemon, commit, &repo.name, &names).await?).await
 }
 
-/// Returns a standby to its recovery point if an administrator has shrunk it, which a hold allows below level 4.
-async fn undo_shrink(job: &Job, standby: &Standby, volume: &HeldVolume) -> Result<()> {
-    let size = volumes::show(&job.daemon, &volume.name).await?.size;
-    let is_larger_point = |snapshot: &v1::Snapshot| {
-        snapshot.size > size
-            && standby.point.as_ref().is_some_and(|point| point.snapshot == volumes::names(snapshot).1)
-    };
-    let snapshots = volumes::snapshots(&job.daemon, &volume.name).await?;
-    let Some(goal) = snapshots.into_iter().find(is_larger_point) else { return Ok(()) };
-    held::preserve(job, volume, "diverged").await?;
-    held::roll_back(job, volume, &goal).await
-}
-
 /// Undoes an update that is incomplete, or that the other members of its group have not completed.
 async fn undo_update(job: &Job, standby: &Standby, volume: &HeldVolume) -> Result<()> {
     let daemon = &*job.daemon;
-    let Some(update) = &standby.update else { return undo_shrink(job, standby, volume).await };
+    let Some(update) = &standby.update else { return Ok(()) };
     let is_current = update.position == position(daemon, &volume.name).await?;
     let snapshots = volumes::snapshots(daemon, &volume.name).await?;
     let goal = match &standby.point {

@@ -82,8 +82,7 @@ impl Unpublish {
     pub async fn run(self, context: &Context) -> Result<Output> {
         let object = format!("volume {} from all hosts", self.volume);
         let change = context.destructive_change(&format!("unpublish {object}"), &self.volume)?;
-        let revision =
-            context.control()?.volume(&self.volume).await?.publication.and_then(|own| own.revision);
+        let revision = context.control()?.volume(&self.volume).await?.publication.map(|own| own.revision);
         let request = v1::UnpublishVolumeRequest {
             name: self.volume,
             host: String::new(),

@@ -92,23 +92,6 @@ fn cold(volume: &str, state: ColdState) -> ColdVolume {
 }
 
 #[test]
-fn a_stored_rule_for_files_selects_nothing_and_is_reported() {
-    for (pattern, steps, codes) in [("tmp/*", 1, ""), ("tmp/**", 0, "PATTERN_FOR_FILES")] {
-        let json = serde_json::json!({
-            "enabled": true, "snapshots": false, "pattern": pattern, "action": {"move": Tier::Warm}, "changed_ms": 0,
-        });
-        let value: crate::tiers::Rule = serde_json::from_value(json).unwrap();
-        let mut cluster = Cluster::default();
-        cluster.put("r", &value);
-        assert_eq!(cluster.codes(0), codes);
-        let volumes = vec![schema::v1::VolumeSummary { name: "tmp/db".into(), ..Default::default() }];
-        let inventory = crate::tiers::plan::Inventory { volumes, ..Default::default() };
-        let rules = [crate::Stored { name: "r".into(), value, version: 1 }];
-        assert_eq!(inventory.evaluate(&rules, &[], START).len(), steps);
-    }
-}
-
-#[test]
 fn a_cluster_without_backups_is_silent_unless_a_record_is_unreadable() {
     let mut cluster = Cluster::default();
     assert_eq!(cluster.codes(DAY), "");

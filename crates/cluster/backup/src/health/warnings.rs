@@ -4,7 +4,7 @@
 //! describes the oldest case, and counts the others.
 
 use super::{Overdue, Records, TierUsage};
-use crate::tiers::{ColdState, ColdVolume, Rule, Standby, StandbySource};
+use crate::tiers::{ColdState, ColdVolume, Standby};
 use crate::{DrillResult, RepositoryStatus, Task, TaskState};
 use proto::health_codes;
 use proto::text::{format_date, format_ms, format_size};
@@ -81,7 +81,6 @@ impl Records {
             self.backup_failures(),
             overdue(health_codes::BACKUP_OVERDUE, "backup", self.overdue_backups(now_ms)),
             self.damage(),
-            self.file_patterns(),
             self.drill_failures(),
             overdue(health_codes::DRILL_OVERDUE, "drill", self.overdue_drills(now_ms)),
             self.lag(now_ms),
@@ -115,11 +114,8 @@ impl Records {
         let since = |task: &Task| task.created_ms.max(progress.seen_ms);
         let stalled = self.pending_tasks().filter(|task| now_ms.saturating_sub(since(task)) > limit);
         summarize(stalled.map(|task| {
-            let text = format!(
-                "No backup daemon is working on job {} ({})",
-                self.job_id(task.id),
-                task.work.describe()
-            );
+            let text =
+                format!("No backup daemon is working on job {} ({})", task.id.job(), task.work.describe());
             let action = "on each node: systemctl start blockd-backup";
             Warning::new(health_codes::BACKUP_TASKS_STALLED, text, action).since(since(task))
         }))
@@ -128,7 +124,7 @@ impl Records {
     fn waiting_tasks(&self) -> Option<Warning> {
         summarize(self.pending_tasks().filter(|task| task.waits > 0).filter_map(|task| {
             let failure = task.failure.as_ref()?;
-            let id = self.job_id(task.id);
+            let id = task.id.job();
             let repository =
                 task.work.repository().map(|name| format!(", repository {name}")).unwrap_or_default();
             let text =
@@ -166,23 +162,6 @@ impl Records {
             let text = format!("Backup {id} in {repository} is damaged");
             Warning::new(health_codes::BACKUP_DAMAGED, text, action)
         }))
-    }
-
-    /// Reports the patterns that release 0.1.0 accepted, and that are now refused.
-    fn file_patterns(&self) -> Option<Warning> {
-        let fault = |pattern: &String| crate::check_pattern(pattern, false).err();
-        let rules = self.named::<Rule>().filter(|(_, rule)| rule.enabled).filter_map(|(name, rule)| {
-            Some(format!("Lifecycle rule {name} selects nothing: {}", rule.check_pattern().err()?))
-        });
-        let policies = self.named::<crate::Policy>().filter_map(|(name, policy)| {
-            Some(format!("In backup policy {name}, {}", policy.volumes.iter().find_map(fault)?))
-        });
-        let standbys = self.named::<StandbySource>().filter_map(|(name, source)| {
-            Some(format!("For the standbys from {name}, {}", source.patterns.iter().find_map(fault)?))
-        });
-        let action = "replace the pattern; see blockctl explain PATTERN_FOR_FILES";
-        let cases = rules.chain(policies).chain(standbys);
-        summarize(cases.map(|text| Warning::new(health_codes::PATTERN_FOR_FILES, text, action)))
     }
 
     fn drill_failures(&self) -> Option<Warning> {

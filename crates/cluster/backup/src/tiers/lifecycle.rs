@@ -77,11 +77,11 @@ impl Rule {
         }
     }
 
-    /// Checks the pattern. [`Rule::validate`] does not, so that a rule from release 0.1.0 can still be disabled.
+    /// Checks the pattern.
     ///
     /// # Errors
     ///
-    /// Fails like [`crate::check_pattern`]. Such a rule selects nothing.
+    /// Fails like [`crate::check_pattern`].
     pub fn check_pattern(&self) -> Result<(), String> {
         self.pattern.iter().try_for_each(|pattern| crate::check_pattern(pattern, self.snapshots))
     }

@@ -204,7 +204,7 @@ impl Inventory {
     /// Returns for how long a volume has not been used.
     fn age_ms(&self, volume: &v1::VolumeSummary, rule: &Rule, now_ms: u64) -> u64 {
         let Some(usage) = volume.usage.as_ref().filter(|_| !volume.in_use) else { return 0 };
-        // An upgrade or a recovery of the metadata leaves volumes whose last use is not known.
+        // A recovery of the metadata leaves volumes whose last use is not known.
         let last_used_ms = if usage.last_used_ms == 0 { rule.changed_ms } else { usage.last_used_ms };
         let reset_ms = self.records.value::<AgeReset>(&volume.id.to_string()).map(|reset| reset.0);
         let dates = [usage.created_ms, last_used_ms].into_iter().chain(reset_ms);
@@ -228,7 +228,6 @@ fn accesses_per_day(timeline: &Timeline, volume: &v1::VolumeSummary, now_ms: u64
 fn meets(rule: &Rule, object: &v1::VolumeSummary, age_ms: u64, bytes: u64) -> bool {
     let has_labels = |text: &String| text.parse::<Selector>().is_ok_and(|selector| selector.matches(object));
     rule.pattern.as_ref().is_none_or(|pattern| matches_pattern(pattern, &object.name))
-        && rule.check_pattern().is_ok()
         && rule.selector.as_ref().is_none_or(has_labels)
         && rule.min_age_ms.is_none_or(|min| age_ms >= min)
         && rule.min_bytes.is_none_or(|min| bytes >= min)
@@ -247,7 +246,7 @@ fn snapshot_step(
     now_ms: u64,
 ) -> Option<Step> {
     let name = snapshot.name.as_ref()?.snapshot.clone();
-    // A rule from release 0.1.0 may spare snapshots by their marks, which were labels there.
+    // A selector sees the marks under their stored keys, so a rule can spare snapshots by them.
     let labels = schema::marks::encode(snapshot.labels.clone(), snapshot.marks.as_ref());
     let object = v1::VolumeSummary { name: format!("{}@{name}", volume.name), labels, ..Default::default() };
     // Snapshot policies and backup policies have their own retention.

@@ -119,7 +119,7 @@ pub struct RecoveryPoint {
     pub taken_ms: u64,
     /// When the standby had it, in Unix milliseconds.
     pub synced_ms: u64,
-    /// The backup's [`Lineage::id`](crate::Lineage::id). Empty in the records of release 0.1.0.
+    /// The backup's [`Lineage::id`](crate::Lineage::id).
     pub lineage: String,
 }
 

@@ -132,8 +132,8 @@ pub struct ColdVolume {
     /// The volume's size in bytes when a recall began, or 0. The recall gives it the size of each snapshot in turn.
     #[serde(default)]
     pub size: u64,
-    /// The snapshots in the copy that no policy has taken. `None` if they are not known: release 0.1.0 did not list
-    /// them, and [`ListedSnapshot::list`] has a limit.
+    /// The snapshots in the copy that no policy has taken. `None` if they are not known, because
+    /// [`ListedSnapshot::list`] has a limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub snapshots: Option<Vec<ListedSnapshot>>,
 }

@@ -8,7 +8,6 @@ use crate::scope::changes_readers;
 use backup::{BackupWork, CatalogEntry, DrillWork, PruneWork, RestoreWork, Retention, VerifyWork, Work};
 use meta::records::RecordRefusal;
 use meta::refusal::{AdminRefusal, ObjectKind};
-use proto::compat::FeatureLevel;
 use proto::error::{ErrorCode, Failure};
 use proto::names::project_of;
 use proto::{JobId, VolumeId, exit};
@@ -192,10 +191,6 @@ pub fn prune_backups<'a>(cx: &'a Context, request: v1::PruneBackupsRequest) -> R
     }
     let repository = cx.repository(request.repository.as_deref())?;
     let upgrade_format = request.upgrade_format;
-    let level = cx.state.level();
-    if upgrade_format && level < FeatureLevel::PROPERTIES {
-        return Err(AdminRefusal::LevelTooLow { needed: FeatureLevel::PROPERTIES, level });
-    }
     Ok(Plan::new(cx).start([Work::Prune(PruneWork { repository, volume, keep, upgrade_format })]))
 }
 

@@ -9,7 +9,6 @@ use backup::{Stored, Work};
 use meta::command::Op;
 use meta::state::in_use::Part;
 use proto::VolumeId;
-use proto::compat::FeatureLevel;
 use proto::error::{ErrorCode, Failure};
 use schedule::calendar::HOUR;
 use schema::v1;
@@ -61,10 +60,6 @@ pub fn enable_lifecycle_rule<'a>(
 ) -> Result<Plan<'a>> {
     let v1::EnableLifecycleRuleRequest { name, enabled, .. } = request;
     let rule = Rule { enabled, changed_ms: cx.now_ms, ..find(cx, &name)?.value };
-    if enabled && let Err(cause) = rule.check_pattern() {
-        let failure = Failure::new(ErrorCode::INVALID_TIER_OR_RULE, format!("rule {name} is not valid"));
-        return Err(failure.cause(cause).fix("replace it with blockctl lifecycle rule set").into());
-    }
     let verb = if enabled { "Enabled" } else { "Disabled" };
     Ok(Plan::new(cx).put(&name, &rule).report(EventKind::LifecycleRuleSet, format!("{verb} rule {name}")))
 }
@@ -85,10 +80,6 @@ fn obstacle(cx: &Context, step: &Step) -> Option<String> {
             Some("the nodes have not confirmed the leader's clock".into())
         }
         _ if !cx.state.is_clock_steady(cx.now_ms) => Some("the clock has jumped within the last hour".into()),
-        // The nodes report their readers and idle guests only from this level on.
-        Action::Delete | Action::Move(Tier::Cold) if cx.state.level() < FeatureLevel::PROPERTIES => {
-            Some("the upgrade to feature level 4 is not complete".into())
-        }
         _ if step.snapshot.is_some() => {
             let volume = VolumeId(step.volume_id);
             let (key, _) = cx.state.snapshot_named(volume, step.snapshot.as_deref()?)?;

@@ -76,7 +76,7 @@ impl Service {
         {
             return Ok(answer(&v1::Accepted {
                 message,
-                jobs: tasks.into_iter().map(|task| records.job_id(task).0).collect(),
+                jobs: tasks.into_iter().map(|task| task.0).collect(),
             }));
         }
         // The key lets an administrator restore backups without the cluster.

@@ -1,10 +1,9 @@
 //! Collects the effects of a decision, and turns them into one commit.
 
 use super::context::{Context, Result, invalid};
-use backup::{DaemonStatus, Receipt, Record, RepositoryConfig, Task, TaskCounter, TaskId, TaskState, Work};
+use backup::{DaemonStatus, Receipt, Record, RepositoryConfig, Task, TaskId, TaskState, Work};
 use meta::command::Op;
 use meta::records::{Commit, RecordEvent};
-use proto::compat::FeatureLevel;
 use proto::error::{ErrorCode, Failure};
 
 /// The longest text of an event, in bytes.
@@ -111,9 +110,7 @@ impl<'a> Plan<'a> {
                 .fix(fix)
                 .into());
         }
-        let has_one_counter = state.level() >= FeatureLevel::PROPERTIES;
-        let last =
-            records.separately_counted().max(if has_one_counter { state.header().last_job } else { 0 });
+        let last = state.header().last_job;
         let tasks = Vec::from_iter((last + 1..).map(TaskId).take(self.works.len()));
         for (id, work) in tasks.iter().zip(std::mem::take(&mut self.works)) {
             self = work.repository().map(RepositoryConfig::key).into_iter().fold(self, Plan::depend_on);
@@ -124,9 +121,6 @@ impl<'a> Plan<'a> {
                 return Err(invalid("the request is too large for one job", "name fewer objects at once"));
             }
             self = self.write(Task::key(&id.record_name()), Some(task));
-        }
-        if let Some(last) = tasks.last().filter(|_| !has_one_counter) {
-            self = self.put("", &TaskCounter(last.0));
         }
         if let Some(name) = receipt {
             let receipt =

@@ -6,7 +6,6 @@ use backup::{
     BackupWork, DrillResult, DrillWork, Drills, Hooks, Policy, PolicyStatus, Record, RepositoryConfig,
     Schedule, Task, VolumeStatus, Work, volume_record_name,
 };
-use proto::compat::FeatureLevel;
 use proto::error::{ErrorCode, Failure};
 use proto::text::{count, format_date};
 use proto::{VolumeId, exit};
@@ -79,13 +78,7 @@ pub fn list_backup_policies(cx: &Context, _: v1::ListRequest) -> Result<v1::Back
 
 fn parse(cx: &Context, spec: v1::BackupPolicySpec) -> Result<Policy> {
     let schedule = |text: &str| {
-        let schedule =
-            Schedule::parse(text).map_err(|error| invalid(error.to_string(), "correct the schedule"))?;
-        let level = cx.state.level();
-        if schedule.has_zone() && level < FeatureLevel::PROPERTIES {
-            return Err(meta::AdminRefusal::LevelTooLow { needed: FeatureLevel::PROPERTIES, level });
-        }
-        Ok(schedule)
+        Schedule::parse(text).map_err(|error| invalid(error.to_string(), "correct the schedule"))
     };
     if spec.volumes.is_empty() && spec.selector.is_none() {
         return Err(invalid(

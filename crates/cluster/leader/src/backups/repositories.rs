@@ -7,7 +7,6 @@ use backup::{
     Catalog, METADATA_PREFIX, MetadataKey, Policy, ProposedAccess, Records, RepositoryConfig,
     RepositorySecret, RepositoryStatus, Task, Work, volume_record_name,
 };
-use proto::compat::FeatureLevel;
 use proto::error::{ErrorCode, Failure};
 use proto::exit;
 use schema::v1;
@@ -85,12 +84,6 @@ pub fn add_repository<'a>(cx: &'a Context, request: v1::AddRepositoryRequest) ->
     }
     let (config, secret) = RepositoryConfig::from_api(access.unwrap_or_default());
     check_urls(&config)?;
-    // The daemons of release 0.1.0 cannot read packs, and would ignore the lock and the time.
-    let level = cx.state.level();
-    let create_packed = level >= FeatureLevel::PROPERTIES;
-    if !create_packed && lock_ms.or(config.as_of_ms).is_some() {
-        return Err(meta::AdminRefusal::LevelTooLow { needed: FeatureLevel::PROPERTIES, level });
-    }
     if lock_ms.is_some_and(|lock_ms| !LOCK_RANGE_MS.contains(&lock_ms)) {
         return Err(invalid("the duration of the lock is out of range", "give between 10s and 3653d"));
     }
@@ -101,7 +94,7 @@ pub fn add_repository<'a>(cx: &'a Context, request: v1::AddRepositoryRequest) ->
         ));
     }
     let plan = Plan::new(cx)
-        .put(&name, &RepositoryConfig { bwlimit, lock_ms, create_packed, added_ms: cx.now_ms, ..config })
+        .put(&name, &RepositoryConfig { bwlimit, lock_ms, added_ms: cx.now_ms, ..config })
         .put(&name, &secret);
     Ok(plan.start([Work::Connect { repository: name, create }]))
 }
@@ -155,15 +148,10 @@ pub fn set_repository<'a>(cx: &'a Context, request: v1::SetRepositoryRequest) ->
     if let Some(new) = request.credentials.clone() {
         (secret.access_key_id, secret.secret_access_key) = (new.access_key_id, new.secret_access_key);
     }
-    // The daemons of release 0.1.0 cannot check a proposal.
-    let level = cx.state.level();
-    if level >= FeatureLevel::PROPERTIES && (has_address || request.credentials.is_some()) {
+    if has_address || request.credentials.is_some() {
         let proposed = Some(Box::new(ProposedAccess { config, secret, force: request.force }));
         let plan = Plan::new(cx).put(name, &RepositorySecret { proposed, ..old_secret });
         return Ok(plan.start([Work::Connect { repository: name.clone(), create: false }]));
-    }
-    if has_address {
-        return Err(meta::AdminRefusal::LevelTooLow { needed: FeatureLevel::PROPERTIES, level });
     }
     Ok(Plan::new(cx)
         .put(name, &config)
@@ -187,7 +175,7 @@ fn users(records: &Records, name: &str) -> Vec<String> {
         .chain(patterns.map(|pattern| format!("standby {pattern}")))
         .chain(cold.map(|cold| format!("cold volume {}", cold.volume)))
         .chain(tier.map(|_| "the cold tier".into()))
-        .chain(records.pending_tasks().filter(may_use).map(|task| format!("job {}", records.job_id(task.id))))
+        .chain(records.pending_tasks().filter(may_use).map(|task| format!("job {}", task.id.job())))
         .collect()
 }
 
@@ -221,8 +209,8 @@ pub fn scan_repository<'a>(cx: &'a Context, request: v1::NameRequest) -> Result<
 fn metadata_key(cx: &Context) -> Result<MetadataKey> {
     let missing = || {
         Failure::new(ErrorCode::NOT_FOUND, "the cluster has no metadata key yet")
-            .cause("it gets one when it has a repository and feature level 4")
-            .fix("add a repository, finish any upgrade, and run: blockctl backup create --metadata")
+            .cause("it gets one with its first repository")
+            .fix("add a repository: blockctl repository add")
     };
     Ok(cx.records.value::<MetadataKey>("").ok_or_else(missing)?)
 }

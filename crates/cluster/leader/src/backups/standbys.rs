@@ -62,7 +62,7 @@ pub fn add_standbys<'a>(cx: &'a Context, request: v1::AddStandbysRequest) -> Res
     // A volume that was renamed also has a catalog under its old name.
     let mut newest = Vec::from_iter(cx.catalogs(&repository).filter_map(|catalog| catalog.backups.last()));
     newest.sort_by_key(|backup| (&backup.lineage, std::cmp::Reverse(backup.sequence)));
-    newest.dedup_by(|a, b| a.lineage == b.lineage && !a.lineage.is_empty());
+    newest.dedup_by(|a, b| a.lineage == b.lineage);
     names.extend(newest.iter().map(|backup| backup.volume.clone()).filter(|name| added.selects(name)));
 
     let mut source: StandbySource = cx.records.value(&repository).unwrap_or_default();

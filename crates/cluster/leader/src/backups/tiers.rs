@@ -170,8 +170,7 @@ fn recall_for_provisioner<'a>(cx: &'a Context, id: VolumeId, volume: String) -> 
         |task: &&Task| task.work.kind() == v1::JobKind::Recall && task.work.volumes().contains(&volume);
     match cx.records.values::<Task>().filter(is_recall).max_by_key(|task| task.id) {
         Some(task) if !task.state.has_ended() => {
-            Ok(Plan::new(cx)
-                .respond(format!("Job {} is recalling volume {volume}", cx.records.job_id(task.id))))
+            Ok(Plan::new(cx).respond(format!("Job {} is recalling volume {volume}", task.id.job())))
         }
         _ if cx.records.is_paused() || cx.state.hold(id).is_none() => {
             Err(refusal.cause("the metadata was restored, so its cold copy may be outdated").into())
@@ -179,7 +178,7 @@ fn recall_for_provisioner<'a>(cx: &'a Context, id: VolumeId, volume: String) -> 
         Some(task)
             if task.state != TaskState::Done && cx.now_ms.abs_diff(task.ended_ms) < RECALL_BACKOFF_MS =>
         {
-            let job = cx.records.job_id(task.id);
+            let job = task.id.job();
             Err(refusal.cause(format!("its last recall, job {job}, has failed or was cancelled")).into())
         }
         _ => {

@@ -5,7 +5,6 @@ use crate::service::Service;
 use meta::MetaState;
 use meta::catalog::CatalogOp;
 use meta::command::Op;
-use proto::compat::FeatureLevel;
 use proto::{Span, Time};
 
 /// How often an expired volume that is still in use is examined again.
@@ -14,11 +13,6 @@ const EXPIRY_RETRY: Span = Span::secs(5);
 impl Service {
     /// Proposes moving each expired volume to the trash, unless it is in use, is held or has a protected snapshot.
     pub(crate) fn maintain_expiries(&mut self, state: &MetaState) {
-        // The nodes report their idle guests only from this level on, and need a moment for the first report.
-        if state.level() < FeatureLevel::PROPERTIES {
-            (self.expiries.paused_until, self.expiries.next) = (self.now + EXPIRY_RETRY, Time::NEVER);
-            return;
-        }
         if self.expiries.seen == state.applied() && self.now < self.expiries.next {
             return;
         }

@@ -31,7 +31,7 @@ pub(crate) fn decide(state: &MetaState, request: CatalogRequest) -> Result<Decid
     })
 }
 
-/// Returns the command that creates a volume. One that does not use the catalog gets the command of feature level 1.
+/// Returns the command that creates a volume. A volume that does not use the catalog gets a plain command.
 pub(crate) fn creation(
     state: &MetaState,
     name: String,

@@ -44,10 +44,6 @@ impl Service {
                     self.planner.release_session(branch);
                 }
             }
-            if let Err(refusal) = names.iter().try_for_each(|name| self.restarts.check_unused(state, name)) {
-                self.respond_to_admin(arrival.token, Err(refusal));
-                return None;
-            }
             return Some(arrival);
         }
         for (branch, node) in branches.iter().filter_map(guest) {

@@ -81,7 +81,7 @@ mod tests {
     use meta::{AdminRefusal, Setting};
     use proto::compat::FeatureLevel;
 
-    /// Returns the effect of proposing a command of the level `SHARDS` for an administrator at `level`.
+    /// Returns the effect of proposing a command of the first level for an administrator at `level`.
     fn propose_at(level: FeatureLevel) -> Option<ServiceEffect> {
         let op = Op::SettingSet { setting: Setting::RebuildPace(Default::default()) };
         let mut state = MetaState::new();
@@ -103,7 +103,8 @@ mod tests {
 
     #[test]
     fn a_command_is_proposed_only_from_its_level_on() {
-        let (level, needed) = (FeatureLevel::PROVISIONING, FeatureLevel::SHARDS);
+        let needed = FeatureLevel::FIRST;
+        let level = FeatureLevel(needed.0 - 1);
         let response = Some(Err(AdminRefusal::LevelTooLow { needed, level }));
         assert_eq!(propose_at(level), Some(ServiceEffect::RespondToAdmin { token: Token(1), response }));
         assert!(matches!(propose_at(needed), Some(ServiceEffect::Propose { .. })));

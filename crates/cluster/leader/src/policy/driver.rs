@@ -236,9 +236,7 @@ action: "correct the clocks if they are behind; otherwise delete these snapshots
 pub(crate) fn obstacle(state: &MetaState, branch: BranchId) -> Option<String> {
     let row = &state.branches()[&branch];
     let full = |d: &DriveId| state.drives().get(d).is_some_and(|d| d.fill.is_some_and(|f| f.0 == Fill::Full));
-    if state.is_paused() && state.level() < proto::compat::FeatureLevel::PROPERTIES {
-        Some("the metadata was restored; see blockctl recovery review".into())
-    } else if row.phase == Phase::Creating {
+    if row.phase == Phase::Creating {
         Some("the volume is being created".into())
     } else if row.sealing.is_some() {
         Some("another snapshot is in progress".into())

@@ -10,11 +10,10 @@ use meta::catalog::{CatalogRequest, Property};
 use meta::model::JobKind;
 use meta::pools::Placement;
 use meta::{AdminRefusal, MetaState, total};
-use proto::compat::FeatureLevel;
 use proto::control::{MetaRefusal, MetaResponse};
 use proto::error::{ErrorCode, Failure};
 use proto::text::format_size;
-use proto::{BranchId, DriveId, JobId, Span, Time, VolumeId};
+use proto::{BranchId, DriveId, JobId, Span, VolumeId};
 use std::collections::BTreeMap;
 
 /// How long a reservation lasts without a renewal.
@@ -145,10 +144,10 @@ impl Service {
         })
     }
 
-    fn grant_space(&mut self, state: &MetaState, holder: Holder, bytes: Amounts, until: Time) {
+    fn grant_space(&mut self, state: &MetaState, holder: Holder, bytes: Amounts) {
         let mut grants = std::mem::take(&mut self.reservations.grants);
         grants.retain(|holder, grant| self.is_in_force(state, *holder, grant));
-        grants.insert(holder, Grant { bytes, until, is_released: false });
+        grants.insert(holder, Grant { bytes, until: self.now + LEASE, is_released: false });
         self.reservations.grants = grants;
     }
 
@@ -166,13 +165,7 @@ impl Service {
         match self.find_shortage(state, holder, &wanted) {
             Some((_, None)) => MetaResponse::Unavailable,
             None if state.running_job(branch) == Some(job) => {
-                let is_renewed = state.level() >= FeatureLevel::PROPERTIES;
-                self.grant_space(
-                    state,
-                    holder,
-                    wanted,
-                    if is_renewed { self.now + LEASE } else { Time::NEVER },
-                );
+                self.grant_space(state, holder, wanted);
                 self.consolidations.unpark(job);
                 MetaResponse::Ok
             }
@@ -216,7 +209,7 @@ impl Service {
                     grant.is_released = true;
                 }
                 None if refusal.is_some() || bytes == 0 => {}
-                _ => self.grant_space(state, holder, wanted, self.now + LEASE),
+                _ => self.grant_space(state, holder, wanted),
             }
         }
         refusal.map_or(Ok(()), Err)
@@ -274,7 +267,7 @@ impl Service {
         }
         if !self.dry_runs.contains(token) {
             room.values_mut().for_each(|bytes| *bytes = share(needed, *bytes, available));
-            self.grant_space(state, Holder::Copies(volume), room, self.now + LEASE);
+            self.grant_space(state, Holder::Copies(volume), room);
         }
         Ok(())
     }

@@ -6,7 +6,6 @@ use crate::service::Service;
 use meta::model::Fill;
 use meta::rewind::{GROUP_MAX, SEALED_WITHIN_MS};
 use meta::{MetaState, Op};
-use proto::compat::FeatureLevel;
 use proto::{BranchId, DriveId, Incarnation, Span, VolumeId};
 use schedule::calendar::{HOUR, MINUTE};
 use std::collections::{BTreeMap, BTreeSet};
@@ -48,9 +47,6 @@ impl Service {
     pub(crate) fn maintain_history(&mut self, state: &MetaState) {
         let elapsed_ms = self.wall_ms % MINUTE;
         let minute_ms = self.wall_ms - elapsed_ms;
-        if state.level() < FeatureLevel::PROPERTIES {
-            return;
-        }
         if self.recorder.minute_ms.replace(minute_ms) != Some(minute_ms) {
             self.plan_minute(state, minute_ms);
             self.expire_history(state);

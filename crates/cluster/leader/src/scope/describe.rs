@@ -169,7 +169,7 @@ fn access_detail(op: &AccessOp) -> String {
         }
         AccessOp::MetadMove { address, .. } => format!("address={address}"),
         AccessOp::UserCreate { user, replace, .. } => {
-            words([format!("role={}", user.role.rights()), flag("replace", *replace)])
+            words([format!("role={}", user.role), flag("replace", *replace)])
         }
         AccessOp::Web(WebOp::TokenCreate { rights, replace, .. }) => {
             words([format!("role={rights}"), flag("replace", *replace)])

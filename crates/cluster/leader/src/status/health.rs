@@ -102,8 +102,8 @@ impl Service {
             provisioned: totals.provisioned,
             resync_left: totals.left,
             resync_rate: totals.rate,
-            rebuild_pace: v1::RebuildPace::from(state.settings().rebuild_pace()).into(),
-            rebuild_share_percent: self.rebuild_share_percent(state).unwrap_or(0).into(),
+            rebuild_pace: v1::RebuildPace::from(state.settings().rebuild_pace).into(),
+            rebuild_share_percent: self.rebuild_share_percent(state).into(),
             // metad adds the state of the Raft group.
             ..Default::default()
         })

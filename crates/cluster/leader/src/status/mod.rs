@@ -188,7 +188,7 @@ impl Service {
     }
 
     fn job_views(&self, state: &MetaState) -> Vec<v1::Job> {
-        let tasks = state.backups().values().map(|task| state.backups().job(task));
+        let tasks = state.backups().values().map(backup::Task::job);
         let mut jobs =
             Vec::from_iter(state.jobs().keys().filter_map(|id| self.job_view(state, *id)).chain(tasks));
         let procedures = state.backups().values::<Procedure>().map(|one| self.procedure_view(state, one));
@@ -215,7 +215,7 @@ impl Service {
                 return Some(self.procedure_view(state, procedure));
             }
             let task = state.backups().task(id)?;
-            return Some(v1::Job { result: task.result.to_string(), ..state.backups().job(task) });
+            return Some(v1::Job { result: task.result.to_string(), ..task.job() });
         };
         if job.kind.is_move() {
             return Some(self.move_view(state, id, job));
@@ -758,7 +758,7 @@ fn publication(publication: Publication) -> v1::Publication {
         hosts: hosts.into_iter().collect(),
         read_only,
         round: round.0,
-        revision: revision.map(|index| index.0),
+        revision: revision.0,
         mapping,
         ticket,
         migratable: migration.is_some(),

@@ -4,7 +4,6 @@ use crate::service::Service;
 use crate::watch::{DeleteSchedule, summaries};
 use meta::MetaState;
 use meta::state::changelog::Change;
-use proto::compat::FeatureLevel;
 use proto::control::WatchUpdate;
 use proto::{BranchId, ChunkIndex, DriveId, Epoch, Generation, LogIndex, NodeId, RetentionList, Span, Time};
 use std::collections::{BTreeMap, BTreeSet};
@@ -74,8 +73,7 @@ impl Service {
                 self.send_level(state, node);
             }
         }
-        // The feature level is one of the settings.
-        if (changed.limits || changed.settings)
+        if changed.limits
             && let Some(update) = self.watch.limits.refresh(state)
         {
             let watchers: Vec<NodeId> = self.watch.watchers.keys().copied().collect();
@@ -229,7 +227,7 @@ impl Service {
         // The node must accept its peers before it dials them.
         self.notify(node, WatchUpdate::Access(state.access_list()));
         // The limits must be in force before the node can reach any replica.
-        self.watch.limits.complete().into_iter().for_each(|update| self.notify(node, update));
+        self.notify(node, self.watch.limits.complete());
         self.notify(node, WatchUpdate::Nodes(summaries(state)));
         self.notify(node, WatchUpdate::Down(state.drives_down()));
         self.send_level(state, node);
@@ -264,9 +262,7 @@ impl Service {
     fn send_drive_settings(&mut self, state: &MetaState, node: NodeId) {
         let period = Span::millis(state.settings().scrub_ms);
         self.notify(node, WatchUpdate::Scrub { period });
-        if state.level() >= FeatureLevel::PROPERTIES {
-            self.notify(node, WatchUpdate::MapLimit { bytes: state.settings().block_map() });
-        }
+        self.notify(node, WatchUpdate::MapLimit { bytes: state.settings().block_map });
     }
 
     pub(crate) fn send_chunks(&mut self, state: &MetaState, branch: BranchId, chunks: &[ChunkIndex]) {

@@ -185,7 +185,7 @@ impl Cluster {
                 stalls: Vec::new(),
                 state_dir: None,
                 rebuild_cost: None,
-                flush_latencies: None,
+                flush_latencies: Vec::new(),
             };
             self.send(ServiceEvent::Clock { node, wall_ms: self.wall_ms() });
             self.request(node, heartbeat);

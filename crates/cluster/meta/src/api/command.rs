@@ -7,7 +7,7 @@
 //! A released [`Op`] variant never changes its encoding or its effect. New variants go at the end of the enum, and
 //! get their level in [`Op::level`]. See `docs/internals/compatibility.md`.
 
-use crate::state::access::{AccessEvent, AccessOp, User, UserRole};
+use crate::state::access::AccessOp;
 use crate::state::model::{Class, ClassChange, PolicyId, Quota};
 use crate::state::provisioning::Action;
 use proto::compat::{Build, FeatureLevel, SUPPORTED};
@@ -488,38 +488,8 @@ impl Op {
     /// Returns the feature level that introduced this operation. The leader does not propose it at a lower level.
     pub fn level(&self) -> FeatureLevel {
         match self {
-            Op::SettingSet { setting: Setting::RebuildPace(_) } => FeatureLevel::SHARDS,
-            Op::SettingSet { setting: Setting::BlockMap(_) | Setting::RemoteNbd(_) }
-            | Op::DriveGrown { .. } => FeatureLevel::PROPERTIES,
-            Op::Provision { action: Action::PublishMigratable { .. } | Action::Unclaim { .. }, .. }
-            | Op::Provision { action: Action::ClaimAt { .. } | Action::UnpublishAt { .. }, .. } => {
-                FeatureLevel::PROPERTIES
-            }
-            Op::Pools(crate::pools::PoolOp::SetSlow { .. }) => FeatureLevel::PROPERTIES,
-            Op::Provision { .. } | Op::Pools(_) => FeatureLevel::PROVISIONING,
-            Op::SettingSet { setting: Setting::TrashGivesWay(_) } | Op::TrashEvict { .. } => {
-                FeatureLevel::PROPERTIES
-            }
             Op::Catalog(op) => op.level(),
-            Op::HistoryRecord { .. } | Op::HistoryDrop { .. } | Op::Rewind { .. } => FeatureLevel::PROPERTIES,
-            Op::Clients { .. } | Op::NodeRename { .. } | Op::DriveMove { .. } => FeatureLevel::PROPERTIES,
-            Op::PolicyCreate { schedules, .. } if schedules.iter().any(Schedule::has_zone) => {
-                FeatureLevel::PROPERTIES
-            }
-            Op::Keys(_) | Op::Records(_) => FeatureLevel::PROVISIONING,
-            Op::Inventory { branches, .. } if branches.iter().any(|branch| branch.label.key.is_some()) => {
-                FeatureLevel::PROVISIONING
-            }
-            Op::Access(op) if op.concerns_logins() => FeatureLevel::PROPERTIES,
-            Op::AuditAppend(_) => FeatureLevel::PROVISIONING,
-            Op::Audited { op, .. } => op.level().max(FeatureLevel::PROVISIONING),
-            Op::Access(
-                AccessOp::UserCreate { user: User { role: UserRole::Other(_), .. }, .. }
-                | AccessOp::Log(
-                    AccessEvent::UserCreated { role: UserRole::Other(_), .. } | AccessEvent::Web(_),
-                )
-                | AccessOp::Web(_),
-            ) => FeatureLevel::PROVISIONING,
+            Op::Audited { op, .. } => op.level(),
             _ => FeatureLevel::FIRST,
         }
     }
@@ -528,8 +498,11 @@ impl Op {
 /// A log entry cannot be decoded. The metad must stop, because it cannot follow the log.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum DecodeError {
-    /// The command needs this feature level, which is too high.
-    #[error("command needs feature level {0}, but this metad supports levels {SUPPORTED}; upgrade metad")]
+    /// The command has this feature level, which is too high or too low.
+    #[error(
+        "command has feature level {0}, but this metad supports levels {SUPPORTED}; install the release that the \
+         other metads run"
+    )]
     Level(FeatureLevel),
     /// The body is not a valid command.
     #[error("malformed or unknown command: {0}")]
@@ -549,10 +522,10 @@ impl Command {
     ///
     /// # Errors
     ///
-    /// Fails if the entry is malformed or needs a higher feature level. The caller must then stop.
+    /// Fails if the entry is malformed or has an unknown feature level. The caller must then stop.
     pub fn decode(bytes: &[u8]) -> Result<Command, DecodeError> {
         let (level, body) = postcard::take_from_bytes(bytes)?;
-        if level > SUPPORTED.max {
+        if !(FeatureLevel::FIRST..=SUPPORTED.max).contains(&level) {
             return Err(DecodeError::Level(level));
         }
         let (command, rest) = postcard::take_from_bytes(body)?;

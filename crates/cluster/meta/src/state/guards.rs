@@ -5,36 +5,16 @@
 use crate::api::command::Op;
 use crate::state::MetaState;
 use crate::state::catalog::{CatalogOp, Owner, Property, Value, WriteMode, property};
-use backup::{Record as _, TaskCounter};
 use proto::VolumeId;
-use proto::compat::FeatureLevel;
 use proto::error::{ErrorCode, Failure};
 use schema::refusal::AdminRefusal;
 use tenancy::catalog::Layers;
 
 impl MetaState {
     /// Refuses a command whose effect its sender cannot have foreseen.
-    pub fn check_proposal(&self, op: &Op) -> Result<(), AdminRefusal> {
-        self.check_client_release(op)?;
-        self.check_histories(op)
-    }
-
-    /// Clients of release 0.1.0 number their jobs themselves. They would take the resulting conflict for a race.
-    fn check_client_release(&self, op: &Op) -> Result<(), AdminRefusal> {
-        let Op::Records(commit) = op else { return Ok(()) };
-        if self.level() < FeatureLevel::PROPERTIES
-            || !matches!(commit.writes.get(TaskCounter::PREFIX), Some(Some(_)))
-        {
-            return Ok(());
-        }
-        Err(Failure::new(ErrorCode::UNSUPPORTED_REQUEST, "This client is too old to start a job")
-            .cause("the client belongs to release 0.1.0, and the cluster has been upgraded")
-            .fix("upgrade blockctl on this host, or run the command on a node of the cluster")
-            .into())
-    }
-
+    ///
     /// Only a command that names the property `rewind` may shorten a history, because clients confirm only those.
-    fn check_histories(&self, op: &Op) -> Result<(), AdminRefusal> {
+    pub fn check_proposal(&self, op: &Op) -> Result<(), AdminRefusal> {
         let local = |volume: VolumeId| self.catalog_entry(volume).map(|entry| &entry.local);
         match op {
             Op::VolumeRename { volume, to: name, .. } | Op::VolumeRestore { volume, name } => {

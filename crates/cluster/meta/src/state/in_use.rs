@@ -1,11 +1,10 @@
 //! The test of whether data is in use, which every action that destroys data must pass.
 //!
 //! Sessions do not suffice for it: the reader of a snapshot has none, and an idle guest has none after its blockd has
-//! restarted. From feature level 4 on, each node therefore reports its clients. See `docs/decisions/0064-in-use.md`.
+//! restarted. Each node therefore reports its clients. See `docs/decisions/0064-in-use.md`.
 
 use crate::state::MetaState;
 use crate::state::rows::Key;
-use proto::compat::FeatureLevel;
 use proto::control::clients::{ClientReport, OpenView};
 use proto::{BranchId, Epoch, Generation, NodeId, VolumeId};
 use schema::refusal::{AdminRefusal, RecordRefusal};
@@ -43,11 +42,9 @@ impl MetaState {
         }))
     }
 
-    /// Checks that a rollback or a shrink may change a volume's branch. Below level 4, only a session prevents them.
+    /// Checks that a rollback or a shrink may change a volume's branch.
     pub(crate) fn check_replaceable(&self, branch: BranchId) -> Result<(), AdminRefusal> {
-        let row = &self.branches[&branch];
-        let applies = self.level() >= FeatureLevel::PROPERTIES || row.guest().is_some();
-        if applies { self.check_unused(row.volume, Part::Contents) } else { Ok(()) }
+        self.check_unused(self.branches[&branch].volume, Part::Contents)
     }
 
     /// Returns a reported client that has the part open, with its node.

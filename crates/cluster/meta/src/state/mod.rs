@@ -33,7 +33,6 @@ pub mod pools;
 pub mod provisioning;
 pub mod records;
 pub mod recovery;
-pub mod restarts;
 pub mod rows;
 mod slices;
 mod stale;

@@ -6,17 +6,13 @@
 
 use crate::state::MetaState;
 use proto::DriveId;
-use proto::compat::FeatureLevel;
 use proto::limits::SLICES_MAX;
 
 impl MetaState {
     /// Returns the drive of which `id` is a slice, or else `id`.
     pub fn whole_drive(&self, id: DriveId) -> DriveId {
         let node = |id| self.drives.get(&id).map(|row| row.node);
-        // An older metad would apply a command to a single slice, so nothing is grouped while one may be running.
-        id.whole(|whole| {
-            self.level() >= FeatureLevel::SHARDS && node(id).is_some() && node(id) == node(whole)
-        })
+        id.whole(|whole| node(id).is_some() && node(id) == node(whole))
     }
 
     /// Returns whether `id` names a whole drive, and not one of its further slices.

@@ -25,12 +25,16 @@ impl MetaState {
     ///
     /// Refuses a daemon that is too old or too new.
     pub fn admit_build(&self, program: &str, build: &Build) -> Result<(), AdminRefusal> {
-        match self.header.level {
-            Some(level) if !build.levels.contains(level) => {
-                Err(AdminRefusal::IncompatibleBuild { program: program.into(), build: build.clone(), level })
-            }
-            _ => Ok(()),
+        let level = self.level();
+        // Until the first leader has chosen the level, a daemon can only be too old.
+        let is_admitted = match self.header.level {
+            Some(_) => build.levels.contains(level),
+            None => build.levels.max >= level,
+        };
+        if is_admitted {
+            return Ok(());
         }
+        Err(AdminRefusal::IncompatibleBuild { program: program.into(), build: build.clone(), level })
     }
 
     pub(super) fn apply_node_build(&mut self, id: NodeId, build: &Build) -> Decision {
@@ -49,9 +53,6 @@ impl MetaState {
         }
         if let Some(from) = self.header.level.replace(to) {
             self.log_event(at, EventKind::LevelRaised { from, to });
-        }
-        for (volume, _) in Vec::from_iter(self.expiries()) {
-            self.end_expiry_of_managed_disk(volume);
         }
         self.record_change(Change::Settings);
         true

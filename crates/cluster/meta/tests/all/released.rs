@@ -1,8 +1,8 @@
-//! Checks the encodings of commands and rows against those that each release has recorded.
+//! Checks the encodings of commands and rows against those that were recorded for each feature level.
 
 use fixtures::{Format, samples};
 use meta::{AdminRefusal, AdminResponse, Command, Response, event, model};
-use proto::compat::{self, FeatureLevel, SUPPORTED};
+use proto::compat::{self, SUPPORTED};
 use proto::{BranchId, ClusterId, Generation, JobId, NodeId, VolumeId};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -41,23 +41,19 @@ fn released_rows_are_unchanged() {
     check_row::<event::EventRecord>("row-event");
     check_row::<meta::Recovery>("row-recovery");
     check_row::<proto::inventory::BranchInventory>("row-found");
-    if fixtures::is_released(FeatureLevel::PROVISIONING.0) {
-        check_row::<meta::provisioning::Usage>("row-usage");
-        check_row::<meta::access::web::Web>("row-web");
-        check_row::<tenancy::audit::Head>("row-audit-head");
-        check_row::<tenancy::audit::Record>("row-audit-record");
-        check_row::<meta::pools::DriveRow>("row-drive-pool");
-        check_row::<meta::pools::VolumeRow>("row-placement");
-        check_row::<meta::catalog::Definitions>("row-definitions");
-        check_row::<meta::catalog::Entry>("row-catalog-entry");
-        check_row::<proto::keys::WrappedKey>("row-data-key");
-        check_row::<meta::records::Record>("row-record");
-        check_row::<meta::records::Hold>("row-hold");
-        check_row::<meta::records::Activity>("row-activity");
-    }
-    if fixtures::is_released(FeatureLevel::PROPERTIES.0) {
-        check_row::<proto::control::clients::ClientReport>("row-clients");
-    }
+    check_row::<meta::provisioning::Usage>("row-usage");
+    check_row::<meta::access::web::Web>("row-web");
+    check_row::<tenancy::audit::Head>("row-audit-head");
+    check_row::<tenancy::audit::Record>("row-audit-record");
+    check_row::<meta::pools::DriveRow>("row-drive-pool");
+    check_row::<meta::pools::VolumeRow>("row-placement");
+    check_row::<meta::catalog::Definitions>("row-definitions");
+    check_row::<meta::catalog::Entry>("row-catalog-entry");
+    check_row::<proto::keys::WrappedKey>("row-data-key");
+    check_row::<meta::records::Record>("row-record");
+    check_row::<meta::records::Hold>("row-hold");
+    check_row::<meta::records::Activity>("row-activity");
+    check_row::<proto::control::clients::ClientReport>("row-clients");
 }
 
 /// The response cache stores the results of commands. The views that reads return are never stored, and may change.

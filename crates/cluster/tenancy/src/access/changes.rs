@@ -2,8 +2,9 @@
 
 use super::{
     Access, AccessEvent, AccessRefusal, Enrolled, EnrolledMetad, JoinToken, RotationStep, StoredAuthority,
-    TokenHash, User, UserRole,
+    TokenHash, User,
 };
+use crate::roles::{Rights, Role};
 use proto::{NodeId, VolumeId};
 
 /// The number of tokens that are kept. Beyond it, the one that expires first is dropped.
@@ -55,7 +56,11 @@ impl Access {
         if replaced && !replace {
             return Err(AccessRefusal::UserExists { name: name.into() });
         }
-        if self.users.insert(name.into(), user.clone()).is_some_and(|old| old.role == UserRole::Admin) {
+        if self
+            .users
+            .insert(name.into(), user.clone())
+            .is_some_and(|old| old.role == Rights::cluster(Role::Admin))
+        {
             self.cancel_tokens();
         }
         Ok(AccessEvent::UserCreated { name: name.into(), role: user.role.clone(), replaced })
@@ -65,7 +70,7 @@ impl Access {
     pub fn delete_user(&mut self, name: &str) -> Result<AccessEvent, AccessRefusal> {
         let user = self.users.remove(name).ok_or_else(|| AccessRefusal::NoUser { name: name.into() })?;
         self.grants.remove(name);
-        if user.role == UserRole::Admin {
+        if user.role == Rights::cluster(Role::Admin) {
             self.cancel_tokens();
         }
         Ok(AccessEvent::UserDeleted { name: name.into() })

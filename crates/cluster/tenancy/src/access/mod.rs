@@ -12,7 +12,7 @@ pub mod web;
 
 pub use text::{AccessEvent, AccessRefusal};
 
-use crate::roles::{Rights, Role};
+use crate::roles::Rights;
 use proto::{NodeId, ProcessNumber, VolumeId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -58,43 +58,11 @@ pub struct EnrolledMetad {
     pub key: u128,
 }
 
-/// The stored form of a user's [`Rights`]. Convert from and to those instead of naming a variant.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum UserRole {
-    /// An administrator of the whole cluster.
-    Admin,
-    /// A user that only opens volumes over NBD.
-    Nbd,
-    /// Any other rights. They need feature level 2.
-    Other(Rights),
-}
-
-impl From<Rights> for UserRole {
-    fn from(rights: Rights) -> UserRole {
-        match (rights.role, &rights.project) {
-            (Role::Admin, None) => UserRole::Admin,
-            (Role::Nbd, None) => UserRole::Nbd,
-            _ => UserRole::Other(rights),
-        }
-    }
-}
-
-impl UserRole {
-    /// Returns the rights that this value stands for.
-    pub fn rights(&self) -> Rights {
-        match self {
-            UserRole::Admin => Rights::cluster(Role::Admin),
-            UserRole::Nbd => Rights::cluster(Role::Nbd),
-            UserRole::Other(rights) => rights.clone(),
-        }
-    }
-}
-
 /// A person or program. [`login`] has its credentials other than the certificate.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct User {
     /// The user's permissions.
-    pub role: UserRole,
+    pub role: Rights,
     /// The key ID of the user's current certificate, or [`login::NO_KEY`].
     pub key: u128,
     /// The key ID of the authority that has issued it.
@@ -172,16 +140,6 @@ pub enum AccessOp {
     TokensCancel,
     /// Changes the API tokens or the webhook.
     Web(web::WebOp),
-}
-
-impl AccessOp {
-    /// Returns whether the operation contains a type of [`login`], and therefore needs feature level 4.
-    pub fn concerns_logins(&self) -> bool {
-        matches!(
-            self,
-            AccessOp::Web(web::WebOp::Login(_)) | AccessOp::Log(AccessEvent::Web(web::WebEvent::Login(_)))
-        )
-    }
 }
 
 /// The cluster's authorities and the holders of its certificates. It is stored as one row.

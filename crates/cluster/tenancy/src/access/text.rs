@@ -1,6 +1,5 @@
 //! The events and refusals that concern access to the cluster, and their wording.
 
-use super::UserRole;
 use super::web::WebEvent;
 use crate::roles::Rights;
 use proto::text::format_ms;
@@ -18,7 +17,7 @@ pub enum AccessEvent {
     MetadDemoted { id: u64 },
     MetadMoved { id: u64, address: String },
     MetadRemoved { id: u64, name: String },
-    UserCreated { name: String, role: UserRole, replaced: bool },
+    UserCreated { name: String, role: Rights, replaced: bool },
     UserDeleted { name: String },
     AuthorityAdded,
     AuthoritySwitched,
@@ -47,10 +46,10 @@ impl fmt::Display for AccessEvent {
             AccessEvent::MetadMoved { id, address } => write!(f, "Metad {id} has moved to {address}"),
             AccessEvent::MetadRemoved { id, name } => write!(f, "Removed metad {id} on {name}"),
             AccessEvent::UserCreated { name, role, replaced: false } => {
-                write!(f, "Created user {name} with role {}", role.rights().describe())
+                write!(f, "Created user {name} with role {}", role.describe())
             }
             AccessEvent::UserCreated { name, role, replaced: true } => {
-                write!(f, "Replaced the certificate of user {name}, with role {}", role.rights().describe())
+                write!(f, "Replaced the certificate of user {name}, with role {}", role.describe())
             }
             AccessEvent::UserDeleted { name } => write!(f, "Deleted user {name}"),
             AccessEvent::AuthorityAdded => f.write_str("Created a new certificate authority"),

@@ -44,7 +44,7 @@ pub struct Web {
     pub tokens: BTreeMap<String, ApiToken>,
     /// The URL to which health changes are posted.
     pub webhook: Option<WebhookUrl>,
-    /// The users' logins. They need feature level 4.
+    /// The users' logins, or `None` until they are first changed.
     pub logins: Option<Logins>,
 }
 

@@ -111,7 +111,7 @@ const USUAL: Spec = Spec {
     owners: &[Volume, Class, Project],
     inheritance: Inheritance::Always,
     change: Change::Set,
-    level: FeatureLevel::PROVISIONING,
+    level: FeatureLevel::FIRST,
 };
 
 macro_rules! properties {
@@ -263,7 +263,6 @@ properties! {
         values: "a number from 1 to 5",
         default: Some("2, or 1 with up to two copies"),
         inheritance: Inheritance::LikeSource,
-        level: FeatureLevel::PROPERTIES,
     }
     /// Whether every write is durable before it completes, even without a flush.
     WriteThrough = "write_through" {
@@ -272,7 +271,6 @@ properties! {
         default: Some("off"),
         inheritance: Inheritance::LikeSource,
         change: Change::Other("clone the volume with the other value"),
-        level: FeatureLevel::PROPERTIES,
     }
     /// Whether writes fail instead of blocking while fewer than `min_in_sync` replicas are in-sync.
     FailWhenDegraded = "fail_when_degraded" {
@@ -281,7 +279,6 @@ properties! {
         default: Some("off"),
         inheritance: Inheritance::LikeSource,
         change: Change::Other("clone the volume with the other value"),
-        level: FeatureLevel::PROPERTIES,
     }
     /// The size of the chunks in which the volume is spread over the nodes. A clone always has that of its source.
     ChunkSize = "chunk_size" {
@@ -290,13 +287,11 @@ properties! {
         default: Some("256MiB"),
         inheritance: Inheritance::LikeSource,
         change: Change::Other("export the volume, and import it with the other value"),
-        level: FeatureLevel::PROPERTIES,
     }
     /// For how long the volume keeps a state of every minute, for `volume rewind`.
     Rewind = "rewind" {
         syntax: Syntax::Duration(60_000..=REWIND_MAX_MS),
         values: "a duration from 1m to 48h, or none",
-        level: FeatureLevel::PROPERTIES,
     }
     /// The volumes of one project that share this name are captured at the same instant, so that they can be rewound
     /// together. Unless it is set, a volume named like `vm-100-disk-0` is in the group `vm-100`.
@@ -304,7 +299,6 @@ properties! {
         syntax: Syntax::Name,
         values: "a name, or none",
         owners: &[Volume],
-        level: FeatureLevel::PROPERTIES,
     }
     /// Whether the trash keeps the volume when Kubernetes deletes it. Other deletions use the trash in any case.
     ClaimTrash = "claim_trash" {
@@ -312,21 +306,18 @@ properties! {
         values: "on or off",
         default: Some("on"),
         owners: &[Volume],
-        level: FeatureLevel::PROPERTIES,
     }
     /// The `iops` that a Kubernetes claim has chosen. The lower of the two applies.
     ClaimIops = "claim_iops" {
         syntax: Syntax::Number(IOPS_MIN..=RATE_MAX),
         values: "a number of at least 100, or none",
         owners: &[Volume],
-        level: FeatureLevel::PROPERTIES,
     }
     /// The `throughput` that a Kubernetes claim has chosen. The lower of the two applies.
     ClaimThroughput = "claim_throughput" {
         syntax: Syntax::Rate(THROUGHPUT_MIN..=RATE_MAX),
         values: "a rate of at least 5MB/s, such as 125MB/s or 1GiB/s, or none",
         owners: &[Volume],
-        level: FeatureLevel::PROPERTIES,
     }
     /// The `burst` that a Kubernetes claim has chosen. If the volume has `iops` or `throughput`, the lower of the
     /// two applies.
@@ -334,19 +325,16 @@ properties! {
         syntax: Syntax::Duration(0..=BURST_MAX_MS),
         values: "a duration of at most an hour, such as 10s, or none",
         owners: &[Volume],
-        level: FeatureLevel::PROPERTIES,
     }
     /// Once a guest has stayed on a node for this long, one replica of each chunk moves there, so that reads are local.
     FollowAfter = "follow_after" {
         syntax: Syntax::Duration(1000..=FOLLOW_MAX_MS),
         values: "a duration from 1s to 24h, such as 15m, or none",
-        level: FeatureLevel::PROPERTIES,
     }
     /// With `low`, the replicas avoid the drives whose flushes are much slower than those of the others in their pool.
     Latency = "latency" {
         syntax: Syntax::Word(&["low"]),
         values: "low or none",
-        level: FeatureLevel::PROPERTIES,
     }
 }
 

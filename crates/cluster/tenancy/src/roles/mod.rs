@@ -43,8 +43,7 @@ impl Role {
 
 /// A role, and where it applies.
 ///
-/// The API writes it as one string, `ROLE` or `ROLE:PROJECT`. A release that knows no projects therefore rejects the
-/// administrator of a project, whereas it would ignore a separate field and create an administrator of the cluster.
+/// The API writes it as one string, `ROLE` or `ROLE:PROJECT`, so that no reader can overlook the project.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Rights {
     /// The holder's role.

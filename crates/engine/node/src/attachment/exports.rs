@@ -39,21 +39,13 @@ impl Export {
     /// Returns whether the client is resuming from anything other than `point`.
     pub fn expects_other_than(&self, point: ResumePoint) -> bool {
         let Export::Waiting { resumes: Some(expected), .. } = *self else { return false };
-        match (expected, point) {
-            // A client may have opened its snapshot before the cluster had the feature level for IDs.
-            (ResumePoint::Snapshot { branch, generation, id: known }, ResumePoint::Snapshot { id, .. })
-                if known.is_none() || id.is_none() =>
-            {
-                point != ResumePoint::Snapshot { branch, generation, id }
-            }
-            _ => expected != point,
-        }
+        expected != point
     }
 
-    /// Returns the view of the snapshot that the client resumes, if metad can look it up by that.
+    /// Returns the view of the snapshot that the client resumes.
     pub fn resumed_view(&self) -> Option<(BranchId, Generation)> {
         let Export::Waiting { resumes: Some(point), .. } = *self else { return None };
-        let ResumePoint::Snapshot { branch, generation, id: Some(_) } = point else { return None };
+        let ResumePoint::Snapshot { branch, generation, .. } = point else { return None };
         Some((branch, generation))
     }
 

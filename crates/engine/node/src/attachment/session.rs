@@ -327,7 +327,6 @@ impl Attachments {
             moving: None,
             runner: Runner::Own(Session::new(attached, cx.params.cluster, cx.params.node, cx.now)),
         };
-        local.send(cx.outbox, volume::Event::FeatureLevel(cx.links.level()));
         local.connect(cx);
         for event in self.early_updates.for_branch(branch) {
             local.send(cx.outbox, event);
@@ -412,7 +411,7 @@ impl Attachments {
             volume: info.volume,
             name: format!("{volume}@{snapshot}"),
             source: cx.endpoints.open(Endpoint::Attachment(id, instance)),
-            reader: SnapshotReader::new(volume, snapshot, info, cx.params.cluster, cx.params.node, cx.now),
+            reader: SnapshotReader::new(info, cx.params.cluster, cx.params.node, cx.now),
         };
         snapshot.reader.unlock(&attachment.keys.ring);
         for handshake in cx.links.outgoing_handshakes() {

@@ -19,7 +19,7 @@ impl Node {
             stalls: self.attachments.stalls(now),
             state_dir: None,
             rebuild_cost: self.resyncs.cost_to_guests(now),
-            flush_latencies: self.drives.flush_latencies(self.links.level()),
+            flush_latencies: self.drives.flush_latencies(),
         });
     }
 
@@ -80,11 +80,7 @@ impl Node {
         let me = self.params.node;
         match update {
             WatchUpdate::Nodes(nodes) => self.links.set_nodes(now, &nodes),
-            WatchUpdate::FeatureLevel(level) => {
-                self.links.set_level(level);
-                drives.on_feature_level(level, outbox);
-                attachments.broadcast(outbox, &volume::Event::FeatureLevel(level));
-            }
+            WatchUpdate::FeatureLevel(level) => self.links.set_level(level),
             // The I/O layer, which knows the certificates, enforces this.
             WatchUpdate::Access(_) => {}
             // The I/O layer throttles requests before they reach the node.

@@ -9,7 +9,6 @@ use crate::event::{Effect, Notice};
 use crate::outbox::Task;
 use crate::peer::{Endpoint, Endpoints, Fence, Origin};
 use crate::replica::{DriveIndex, ResyncOutput};
-use proto::compat::FeatureLevel;
 use proto::message::{Reply, ReplyFrame, Request, RequestFrame, Scope};
 use proto::{BranchId, DriveId, NodeId, Pooled, Refusal, Time, Version};
 use store::Source;
@@ -88,7 +87,6 @@ impl Node {
             || self.params.shard.count > 1 && matches!(self.endpoints.get(source), Some(Endpoint::Link(_)));
         if (node != self.params.node || is_sibling())
             && self.fair_share.observe(now, Origin::Peer(source), &frame)
-            && self.links.level() >= FeatureLevel::PROVISIONING
         {
             self.reply(now, source, 0, frame.scope, Reply::Busy);
         }
@@ -167,16 +165,9 @@ impl Node {
     }
 
     /// Delivers a reply to `source`, or drops it if the source has closed.
-    pub(super) fn deliver(&mut self, now: Time, source: Source, mut frame: ReplyFrame) {
+    pub(super) fn deliver(&mut self, now: Time, source: Source, frame: ReplyFrame) {
         match self.endpoints.get(source) {
-            Some(Endpoint::Link(link)) => {
-                if let Reply::Acks(acks) = &mut frame.reply
-                    && self.links.level() < FeatureLevel::SHARDS
-                {
-                    acks.iter_mut().for_each(|ack| ack.durable = false);
-                }
-                self.links.reply(now, link, frame);
-            }
+            Some(Endpoint::Link(link)) => self.links.reply(now, link, frame),
             // Each local session is a source of its own, and so gets its own copy of these broadcasts.
             Some(Endpoint::Attachment(id, instance))
                 if matches!(frame.reply, Reply::FlushBegun { .. } | Reply::FlushDone { .. }) =>

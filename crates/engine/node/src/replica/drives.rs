@@ -14,9 +14,8 @@ use crate::outbox::Outbox;
 use crate::peer::Leases;
 use crate::status::DriveView;
 use proto::bugs::Bug;
-use proto::compat::FeatureLevel;
 use proto::control::{DriveStatus, StoredReplica};
-use proto::limits::{FULL_PERCENT_DEFAULT, MAP_BYTES_DEFAULT, SCRUB_DEFAULT};
+use proto::limits::{FULL_PERCENT_DEFAULT, SCRUB_DEFAULT};
 use proto::message::{DriveHello, RequestFrame};
 use proto::{BranchId, DriveId, LogIndex, Map, NodeId, Refusal, RetentionList, Span, Time};
 use std::collections::{BTreeMap, BTreeSet};
@@ -272,13 +271,6 @@ impl Drives {
         }
     }
 
-    /// Applies the default of each setting that metad does not send at this level.
-    pub fn on_feature_level(&mut self, level: FeatureLevel, outbox: &mut Outbox) {
-        if level < FeatureLevel::PROPERTIES {
-            self.set_map_limit(MAP_BYTES_DEFAULT, outbox);
-        }
-    }
-
     // Driving the stores.
 
     /// Passes an event to a store. The caller must poll the drive for the resulting effects.
@@ -331,10 +323,9 @@ impl Drives {
         self.all.iter().filter_map(|drive| drive.heartbeat_status(round)).collect()
     }
 
-    /// Returns the flush latencies for a heartbeat, or `None` if a metad at this `level` might not decode them.
-    pub fn flush_latencies(&self, level: FeatureLevel) -> Option<Vec<(DriveId, Span)>> {
-        let measured = self.all.iter().filter_map(|drive| drive.id().zip(drive.flush_latency()));
-        (level >= FeatureLevel::PROPERTIES).then(|| measured.collect())
+    /// Returns the flush latencies for a heartbeat.
+    pub fn flush_latencies(&self) -> Vec<(DriveId, Span)> {
+        self.all.iter().filter_map(|drive| drive.id().zip(drive.flush_latency())).collect()
     }
 
     pub fn views(&self) -> Vec<DriveView> {

@@ -1,7 +1,6 @@
 //! Guests that are faster than the network: they are slowed down fairly, and only real faults cost a replica.
 
 use super::*;
-use proto::compat::FeatureLevel;
 use proto::control::ChangeCause;
 use proto::{DriveId, Payload, Ticket, Time};
 use volume::GuestData;
@@ -278,7 +277,6 @@ fn with_stream(window: usize, node: u32, others: [u32; 3]) -> (Cluster, Vec<Gues
     cluster.open(node, 2, "v1");
     cluster.bandwidth = Some(10 * BANDWIDTH);
     cluster.set_fair_share_window(window);
-    (1..=7).for_each(|node| cluster.inject(node, Event::Watch(WatchUpdate::FeatureLevel(FeatureLevel(2)))));
     (cluster, vec![Guest::writer(0, MIB, 8)])
 }
 

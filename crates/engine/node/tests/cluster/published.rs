@@ -21,7 +21,6 @@ fn await_open(cluster: &mut Cluster, export: u64) {
 /// Returns a cluster where device 1 of host `a` has written on node 1, and device 2 of host `b` is open on node 2.
 fn migrating() -> (Cluster, BranchId) {
     let (mut cluster, branch) = with_volume(1);
-    cluster.metad.apply(Op::LevelRaise { to: proto::compat::FeatureLevel::NEWEST });
     cluster.run(Span::secs(4));
     map(&mut cluster, "a", 1, 1);
     await_open(&mut cluster, 1);

@@ -158,7 +158,6 @@ fn reader_resumes_only_on_the_same_snapshot() {
 #[test]
 fn reader_follows_a_snapshot_that_was_renamed_meanwhile() {
     let (mut cluster, branch) = with_written_block();
-    cluster.metad.apply(Op::LevelRaise { to: proto::compat::FeatureLevel::NEWEST });
     take_snapshot(&mut cluster, branch, "s");
     cluster.open(1, 2, "v@s");
     cluster.metad.apply(Op::SnapshotRename {

@@ -5,7 +5,6 @@ use super::*;
 #[test]
 fn accepted_replica_is_served_and_copied_and_the_lost_ones_are_erased() {
     let (mut cluster, branch) = with_nodes_and_volume(5, 1);
-    cluster.metad.apply(Op::LevelRaise { to: proto::compat::FeatureLevel::NEWEST });
     cluster.open(4, 1, "v");
     cluster.write(4, 1, 0, &[1; 8192]);
     take_snapshot(&mut cluster, branch, "before");

@@ -3,11 +3,10 @@
 //! The records are locked when an export opens, closes or changes its session. The calls that the event loop makes in
 //! every iteration take no lock unless this shard has changed something.
 
-use super::{ClientId, Clients, Disk, Key};
-use node::ResumePoint;
+use super::{Clients, Disk, Key};
 use proto::Time;
 use proto::control::clients::OpenView;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// One shard's handle of the node's [`Clients`]. Clones refer to the same records.
@@ -83,28 +82,6 @@ impl SharedClients {
         let mut views = self.locked().views();
         views.retain(|(_, absent)| absent.as_ref().is_none_or(|client| client.may_return(&self.boot)));
         views.into_iter().map(|(view, _)| view).collect()
-    }
-
-    /// Returns the guests that have yet to reconnect, each with the point from which it would resume.
-    pub(crate) fn absent_guests(&self) -> BTreeMap<Key, ResumePoint> {
-        let clients = self.locked();
-        let absent = clients.records.iter().filter(|(key, record)| {
-            record.connections == 0
-                && record.disk.point != ResumePoint::Fenced
-                && key.is_plain_volume()
-                && record.keeps_in_use(&key.client)
-        });
-        absent.map(|(key, record)| (key.clone(), record.disk.point)).collect()
-    }
-
-    /// Returns the disconnected guests that still have a record, but will not return. It reads `/proc`.
-    #[must_use]
-    pub fn departed(&self) -> BTreeSet<ClientId> {
-        self.absent_guests()
-            .into_keys()
-            .map(|key| key.client)
-            .filter(|client| !client.may_return(&self.boot))
-            .collect()
     }
 
     /// Returns the clients that have a connection, each with its volume.

@@ -9,7 +9,6 @@
 //! - A front end learns that an export is ready only once its client's record in [`SharedClients`] is durable.
 
 use super::routes::{MOVES_MAX, Routes};
-use super::stand_ins::StandIns;
 use super::statistics::{Series, SeriesId, Statistics, volume_name};
 use super::throttle::{self, Source, Throttle};
 use crate::clients::{ClientId, Disk, Key, SharedClients};
@@ -22,7 +21,7 @@ use proto::limits::{EXPORT_CREDIT_BYTES, EXPORT_CREDIT_REQUESTS};
 use proto::qos::LimitsUpdate;
 use proto::{ExportId, Geometry, Map, Ticket, Time, VolumeId};
 use slab::Slab;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 use volume::{GuestOp, GuestRequest};
 
@@ -131,7 +130,6 @@ pub struct Hub {
     pub(super) draining: bool,
     exports: Map<ExportId, Export>,
     next_export: u64,
-    stand_ins: StandIns,
     statistics: Statistics,
     throttle: Throttle<GuestRequest>,
     /// Exports that wait until their client's record is durable.
@@ -320,33 +318,6 @@ impl Hub {
     }
 }
 
-/// The stand-ins for disconnected guests.
-impl Hub {
-    /// Keeps the volumes of all disconnected guests attached, except those of `departed`. Call it periodically, and with
-    /// `None` once metad knows the guests. This may produce events.
-    pub fn stand_in(&mut self, departed: Option<BTreeSet<ClientId>>) {
-        self.stand_ins.departed = departed;
-        self.update_stand_ins();
-    }
-
-    fn update_stand_ins(&mut self) {
-        if self.draining {
-            return;
-        }
-        let resuming = self.exports.values().filter_map(|entry| match entry.phase {
-            Phase::Opening(Some(disk)) => Some(disk.point),
-            _ => None,
-        });
-        self.events.extend(self.stand_ins.update(self.now, self.routes.shard, &self.records, resuming));
-    }
-
-    fn advance_stand_in(&mut self, export: ExportId, point: ResumePoint) {
-        if self.stand_ins.advance(&mut self.records, export, point) {
-            self.update_stand_ins();
-        }
-    }
-}
-
 /// The volumes' limits.
 impl Hub {
     /// Applies new limits from metad. This may produce events.
@@ -429,7 +400,6 @@ impl Hub {
     }
 
     pub(super) fn opened(&mut self, export: ExportId, info: ExportInfo) -> Option<Opened> {
-        self.advance_stand_in(export, info.point);
         let disk = Disk { point: info.point, size: info.geometry.size, read_only: info.read_only };
         self.record_client(export, Phase::Open(Box::new(info)), disk)
     }
@@ -491,17 +461,13 @@ impl Hub {
 
     /// Records that an open export continues in a new session.
     pub fn continued(&mut self, export: ExportId, point: ResumePoint) {
-        self.advance_stand_in(export, point);
         if let Some(entry) = self.exports.get(&export) {
             self.records.change().advance(&entry.key, point);
         }
     }
 
     pub(super) fn refused(&mut self, export: ExportId, error: ExportError) -> Option<Opened> {
-        let entry = self.take(export);
-        self.stand_ins.end(export);
-        self.update_stand_ins();
-        let entry = entry?;
+        let entry = self.take(export)?;
         if !matches!(error, ExportError::OtherShard(_)) {
             tracing::info!(volume = entry.key.volume, %error, "export refused");
         }
@@ -517,7 +483,6 @@ impl Hub {
     }
 
     pub(super) fn closed(&mut self, export: ExportId) -> Option<Owner> {
-        self.stand_ins.end(export);
         let entry = self.remove(export, false)?;
         tracing::warn!(volume = entry.key.volume, "export closed: this node no longer serves the volume");
         self.withdraw(entry.limited);
@@ -527,7 +492,6 @@ impl Hub {
     /// Marks an export as failed. If it was still opening, that ends as if it had succeeded: a refused client would
     /// keep reconnecting, and could never close the volume.
     pub(super) fn broken(&mut self, export: ExportId) -> Option<Opened> {
-        self.advance_stand_in(export, ResumePoint::Fenced);
         let entry = self.exports.get_mut(&export)?;
         tracing::error!(
             volume = entry.key.volume,
@@ -604,7 +568,6 @@ impl Hub {
 
     fn close(&mut self, export: ExportId, deliberate: bool) {
         let source = self.remove(export, deliberate).and_then(|entry| entry.limited);
-        self.update_stand_ins();
         self.events.push_back(Event::CloseExport { export });
         self.withdraw(source);
     }

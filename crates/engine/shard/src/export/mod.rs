@@ -15,7 +15,6 @@ pub mod mapping;
 pub mod nbd;
 pub mod requester;
 mod routes;
-mod stand_ins;
 pub mod statistics;
 mod throttle;
 pub mod vhost_user;

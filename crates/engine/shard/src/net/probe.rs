@@ -2,7 +2,7 @@
 //!
 //! A probe is a connection like a link, except that it negotiates `blockd-probe/1` with ALPN (RFC 7301). The client
 //! sends messages, each with its length as four big-endian bytes, and the server returns each one. The handshake thread
-//! is the server, so a probe never reaches the shard. A release that lacks probes negotiates no protocol.
+//! is the server, so a probe never reaches the shard.
 
 use super::tls::{Session, Transport};
 use crate::sys;
@@ -83,8 +83,7 @@ pub async fn probe(tls: &Tls, node: NodeId, address: SocketAddr, deadline: Insta
     );
     LinkProbe {
         mtu: route_mtu(address).unwrap_or(0),
-        unsupported: small == Ok(None),
-        round_trip_seconds: small.as_ref().ok().and_then(|time| Some(time.as_ref()?.as_secs_f64())),
+        round_trip_seconds: small.as_ref().ok().map(Duration::as_secs_f64),
         small_error: small.err().unwrap_or_default(),
         large_error: large.err().unwrap_or_default(),
         ..LinkProbe::default()
@@ -112,8 +111,8 @@ struct Attempt<'a> {
 }
 
 impl Attempt<'_> {
-    /// Returns the shortest round trip, or `None` if the peer does not support probes.
-    async fn run(mut self, deadline: Instant) -> Result<Option<Duration>, String> {
+    /// Returns the shortest round trip.
+    async fn run(mut self, deadline: Instant) -> Result<Duration, String> {
         let cause = match timeout_at(deadline, self.exchange()).await {
             Ok(Ok(round_trip)) => return Ok(round_trip),
             Ok(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {
@@ -135,7 +134,7 @@ impl Attempt<'_> {
         Ok(socket)
     }
 
-    async fn exchange(&mut self) -> io::Result<Option<Duration>> {
+    async fn exchange(&mut self) -> io::Result<Duration> {
         let mut socket = self.connect().await?;
         self.stage = "negotiating TLS";
         let (mut session, certificate) = Session::connect(self.tls, &mut socket, Some(PROTOCOL)).await?;
@@ -144,7 +143,7 @@ impl Attempt<'_> {
             return Err(io::Error::other("the peer presented the certificate of another host"));
         }
         if session.protocol() != Some(PROTOCOL) {
-            return Ok(None);
+            return Err(io::Error::other("the peer declined the probe"));
         }
         self.stage = "exchanging data";
         session.allow(BYTES_MAX);
@@ -167,6 +166,6 @@ impl Attempt<'_> {
                 break;
             }
         }
-        Ok(Some(shortest))
+        Ok(shortest)
     }
 }

@@ -116,8 +116,6 @@ struct Lookup {
 /// [`Session`](crate::Session).
 #[derive(Debug)]
 pub struct SnapshotReader {
-    volume: String,
-    snapshot: String,
     found: SnapshotInfo,
     keys: Keyring,
     chain: Chain,
@@ -139,20 +137,11 @@ pub struct SnapshotReader {
 }
 
 impl SnapshotReader {
-    /// Creates a reader on the local `node` for the snapshot that metad has found under these names. If the
+    /// Creates a reader on the local `node` for the snapshot that metad has found. If the
     /// snapshot is encrypted, its reads fail until [`unlock`](Self::unlock) has supplied the keys.
-    pub fn new(
-        volume: String,
-        snapshot: String,
-        found: SnapshotInfo,
-        cluster: proto::ClusterId,
-        node: NodeId,
-        now: Time,
-    ) -> SnapshotReader {
+    pub fn new(found: SnapshotInfo, cluster: proto::ClusterId, node: NodeId, now: Time) -> SnapshotReader {
         let chain = Chain::new(cluster, node, found.geometry.chunk_shift, &found.levels, now);
         let mut reader = SnapshotReader {
-            volume,
-            snapshot,
             keys: Keyring::new(found.keys.as_ref()),
             found,
             chain,
@@ -224,17 +213,15 @@ impl SnapshotReader {
         self.check();
     }
 
-    /// Handles metad's response on whether the snapshot still exists. Without an ID, a renamed snapshot is not
-    /// found, but its replicas keep serving it, so reads do not fail.
+    /// Handles metad's response on whether the snapshot still exists.
     fn check_responded(&mut self, now: Time, response: MetaResponse) {
         match response {
             MetaResponse::Snapshot(current) => {
                 self.check_wanted = false;
-                // The name may belong to another snapshot by now. Only the first level identifies it, because
-                // its ancestors may have been flattened or consolidated.
+                // Only the first level identifies the snapshot, because its ancestors may have been flattened or
+                // consolidated.
                 let deleted = current.levels.first() != self.found.levels.first();
-                self.changed |=
-                    !deleted && current.id.zip(self.found.id).is_some_and(|(new, old)| new != old);
+                self.changed |= !deleted && current.id != self.found.id;
                 self.deleted |= self.changed;
                 self.chain.set_deleted(now, deleted);
                 if !deleted && current.levels != self.found.levels {
@@ -252,7 +239,7 @@ impl SnapshotReader {
     }
 
     fn process_chain_output(&mut self, now: Time) {
-        if self.chain.take_unproven_read() && self.found.id.is_some() {
+        if self.chain.take_unproven_read() {
             self.withheld.get_or_insert_default();
             // A check that is already in progress may describe the time before this read.
             self.check_token = None;
@@ -278,11 +265,9 @@ impl SnapshotReader {
             self.next_token += 1;
             assert!(!is_chain_token(Token(self.next_token)), "a token collides with those of the chain");
             self.check_token = Some(self.next_token);
-            // The names are left out if possible, because they may have passed to another snapshot.
-            let view = self.found.id.map(|_| (self.branch(), self.generation()));
-            let name = |name: &str| if view.is_some() { String::new() } else { name.to_owned() };
-            let request =
-                MetaRequest::Snapshot { volume: name(&self.volume), snapshot: name(&self.snapshot), view };
+            // The names are left out, because they may have passed to another snapshot.
+            let view = Some((self.branch(), self.generation()));
+            let request = MetaRequest::Snapshot { volume: String::new(), snapshot: String::new(), view };
             self.effects.push_back(ReaderEffect::Meta { token: self.next_token, request });
         }
     }

@@ -15,7 +15,6 @@ use crate::context::{Context, Phase, TICK};
 use crate::index::{DriveIx, OpId, SlotSet, Table};
 use crate::rpc::Purpose;
 use proto::bugs::Bug;
-use proto::compat::FeatureLevel;
 use proto::message::{Request, SpaceProbe};
 use proto::{DriveId, Generation, Refusal, Span, Time};
 
@@ -203,11 +202,8 @@ impl Credits {
     }
 
     fn end_probe(&mut self, cx: &mut Context, id: OpId, op: &mut Op) -> ProbeOutcome {
-        let may_wait = op.request().is_some()
-            && !op.is_discard
-            && !op.cancelled
-            && cx.phase == Phase::Serving
-            && cx.level >= FeatureLevel::PROPERTIES;
+        let may_wait =
+            op.request().is_some() && !op.is_discard && !op.cancelled && cx.phase == Phase::Serving;
         let space = &mut op.space;
         let pending = std::mem::take(&mut space.space_pending);
         space.deferrals = space.deferrals.saturating_add(u8::from(pending));

@@ -2,7 +2,7 @@
 //! detach it from them (`docs/internals/consistency.md#clones`). Blocks for which no parent has data stay
 //! absent. A *consolidation* does the same for the nearest parents only, and links the branch to the next
 //! ancestor. Both first measure the space that they need and reserve it with metad. They renew the reservation
-//! while they fill, and pause when that is refused. Below feature level 4, only a consolidation reserves, and only once.
+//! while they fill, and pause when that is refused.
 //!
 //! Each pass over the volume goes section by section, and begins by asking the parents which blocks of the
 //! section are *needed*: those that would read differently under the new link if they stayed absent.
@@ -29,7 +29,6 @@ use crate::lifecycle::provision::Provisioner;
 use crate::request::GuestError;
 use crate::rpc::{MetaPurpose, Purpose, Token};
 use proto::bugs::Bug;
-use proto::compat::FeatureLevel;
 use proto::control::{JobBlocker, JobStatus, MetaRequest};
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT, EXTENT};
 use proto::message::{BlockState, BranchInfo, Request, Run};
@@ -181,9 +180,7 @@ impl Flatten {
             Step::Filling if self.failed.is_some() || !self.queued.is_empty() => {
                 return self.next_fill(cx, inputs.guests_active);
             }
-            Step::Filling
-                if cx.level >= FeatureLevel::PROPERTIES && self.renew_at.is_none_or(|at| cx.now >= at) =>
-            {
+            Step::Filling if self.renew_at.is_none_or(|at| cx.now >= at) => {
                 match self.renew_at {
                     Some(_) => self.step = Step::RequestingSpace,
                     None => self.enter(Step::Measuring),

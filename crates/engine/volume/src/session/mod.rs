@@ -205,7 +205,6 @@ impl Session {
                 cx.members.queue_lookup(chunks);
                 cx.dirty = true;
             }
-            Event::FeatureLevel(level) => cx.level = level,
             Event::DrivesDown { drives } => {
                 cx.peers.set_down(cx.now, &drives);
                 cx.dirty = true;

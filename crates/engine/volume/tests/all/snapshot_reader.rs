@@ -91,15 +91,14 @@ impl World {
         }
         let changed = contents[0].keys().copied().filter(|_| rng.chance(50)).collect();
         let found = SnapshotInfo {
-            id: None,
+            id: 1,
             keys: None,
             volume: VolumeId(1),
             geometry: Geometry { size: 2 * CHUNK, chunk_shift: 24 },
             levels: levels.clone(),
         };
         let now = Time(1_000_000_000);
-        let reader =
-            SnapshotReader::new("v".into(), "s".into(), found, crate::world::CLUSTER, NodeId(1), now);
+        let reader = SnapshotReader::new(found, crate::world::CLUSTER, NodeId(1), now);
         let mut world = World {
             rng,
             now,
@@ -339,15 +338,15 @@ impl World {
                     settings: Default::default(),
                 }
             }
-            MetaRequest::Snapshot { volume, snapshot, .. } => {
-                assert_eq!((volume.as_str(), snapshot.as_str()), ("v", "s"));
+            MetaRequest::Snapshot { view, .. } => {
+                assert_eq!(view, Some((self.levels[0].branch, self.levels[0].generation)));
                 if self.deleted {
                     MetaResponse::Refused(MetaRefusal::NoSuchSnapshot)
                 } else {
                     let geometry = self.reader.geometry();
                     let levels = self.levels[..if self.flattened { 1 } else { self.levels.len() }].to_vec();
                     MetaResponse::Snapshot(Box::new(SnapshotInfo {
-                        id: None,
+                        id: 1,
                         volume: VolumeId(1),
                         geometry,
                         levels,

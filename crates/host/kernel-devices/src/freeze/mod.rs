@@ -76,7 +76,7 @@ fn await_frozen(freezer: &mut Child) -> bool {
 /// Starts the thread, which runs until the process exits.
 pub fn start(directory: &Directory, record: &Record) -> Result<()> {
     let mut options = record.options.clone();
-    // Release 0.1.0 did not record the sockets for its persistent mappings.
+    // A mapping that was made through a remote metad has recorded no socket.
     if options.metads.is_empty() && directory.admin_socket == Path::new(DEFAULT_SOCKET) {
         options.metads.push(client::discovery::LOCAL_SOCKET.into());
     }

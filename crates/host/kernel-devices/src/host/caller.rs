@@ -61,7 +61,7 @@ impl Client {
     /// stay in this host's memory until the device is removed.
     ///
     /// # Errors
-    /// See [`ErrorKind`]. The service of release 0.1.0 does not know this call.
+    /// See [`ErrorKind`].
     pub fn map_with_overlay(&self, request: &MapRequest) -> Result<Device, Error> {
         self.call(&Call::MapWithOverlay(request.clone()))
     }

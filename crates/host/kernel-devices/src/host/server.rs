@@ -226,7 +226,7 @@ impl Server {
                 // This also checks the grant, which a node's own socket would not.
                 let identify = |name: &String| {
                     let found = block_on(published::find_snapshot(&metad, volume, name));
-                    found.map(|found| Snapshot::new(name.clone(), found.id, has_overlay))
+                    found.map(|found| Snapshot { name: name.clone(), id: found.id, has_overlay })
                 };
                 let snapshot = snapshot.as_ref().map(identify).transpose()?;
                 let (read_only, remote) = (snapshot.is_some(), self.in_container || !self.has_blockd());

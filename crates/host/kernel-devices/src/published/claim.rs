@@ -111,7 +111,7 @@ impl Claimant {
                         "delete the pod, so that the volume is attached again",
                     ));
                 };
-                request.revision = publication.revision;
+                request.revision = Some(publication.revision);
             }
             match metad.control.call(request, Rpc::claim_volume).await {
                 // The other host of a migration was added just now, or an earlier attempt has arrived late.
@@ -141,7 +141,7 @@ impl Claimant {
         if let Some(expected) = &self.published.snapshot {
             let request = v1::ListSnapshotsRequest { volume: self.volume.clone(), include_cold: false };
             let snapshots = metad.control.call(request, Rpc::list_snapshots).await?.snapshots;
-            let Some(found) = snapshots.into_iter().find(|snapshot| snapshot.id == expected.id()) else {
+            let Some(found) = snapshots.into_iter().find(|snapshot| snapshot.id == expected.id) else {
                 return fenced(format!(
                     "snapshot {} was deleted, or has lost data",
                     self.export_name(ticket)

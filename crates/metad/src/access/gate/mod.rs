@@ -297,6 +297,6 @@ fn principal_of(subject: &Subject, roster: &Roster) -> Option<Principal> {
     Some(match subject {
         Subject::Node(_) => Principal::Node,
         Subject::Metad(_) => Principal::Metad,
-        Subject::User(name) => Principal::Holder(roster.access.users().get(name)?.role.rights()),
+        Subject::User(name) => Principal::Holder(roster.access.users().get(name)?.role.clone()),
     })
 }

@@ -56,8 +56,6 @@ async fn only_administrators_administer_and_a_node_acts_only_as_itself() {
     assert_eq!(attack(m1.channel(&node)).await, [2101; 5]);
     assert_eq!(attack(m1.channel(&create_user(&m1, "guest", "nbd").await)).await, [2101; 5]);
 
-    let level = async || m1.local().list_versions(v1::ListVersionsRequest {}).await.unwrap().get_ref().level;
-    wait_until("the cluster to get its feature level", async || level().await > 1).await;
     let provisioner = m1.channel(&create_user(&m1, "k8s", "provisioner").await);
     assert_eq!(attack(provisioner.clone()).await, [2101; 5]);
     let mut provisioner = ClusterServiceClient::new(provisioner);

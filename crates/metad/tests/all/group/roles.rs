@@ -264,8 +264,6 @@ async fn walk(caller: &str, channel: &Channel, token: Option<&str>) {
 async fn start_with_projects(dir: &Path, config: &str) -> TestMetad {
     let m1 = start_configured(dir, 1, "127.0.0.1", config).await;
     m1.init_alone().await;
-    let level = async || m1.local().list_versions(v1::ListVersionsRequest {}).await.unwrap().get_ref().level;
-    wait_until("the cluster to get its feature level", async || level().await > 1).await;
     for name in ["lab", "lab2"] {
         create_project(&m1, name).await;
     }

@@ -1,8 +1,8 @@
 //! The facts on which the rules work. Any of them may be missing, because the cluster may be broken.
 
 use api::v1::{
-    self, ApiToken, BlockdStatus, ClusterSample, DaemonVersion, Drive, DriveSample, HealthCheck, LinkProbe,
-    MetadInfo, Node, NodeExamination, User, Versions, Volume,
+    self, ApiToken, BlockdStatus, ClusterSample, Drive, DriveSample, HealthCheck, LinkProbe, MetadInfo, Node,
+    NodeExamination, User, Versions, Volume,
 };
 use proto::error::Failure;
 use std::collections::BTreeMap;
@@ -12,8 +12,8 @@ use std::collections::BTreeMap;
 pub struct Metad {
     /// Its state and its view of the group.
     pub info: MetadInfo,
-    /// How far its clock is ahead of this host's. It is `None` for a release that does not send its time.
-    pub clock_offset_ms: Option<i64>,
+    /// How far its clock is ahead of this host's.
+    pub clock_offset_ms: i64,
     /// The duration of the request, which limits the precision of the offset.
     pub round_trip_ms: u64,
 }
@@ -109,14 +109,6 @@ impl Evidence {
         self.node(id).map_or_else(|| format!("node {id}"), |node| node.name.clone())
     }
 
-    pub(super) fn node_version(&self, node: &Node) -> Option<&DaemonVersion> {
-        self.versions
-            .as_ref()?
-            .daemons
-            .iter()
-            .find(|daemon| daemon.kind() == v1::DaemonKind::Blockd && daemon.name == node.name)
-    }
-
     pub(super) fn drives(&self) -> impl Iterator<Item = (&Drive, &DriveSample)> {
         self.sample.drives.iter().filter_map(|sample| Some((sample.drive.as_ref()?, sample)))
     }
@@ -131,7 +123,7 @@ impl Evidence {
 
     /// Returns the test of the path from one node to another, if both could take part.
     pub(super) fn probe(&self, from: u32, to: u32) -> Option<&LinkProbe> {
-        self.examination(from)?.links.iter().find(|probe| probe.peer == to && !probe.unsupported)
+        self.examination(from)?.links.iter().find(|probe| probe.peer == to)
     }
 
     /// Returns the other nodes' tests of their paths to `node`.

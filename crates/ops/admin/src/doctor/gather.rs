@@ -7,7 +7,7 @@ use api::pki::{Subject, Tls};
 use api::v1::{self, ClusterSample};
 use client::control::{Control, ControlError, Rpc, connect};
 use platform::wall_ms;
-use proto::error::{ErrorCode, Failure};
+use proto::error::Failure;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -49,25 +49,8 @@ pub async fn gather(control: &Control, mut survey: Survey, evidence: &mut Eviden
     Ok(())
 }
 
-/// Takes a sample. A leader of an older release has no such call, but provides everything except the measurements.
 async fn sample(control: &Control) -> Result<ClusterSample, ControlError> {
-    match control.call(v1::SampleRequest {}, Rpc::sample).await {
-        Err(error) if error.is(ErrorCode::UNSUPPORTED_REQUEST) => {}
-        result => return result,
-    }
-    let (status, nodes, drives) = tokio::try_join!(
-        control.call(v1::StatusRequest {}, Rpc::status),
-        control.call(v1::ListNodesRequest {}, Rpc::list_nodes),
-        control.call(v1::ListDrivesRequest {}, Rpc::list_drives),
-    )?;
-    let node = |node| v1::NodeSample { node: Some(node), ..Default::default() };
-    let drive = |drive| v1::DriveSample { drive: Some(drive), ..Default::default() };
-    Ok(ClusterSample {
-        status: Some(status),
-        nodes: nodes.nodes.into_iter().map(node).collect(),
-        drives: drives.drives.into_iter().map(drive).collect(),
-        ..ClusterSample::default()
-    })
+    control.call(v1::SampleRequest {}, Rpc::sample).await
 }
 
 async fn ask_leader(control: &Control, logs: bool, evidence: &mut Evidence) -> Result<()> {
@@ -91,7 +74,7 @@ async fn ask_leader(control: &Control, logs: bool, evidence: &mut Evidence) -> R
     evidence.users =
         or_gap(users, "The users' certificates were not checked", gaps).unwrap_or_default().users;
     evidence.tokens = or_gap(tokens, "The API tokens were not checked", gaps).unwrap_or_default().tokens;
-    // Only an administrator, who has also received the users, may ask. An older leader has no such certificate.
+    // Only an administrator, who has also received the users, may ask.
     if may_list_users && let Ok(settings) = control.call(v1::LoginQuery {}, Rpc::show_login_settings).await {
         evidence.https_expires_ms = settings.certificate_expires_ms;
     }
@@ -119,13 +102,7 @@ async fn ask_leader(control: &Control, logs: bool, evidence: &mut Evidence) -> R
 
 /// Returns the response, or else records the `consequence` of its absence.
 fn or_gap<T>(result: Result<T, ControlError>, consequence: &str, gaps: &mut Vec<String>) -> Option<T> {
-    let record = |error: ControlError| {
-        let is_old = error.is(ErrorCode::UNSUPPORTED_REQUEST);
-        let reason =
-            if is_old { "the leader runs an older release".into() } else { Failure::from(error).message };
-        gaps.push(format!("{consequence}: {reason}"));
-    };
-    result.map_err(record).ok()
+    result.map_err(|error| gaps.push(format!("{consequence}: {}", Failure::from(error).message))).ok()
 }
 
 /// Asks each metad about itself, which needs no leader.
@@ -197,5 +174,5 @@ async fn ask_metad(
     let info = response.map_err(|status| root_cause(&status))?.into_inner();
     let round_trip_ms = wall_ms().saturating_sub(sent_ms);
     let offset_ms = info.wall_ms.wrapping_sub(sent_ms + round_trip_ms / 2).cast_signed();
-    Ok(Metad { clock_offset_ms: (info.wall_ms != 0).then_some(offset_ms), round_trip_ms, info })
+    Ok(Metad { clock_offset_ms: offset_ms, round_trip_ms, info })
 }

@@ -59,7 +59,7 @@ fn evidence(sample: ClusterSample, examinations: Option<Vec<NodeExamination>>) -
         let reason = "it does not respond to the leader";
         evidence.silent_metads =
             info.members.iter().map(|member| (member.address.clone(), reason.into())).collect();
-        evidence.metads.insert(info.id, Metad { info, clock_offset_ms: Some(0), round_trip_ms: 0 });
+        evidence.metads.insert(info.id, Metad { info, clock_offset_ms: 0, round_trip_ms: 0 });
     }
     if let Some(mut all) = examinations.filter(|_| is_suspicious(&evidence)) {
         // A node that is up but took no part may have started since. The failed tests of its links then prove nothing.

@@ -61,7 +61,7 @@ export function open({ reload }) {
       } while (disks.length < page.total);
       guests = groupByGuest(disks);
       if (ownProject()) return;
-      // During an upgrade, the leader may be too old to list the repositories.
+      // The guests are shown even if the repositories cannot be listed.
       ({ repositories } = await get('/repositories').catch(() => ({ repositories: [] })));
     },
     view() {

@@ -103,7 +103,7 @@ export function open({ name, reload }) {
     };
     const loadBackups = async () => {
       const routes = ['/repositories', path`/backups?volume=${name}`, path`/drills?volume=${name}`];
-      // During an upgrade, the leader may be too old to have backups. The rest of the page works without them.
+      // The rest of the page works even if the backups cannot be listed.
       const none = { repositories: [], volumes: [], drills: [] };
       backups = ownProject() ? none : await getAll(...routes).catch(() => none);
     };

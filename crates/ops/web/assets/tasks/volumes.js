@@ -157,7 +157,7 @@ export function deleteSnapshot({ name, volume, snapshot }) {
 
 export const deleteVolume = task(async ({ name, snapshots, used_bytes: used }) => {
   const target = path`/volumes/${name}?with_snapshots=${snapshots.length > 0}`;
-  // During an upgrade, the leader may be too old to describe the backups.
+  // A volume can be deleted even if its backups cannot be described.
   const coverage = get('/backup-coverage').catch(() => ({ volumes: [] }));
   const [{ settings }, { volumes }] = await Promise.all([get('/settings'), coverage, dryRun('DELETE', target)]);
   const row = volumes.find(({ volume, state }) => volume === name && state !== 'absent');

@@ -1,11 +1,11 @@
-//! The drives, snapshot streams and metadata backups of all releases can still be read.
+//! The drives, snapshot streams and metadata backups that were recorded for each feature level can still be read.
 
 use crate::faults::metadata_loss::replace_all_metads;
 use anyhow::Result;
 use e2e::{Cluster, Host, Run, prerequisites, qemu};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-/// The content of snapshot `v@s` in every release's fixtures, as arguments of `qemu-io`.
+/// The content of snapshot `v@s` in all fixtures, as arguments of `qemu-io`.
 const SNAPSHOT: [&str; 2] = ["-P 1 0 4k", "-P 2 1M 128k"];
 /// The data written after the snapshot. The recorded drive has it in its journal.
 const LATER: [&str; 2] = ["-P 3 4k 4k", "-P 4 2M 128k"];
@@ -20,7 +20,12 @@ fn pack(cluster: &Cluster, archive: &Path, dir: &str, files: &str) -> Result<()>
     tar.words(files).run().map(drop)
 }
 
-fn record(host: &Host, dir: &Path) -> Result<()> {
+/// Returns the path at which to record a file, if that was requested and the file is missing.
+fn recording(name: &str) -> Option<PathBuf> {
+    fixtures::recording(proto::compat::SUPPORTED.max.0, name)
+}
+
+fn record(host: &Host) -> Result<()> {
     let cluster = host.cluster(3).drive_size("256MiB").start()?;
     cluster.create_volume("v", "4MiB")?;
     qemu::io(&cluster.uri("n1", "v"), &commands("write", &SNAPSHOT))?;
@@ -47,10 +52,16 @@ fn record(host: &Host, dir: &Path) -> Result<()> {
     cluster.ctl("cluster backup metadata.backup")?;
     cluster.signal("m1 m2 m3", "TERM")?;
     for file in ["snapshot.stream", "metadata.backup"] {
-        std::fs::write(dir.join(file), std::fs::read(cluster.path(file))?)?;
+        if let Some(path) = recording(file) {
+            std::fs::write(path, std::fs::read(cluster.path(file))?)?;
+        }
     }
-    pack(&cluster, &dir.join("drive.tar.gz"), "n1", "drive0")?;
-    pack(&cluster, &dir.join("metad.tar.gz"), "m1/state", "metad.redb snapshots")?;
+    if let Some(path) = recording("drive.tar.gz") {
+        pack(&cluster, &path, "n1", "drive0")?;
+    }
+    if let Some(path) = recording("metad.tar.gz") {
+        pack(&cluster, &path, "m1/state", "metad.redb snapshots")?;
+    }
     cluster.destroy()
 }
 
@@ -60,7 +71,10 @@ fn released_drives_streams_and_backups_are_readable() -> Result<()> {
         return Ok(());
     }
     let host = Host::shared()?;
-    fixtures::recording().map_or(Ok(()), |dir| record(&host, &dir))?;
+    let files = ["snapshot.stream", "metadata.backup", "drive.tar.gz", "metad.tar.gz"];
+    if files.iter().any(|name| recording(name).is_some()) {
+        record(&host)?;
+    }
     let cluster = host.cluster(3).start()?;
     for (number, archive) in fixtures::released("drive.tar.gz").iter().enumerate() {
         fixtures::unpack(archive, &cluster.path(""));

@@ -82,24 +82,3 @@ fn socket_does_not_serve_the_next_volume_of_its_name() -> Result<()> {
     assert_eq!(Client::connect(&cluster.attach("n1", "v")?)?.size()?, 8 * MIB);
     cluster.destroy()
 }
-
-#[test]
-#[ignore = "belongs to the safety suite"]
-fn socket_of_the_first_release_is_tied_to_its_volume() -> Result<()> {
-    let cluster = Host::shared()?.cluster(1).start()?;
-    cluster.create_volume("v", "4MiB")?;
-    let socket = cluster.attach("n1", "v")?;
-    cluster.kill("n1")?;
-    let list = cluster.dir().join("n1/state/vhost-user");
-    std::fs::write(&list, r#"{"volume":"v","serial":"v","read_only":false}"#)?;
-    cluster.start("n1")?;
-    wait_until("the socket's target", 60, || Ok(std::fs::read_to_string(&list)?.contains("target")))?;
-
-    cluster.ctl("volume rename v old")?;
-    cluster.create_volume("v", "8MiB")?;
-    wait_until("the reason for the refusal", 60, || {
-        assert!(Client::connect(&socket).is_err());
-        Ok(listed(&cluster, "n1")?["last_error"].to_string().contains("earlier volume"))
-    })?;
-    cluster.destroy()
-}

@@ -52,7 +52,7 @@ impl MetaState {
             AccessOp::MetadRemove { id } => Some(self.access.remove_metad(*id)?),
             AccessOp::UserCreate { name, user, replace } => {
                 check_name(name)?;
-                self.check_rights(&user.role.rights())?;
+                self.check_rights(&user.role)?;
                 Some(self.access.create_user(name, user, *replace)?)
             }
             AccessOp::UserDelete { name } => Some(self.access.delete_user(name)?),
@@ -160,7 +160,7 @@ impl MetaState {
             self.mark_dirty(Key::Web);
         }
         let is_member = |rights: &Rights| rights.project.as_deref() == Some(project);
-        let users = self.access.users().iter().filter(|(_, user)| is_member(&user.role.rights()));
+        let users = self.access.users().iter().filter(|(_, user)| is_member(&user.role));
         let users = users.map(|(name, _)| AccessOp::UserDelete { name: name.clone() });
         let tokens = self.web.tokens.iter().filter(|(_, token)| is_member(&token.rights));
         let tokens = tokens.map(|(name, _)| AccessOp::Web(WebOp::TokenRevoke { name: name.clone() }));
@@ -199,13 +199,8 @@ impl MetaState {
     /// Describes an operation as a noun phrase. Returns `None` for routine ones that have changed nothing.
     fn describe_request(&self, op: &Op) -> Option<String> {
         Some(match op {
-            // A node registers all its drives and slices whenever it mounts one. Level 2 logs each time.
             Op::Pools(crate::pools::PoolOp::Register(_))
-                if self.level() >= proto::compat::FeatureLevel::SHARDS =>
-            {
-                return None;
-            }
-            Op::NodeRegister { .. }
+            | Op::NodeRegister { .. }
             | Op::NodeBuild { .. }
             | Op::DriveAdd { .. }
             | Op::Access(_)

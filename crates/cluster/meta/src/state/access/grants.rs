@@ -37,7 +37,7 @@ impl MetaState {
     }
 
     fn is_provisioner(&self, name: &str) -> bool {
-        self.access.users().get(name).is_some_and(|user| user.role.rights().role == Role::Provisioner)
+        self.access.users().get(name).is_some_and(|user| user.role.role == Role::Provisioner)
     }
 
     /// Grants a new volume to the provisioner that has created it.
@@ -69,8 +69,8 @@ impl MetaState {
 
     /// Returns the volumes that a user may open, each with whether it may only read.
     fn effective_grants(&self, name: &str, user: &User) -> BTreeMap<VolumeId, bool> {
-        let (mut grants, rights) =
-            (self.access.grants().get(name).cloned().unwrap_or_default(), user.role.rights());
+        let mut grants = self.access.grants().get(name).cloned().unwrap_or_default();
+        let rights = &user.role;
         if let Some(project) = rights.project.as_deref().filter(|_| rights.role == Role::Provisioner) {
             // It received most of its grants by creating the volumes, so an administrator would not think of revoking them.
             let project_of = |volume: &VolumeId| project_of(&self.volumes.get(volume)?.name);

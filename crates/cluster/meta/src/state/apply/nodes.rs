@@ -11,7 +11,6 @@ use crate::state::apply::Decision;
 use crate::state::changelog::Change;
 use crate::state::model::{Cluster, Drive, JobKind, JobState, Node};
 use crate::state::rows::Key;
-use proto::compat::FeatureLevel;
 use proto::control::{ChangeCause, MetaRefusal, MetaResponse, StoredReplica};
 use proto::{ChunkIndex, ClusterId, Configuration, DriveId, MemberState, MountId, NodeId, ProcessNumber};
 use schema::event::{DownCause, EventKind, Fill};
@@ -384,9 +383,7 @@ impl MetaState {
             return MetaResponse::Refused(MetaRefusal::RolledBack);
         }
         // blockd may have been killed after the drive had grown, and before a heartbeat reported that.
-        if self.level() >= FeatureLevel::PROPERTIES {
-            self.apply_drive_grown(at, *id, *capacity);
-        }
+        self.apply_drive_grown(at, *id, *capacity);
         let drive = self.drives.get_mut(id).expect("just seen");
         confirm_mounts(drive, mounts);
         drive.capacity = *capacity;

@@ -22,7 +22,6 @@ use crate::state::clock::is_in_future;
 use crate::state::in_use::Part;
 use crate::state::model::{Policy, PolicyBinding, PolicyId, PolicyOrigin, Quota, Snapshot, SnapshotState};
 use crate::state::rows::Key;
-use proto::compat::FeatureLevel;
 use proto::limits::NAME_MAX;
 use proto::{BranchId, Generation, VolumeId};
 use schedule::{Moment, Retention, Schedule};
@@ -171,7 +170,7 @@ impl MetaState {
         volume: VolumeId,
         labels: &BTreeMap<String, String>,
     ) -> Result<(), AdminRefusal> {
-        if !self.is_system_snapshot(labels) {
+        if !marks::is_system(labels) {
             return self.check_quota(volume);
         }
         // A recall only brings back the snapshots that the volume had, and must not lose any.
@@ -188,17 +187,11 @@ impl MetaState {
         Ok(())
     }
 
-    fn is_system_snapshot(&self, labels: &BTreeMap<String, String>) -> bool {
-        self.level() >= FeatureLevel::PROPERTIES && marks::is_system(labels)
-    }
-
     /// Returns the snapshots that count against the volume's quotas. A snapshot of the system counts while it is
     /// protected, because a user has then chosen to keep it.
     fn charged_snapshots(&self, volume: VolumeId) -> impl Iterator<Item = &Snapshot> {
         let all = self.snapshots_of(volume).map(|(_, snapshot)| snapshot);
-        all.filter(move |s| {
-            !self.is_system_snapshot(&s.labels) || s.protect_until_uptime_ms > self.uptime_ms()
-        })
+        all.filter(move |s| !marks::is_system(&s.labels) || s.protect_until_uptime_ms > self.uptime_ms())
     }
 
     /// Returns whether no attached policy manages the snapshot. Snapshots that a policy took before it was
@@ -275,9 +268,7 @@ impl MetaState {
         let Some(binding) = binding.filter(|binding| binding.attached == origin.binding) else { return };
         binding.last_run_ms = Some(origin.slot_ms);
         self.mark_dirty(Key::PolicyUse(volume, origin.policy));
-        // A voter of release 0.1.0 does not know the pause. While there may be one, the leader starts no run instead.
-        let is_paused = self.is_paused() && self.level() >= proto::compat::FeatureLevel::PROPERTIES;
-        if !self.header.clock.jumped_recently() && !is_paused {
+        if !self.header.clock.jumped_recently() && !self.is_paused() {
             self.apply_retention(at, volume, origin);
         }
     }
@@ -291,10 +282,8 @@ impl MetaState {
         let (keys, slots): (Vec<(BranchId, Generation)>, Vec<u64>) =
             self.snapshots_of(volume).filter_map(|(key, s)| Some((key, of(s)?.slot_ms))).unzip();
         let mut kept = policy.retention.retained(&slots);
-        if self.level() >= FeatureLevel::PROPERTIES {
-            // After the clock was set back, the snapshots that were taken last do not have the latest slots.
-            kept.extend((0..keys.len()).rev().take(policy.retention.last as usize));
-        }
+        // After the clock was set back, the snapshots that were taken last do not have the latest slots.
+        kept.extend((0..keys.len()).rev().take(policy.retention.last as usize));
         let mut names = Vec::new();
         let surplus: Vec<_> = (0..keys.len()).filter(|i| !kept.contains(i)).map(|i| keys[i]).collect();
         for key in surplus {

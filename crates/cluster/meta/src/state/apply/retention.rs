@@ -12,7 +12,6 @@
 use crate::state::MetaState;
 use crate::state::changelog::Change;
 use crate::state::rows::Key;
-use proto::compat::FeatureLevel;
 use proto::control::{MetaRefusal, MetaResponse};
 use proto::{
     BranchId, BranchViews, ChunkIndex, CommitIndex, DriveId, Generation, Generations, Incarnation,
@@ -167,9 +166,7 @@ impl MetaState {
     /// its first replica is created, and the session may then copy a view that the list has withdrawn. Only another
     /// list frees that data.
     fn may_have_copied_deleted_views(&self, branch: BranchId) -> bool {
-        // Voters of an older version would not record the list as pending.
-        self.level() >= FeatureLevel::SHARDS
-            && self.branches.get(&branch).is_some_and(|row| row.unsealed > Generation::FIRST)
+        self.branches.get(&branch).is_some_and(|row| row.unsealed > Generation::FIRST)
     }
 
     /// Returns whether a sealed generation is retained, so that it matters which replicas are complete.

@@ -288,7 +288,7 @@ impl MetaState {
                 .chain(self.levels_below(branch))
                 .collect(),
             keys: self.keys_to_read(branch),
-            id: (self.level() >= proto::compat::FeatureLevel::PROPERTIES).then_some(s.id),
+            id: s.id,
         }))
     }
 }

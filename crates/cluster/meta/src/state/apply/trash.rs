@@ -13,7 +13,6 @@ use crate::state::apply::Decision;
 use crate::state::changelog::Change;
 use crate::state::model::{JobState, Trashed, Volume};
 use crate::state::rows::Key;
-use proto::compat::FeatureLevel;
 use proto::{BranchId, DriveId, LogIndex, VolumeId};
 use schema::event::EventKind;
 use schema::refusal::{AdminRefusal, ObjectKind};
@@ -137,8 +136,7 @@ impl MetaState {
 
     /// Returns whether a volume in the trash may be erased for a guest's write at the date `at`.
     pub fn gives_way(&self, at: u64, id: VolumeId) -> bool {
-        self.level() >= FeatureLevel::PROPERTIES
-            && self.settings.trash_gives_way()
+        self.settings.trash_gives_way
             && !self.is_paused()
             && !self.has_frozen(id)
             && self.check_inventory_complete(id).is_ok()

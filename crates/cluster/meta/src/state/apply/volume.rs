@@ -296,7 +296,7 @@ impl MetaState {
             row.placement += 1;
             row.placement_first = old_chunks;
             self.append_chunks(at, branch, plan);
-        } else if row.session.is_none() || self.level() >= proto::compat::FeatureLevel::PROPERTIES {
+        } else {
             // A session stores the size too, but only the index of a list reveals a rollback of the metadata.
             self.queue_retention_lists(branch);
         }

@@ -13,7 +13,6 @@ use crate::state::changelog::Change;
 use crate::state::keys::KeyRefusal;
 use crate::state::model::ClassChange;
 use crate::state::rows::Key;
-use proto::compat::FeatureLevel;
 use proto::names::project_of;
 use proto::{Geometry, VolumeId};
 use schema::event::EventKind;
@@ -98,7 +97,6 @@ impl MetaState {
             (WriteMode::Create | WriteMode::Replace, _) => Properties::new(),
         };
         edit(&mut properties, edits);
-        // No release without this check can store a minimum here, so all members decide alike.
         let count = |property: Property| u8::try_from(properties.get(&property)?.number()?).ok();
         if let Some((copies, minimum)) = count(Property::Copies).zip(count(Property::MinInSync)) {
             check_copies(copies, minimum)?;
@@ -329,14 +327,14 @@ impl MetaState {
         let mut entry = self.catalog_entry(volume).cloned().unwrap_or_default();
         let is_inherited = entry.initial.remove(&Property::ExpiresAfter).is_some();
         let ended = entry.expiry.take_if(|expiry| is_inherited || expiry.uptime_ms <= self.uptime_ms());
-        if ended.is_some() && self.level() >= FeatureLevel::PROPERTIES {
+        if ended.is_some() {
             self.set_entry(volume, entry);
         }
     }
 
-    /// Ends the inherited expiry of a disk whose lifetime belongs to Proxmox VE or Kubernetes. Their plugins of release
-    /// 0.1.0 neither opt out nor set labels, so only the name identifies such a disk.
-    pub(crate) fn end_expiry_of_managed_disk(&mut self, volume: VolumeId) {
+    /// Ends the inherited expiry of a disk whose lifetime belongs to Proxmox VE or Kubernetes. A disk that an
+    /// administrator creates for them has no labels, so only the name identifies it.
+    fn end_expiry_of_managed_disk(&mut self, volume: VolumeId) {
         let name = &self.volumes[&volume].name;
         let is_inherited = self
             .catalog_entry(volume)

@@ -103,10 +103,7 @@ impl CatalogOp {
             }
             CatalogOp::Delete { .. } | CatalogOp::Expire { .. } => Vec::new(),
         };
-        properties
-            .into_iter()
-            .map(|property| property.spec().level)
-            .fold(FeatureLevel::PROVISIONING, Ord::max)
+        properties.into_iter().map(|property| property.spec().level).fold(FeatureLevel::FIRST, Ord::max)
     }
 }
 

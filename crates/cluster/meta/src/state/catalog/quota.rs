@@ -1,14 +1,13 @@
 //! The names of volumes in projects, and the quotas.
 //!
 //! The checks run when a command is applied, not when it is proposed, so concurrent requests cannot exceed a quota
-//! together. None of them can refuse a command below feature level 2, at which the catalog is empty.
+//! together.
 
 use super::{CatalogRefusal, Owner, Property};
 use crate::api::command::Op;
 use crate::state::MetaState;
 use crate::state::model::PolicyId;
 use proto::VolumeId;
-use proto::compat::FeatureLevel;
 use proto::limits::NAME_MAX;
 use proto::names::project_of;
 use schema::refusal::AdminRefusal;
@@ -29,9 +28,7 @@ pub(super) struct Demand<'a> {
 impl MetaState {
     /// Checks the form of a volume's name, which is `VOLUME` or `PROJECT/VOLUME`.
     pub fn check_volume_name(&self, name: &str) -> Result<(), AdminRefusal> {
-        let Some((project, volume)) =
-            name.split_once('/').filter(|_| self.level() >= FeatureLevel::PROVISIONING)
-        else {
+        let Some((project, volume)) = name.split_once('/') else {
             return check_name(name);
         };
         let fault = match check_name(project).and_then(|()| check_name(volume)) {
@@ -55,9 +52,6 @@ impl MetaState {
 
     /// Refuses a command that would break a rule of the catalog. The command's own handler makes all other checks.
     pub(crate) fn check_catalog(&self, op: &Op) -> Result<(), AdminRefusal> {
-        if self.level() < FeatureLevel::PROVISIONING {
-            return Ok(());
-        }
         let size = |volume: &VolumeId| self.size_of(*volume);
         let project = |volume: &VolumeId| self.any_volume(*volume).and_then(|row| project_of(&row.name));
         match op {
@@ -152,10 +146,7 @@ impl MetaState {
         }
         if let Some((limit, _)) = layers.number(Property::Overcommit) {
             let drill = schema::v1::HoldKind::Drill.to_string();
-            let is_scratch = |id| {
-                self.level() >= FeatureLevel::PROPERTIES
-                    && self.hold(id).is_some_and(|hold| hold.kind == drill)
-            };
+            let is_scratch = |id| self.hold(id).is_some_and(|hold| hold.kind == drill);
             let others = self
                 .volumes
                 .iter()

@@ -3,7 +3,6 @@
 use crate::state::MetaState;
 use crate::state::clock::JUMP_MIN_MS;
 use backup::guard::Timeline;
-use proto::compat::FeatureLevel;
 use schema::event::EventKind;
 
 impl MetaState {
@@ -36,7 +35,7 @@ impl MetaState {
 
     /// Returns the periods between the jumps of the wall clock, from which ages are computed.
     pub fn timeline(&self) -> Timeline {
-        // Below feature level 4, only the last jump is known, and nothing counts as older than that.
+        // Without the record, only the last jump or restore is known, and nothing counts as older than that.
         let clock = &self.header.clock;
         let jump_ms =
             clock.jumped_uptime_ms.map(|jumped| clock.wall_ms().saturating_sub(clock.uptime_ms - jumped));
@@ -46,10 +45,8 @@ impl MetaState {
 
     /// Begins a new period of the timeline.
     pub(crate) fn record_jump(&mut self, from_ms: u64, to_ms: u64) {
-        if self.level() >= FeatureLevel::PROPERTIES {
-            let mut timeline = self.timeline();
-            timeline.jump(from_ms, to_ms);
-            self.put_record("", &timeline);
-        }
+        let mut timeline = self.timeline();
+        timeline.jump(from_ms, to_ms);
+        self.put_record("", &timeline);
     }
 }

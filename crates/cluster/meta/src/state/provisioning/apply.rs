@@ -6,7 +6,6 @@ use crate::state::MetaState;
 use crate::state::apply::Decision;
 use crate::state::in_use::Part;
 use crate::state::rows::Key;
-use proto::compat::FeatureLevel;
 use proto::control::{MetaRefusal, MetaResponse};
 use proto::limits::NAME_MAX;
 use proto::{BranchId, NodeId, VolumeId};
@@ -26,9 +25,6 @@ impl MetaState {
         let Usage::Published(publication) = self.usages.get(&volume)? else { return None };
         let mut publication = publication.clone();
         publication.end_claims_if(|branch| branch != self.volumes[&volume].branch);
-        if self.level() >= FeatureLevel::PROPERTIES {
-            publication.revision.get_or_insert(publication.round);
-        }
         Some(publication)
     }
 
@@ -76,18 +72,10 @@ impl MetaState {
         })
     }
 
-    /// Returns a host to which the volume is published, if that keeps other guests out.
+    /// Returns a host to which the volume is published, which keeps other guests out. That includes readers: they map
+    /// a snapshot, and would miss the writes of such a guest.
     pub(crate) fn excluding_host(&self, volume: VolumeId) -> Option<String> {
-        self.publication(volume)
-            .filter(|publication| self.excludes_guests(publication.read_only))?
-            .hosts
-            .pop_first()
-    }
-
-    /// Returns whether a publication rules out other guests. Readers map a snapshot, so they would miss the writes of
-    /// such a guest. Voters of an older version admit it nevertheless.
-    fn excludes_guests(&self, read_only: bool) -> bool {
-        !read_only || self.level() >= FeatureLevel::PROPERTIES
+        self.publication(volume)?.hosts.pop_first()
     }
 
     /// Refuses a volume that is published.
@@ -131,7 +119,7 @@ impl MetaState {
                 }
             }
             Action::ClaimAt { revision, .. } | Action::UnpublishAt { revision, .. }
-                if self.publication(volume).is_some_and(|current| current.revision != Some(*revision)) =>
+                if self.publication(volume).is_some_and(|current| current.revision != *revision) =>
             {
                 return Err(ProvisioningRefusal::Outdated { name }.into());
             }
@@ -194,7 +182,7 @@ impl MetaState {
         };
         // The writer's ticket would take the volume from a guest that the orchestrator knows nothing about.
         // A further reader joins a publication that already keeps such guests out.
-        if publication.hosts.is_empty() && self.excludes_guests(read_only) {
+        if publication.hosts.is_empty() {
             self.check_unused(volume, Part::Contents)?;
         }
         publication.hosts.insert(host.into());
@@ -224,9 +212,7 @@ impl MetaState {
                 self.apply_release(at, branch, row.epoch);
             }
             self.invalidate_earlier_guests(branch);
-            if self.level() >= FeatureLevel::PROPERTIES {
-                self.supersede_current_epoch(branch);
-            }
+            self.supersede_current_epoch(branch);
         }
         // This copy still has the claim of a migration's target, which has seen every write and continues.
         removed.iter().for_each(|host| publication.end_claim_of(host));
@@ -292,9 +278,7 @@ impl MetaState {
     }
 
     fn has_manual_snapshots(&self, volume: VolumeId) -> bool {
-        // Voters of an older version overlook the snapshots in the cold tier.
-        let has_cold = self.level() >= FeatureLevel::PROPERTIES
-            && self.backups().cold_snapshots(volume).is_none_or(|cold| !cold.is_empty());
+        let has_cold = self.backups().cold_snapshots(volume).is_none_or(|cold| !cold.is_empty());
         has_cold
             || self.snapshots_of(volume).any(|(_, snapshot)| {
                 snapshot.policy.is_none() && !snapshot.labels.contains_key(schema::marks::POLICY)

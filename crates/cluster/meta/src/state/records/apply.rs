@@ -8,8 +8,7 @@ use crate::state::in_use::Part;
 use crate::state::records::{Activity, Commit, Hold, Record};
 use crate::state::rows::Key;
 use backup::procedure::Procedure;
-use backup::{Record as _, Task, TaskCounter};
-use proto::compat::FeatureLevel;
+use backup::{Record as _, Task};
 use proto::{BranchId, VolumeId};
 use schema::event::EventKind;
 use schema::refusal::{AdminRefusal, ObjectKind, RecordRefusal};
@@ -77,10 +76,7 @@ impl MetaState {
 
     /// Notes that a guest has attached the volume, or with `is_attach` false that one has detached.
     pub(crate) fn note_activity(&mut self, volume: VolumeId, is_attach: bool) {
-        if self.level() < FeatureLevel::PROVISIONING
-            || self.hold(volume).is_some()
-            || self.any_volume(volume).is_none()
-        {
+        if self.hold(volume).is_some() || self.any_volume(volume).is_none() {
             return;
         }
         let now = self.header.clock.wall_ms();
@@ -95,7 +91,7 @@ impl MetaState {
 
     /// Restarts the age of a volume that enters service, so that no rule removes it before its guest has started.
     pub(crate) fn restart_age(&mut self, volume: VolumeId) {
-        if self.level() >= FeatureLevel::PROPERTIES && self.any_volume(volume).is_some() {
+        if self.any_volume(volume).is_some() {
             self.records.activities.entry(volume).or_default().last_used_ms = self.header.clock.wall_ms();
             self.mark_dirty(Key::Activity(volume));
         }
@@ -141,20 +137,17 @@ impl MetaState {
         Ok(AdminResponse::Committed { version })
     }
 
-    /// From feature level 4 on, a new task takes its number from the counter of all jobs. Returns the counter's new
+    /// A new task takes its number from the counter of all jobs. Returns the counter's new
     /// value, or a conflict if another job has taken one of the numbers since the leader chose them.
     fn last_job_after(&self, commit: &Commit) -> Result<u64, RecordRefusal> {
         let mut last = self.header.last_job;
-        if self.level() < FeatureLevel::PROPERTIES {
-            return Ok(last);
-        }
         for (key, _) in commit.writes.iter().filter(|(_, value)| value.is_some()) {
             let new = key
                 .strip_prefix(Task::PREFIX)
                 .or_else(|| key.strip_prefix(Procedure::PREFIX))
                 .filter(|_| self.record(key).is_none())
                 .and_then(|name| name.parse().ok());
-            if key == TaskCounter::PREFIX || new.is_some_and(|number| number <= last) {
+            if new.is_some_and(|number| number <= last) {
                 return Err(RecordRefusal::Conflict { key: key.clone() });
             }
             last = new.unwrap_or(last);

@@ -1,11 +1,10 @@
-//! The commands that others may apply to a held volume, from feature level 4 on.
+//! The commands that others may apply to a held volume.
 
 use crate::api::command::{Command, Op};
 use crate::state::MetaState;
 use crate::state::catalog::CatalogOp;
 use crate::state::pools::PoolOp;
 use crate::state::provisioning::Action;
-use proto::compat::FeatureLevel;
 use proto::{BranchId, RequestId, VolumeId};
 use schema::refusal::{AdminRefusal, RecordRefusal};
 
@@ -18,7 +17,7 @@ enum Allowed {
 impl MetaState {
     /// Refuses a command that would change a volume behind its holder.
     pub(crate) fn check_hold(&self, command: &Command) -> Result<(), AdminRefusal> {
-        if self.level() < FeatureLevel::PROPERTIES || command.request.is_some_and(RequestId::is_from_holder) {
+        if command.request.is_some_and(RequestId::is_from_holder) {
             return Ok(());
         }
         match self.restriction(&command.op).filter(|(volume, _)| self.hold(*volume).is_some()) {
@@ -29,10 +28,7 @@ impl MetaState {
                 let lock = backup::volume_lock(&name);
                 let task = self.backups().pending_tasks().find(|task| task.work.locks().contains(&lock));
                 let Some(task) = task else { return Ok(()) };
-                let reason = format!(
-                    "in use by job {}; wait for that job, or cancel it",
-                    self.backups().job_id(task.id)
-                );
+                let reason = format!("in use by job {}; wait for that job, or cancel it", task.id.job());
                 Err(RecordRefusal::Held { name, reason }.into())
             }
         }

@@ -759,7 +759,9 @@ impl Fleet {
             stalls,
             state_dir,
             rebuild_cost,
-            flush_latencies: self.nodes[&id].flush_latency.map(|latency| vec![(first.drive, latency)]),
+            flush_latencies: Vec::from_iter(
+                self.nodes[&id].flush_latency.map(|latency| (first.drive, latency)),
+            ),
         };
         self.send(id, Purpose::Other, heartbeat);
     }

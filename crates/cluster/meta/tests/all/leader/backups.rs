@@ -8,7 +8,6 @@ use meta::catalog::{CatalogRequest, Config};
 use meta::command::{Command, Op};
 use meta::records::Commit;
 use meta::{AdminResponse, MetaState};
-use proto::compat::Build;
 use proto::{ErrorCode, JobId, RequestId, Span};
 use schedule::calendar::DAY;
 use schema::v1;
@@ -17,9 +16,9 @@ fn commit<T: Record>(name: &str, value: &T) -> Commit {
     Commit { writes: [(T::key(name), Some(value.encode()))].into(), ..Commit::default() }
 }
 
-/// Returns a cluster at feature level 2 with the volume `v`, the repository `r` and a daemon that claims nothing.
+/// Returns a cluster with the volume `v`, the repository `r` and a daemon that claims nothing.
 fn fleet() -> Fleet {
-    let mut fleet = super::pools::fleet(3);
+    let mut fleet = Fleet::new(3);
     fleet.ready("v", 1);
     for commit in [
         commit("r", &RepositoryConfig::default()),
@@ -69,12 +68,9 @@ fn pending(fleet: &Fleet) -> Vec<String> {
 }
 
 #[test]
-fn all_jobs_have_distinct_ids_before_and_after_an_upgrade() {
+fn all_jobs_have_distinct_ids() {
     let mut fleet = fleet();
-    assert_eq!(change(&mut fleet, 1, back_up()), Ok(vec![1_000_001]));
-    fleet
-        .admin(AdminRequest::Versions { metads: [(1, Some(Build::reported("test", 1, 4)))].into() })
-        .unwrap();
+    assert_eq!(change(&mut fleet, 1, back_up()), Ok(vec![1]));
     assert_eq!(change(&mut fleet, 2, back_up()), Ok(vec![2]));
     assert_eq!(fleet.admin(AdminRequest::Balance), Ok(AdminResponse::JobStarted { job: JobId(3) }));
     let late = Task::new(TaskId(3), Work::Scan { repository: "r".into() }, 0);
@@ -82,14 +78,11 @@ fn all_jobs_have_distinct_ids_before_and_after_an_upgrade() {
         fleet.code(AdminRequest::Records(commit(&late.id.record_name(), &late))),
         Err(ErrorCode::RECORD_CHANGED)
     );
-    let of_old_client = AdminRequest::Records(commit("", &backup::TaskCounter(9)));
-    assert_eq!(fleet.code(of_old_client), Err(ErrorCode::UNSUPPORTED_REQUEST));
     assert_eq!(change(&mut fleet, 3, back_up()), Ok(vec![4]));
 
     fleet.change_leader();
-    assert_eq!(change(&mut fleet, 1, back_up()), Ok(vec![1_000_001]), "a retry starts no second job");
-    change(&mut fleet, 4, Call::CancelJob(v1::CancelJobRequest { id: 1_000_001, ..Default::default() }))
-        .unwrap();
+    assert_eq!(change(&mut fleet, 1, back_up()), Ok(vec![1]), "a retry starts no second job");
+    change(&mut fleet, 4, Call::CancelJob(v1::CancelJobRequest { id: 1, ..Default::default() })).unwrap();
     assert_eq!((fleet.job_states().len(), pending(&fleet).len()), (4, 2));
     assert!(MetaState::load(fleet.state.rows()).unwrap() == fleet.state);
 }
@@ -125,8 +118,6 @@ fn a_run_that_exceeds_one_command_is_continued_by_the_next_leader() {
 #[test]
 fn rules_wait_for_an_hour_after_the_clock_has_jumped() {
     let mut fleet = fleet();
-    let metads = [(1, Some(proto::compat::Build::reported("test", 1, 4)))].into();
-    fleet.admin(AdminRequest::Versions { metads }).unwrap();
     fleet.set("trash", "1d");
     let rule = v1::LifecycleRule {
         name: "old".into(),
@@ -153,7 +144,7 @@ fn rules_wait_for_an_hour_after_the_clock_has_jumped() {
 fn an_unreadable_record_pauses_everything_until_it_is_discarded() {
     let (mut fleet, key) = (fleet(), Policy::key("broken"));
     change(&mut fleet, 1, policy("* * * * *")).unwrap();
-    // A leader of release 0.1.0 proposes any value.
+    // The leader would refuse to propose this value.
     let op = Op::Records(Commit { writes: [(key.clone(), Some("[]".into()))].into(), ..Commit::default() });
     let command = Command {
         at_ms: fleet.wall_ms(),
@@ -197,7 +188,7 @@ fn the_audit_log_gets_no_secrets() {
 }
 
 #[test]
-fn a_time_zone_is_refused_until_every_metad_can_read_it() {
+fn a_schedule_with_a_time_zone_is_stored() {
     let mut fleet = fleet();
     let schedule = "daily Europe/Berlin";
     let retention = schedule::Retention { last: 1, ..Default::default() };
@@ -207,11 +198,6 @@ fn a_time_zone_is_refused_until_every_metad_can_read_it() {
         jitter_ms: 0,
         retention,
     };
-    assert_eq!(change(&mut fleet, 1, policy(schedule)), Err(ErrorCode::FEATURE_LEVEL_TOO_LOW));
-    assert_eq!(fleet.code(snapshots.clone()), Err(ErrorCode::FEATURE_LEVEL_TOO_LOW));
-    fleet
-        .admin(AdminRequest::Versions { metads: [(1, Some(Build::reported("test", 1, 4)))].into() })
-        .unwrap();
     change(&mut fleet, 2, policy(schedule)).unwrap();
     fleet.admin(snapshots).unwrap();
     assert!(MetaState::load(fleet.state.rows()).unwrap() == fleet.state);
@@ -235,7 +221,7 @@ fn a_policy_for_a_namespace_is_refused_while_a_claim_has_no_labels() {
     fleet.code(AdminRequest::Catalog(label)).unwrap();
     change(&mut fleet, 2, create).unwrap();
 
-    // A driver of release 0.1.0 may go on creating volumes.
+    // A later volume may lack the labels too.
     let code = "BACKUP_UNCOVERED".to_owned();
     assert!(!fleet.health_codes().contains(&code));
     fleet.ready("pvc-2", 1);

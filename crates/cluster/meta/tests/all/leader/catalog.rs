@@ -1,6 +1,5 @@
 //! Projects, classes, labels, quotas and expiry.
 
-use super::pools::fleet;
 use crate::common::fleet::*;
 use leader::AdminRequest;
 use meta::catalog::{CatalogRequest, Config, Edits, Owner, WriteMode, property};
@@ -87,9 +86,7 @@ impl Fleet {
 
 #[test]
 fn a_definition_cannot_need_more_replicas_than_it_has() {
-    let mut fleet = fleet(3);
-    let metads = [(1, Some(proto::compat::Build::reported("test", 1, 4)))].into();
-    fleet.admin(AdminRequest::Versions { metads }).unwrap();
+    let mut fleet = Fleet::new(3);
     for owner in [Owner::Class, Owner::Project] {
         assert!(fleet.define(owner, "a", "copies=2 min_in_sync=3").is_err());
         fleet.define(owner, "a", "copies=2 min_in_sync=2").unwrap();
@@ -99,7 +96,7 @@ fn a_definition_cannot_need_more_replicas_than_it_has() {
 #[test]
 fn fast_media_are_refused_or_reported_on_hard_disks() {
     use meta::pools::{Media, PoolOp, PoolRequest};
-    let mut fleet = fleet(3);
+    let mut fleet = Fleet::new(3);
     let warns = |fleet: &mut Fleet| fleet.health_codes().contains(&"VOLUME_ON_SLOW_MEDIA".to_owned());
     fleet.create_with("early", 1, "class=high-performance").unwrap();
     assert!(!warns(&mut fleet));
@@ -117,7 +114,7 @@ fn fast_media_are_refused_or_reported_on_hard_disks() {
 
 #[test]
 fn limits_follow_the_class_and_project_but_placement_does_not() {
-    let mut fleet = fleet(3);
+    let mut fleet = Fleet::new(3);
     fleet.define(Owner::Class, "db", "iops=9000 throughput=200MB/s copies=2").unwrap();
     fleet.define(Owner::Project, "lab", "class=db iops=1000").unwrap();
     fleet.create_with("lab/v", 8, "").unwrap();
@@ -145,16 +142,9 @@ fn limits_follow_the_class_and_project_but_placement_does_not() {
     assert_eq!(fleet.limits_of("lab/v").iops, 500, "a refused change has no effect");
 }
 
-pub(super) fn upgraded_fleet() -> Fleet {
-    let mut fleet = fleet(3);
-    let metads = [(1, Some(proto::compat::Build::reported("test", 1, 4)))].into();
-    fleet.admin(AdminRequest::Versions { metads }).expect("all nodes support the level");
-    fleet
-}
-
 #[test]
 fn a_claim_can_lower_the_limits_of_its_project_but_never_lift_them() {
-    let mut fleet = upgraded_fleet();
+    let mut fleet = Fleet::new(3);
     fleet.define(Owner::Project, "lab", "iops=1000").unwrap();
     fleet.create_with("lab/v", 8, "claim_iops=500 claim_throughput=10MB/s claim_burst=5s").unwrap();
     assert_eq!(fleet.limits_of("lab/v"), Limits { iops: 500, bytes_per_second: 10_000_000, burst_ms: 0 });
@@ -166,7 +156,7 @@ fn a_claim_can_lower_the_limits_of_its_project_but_never_lift_them() {
 
 #[test]
 fn only_the_deletion_of_the_claim_that_has_opted_out_skips_the_trash() {
-    let mut fleet = upgraded_fleet();
+    let mut fleet = Fleet::new(3);
     for name in ["scratch", "parent", "manual"] {
         fleet.create_with(name, 8, "claim_trash=off").unwrap();
     }
@@ -183,7 +173,7 @@ fn only_the_deletion_of_the_claim_that_has_opted_out_skips_the_trash() {
 
 #[test]
 fn a_clone_is_configured_like_its_source_only_within_its_project() {
-    let mut fleet = fleet(3);
+    let mut fleet = Fleet::new(3);
     fleet.define(Owner::Project, "a", "copies=1").unwrap();
     fleet.define(Owner::Project, "b", "class=standard copies=3").unwrap();
     fleet.create_with("a/v", 8, "copies=2 iops=700").unwrap();
@@ -196,7 +186,7 @@ fn a_clone_is_configured_like_its_source_only_within_its_project() {
 
 #[test]
 fn no_way_into_a_project_exceeds_its_quota() {
-    let mut fleet = fleet(3);
+    let mut fleet = Fleet::new(3);
     fleet.define(Owner::Project, "p", "quota=20MiB max_volume_size=12MiB").unwrap();
     fleet.define(Owner::Project, "p2", "").unwrap();
     for (name, mib) in [("p/a", 12), ("p/b", 4), ("p2/x", 8), ("outside", 8)] {
@@ -248,7 +238,7 @@ fn no_way_into_a_project_exceeds_its_quota() {
 
 #[test]
 fn overcommit_counts_every_copy_of_every_volume_in_the_pool() {
-    let mut fleet = fleet(3);
+    let mut fleet = Fleet::new(3);
     let drive_mib = fleet.state.drives().values().next().unwrap().capacity / MIB;
     fleet.define(Owner::Project, "p", "overcommit=2%").unwrap();
     fleet.create_with("outside", drive_mib / 100, "").unwrap();
@@ -258,7 +248,7 @@ fn overcommit_counts_every_copy_of_every_volume_in_the_pool() {
 
 #[test]
 fn the_snapshot_limit_counts_what_the_policy_of_the_class_retains() {
-    let mut fleet = fleet(3);
+    let mut fleet = Fleet::new(3);
     let (schedules, retention) = (vec!["daily".into()], Retention { last: 2, ..Retention::default() });
     assert_eq!(fleet.define(Owner::Class, "c", "snapshot_policy=daily"), Err(ErrorCode::NOT_FOUND));
     fleet
@@ -281,7 +271,7 @@ fn the_snapshot_limit_counts_what_the_policy_of_the_class_retains() {
 
 #[test]
 fn a_preset_can_be_changed_and_reset_but_not_deleted() {
-    let mut fleet = fleet(3);
+    let mut fleet = Fleet::new(3);
     fleet.create_with("v", 8, "class=standard").unwrap();
     assert_eq!(fleet.undefine(Owner::Class, "standard"), Err(ErrorCode::DEFINITION_IN_USE));
     fleet.define(Owner::Class, "standard", "iops=110").unwrap();
@@ -292,7 +282,7 @@ fn a_preset_can_be_changed_and_reset_but_not_deleted() {
 
 #[test]
 fn an_expired_volume_goes_to_the_trash_once_it_is_detached_and_stays_restored() {
-    let mut fleet = upgraded_fleet();
+    let mut fleet = Fleet::new(3);
     for name in ["idle", "attached", "extended"] {
         fleet.create_with(name, 8, "class=scratch expires_after=1m").unwrap();
     }
@@ -310,21 +300,14 @@ fn an_expired_volume_goes_to_the_trash_once_it_is_detached_and_stays_restored() 
 }
 
 #[test]
-fn a_class_sets_the_write_rules_and_the_chunk_size_once_the_level_allows_it() {
-    let mut fleet = fleet(3);
+fn a_class_sets_the_write_rules_and_the_chunk_size() {
+    let mut fleet = Fleet::new(3);
     let strict = "min_in_sync=3 write_through=on fail_when_degraded=on chunk_size=16MiB";
     let settings = |fleet: &mut Fleet, name| {
         let volume = fleet.show(name);
         (volume.min_in_sync, volume.write_through, volume.wait_when_degraded, volume.chunk_bytes / MIB)
     };
-    // A volume's own values need no new format.
     fleet.create_with("own", 1, strict).unwrap();
-    assert_eq!(fleet.define(Owner::Class, "strict", strict), Err(ErrorCode::FEATURE_LEVEL_TOO_LOW));
-    fleet
-        .admin(AdminRequest::Versions {
-            metads: [(1, Some(proto::compat::Build::reported("test", 1, 4)))].into(),
-        })
-        .unwrap();
     fleet.define(Owner::Class, "strict", strict).unwrap();
     fleet.create_with("v", 1, "class=strict").unwrap();
     fleet.clone_with("v", "clone", "").unwrap();

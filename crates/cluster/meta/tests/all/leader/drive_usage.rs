@@ -116,7 +116,7 @@ fn a_full_drive_blocks_policy_snapshots_and_the_reason_is_shown() {
 
 #[test]
 fn growth_is_recorded_once_from_a_heartbeat_or_from_the_mount_after_a_crash() {
-    let mut fleet = super::guests_first::fleet();
+    let mut fleet = Fleet::new(3);
     fleet.ready("v", 20);
     fleet.node_mut(1).added_capacity = 1 << 40;
     fleet.kill(2);

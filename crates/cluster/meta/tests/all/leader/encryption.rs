@@ -1,7 +1,6 @@
 //! Which volumes are encrypted, and the life of their keys.
 
 use super::catalog::config;
-use super::pools::fleet;
 use crate::common::fleet::*;
 use leader::AdminRequest;
 use leader::admin::SnapshotName;
@@ -43,7 +42,7 @@ fn stored(fleet: &Fleet) -> Vec<u64> {
 
 #[test]
 fn a_key_lasts_as_long_as_anything_needs_it() {
-    let mut fleet = fleet(3);
+    let mut fleet = Fleet::new(3);
     assert_eq!(fleet.create_with("v", 8, "encryption=on"), Err(ErrorCode::KEY_UNAVAILABLE));
     create(&mut fleet, None, "v", "encryption=on", 1).unwrap();
     assert_eq!(
@@ -85,7 +84,7 @@ fn a_key_lasts_as_long_as_anything_needs_it() {
 
 #[test]
 fn no_unencrypted_volume_enters_a_project_that_requires_encryption() {
-    let mut fleet = fleet(3);
+    let mut fleet = Fleet::new(3);
     fleet.define(Owner::Class, "plain", "encryption=off").unwrap();
     fleet.define(Owner::Project, "lab", "").unwrap();
     create(&mut fleet, None, "lab/old", "", 1).unwrap();

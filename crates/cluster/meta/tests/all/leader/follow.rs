@@ -1,6 +1,5 @@
 //! With `follow_after`, one replica of each chunk moves to the node of the guest.
 
-use super::guests_first::fleet_of;
 use super::pools::{complete, set_zones};
 use crate::common::fleet::{Fleet, Purpose, clone_request, drive, snapshot_request};
 use leader::AdminRequest;
@@ -18,7 +17,7 @@ const PERCENT: u64 = (1 << 40) / 100;
 
 /// Returns a cluster with the detached volume `v`, and the four nodes that have no replica of it.
 fn site(zones: &str) -> (Fleet, BranchId, Vec<u32>) {
-    let mut fleet = fleet_of(NODES);
+    let mut fleet = Fleet::new(NODES);
     set_zones(&mut fleet, zones);
     let branch = fleet.ready("v", 16 * CHUNKS as u64);
     fleet.configure("v", "follow_after=10s").expect("the property is valid");

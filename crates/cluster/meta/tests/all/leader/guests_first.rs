@@ -4,7 +4,6 @@ use crate::common::fleet::{Fleet, Purpose, create_request, delete_request, drive
 use leader::AdminRequest;
 use meta::ClassChange;
 use meta::model::Quota;
-use proto::compat::{Build, SUPPORTED};
 use proto::control::{MetaRequest, MetaResponse};
 use proto::space::{MeasureResult, UsageTotals};
 use proto::{BranchId, ErrorCode, NodeId, Span};
@@ -12,22 +11,6 @@ use proto::{BranchId, ErrorCode, NodeId, Span};
 const MIB: u64 = 1 << 20;
 /// The usage up to which jobs may fill a fake drive.
 const CEILING: u64 = (90 << 40) / 100;
-
-/// Returns three nodes at the newest feature level.
-pub fn fleet() -> Fleet {
-    fleet_of(3)
-}
-
-/// Like [`fleet`], with any number of nodes.
-pub fn fleet_of(nodes: u32) -> Fleet {
-    let mut fleet = Fleet::new(nodes);
-    let build = Build { version: "test".into(), levels: SUPPORTED };
-    for node in (1..=nodes).map(NodeId) {
-        fleet.admin(AdminRequest::NodeBuild { node, build: build.clone() }).expect("it supports level 1");
-    }
-    fleet.admin(AdminRequest::Versions { metads: [(1, Some(build))].into() }).expect("the level rises");
-    fleet
-}
 
 fn reserve(fleet: &mut Fleet, name: &str, mib: u64) -> Result<(), ErrorCode> {
     fleet
@@ -43,7 +26,7 @@ fn leave_for_jobs(fleet: &mut Fleet, mib: u64) {
 
 #[test]
 fn jobs_cannot_overbook_and_stop_when_guests_take_the_space() {
-    let mut fleet = fleet();
+    let mut fleet = Fleet::new(3);
     fleet.ready("a", 64);
     fleet.ready("b", 64);
     let refused = Err(ErrorCode::NO_SPACE_FOR_JOB);
@@ -60,7 +43,7 @@ fn jobs_cannot_overbook_and_stop_when_guests_take_the_space() {
 
 #[test]
 fn more_copies_are_refused_unless_they_fit() {
-    let mut fleet = fleet();
+    let mut fleet = Fleet::new(3);
     fleet.admin(create_request("v", 16 * MIB, None, 2)).expect("the volume is created");
     fleet.until_healthy("v", 10);
     let change = ClassChange { copies: Some(3), min_in_sync: None };
@@ -73,7 +56,7 @@ fn more_copies_are_refused_unless_they_fit() {
 
 /// Returns full drives with three volumes in the trash, and the branch of a guest.
 fn full_of_trash() -> (Fleet, BranchId) {
-    let mut fleet = fleet();
+    let mut fleet = Fleet::new(3);
     let [guest, new, old, _] = ["guest", "new", "old", "empty"].map(|name| fleet.ready(name, 16));
     fleet.guest(1, guest);
     for name in ["empty", "old", "new"] {
@@ -150,7 +133,7 @@ fn rewind_history_gives_way_before_the_trash_and_oldest_first() {
 #[test]
 fn a_write_waits_for_balancing_unless_it_is_stuck() {
     for is_stuck in [false, true] {
-        let mut fleet = fleet();
+        let mut fleet = Fleet::new(3);
         fleet.set("auto_balance", "off");
         let guest = fleet.ready("guest", 64);
         fleet.guest(1, guest);
@@ -198,7 +181,7 @@ fn the_trash_does_not_give_way_to_a_job() {
 
 #[test]
 fn snapshots_for_backups_neither_use_nor_need_the_quota() {
-    let mut fleet = fleet();
+    let mut fleet = Fleet::new(3);
     fleet.ready("v", 16);
     let quota = Some(Quota { max: 1, manual_only: false });
     fleet.admin(AdminRequest::VolumeQuota { name: "v".into(), quota }).expect("the volume exists");

@@ -9,17 +9,14 @@ use leader::{AdminRequest, Caller, ServiceEvent, Token};
 use meta::catalog::Owner;
 use meta::records::{Commit, Hold};
 use meta::{ClassChange, MetaState};
-use proto::compat::Build;
 use proto::control::clients::{ClientReport, OpenView};
 use proto::control::{MetaRefusal, MetaRequest};
 use proto::{BranchId, ErrorCode, NodeId, ProcessNumber, Span, VolumeId};
 use tenancy::roles::{Principal, Rights, Role};
 
-/// Returns a cluster of level 4 with the snapshot `v@s`.
+/// Returns a cluster with the snapshot `v@s`.
 fn with_snapshot() -> (Fleet, VolumeId, BranchId) {
     let mut fleet = Fleet::new(4);
-    let metads = [(1, Some(Build::reported("test", 1, 4)))].into();
-    fleet.admin(AdminRequest::Versions { metads }).expect("the set-up succeeds");
     let branch = fleet.ready("v", 8);
     fleet.code(snapshot_request("v", "s", 1)).expect("the set-up succeeds");
     let volume = fleet.state.branches()[&branch].volume;
@@ -190,77 +187,14 @@ fn an_operator_neither_erases_indirectly_nor_gives_data_to_a_project() {
     }
 }
 
-fn finish_upgrade(fleet: &mut Fleet) {
-    let metads = [(1, Some(Build::reported("test", 1, 4)))].into();
-    fleet.admin(AdminRequest::Versions { metads }).expect("all nodes support the level");
-}
-
 #[test]
-fn nothing_expires_until_the_nodes_could_report_their_idle_guests() {
-    let mut fleet = super::pools::fleet(3);
-    fleet.create_with("v", 8, "expires_after=1s").unwrap();
-    fleet.run(Span::secs(30));
-    finish_upgrade(&mut fleet);
-    fleet.run(Span::secs(2));
-    assert!(fleet.state.trash().is_empty());
-    fleet.until("the volume has expired", 20, |fleet| fleet.state.volume_named("v").is_none());
-}
-
-#[test]
-fn the_upgrade_ends_the_expiry_that_the_disks_of_old_plugins_inherit() {
-    let mut fleet = super::pools::fleet(3);
+fn the_disks_of_proxmox_and_kubernetes_inherit_no_expiry() {
+    let mut fleet = Fleet::new(3);
     for name in ["vm-100-data", "labbase-101-disk-0", "pvc-1", "database-1-copy"] {
         fleet.create_with(name, 8, "class=scratch").unwrap();
     }
     fleet.create_with("vm-102-disk-0", 8, "expires_after=1d").unwrap();
-    assert_eq!(fleet.state.expiries().count(), 5, "an older metad must reach the same state");
-    finish_upgrade(&mut fleet);
-    fleet.create_with("vm-103-disk-0", 8, "class=scratch").unwrap();
     let names =
         Vec::from_iter(fleet.state.expiries().map(|(id, _)| fleet.state.volumes()[&id].name.as_str()));
     assert_eq!(names, ["database-1-copy", "vm-102-disk-0"]);
-}
-
-/// Returns a cluster below level 4 whose node 1 has just stopped under the guest of `v`.
-fn stopped_during_upgrade() -> (Fleet, BranchId) {
-    let mut fleet = super::pools::fleet(3);
-    let branch = fleet.ready("v", 8);
-    fleet.ready("unused", 8);
-    fleet.guest(1, branch);
-    let epoch = fleet.node_mut(1).sessions.remove(&branch).expect("the set-up succeeds").epoch;
-    fleet.send(NodeId(1), Purpose::Other, MetaRequest::Detach { branch, epoch, clean: true });
-    fleet.send(
-        NodeId(1),
-        Purpose::Other,
-        MetaRequest::Stopped { node: NodeId(1), process: ProcessNumber(1) },
-    );
-    (fleet, branch)
-}
-
-#[test]
-fn a_restarting_node_gets_time_to_attach_its_volumes_again_during_the_upgrade() {
-    let (mut fleet, branch) = stopped_during_upgrade();
-    fleet.kill(1);
-    assert!(matches!(fleet.try_guest(2, branch), Some(MetaRefusal::AttachedElsewhere { .. })));
-    fleet.start(1);
-    // The fake node does not register, so metad learns of its new process from an attach.
-    let other = fleet.state.volume_named("unused").unwrap().1.branch;
-    fleet.guest(1, other);
-    fleet.run(Span::secs(1));
-    assert!(matches!(fleet.try_guest(2, branch), Some(MetaRefusal::AttachedElsewhere { .. })));
-    fleet.run(Span::secs(6));
-    assert_eq!(fleet.try_guest(2, branch), None);
-}
-
-#[test]
-fn the_volume_of_a_stopped_node_is_kept_during_the_upgrade_but_can_fail_over() {
-    let (mut fleet, branch) = stopped_during_upgrade();
-    fleet.kill_until_down(1, 10);
-    fleet.change_leader();
-    fleet.run(Span::secs(10));
-    for request in changes_of_contents().into_iter().chain([delete_request("v", false, false)]) {
-        assert_eq!(fleet.code(request.clone()), Err(ErrorCode::VOLUME_ATTACHED), "{request:?}");
-    }
-    assert_eq!(fleet.try_guest(2, branch), None);
-    fleet.code(delete_request("unused", false, false)).unwrap();
 }

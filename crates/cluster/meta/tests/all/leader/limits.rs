@@ -4,7 +4,6 @@ use crate::common::fleet::Fleet;
 use leader::AdminRequest;
 use meta::ClassChange;
 use meta::catalog::{CatalogRequest, Config, Owner, property};
-use proto::compat::Build;
 use proto::qos::{Limits, LimitsUpdate};
 
 fn set_iops(fleet: &mut Fleet, name: &str, value: &str) {
@@ -30,12 +29,6 @@ fn nodes_get_the_whole_table_once_and_then_only_the_differences() {
     for name in ["a", "b", "unlimited"] {
         fleet.ready(name, 8);
     }
-    assert_eq!(fleet.node_mut(2).limits, [], "the first release cannot decode the update");
-    let build = Build::reported("0.2.0", 1, 2);
-    for node in (1..=3).map(proto::NodeId) {
-        fleet.admin(AdminRequest::NodeBuild { node, build: build.clone() }).expect("it supports level 1");
-    }
-    fleet.admin(AdminRequest::Versions { metads: [(1, Some(build))].into() }).expect("the level rises");
     assert_received(&mut fleet, true, &[]);
 
     set_iops(&mut fleet, "a", "300");

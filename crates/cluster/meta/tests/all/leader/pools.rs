@@ -5,7 +5,6 @@ use leader::AdminRequest;
 use leader::admin::SnapshotName;
 use meta::pools::{FailureDomain, Media, Placement, PoolOp, PoolRequest, Registration};
 use meta::{AdminRefusal, AdminResponse, Class, ClassChange, JobState, MetaState};
-use proto::compat::Build;
 use proto::{BranchId, Configuration, DriveId, ErrorCode, JobId, NodeId, ProcessNumber, Span};
 use std::collections::BTreeSet;
 
@@ -15,17 +14,9 @@ fn second(n: u32) -> DriveId {
     DriveId(2000 + u64::from(n))
 }
 
-/// Creates a cluster at the newest feature level.
-pub fn fleet(nodes: u32) -> Fleet {
-    let mut fleet = Fleet::new(nodes);
-    let build = Build::reported("test", 1, 2);
-    fleet.admin(AdminRequest::Versions { metads: [(1, Some(build))].into() }).expect("the level rises");
-    fleet
-}
-
 /// Like [`fleet`], with a second drive in each node, which is in the pool `fast`.
 fn two_pools(nodes: u32) -> Fleet {
-    let mut fleet = fleet(nodes);
+    let mut fleet = Fleet::new(nodes);
     (1..=nodes).for_each(|n| fleet.add_second_drive(n));
     assert_eq!(assign(&mut fleet, "fast", (1..=nodes).map(second), false), Ok(AdminResponse::Done));
     fleet
@@ -241,7 +232,7 @@ fn moves_that_would_not_fit_are_refused() {
 
 #[test]
 fn a_drive_changes_pools_only_if_its_replicas_can_move_off() {
-    let mut fleet = fleet(4);
+    let mut fleet = Fleet::new(4);
     let branch = fleet.ready("v", 64);
     let holders = Vec::from_iter((1..=4).filter(|n| fleet.state.replicas_on(drive(*n)) > 0));
     let [first, next] = [drive(holders[0]), drive(holders[1])];
@@ -294,7 +285,7 @@ fn automatic_copies_follow_the_nodes_of_the_pool() {
 
 #[test]
 fn copies_never_share_a_zone_even_after_a_zone_is_lost() {
-    let mut fleet = fleet(6);
+    let mut fleet = Fleet::new(6);
     fleet.set("down_out", "10s");
     let branch = fleet.ready("v", 160);
     let mut nodes = Vec::from_iter(1..=6);
@@ -327,7 +318,7 @@ fn copies_never_share_a_zone_even_after_a_zone_is_lost() {
 
 #[test]
 fn a_returning_replica_and_its_replacement_do_not_displace_another_zone() {
-    let mut fleet = fleet(3);
+    let mut fleet = Fleet::new(3);
     set_zones(&mut fleet, "abc");
     fleet.set("down_out", "10s");
     fleet.set("auto_balance", "off");
@@ -351,7 +342,7 @@ fn a_returning_replica_and_its_replacement_do_not_displace_another_zone() {
 
 #[test]
 fn a_change_of_zone_causes_a_warning_and_moves_nothing_by_itself() {
-    let mut fleet = fleet(5);
+    let mut fleet = Fleet::new(5);
     set_zones(&mut fleet, "abcdd");
     let branch = fleet.ready("v", 64);
     let allowed = Placement { zones: ["a", "b", "c"].map(String::from).into(), ..by_zone() };
@@ -369,19 +360,14 @@ fn a_change_of_zone_causes_a_warning_and_moves_nothing_by_itself() {
 }
 
 #[test]
-fn a_drive_registers_with_its_pool_and_media_type_from_level_two_on() {
+fn a_drive_registers_with_its_pool_and_media_type() {
     let register = |fleet: &mut Fleet, n, pool: Option<&str>| {
         let (node, path, pool) = (NodeId(1), "p".into(), pool.map(String::from));
         let registration =
             Registration { node, drive: drive(n), capacity: 1 << 40, path, pool, media: Some(Media::Hdd) };
         change(fleet, PoolOp::Register(registration)).expect("the drive is registered");
     };
-    let mut old = Fleet::new(1);
-    register(&mut old, 7, None);
-    assert_eq!((old.state.drives().len(), old.state.media_of(drive(7))), (2, None));
-    assert_eq!(code(assign(&mut old, "bulk", [], false)), ErrorCode::FEATURE_LEVEL_TOO_LOW);
-
-    let mut fleet = fleet(1);
+    let mut fleet = Fleet::new(1);
     register(&mut fleet, 7, Some("bulk"));
     register(&mut fleet, 1, Some("bulk"));
     assert_eq!(

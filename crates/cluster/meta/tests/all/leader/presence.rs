@@ -1,6 +1,5 @@
 //! A host of an orchestrator loses its volumes automatically only if nothing shows that it is running.
 
-use super::guests_first::fleet;
 use crate::common::fleet::{Fleet, Purpose};
 use leader::AdminRequest;
 use meta::provisioning::Action;
@@ -8,7 +7,7 @@ use proto::control::{MetaRefusal, MetaRequest, MetaResponse, SessionKind, Sessio
 use proto::{ErrorCode, NodeId, ProcessNumber, RequestId, Span};
 
 fn published() -> Fleet {
-    let mut fleet = fleet();
+    let mut fleet = Fleet::new(3);
     fleet.ready("v", 16);
     for action in [
         Action::Publish { host: "a".into(), read_only: false },
@@ -67,7 +66,7 @@ fn host_without_reports_keeps_its_volume_while_it_has_a_session() {
 
 #[test]
 fn target_of_a_migration_reads_only_through_a_serving_session() {
-    let mut fleet = fleet();
+    let mut fleet = Fleet::new(3);
     let branch = fleet.ready("v", 16);
     for (host, device) in [("a", 1), ("b", 2)] {
         for action in [

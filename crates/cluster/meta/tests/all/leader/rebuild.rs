@@ -1,9 +1,7 @@
 //! The order and the pace of rebuilds.
 
 use crate::common::fleet::{Fleet, HEARTBEAT_INTERVAL, create_request, drive};
-use leader::AdminRequest;
-use meta::{AdminRefusal, Op};
-use proto::compat::{Build, FeatureLevel, SUPPORTED};
+use meta::Op;
 use proto::{BranchId, ChunkIndex, Configuration, NodeId, Span};
 
 fn live_copies(fleet: &Fleet, branch: BranchId, chunk: ChunkIndex) -> usize {
@@ -82,18 +80,10 @@ fn volumes_with_one_copy_get_the_maintenance_sessions_first() {
 #[test]
 fn the_setting_and_the_guests_of_any_node_change_the_schedule_of_a_running_rebuild() {
     let (mut fleet, _) = Fleet::with_guest(3, 16);
-    let set = AdminRequest::SettingSet { key: "rebuild_pace".into(), value: "urgent".into() };
-    assert!(matches!(fleet.admin(set), Err(AdminRefusal::LevelTooLow { needed: FeatureLevel::SHARDS, .. })));
-    assert_eq!(fleet.status().rebuild_share_percent, 0);
     let share = |fleet: &mut Fleet| {
         fleet.run(Span(3 * HEARTBEAT_INTERVAL.0));
         fleet.nodes[&NodeId(2)].rebuild_share
     };
-    let build = Build { version: "0.3.0".into(), levels: SUPPORTED };
-    for node in (1..=3).map(NodeId) {
-        fleet.admin(AdminRequest::NodeBuild { node, build: build.clone() }).expect("it supports level 1");
-    }
-    fleet.admin(AdminRequest::Versions { metads: [(1, Some(build))].into() }).expect("the level rises");
     assert_eq!(share(&mut fleet), None, "a healthy cluster needs no schedule");
 
     fleet.kill_until_down(3, 5);

@@ -1,6 +1,5 @@
 //! The records of clients, holds, and the activity of volumes.
 
-use super::pools::fleet;
 use crate::common::fleet::*;
 use backup::Record;
 use backup::tiers::{ColdState, ColdVolume, ListedSnapshot};
@@ -23,8 +22,10 @@ fn hold(fleet: &mut Fleet, name: &str, ticket: Option<u64>) -> Result<(), ErrorC
 
 #[test]
 fn a_record_is_written_only_at_the_expected_version() {
-    let mut fleet = fleet(3);
-    ["backup/age-reset/1", "backup/age-reset/2", "backup/task-counter"]
+    let mut fleet = Fleet::new(3);
+    let other = backup::DaemonStatus::key("n1");
+    write(&mut fleet, &other, 0, Some(&backup::DaemonStatus::default().encode())).unwrap();
+    ["backup/age-reset/1", "backup/age-reset/2"]
         .into_iter()
         .for_each(|key| write(&mut fleet, key, 0, Some("1")).unwrap());
     let version = fleet.state.record("backup/age-reset/1").unwrap().version;
@@ -38,15 +39,15 @@ fn a_record_is_written_only_at_the_expected_version() {
         Vec::from_iter(fleet.state.records("backup/age-reset/").map(|record| &*record.value)),
         ["2", "1"]
     );
-    let version = fleet.state.record("backup/task-counter").unwrap().version;
-    write(&mut fleet, "backup/task-counter", version, None).unwrap();
+    let version = fleet.state.record(&other).unwrap().version;
+    write(&mut fleet, &other, version, None).unwrap();
     assert_eq!(fleet.state.records("").count(), 2);
     assert!(MetaState::load(fleet.state.rows()).unwrap() == fleet.state);
 }
 
 #[test]
 fn a_held_volume_is_open_only_to_its_holder_even_after_the_trash() {
-    let mut fleet = fleet(3);
+    let mut fleet = Fleet::new(3);
     let (branch, used) = (fleet.ready("v", 8), fleet.ready("used", 8));
     fleet.guest(1, used);
     assert_eq!(hold(&mut fleet, "used", Some(1)), Err(ErrorCode::VOLUME_ATTACHED));
@@ -78,7 +79,7 @@ fn a_held_volume_is_open_only_to_its_holder_even_after_the_trash() {
 
 #[test]
 fn a_cold_volume_is_retired_only_if_it_is_known_to_have_no_snapshots() {
-    let mut fleet = super::catalog::upgraded_fleet();
+    let mut fleet = Fleet::new(3);
     for (name, snapshots, expected) in [
         ("listed", Some(vec![ListedSnapshot::default()]), Err(ErrorCode::VOLUME_HELD)),
         ("unknown", None, Err(ErrorCode::VOLUME_HELD)),

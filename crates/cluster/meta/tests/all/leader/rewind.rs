@@ -1,6 +1,5 @@
 //! The recording and the expiry of the rewind history, and the requests that use it.
 
-use super::guests_first::fleet;
 use crate::common::fleet::{Fleet, Purpose, clone_request, delete_request, snapshot_request};
 use leader::AdminRequest;
 use meta::catalog::Owner;
@@ -13,7 +12,7 @@ use schedule::calendar::{DAY, MINUTE};
 
 /// Creates volumes with these properties and with guests on node 1, before the start of minute 1.
 fn with_guests<const N: usize>(names: [&str; N], properties: &str) -> (Fleet, [BranchId; N]) {
-    let mut fleet = fleet();
+    let mut fleet = Fleet::new(3);
     let branches = names.map(|name| {
         let branch = fleet.ready(name, 16);
         fleet.configure(name, properties).expect("the properties are valid");

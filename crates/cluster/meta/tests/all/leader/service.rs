@@ -160,7 +160,7 @@ fn a_holder_that_peers_still_reach_is_not_displaced() {
                 stalls: vec![],
                 state_dir: None,
                 rebuild_cost: None,
-                flush_latencies: None,
+                flush_latencies: Vec::new(),
             };
             fleet.send(*id, Purpose::Other, request);
         }

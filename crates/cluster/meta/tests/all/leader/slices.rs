@@ -4,26 +4,14 @@ use crate::common::fleet::{Fleet, drive};
 use leader::AdminRequest;
 use meta::pools::{Media, PoolOp, PoolRequest};
 use meta::{AdminRefusal, AdminResponse, JobState};
-use proto::compat::Build;
-use proto::{DriveId, NodeId, Span};
+use proto::{DriveId, Span};
 use schema::v1;
 
 const SLICED: DriveId = DriveId(0xabcd_0000);
 
-fn raise_level(fleet: &mut Fleet) {
-    let build = Build::reported("test", 1, 3);
-    for n in 1..=3 {
-        fleet
-            .admin(AdminRequest::NodeBuild { node: NodeId(n), build: build.clone() })
-            .expect("the request is valid");
-    }
-    fleet.admin(AdminRequest::Versions { metads: [(1, Some(build))].into() }).expect("the request is valid");
-}
-
 /// Returns three nodes, of which the first also has a drive with `slices` slices.
 fn fleet(slices: u8) -> Fleet {
     let mut fleet = Fleet::new(3);
-    raise_level(&mut fleet);
     (0..slices).for_each(|index| fleet.add_further_drive(1, SLICED.slice(index)));
     fleet.run(Span::secs(1));
     fleet
@@ -111,15 +99,4 @@ fn replicas_move_between_slices_only_when_one_fills_up() {
     };
     assert_eq!(balance_at(5), [6, 0]);
     assert_eq!(balance_at(12), [3, 3]);
-}
-
-#[test]
-fn slices_are_not_grouped_while_an_older_metad_may_apply_the_log() {
-    let mut fleet = Fleet::new(3);
-    (0..2).for_each(|index| fleet.add_further_drive(1, SLICED.slice(index)));
-    retire(&mut fleet, SLICED, true);
-    assert!(!fleet.state.drives()[&SLICED.slice(1)].retired);
-    assert_eq!(drives(&mut fleet).len(), 5);
-    raise_level(&mut fleet);
-    assert_eq!(drives(&mut fleet).len(), 4);
 }

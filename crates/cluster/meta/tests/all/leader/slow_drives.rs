@@ -1,6 +1,5 @@
 //! Volumes with `latency=low` avoid drives with slow flushes, but never at the cost of a copy.
 
-use super::guests_first::fleet_of;
 use super::pools::set_zones;
 use crate::common::fleet::{Fleet, drive};
 use leader::AdminRequest;
@@ -29,7 +28,7 @@ fn warns(fleet: &mut Fleet) -> bool {
 
 #[test]
 fn a_drive_is_slow_by_comparison_and_stays_so_until_it_is_clearly_fast() {
-    let mut fleet = fleet_of(5);
+    let mut fleet = Fleet::new(5);
     assert!(report(&mut fleet, &[9000; 5]).is_empty());
     assert!(report(&mut fleet, &[20, 20, 20, 20, 900]).is_empty());
     assert_eq!(report(&mut fleet, &[100, 100, 5000, 5000, 5000]), [3, 4, 5]);
@@ -42,7 +41,7 @@ fn a_drive_is_slow_by_comparison_and_stays_so_until_it_is_clearly_fast() {
 
 #[test]
 fn creation_growth_balancing_and_following_avoid_a_slow_drive() {
-    let mut fleet = fleet_of(5);
+    let mut fleet = Fleet::new(5);
     fleet.set("auto_balance", "off");
     report(&mut fleet, &[100, 100, 100, 100, 5000]);
     fleet.define(Owner::Class, "db", "latency=low follow_after=1s").unwrap();
@@ -61,7 +60,7 @@ fn creation_growth_balancing_and_following_avoid_a_slow_drive() {
 
 #[test]
 fn replicas_leave_a_drive_that_becomes_slow_once_the_others_have_space() {
-    let mut fleet = fleet_of(5);
+    let mut fleet = Fleet::new(5);
     let branch = create(&mut fleet, "v", "latency=low follow_after=1h");
     fleet.guest(5, branch);
     fleet.used.extend((1..=5).map(|n| (NodeId(n), 700 << 30)));
@@ -79,7 +78,7 @@ fn replicas_leave_a_drive_that_becomes_slow_once_the_others_have_space() {
 #[test]
 fn a_rebuild_uses_a_slow_drive_only_if_no_other_is_left() {
     for nodes in [4, 5] {
-        let mut fleet = fleet_of(nodes);
+        let mut fleet = Fleet::new(nodes);
         fleet.set("auto_balance", "off");
         fleet.set("down_out", "10s");
         report(&mut fleet, &[5000, 100, 100, 100]);
@@ -94,7 +93,7 @@ fn a_rebuild_uses_a_slow_drive_only_if_no_other_is_left() {
 
 #[test]
 fn the_only_drive_of_a_zone_is_used_although_it_is_slow() {
-    let mut fleet = fleet_of(5);
+    let mut fleet = Fleet::new(5);
     set_zones(&mut fleet, "aabbc");
     report(&mut fleet, &[100, 100, 100, 100, 5000]);
     let branch = create(&mut fleet, "v", "latency=low");

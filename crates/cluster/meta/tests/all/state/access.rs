@@ -1,9 +1,10 @@
 //! Join tokens, revocation across a restore, the callers of events, and the clock that renewals rely on.
 
 use crate::common::World;
-use meta::access::{AccessOp, Applicant, Enrolled, User, UserRole};
+use meta::access::{AccessOp, Applicant, Enrolled, User};
 use meta::{AdminRefusal, AdminResponse, Command, Op};
 use proto::{LogIndex, NodeId, ProcessNumber};
+use tenancy::roles::{Rights, Role};
 
 const HOUR_MS: u64 = 3_600_000;
 
@@ -45,14 +46,14 @@ fn unused_tokens_are_cancelled_when_someone_loses_the_right_to_create_them() {
     for (op, cancels) in [
         (AccessOp::TokensCancel, true),
         (AccessOp::UserDelete { name: "ann".into() }, true),
-        (create("ann", UserRole::Nbd, true), true),
+        (create("ann", Rights::cluster(Role::Nbd), true), true),
         (AccessOp::NodeRevoke { name: "node-1".into() }, true),
         (AccessOp::UserDelete { name: "vm".into() }, false),
-        (create("bob", UserRole::Admin, false), false),
+        (create("bob", Rights::cluster(Role::Admin), false), false),
     ] {
         let mut world = World::with_nodes(1);
-        world.admin(Op::Access(create("ann", UserRole::Admin, false))).unwrap();
-        world.admin(Op::Access(create("vm", UserRole::Nbd, false))).unwrap();
+        world.admin(Op::Access(create("ann", Rights::cluster(Role::Admin), false))).unwrap();
+        world.admin(Op::Access(create("vm", Rights::cluster(Role::Nbd), false))).unwrap();
         create_token(&mut world, 1);
         world.admin(Op::Access(op.clone())).unwrap();
         assert_eq!(

@@ -25,9 +25,14 @@ fn an_unknown_command_is_an_error_and_never_skipped() {
     .encode();
     assert!(Command::decode(&good).is_ok());
     assert!(matches!(Command::decode(&[]), Err(DecodeError::Malformed(_))));
-    assert_eq!(Command::decode(&[99, 0, 0]), Err(DecodeError::Level(proto::compat::FeatureLevel(99))));
-    assert_eq!(good[0], 1, "a command starts with the level that introduced it");
-    assert!(matches!(Command::decode(&[1, 0, 0, 250, 1]), Err(DecodeError::Malformed(_))));
+    for level in [4, 99] {
+        let other = [&[level], &good[1..]].concat();
+        assert_eq!(
+            Command::decode(&other),
+            Err(DecodeError::Level(proto::compat::FeatureLevel(level.into())))
+        );
+    }
+    assert!(matches!(Command::decode(&[good[0], 0, 0, 250, 1]), Err(DecodeError::Malformed(_))));
     assert!(matches!(Command::decode(&good[..good.len() - 1]), Err(DecodeError::Malformed(_))));
     let long = [good, vec![0]].concat();
     assert_eq!(Command::decode(&long), Err(DecodeError::Trailing(1)));

@@ -80,7 +80,6 @@ fn one_host_writes_or_several_read() {
 #[test]
 fn readers_and_other_guests_exclude_each_other() {
     let (mut world, volume, branch) = World::with_volume(3, MIB);
-    assert!(world.internal(Op::LevelRaise { to: proto::compat::FeatureLevel::PROPERTIES }));
     let epoch = world.guest(branch, 1).epoch;
     assert!(provision(&mut world, volume, publish("a", true)).is_err(), "a guest is writing");
     world.detach(branch, epoch);
@@ -148,7 +147,6 @@ fn unpublished_host_stays_fenced_even_if_it_gets_the_volume_back() {
 #[test]
 fn unpublishing_fences_a_host_whose_node_has_detached_cleanly() {
     let (mut world, volume, branch) = claimed();
-    assert!(world.internal(Op::LevelRaise { to: proto::compat::FeatureLevel::PROPERTIES }));
     let epoch = open(&mut world, "v:1", 1).expect("the ticket is current");
     world.detach(branch, epoch);
     assert_eq!(provision(&mut world, volume, unpublish("a")), Ok(()));
@@ -161,7 +159,6 @@ fn unpublishing_fences_a_host_whose_node_has_detached_cleanly() {
 #[test]
 fn migratable_volume_admits_two_hosts_and_lost_writes_fence_both() {
     let (mut world, volume, branch) = claimed();
-    assert!(world.internal(Op::LevelRaise { to: proto::compat::FeatureLevel::PROPERTIES }));
     let join = |host: &str| Action::PublishMigratable { host: host.into() };
     for (action, expected) in [
         (join("b"), Err(ErrorCode::PUBLISHED)),
@@ -248,9 +245,7 @@ fn snapshot_of_a_retired_volume_can_be_cloned_and_its_name_reused() {
 #[test]
 fn late_request_neither_fences_a_newer_device_nor_revives_an_older_one() {
     let (mut world, volume, _) = claimed();
-    let revision = |world: &World| world.state.publication(volume).and_then(|own| own.revision);
-    assert_eq!(revision(&world), None, "an older voter could not read the row");
-    assert!(world.internal(Op::LevelRaise { to: proto::compat::FeatureLevel::PROPERTIES }));
+    let revision = |world: &World| world.state.publication(volume).map(|own| own.revision);
     let mut late = Vec::new();
     for (device, is_published_again) in [(8, false), (9, false), (10, true)] {
         late.push(unpublish("a").at(revision(&world)));

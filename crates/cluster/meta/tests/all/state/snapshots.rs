@@ -8,11 +8,10 @@ use meta::command::SnapshotItem;
 use meta::refusal::ObjectKind;
 use meta::{AdminRefusal, AdminResponse, MetaState, Op, Seal, SnapshotState};
 use proto::MemberState::{InSync, Stale};
-use proto::compat::{Build, FeatureLevel};
 use proto::control::{ChangeCause, MetaRefusal, MetaResponse, SessionKind};
 use proto::{
-    BranchId, ChunkIndex, CommitIndex, DriveId, Epoch, ErrorCode, Generations, LogIndex, NodeId,
-    RetentionList, VolumeId,
+    BranchId, ChunkIndex, CommitIndex, DriveId, Epoch, ErrorCode, Generations, LogIndex, RetentionList,
+    VolumeId,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -374,12 +373,6 @@ fn retention_lists_name_stale_replicas_and_follow_membership_changes() {
 #[test]
 fn a_replica_that_is_copied_while_the_last_snapshot_is_deleted_gets_another_list() {
     let (mut world, volume, b) = World::with_volume(4, 40 * MIB);
-    for node in 1..=4 {
-        world.admin(Op::NodeBuild { node: NodeId(node), build: Build::reported("test", 1, 3) }).unwrap();
-    }
-    for level in [FeatureLevel::PROVISIONING, FeatureLevel::SHARDS] {
-        assert!(world.internal(Op::LevelRaise { to: level }));
-    }
     let attachment = world.guest(b, 1);
     world.snapshot(volume, "a").unwrap();
     confirm(&mut world, b, attachment.epoch, 1);

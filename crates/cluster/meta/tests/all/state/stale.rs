@@ -199,7 +199,7 @@ fn leader_refuses_while_an_in_sync_replica_may_be_reachable() {
         stalls: vec![],
         state_dir: None,
         rebuild_cost: None,
-        flush_latencies: None,
+        flush_latencies: Vec::new(),
     };
     fleet.send(node, Purpose::Other, heartbeat);
     assert_eq!(

@@ -5,8 +5,8 @@ use super::{
     Stamp, Totp, UserChange,
 };
 use crate::access::web::{ApiToken, Web, WebEvent};
-use crate::access::{Access, AccessRefusal, User, UserRole};
-use crate::roles::Rights;
+use crate::access::{Access, AccessRefusal, User};
+use crate::roles::{Rights, Role};
 use std::collections::BTreeMap;
 
 impl Web {
@@ -48,16 +48,16 @@ impl Web {
             access
                 .users
                 .get(name)
-                .is_some_and(|user| user.role.rights().may_log_in() && (is_local || user.key == NO_KEY))
+                .is_some_and(|user| user.role.may_log_in() && (is_local || user.key == NO_KEY))
         });
         self.tokens.retain(|_, token| {
-            let covers = |user: &User| user.role.rights().cover(&token.rights);
+            let covers = |user: &User| user.role.cover(&token.rights);
             owners.get(&token.hash).is_none_or(|owner| access.users.get(owner).is_some_and(covers))
         });
         owners.retain(|hash, _| self.tokens.values().any(|token| token.hash == *hash));
         accounts.retain(|_, account| match &account.method {
             Method::Invitation { inviter: Inviter::User(name), .. } => {
-                access.users.get(name).is_some_and(|user| user.role == UserRole::Admin)
+                access.users.get(name).is_some_and(|user| user.role == Rights::cluster(Role::Admin))
             }
             Method::Invitation { inviter: Inviter::Token(hash), .. } => {
                 self.tokens.values().any(|token| token.hash == *hash)
@@ -195,7 +195,7 @@ impl Edit<'_> {
         match (self.access.users.get(name), self.logins.method(name)) {
             (None, _) => Err(AccessRefusal::NoUser { name: name.into() }),
             (_, Some(Method::Provider { .. })) => Err(AccessRefusal::ProviderUser { name: name.into() }),
-            (Some(user), _) => Ok(user.role.rights()),
+            (Some(user), _) => Ok(user.role.clone()),
         }
     }
 
@@ -213,9 +213,9 @@ impl Edit<'_> {
     /// Creates the user if necessary.
     fn set_role(&mut self, name: &str, rights: &Rights) -> Result<(), AccessRefusal> {
         let user = match self.access.users.get(name) {
-            Some(user) if user.role.rights() == *rights => return Ok(()),
-            Some(user) => User { role: rights.clone().into(), ..*user },
-            None => User { role: rights.clone().into(), key: NO_KEY, issuer: NO_KEY, expires_ms: 0 },
+            Some(user) if user.role == *rights => return Ok(()),
+            Some(user) => User { role: rights.clone(), ..*user },
+            None => User { role: rights.clone(), key: NO_KEY, issuer: NO_KEY, expires_ms: 0 },
         };
         self.access.create_user(name, &user, true).map(drop)
     }

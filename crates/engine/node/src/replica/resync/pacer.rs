@@ -5,7 +5,7 @@
 //! pacer has the latency of this node's guests measured in each part of the cycle. metad derives the share from the
 //! results of all nodes.
 //!
-//! metad sends no schedule below feature level 3, or while it has no leader. The share is then fixed while replicas
+//! metad sends no schedule while it has no leader. The share is then fixed while replicas
 //! on this node or on a source serve guests, and unlimited otherwise.
 //!
 //! Whatever the share, and however late the node wakes up, resyncs may start reads at least once in each cycle.

@@ -104,7 +104,7 @@ impl Nbd {
     /// Refuses a remote client that could escape its fence, unless the administrator has accepted that risk.
     ///
     /// Without a ticket, an outdated guest that returns from another address or to another node looks like a new one.
-    /// A client with a record was admitted earlier, for example by 0.1.0, and must not lose its disk.
+    /// A client with a record was admitted earlier, under another configuration, and must not lose its disk.
     pub(super) fn check_fenceable(&self, cx: &Context, id: ConnId, export: &str) -> Result<(), Refused> {
         let Some(conn) = self.connections.get(&id).filter(|conn| conn.client.is_remote()) else {
             return Ok(());

@@ -101,7 +101,7 @@ pub(super) struct Device {
     /// The connection of the hypervisor, which another thread serves.
     socket: UnixStream,
     key: Key,
-    target: Option<Target>,
+    target: Target,
     volume: Volume,
     /// Set while the hypervisor's handshake waits for the volume.
     opened: Option<oneshot::Sender<Result<(), Refusal>>>,
@@ -132,7 +132,7 @@ impl Device {
         id: u64,
         socket: UnixStream,
         key: Key,
-        target: Option<Target>,
+        target: Target,
         disk: crate::virtio::Disk,
         opened: oneshot::Sender<Result<(), Refusal>>,
     ) -> Device {
@@ -182,7 +182,7 @@ impl Device {
             ResumePoint::Snapshot { branch, generation, .. } => Target::Snapshot(branch, generation),
             ResumePoint::Volume { .. } | ResumePoint::Fenced => Target::Volume(info.volume),
         };
-        if self.opened.is_none() || self.target.is_none_or(|target| target == found) {
+        if self.opened.is_none() || self.target == found {
             return true;
         }
         let name = &self.key.volume;

@@ -37,9 +37,8 @@ pub struct Options {
     pub serial: String,
     /// Whether the guest can only read.
     pub read_only: bool,
-    /// The volume or snapshot that had the name when the socket was created. Release 0.1.0 did not record it.
-    #[serde(default)]
-    pub target: Option<Target>,
+    /// The volume or snapshot that had the name when the socket was created.
+    pub target: Target,
 }
 
 /// All vhost-user-blk devices of a shard.

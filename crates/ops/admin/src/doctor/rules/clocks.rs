@@ -29,7 +29,7 @@ impl Clock {
 fn clocks(evidence: &Evidence) -> BTreeMap<String, Clock> {
     let of_metad = |id: u64| {
         let metad = evidence.metads.get(&id)?;
-        Some(Clock { offset_ms: metad.clock_offset_ms?, uncertainty_ms: metad.round_trip_ms / 2 })
+        Some(Clock { offset_ms: metad.clock_offset_ms, uncertainty_ms: metad.round_trip_ms / 2 })
     };
     let mut clocks = BTreeMap::new();
     if let Some(leader) = evidence.leader().and_then(|leader| of_metad(leader.id)) {

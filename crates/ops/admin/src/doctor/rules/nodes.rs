@@ -38,16 +38,12 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
     }
     for node in evidence.nodes().filter(|node| node.up && evidence.examination(node.id).is_none()) {
         let name = &node.name;
-        if is_older(evidence, node) {
-            report.gaps.push(format!("The links, drives and clock of node {name}: it runs another release"));
-        } else {
-            let summary = format!("Node {name} counts as up, but has not responded to the examination");
-            let finding = Finding::new(Area::Nodes, health_codes::NODE_UNRESPONSIVE, summary)
-                .about(Rank::Symptom, Scope::Node(node.id))
-                .cause("blockd has just started or lost its leader, or its host is overloaded")
-                .remedy("run the command again; if the warning stays, check the node's log and load");
-            report.findings.push(show_log(evidence, finding, name));
-        }
+        let summary = format!("Node {name} counts as up, but has not responded to the examination");
+        let finding = Finding::new(Area::Nodes, health_codes::NODE_UNRESPONSIVE, summary)
+            .about(Rank::Symptom, Scope::Node(node.id))
+            .cause("blockd has just started or lost its leader, or its host is overloaded")
+            .remedy("run the command again; if the warning stays, check the node's log and load");
+        report.findings.push(show_log(evidence, finding, name));
     }
 }
 
@@ -79,14 +75,6 @@ fn pending_shards(evidence: &Evidence) -> String {
         return String::new();
     }
     format!("; a restart of blockd adds shards on {}", names.join(", "))
-}
-
-/// Returns whether the node's release may lack examinations.
-fn is_older(evidence: &Evidence, node: &Node) -> bool {
-    let (Some(own), Some(leader)) = (evidence.node_version(node), evidence.leader()) else { return false };
-    let is_reporting =
-        evidence.sample.nodes.iter().any(|one| one.reporting && one.node.as_ref() == Some(node));
-    !is_reporting && (own.version != leader.version || own.level_max < leader.level_max)
 }
 
 /// Sets the command that shows the log of a node's blockd.

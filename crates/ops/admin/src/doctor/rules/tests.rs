@@ -2,7 +2,6 @@
 
 use super::diagnose;
 use crate::doctor::evidence::{Evidence, Metad};
-use api::v1;
 use api::v1::*;
 use proto::ErrorCode;
 use proto::error::Failure;
@@ -54,7 +53,7 @@ fn healthy() -> Evidence {
     Evidence {
         now_ms: NOW_MS,
         metads: (1..=3)
-            .map(|id| (id, Metad { info: info(id), clock_offset_ms: Some(0), round_trip_ms: 2 }))
+            .map(|id| (id, Metad { info: info(id), clock_offset_ms: 0, round_trip_ms: 2 }))
             .collect(),
         sample: ClusterSample { status: Some(status), nodes, drives, ..Default::default() },
         examinations: Some(ids().map(examination).collect()),
@@ -246,25 +245,10 @@ fn a_firewall_that_drops_only_datagrams_is_harmless() {
 }
 
 #[test]
-fn a_node_of_an_older_release_is_a_gap_and_not_a_fault() {
+fn a_node_that_is_up_but_has_not_examined_itself_is_reported() {
     let mut evidence = healthy();
     evidence.examinations.as_mut().unwrap().pop();
     assert_eq!(evidence.codes(), ["NODE_UNRESPONSIVE"]);
-
-    for peer in 1..=3 {
-        *evidence.link(peer, 4) =
-            LinkProbe { peer: 4, small_error: "closed".into(), unsupported: true, ..Default::default() };
-    }
-    evidence.sample.nodes[3].reporting = false;
-    let old = DaemonVersion {
-        kind: v1::DaemonKind::Blockd.into(),
-        name: "h4".into(),
-        version: "1".into(),
-        ..Default::default()
-    };
-    evidence.versions = Some(Versions { daemons: vec![old], ..Default::default() });
-    let report = diagnose(&evidence);
-    assert!(report.ok && !report.not_checked.is_empty(), "{report:?}");
 }
 
 #[test]
@@ -318,7 +302,7 @@ fn the_odd_clock_is_named_even_if_it_is_the_leaders() {
     evidence.sample.nodes[3].clock_offset_ms = -600_000;
     assert_eq!(evidence.verdict().summary, "The clock of h4 is 10m behind the other hosts' clocks");
 
-    evidence.metads.get_mut(&1).unwrap().clock_offset_ms = Some(600_000);
+    evidence.metads.get_mut(&1).unwrap().clock_offset_ms = 600_000;
     evidence.add_check(Health::Warn, "CLOCK_SKEW", "The clock of the metad leader is 600 s ahead");
     assert_eq!(evidence.codes(), ["CLOCK_SKEW"]);
     assert_eq!(
@@ -326,7 +310,7 @@ fn the_odd_clock_is_named_even_if_it_is_the_leaders() {
         "The clock of h1 (the metad leader) is 10m ahead of the other hosts' clocks"
     );
 
-    evidence.metads.get_mut(&2).unwrap().clock_offset_ms = Some(600_000);
+    evidence.metads.get_mut(&2).unwrap().clock_offset_ms = 600_000;
     assert!(evidence.verdict().summary.contains("no majority"));
 }
 
