@@ -3,6 +3,7 @@
 mod directory;
 mod https;
 mod memory;
+mod restorable;
 pub mod s3;
 mod standby;
 mod tiers;
