@@ -25,9 +25,6 @@ jobs:
         - /mnt/cache:/var/cache/blockd-hosts
     steps:
       - uses: actions/checkout@v4
-        with:
-          # The previous release is built from the history.
-          fetch-depth: 0
       - name: Prepare the container
         run: |
           chmod 1777 /tmp /var/tmp
@@ -38,11 +35,6 @@ jobs:
       - uses: Swatinem/rust-cache@v2
         with:
           cache-on-failure: true
-      # This step comes after the cache above, so that it saves its files before that action cleans `target`.
-      - uses: actions/cache@v4
-        with:
-          path: target/releases
-          key: previous-release-${{ hashFiles('crates/xtask/src/previous.rs') }}
       - run: cargo xtask verify --all --restart
       - if: always()
         run: cargo xtask verify --list | sed 's/^/    /' >>"$GITHUB_STEP_SUMMARY"

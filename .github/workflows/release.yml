@@ -31,8 +31,6 @@ jobs:
     # There is no cache, so that a release is built from nothing but its source.
     steps:
       - uses: actions/checkout@v4
-        with:
-          fetch-depth: 0
       - name: Prepare the container
         run: |
           git config --global --add safe.directory "$GITHUB_WORKSPACE"

@@ -9,7 +9,6 @@ mod fuzz;
 mod image;
 mod manual;
 mod package;
-mod previous;
 mod publisher;
 mod release;
 mod tools;

@@ -17,7 +17,6 @@ pub struct Cost {
 impl Cluster {
     /// Returns whether any drive has background work left.
     pub fn has_busy_drive(&self) -> Result<bool> {
-        // Release 0.1.0 exports only the first of these.
         let gauges = ["blockd_drive_journal_used_bytes{", "blockd_drive_background_busy{"];
         let shows_work =
             |line: &str| gauges.iter().any(|name| line.starts_with(name)) && !line.ends_with(" 0");

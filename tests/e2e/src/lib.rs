@@ -31,7 +31,6 @@
 //! | --- | --- |
 //! | `BLOCKD_BIN_DIR` | Use the binaries in this directory instead of building them. |
 //! | `BLOCKD_TEST_SHARDS` | Give each node this many shards, unless the test chooses a number. The default is 1. |
-//! | `BLOCKD_PREVIOUS_BIN_DIR` | The binaries of the previous release. `cargo xtask verify --suite upgrade` builds them and sets it. |
 //! | `BLOCKD_KEEP` | Keep every cluster's directory, including its drives. |
 //! | `CI` | If `true`, a test fails where it would otherwise be skipped. |
 //! | `TMPDIR` | Where clusters are created. It must support `O_DIRECT`. |

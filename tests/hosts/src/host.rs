@@ -188,6 +188,20 @@ impl<'lab> Host<'lab> {
         self.sh("apt-get install -y /tmp/package.deb; rm /tmp/package.deb").map(drop)
     }
 
+    /// Fails unless the package under test is installed, and metad, blockd and the backup daemon run its files.
+    pub fn check_upgraded(&self) -> Result<()> {
+        let version = Command::new("dpkg-deb").arg("--field").arg(crate::package()?).arg("Version").run()?;
+        self.sh(&format!("[ $(dpkg-query -W -f '${{Version}}' blockd) = {} ]", version.trim()))
+            .with_context(|| format!("{} has another package", self.name()))?;
+        // dpkg replaces a file even if its contents are the same, so a daemon that was not restarted has another inode.
+        for daemon in ["metad", "blockd", "blockd-backup"] {
+            let pid = format!("$(systemctl show --value --property MainPID {daemon})");
+            self.sh(&format!("[ /proc/{pid}/exe -ef /usr/bin/{daemon} ]"))
+                .with_context(|| format!("{daemon} on {} does not run the installed program", self.name()))?;
+        }
+        Ok(())
+    }
+
     /// Creates the device nodes that a FUSE mapping needs, because a container gets none from the kernel. They last
     /// until the host stops.
     pub fn create_fuse_and_loop_nodes(&self) -> Result<()> {

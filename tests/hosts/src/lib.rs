@@ -23,7 +23,7 @@
 //!
 //! | Variable | Effect |
 //! | --- | --- |
-//! | `BLOCKD_PACKAGE`, `BLOCKD_PVE_PACKAGE`, `BLOCKD_PREVIOUS_PACKAGE` | The packages to test, and that of the previous release. `cargo xtask verify` builds them. |
+//! | `BLOCKD_PACKAGE`, `BLOCKD_PVE_PACKAGE`, `BLOCKD_PREVIOUS_PACKAGE` | The packages to test, and the one that upgrades start from. `cargo xtask verify` builds them. |
 //! | `BLOCKD_RELEASE` | The output of `cargo xtask release`. `cargo xtask verify` builds a draft. |
 //! | `BLOCKD_HOSTS_CACHE` | Where root file systems and Ansible are cached, by default `/var/cache/blockd-hosts`. |
 //! | `TMPDIR` | Where the hosts' changed files and their drives are stored. |
@@ -53,7 +53,7 @@ pub fn proxmox_package() -> Result<PathBuf> {
     path_in("BLOCKD_PVE_PACKAGE")
 }
 
-/// Returns the path of the package of the previous release.
+/// Returns the path of the package that upgrades start from. It has the same programs and a lower version.
 pub fn previous_package() -> Result<PathBuf> {
     path_in("BLOCKD_PREVIOUS_PACKAGE")
 }

@@ -12,6 +12,7 @@ mod operations;
 mod proxmox;
 mod report;
 mod results;
+mod revision;
 mod runner;
 mod scenario;
 
@@ -72,14 +73,8 @@ pub enum Benchmark {
     Simulator,
     /// Backup and restore of 1 GiB with a repository in a directory, beside nbdcopy
     Backups,
-    /// Drive bytes, space, memory, mounts and restarts with large volumes, beside the previous release (16 GB of disk)
-    Store {
-        /// Leave out the previous release, which is otherwise built unless --before is given
-        #[arg(long, conflicts_with = "before")]
-        no_before: bool,
-        #[command(flatten)]
-        options: Options,
-    },
+    /// Drive bytes, space, memory, mounts and restarts with large volumes (16 GB of disk)
+    Store(Options),
     /// Scattered overwrites on drives that are 85 % full, while snapshots come and go (30 minutes, 13 GB of disk)
     Churn(Options),
 }
@@ -107,8 +102,7 @@ impl Benchmark {
             Benchmark::LostNode { gib } => lost_node::run(gib),
             Benchmark::Simulator => latency::simulator(),
             Benchmark::Backups => backups::run(),
-            Benchmark::Store { no_before: true, options } => run("store", options),
-            Benchmark::Store { no_before: false, options } => run("store", options.with_previous_release()?),
+            Benchmark::Store(options) => run("store", options),
             Benchmark::Churn(options) => run("churn", options),
         }
     }

@@ -49,18 +49,10 @@ pub struct Options {
 }
 
 impl Options {
-    /// Makes the previous release the default of `--before`, and builds it if it is needed.
-    pub fn with_previous_release(mut self) -> Result<Options> {
-        if self.before.is_none() && self.from.is_none() {
-            self.before = Some(crate::previous::build_optimized()?);
-        }
-        Ok(self)
-    }
-
     /// Returns the directory of the earlier build, and builds it if `--before` names a revision.
     fn earlier_build(&self) -> Result<Option<PathBuf>> {
         match &self.before {
-            Some(before) if !before.is_dir() => crate::previous::build_revision(&before.to_string_lossy())
+            Some(before) if !before.is_dir() => super::revision::build(&before.to_string_lossy())
                 .with_context(|| {
                     format!("{} is neither a directory nor a revision that builds", before.display())
                 })

@@ -98,7 +98,7 @@ pub enum Step {
     Data { percent: Option<u64> },
     /// Writes random 4 KiB blocks to `v`, in total this percentage of its size.
     Scatter(u64),
-    /// Limits the block map so that `v` has this many times the blocks that fit. Release 0.1.0 has no such map.
+    /// Limits the block map so that `v` has this many times the blocks that fit.
     ExceedMap(u64),
 }
 

@@ -3,7 +3,7 @@
 use super::harness::{self, IgnoredTest};
 use super::results::{self, Results, clock_time};
 use super::suites::{self, Need, Queue, Suite, Work};
-use crate::{package, previous, release, tools};
+use crate::{package, release, tools};
 use anyhow::{Context, Result, ensure};
 use e2e::{Run, binaries};
 use std::collections::{BTreeMap, BTreeSet};
@@ -275,12 +275,14 @@ fn provide(need: Need) -> Result<Variables> {
             release::build(&release::Options { bin_dir, ..Default::default() }, &dir)?;
             vec![("BLOCKD_RELEASE", dir.into())]
         }
-        Need::PreviousRelease => {
-            let release = previous::build()?;
-            vec![
-                ("BLOCKD_PREVIOUS_BIN_DIR", release.bin_dir.into()),
-                ("BLOCKD_PREVIOUS_PACKAGE", release.package.into()),
-            ]
+        Need::PreviousPackage => {
+            let options = package::Options {
+                bin_dir: Some(binaries::optimized()?),
+                // Debian sorts a tilde before the end of a version.
+                version: Some(package::Options::default().version() + "~previous"),
+                output: Some(binaries::target_dir().join("previous-package")),
+            };
+            vec![("BLOCKD_PREVIOUS_PACKAGE", package::build(&options)?.into())]
         }
         Need::Tool(program) => tools::install(program).map(|()| Vec::new())?,
     })

@@ -72,8 +72,8 @@ pub enum Need {
     Package,
     /// A draft release of those programs, in the directory `BLOCKD_RELEASE`.
     Release,
-    /// The previous release, in `BLOCKD_PREVIOUS_BIN_DIR` and `BLOCKD_PREVIOUS_PACKAGE`.
-    PreviousRelease,
+    /// A package of those programs with a lower version, in the file `BLOCKD_PREVIOUS_PACKAGE`.
+    PreviousPackage,
     /// A program that Debian does not package, on the `PATH`. It is installed from conda-forge if it is missing.
     Tool(&'static str),
 }
@@ -209,9 +209,9 @@ pub const SUITES: &[Suite] = &[
     },
     Suite {
         name: "upgrade",
-        description: "Upgrades from the previous release under load, by hand and with Ansible",
+        description: "Rolling upgrades under load, by hand and with Ansible",
         needs_root: true,
-        needs: &[Need::Programs, Need::Package, Need::PreviousRelease],
+        needs: &[Need::Programs, Need::Package, Need::PreviousPackage],
         queue: Queue::Platforms,
         work: Work::Tests(&["blockd::convert::", "e2e::upgrade::", "hosts::ansible::upgrade::"]),
     },
@@ -251,7 +251,7 @@ pub const SUITES: &[Suite] = &[
         name: "soak",
         description: "Seven booted hosts with guests, backups and an upgrade, under a fault every minute",
         needs_root: true,
-        needs: &[Need::Programs, Need::Package, Need::PreviousRelease],
+        needs: &[Need::Programs, Need::Package, Need::PreviousPackage],
         queue: Queue::Exclusive,
         work: Work::Tests(&["hosts::soak::"]),
     },

@@ -1,4 +1,7 @@
-//! Upgrades from the previous release, one host at a time and under load (`docs/guides/upgrade.md`).
+//! Upgrades one host at a time and under load (`docs/guides/upgrade.md`).
+//!
+//! No release promises upgrades yet, so the previous programs are a copy of the current ones. Both report the same
+//! version, and the tests tell them apart by the files that the daemons run.
 
 use crate::operations::growth;
 use crate::{BLOCK_SIZE, random_bytes};
@@ -6,11 +9,12 @@ use anyhow::{Context, Result, ensure};
 use client::nbd_client::{Client, Settings};
 use e2e::load::Load;
 use e2e::qemu::{self, StorageDaemon};
-use e2e::{Cluster, Host, Json, Outcome, Run, eventually};
-use proto::compat::{SUPPORTED, VERSION};
+use e2e::{Cluster, Host, Json, Outcome, Run, binaries, eventually};
+use proto::compat::SUPPORTED;
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
+use tempfile::TempDir;
 
 /// The volumes that guests write to during the upgrade, with the guests' nodes and the options of `volume create`.
 const BUSY: [(&str, &str, &str); 3] =
@@ -19,33 +23,34 @@ const BUSY: [(&str, &str, &str); 3] =
 const TEMPLATE_SIZE: usize = 2 << 20;
 
 #[test]
-#[ignore = "needs the previous release"]
-fn a_cluster_of_the_previous_release_is_upgraded_under_load() -> Result<()> {
-    let previous = previous_binaries()?;
+#[ignore = "needs optimized binaries"]
+fn a_cluster_is_upgraded_under_load() -> Result<()> {
     let host = Host::optimized()?;
-    let mut cluster = host.with_binaries(&previous).cluster(3).shards(1).set("hold_level=on").start()?;
+    let previous = copy_programs(&host)?;
+    let mut cluster =
+        host.with_binaries(previous.path()).cluster(3).shards(1).set("hold_level=on").start()?;
     let backup = populate(&cluster)?;
     let start = |(volume, node, _): (&str, &str, &str)| {
         cluster.start_load(node, volume, &log_of(volume), "--reconnect --depth 2")
     };
     let mut guests = BUSY.into_iter().map(start).collect::<Result<Vec<_>>>()?;
-    assert_eq!(upgraded_daemons(&cluster)?, 0);
+    assert_eq!(daemons_from(&cluster, previous.path())?, 9);
     for (guest, (volume, ..)) in guests.iter_mut().zip(BUSY) {
         guest.wait_for_writes(200)?;
         cluster.ctl(&format!("snapshot create {volume}@before"))?;
     }
 
-    // While the level is held, a host can go back, at the price of refilling its drive.
-    install(&mut cluster, 1, host.bin_dir(), &mut guests)?;
-    wait_for_upgraded_daemons(&cluster, 2)?;
-    take_first_host_back(&mut cluster, &previous)?;
-    wait_for_upgraded_daemons(&cluster, 0)?;
+    // While the level is held, a host can go back.
     let drives = drive_ids(&cluster)?;
+    install(&mut cluster, 1, host.bin_dir(), &mut guests)?;
+    assert_eq!(daemons_from(&cluster, host.bin_dir())?, 3);
+    install(&mut cluster, 1, previous.path(), &mut guests)?;
+    assert_eq!(daemons_from(&cluster, previous.path())?, 9);
     for number in 1..=3 {
         // A host may gain shards in the same restart.
         cluster.set_shards(&format!("n{number}"), 2)?;
         install(&mut cluster, number, host.bin_dir(), &mut guests)?;
-        wait_for_upgraded_daemons(&cluster, 2 * number)?;
+        assert_eq!(daemons_from(&cluster, host.bin_dir())?, 3 * number);
         cluster.ctl(&format!("snapshot create plain@after-host-{number}"))?;
         check_template(&cluster, &format!("n{number}"), "clone")?;
     }
@@ -68,21 +73,19 @@ fn a_cluster_of_the_previous_release_is_upgraded_under_load() -> Result<()> {
 }
 
 #[test]
-#[ignore = "needs the previous release"]
-fn an_idle_guest_keeps_its_volume_under_a_leader_of_the_previous_release() -> Result<()> {
+#[ignore = "needs optimized binaries"]
+fn an_idle_guest_keeps_its_volume_while_its_node_is_upgraded() -> Result<()> {
     let host = Host::optimized()?;
-    let mut cluster = host.with_binaries(&previous_binaries()?).cluster(3).shards(1).start()?;
+    let previous = copy_programs(&host)?;
+    let mut cluster = host.with_binaries(previous.path()).cluster(3).shards(1).start()?;
     cluster.create_volume("v", "4MiB")?;
     let mut guest = StorageDaemon::start(&cluster, "n1", "v")?;
     guest.io(&["write -P 7 0 64k"])?;
     cluster.use_binaries(host.bin_dir());
     cluster.set_shards("n1", 2)?;
-    let recorded = || std::fs::read_to_string(cluster.dir().join("n1/state/clients"));
     let restart = |signal: &str| -> Result<()> {
         cluster.signal("n1", signal)?;
-        let before = recorded()?;
         cluster.start("n1")?;
-        e2e::wait_until("a new session in the guest's record", 60, || Ok(recorded()? != before))?;
         cluster.wait("v", "healthy")?;
         cluster.refused("volume delete v --yes", "E1203")?;
         ensure!(qemu::io(&cluster.uri("n2", "v"), &["write -P 8 0 64k"]).is_err(), "n2 took the volume");
@@ -100,10 +103,11 @@ fn an_idle_guest_keeps_its_volume_under_a_leader_of_the_previous_release() -> Re
 
 /// No other replica can hide a loss here.
 #[test]
-#[ignore = "needs the previous release"]
+#[ignore = "needs optimized binaries"]
 fn a_single_host_is_upgraded_after_a_crash_with_its_only_copies() -> Result<()> {
     let host = Host::optimized()?;
-    let mut cluster = host.with_binaries(&previous_binaries()?).cluster(1).drive_size("256MiB").start()?;
+    let previous = copy_programs(&host)?;
+    let mut cluster = host.with_binaries(previous.path()).cluster(1).drive_size("256MiB").start()?;
     let sliced = cluster.path("sliced");
     std::fs::File::create(&sliced)?.set_len(512 << 20)?;
     eventually(60, || cluster.command("drive add --node n1 --slices 2 --yes").arg(&sliced).run())?;
@@ -128,12 +132,10 @@ fn a_single_host_is_upgraded_after_a_crash_with_its_only_copies() -> Result<()> 
         cluster.start(metad)?;
     }
     cluster.kill("n1")?;
-    let slice = || inspect(host.bin_dir(), &sliced, 1)?.success()?.json();
-    assert_eq!(slice()?["pending_conversion"], serde_json::json!({ "damage": null }));
     cluster.start("n1")?;
 
     let id = eventually(60, || {
-        Ok(inspect(host.bin_dir(), &sliced, 0)?.success()?.json()?.string("superblock/drive")?.to_owned())
+        Ok(inspect(host.bin_dir(), &sliced)?.success()?.json()?.string("superblock/drive")?.to_owned())
     })?;
     std::fs::File::options().write(true).open(&sliced)?.set_len(1024 << 20)?;
     eventually(150, || cluster.ctl(&format!("drive grow {id} --dry-run")))?;
@@ -152,14 +154,14 @@ fn a_single_host_is_upgraded_after_a_crash_with_its_only_copies() -> Result<()> 
             check_template(&cluster, "n1", &format!("{volume}-{suffix}"))?;
         }
     }
-    e2e::wait_until("the slice is converted", 60, || Ok(slice()?["pending_conversion"].is_null()))?;
+    assert_eq!(daemons_from(&cluster, host.bin_dir())?, 4);
     cluster.destroy()
 }
 
 /// Doubles the drive of n1, whose blockd is killed before the command has its response.
 fn double_first_drive(cluster: &Cluster, guests: &mut [Load]) -> Result<()> {
     let path = cluster.drive_path("n1");
-    let drive = inspect(cluster.host().bin_dir(), &path, 0)?.success()?.json()?;
+    let drive = inspect(cluster.host().bin_dir(), &path)?.success()?.json()?;
     let id = drive.string("superblock/drive")?;
     let size = 2 * path.metadata()?.len();
     std::fs::File::options().write(true).open(&path)?.set_len(size)?;
@@ -171,42 +173,19 @@ fn double_first_drive(cluster: &Cluster, guests: &mut [Load]) -> Result<()> {
     BUSY.iter().try_for_each(|(volume, ..)| cluster.wait(volume, "healthy"))
 }
 
-fn previous_binaries() -> Result<PathBuf> {
-    let previous = std::env::var_os("BLOCKD_PREVIOUS_BIN_DIR").map(PathBuf::from);
-    previous.context("run `cargo xtask verify --suite upgrade`, which builds the previous release")
+/// Returns a directory with a copy of the programs. It is in the target directory, because `/tmp` may forbid running them.
+fn copy_programs(host: &Host) -> Result<TempDir> {
+    let dir = tempfile::tempdir_in(binaries::target_dir())?;
+    Command::new("cp").current_dir(host.bin_dir()).args(binaries::PACKAGED).arg(dir.path()).run()?;
+    Ok(dir)
 }
 
-fn inspect(bin_dir: &Path, drive: &Path, slice: u8) -> Result<Outcome> {
-    Command::new(bin_dir.join("blockd"))
-        .words(&format!("inspect --force --slice {slice}"))
-        .arg(drive)
-        .outcome()
+fn inspect(bin_dir: &Path, drive: &Path) -> Result<Outcome> {
+    Command::new(bin_dir.join("blockd")).words("inspect --force").arg(drive).outcome()
 }
 
 fn drive_ids(cluster: &Cluster) -> Result<BTreeSet<String>> {
     Ok(cluster.json("drive list")?.strings("drives", "id")?.into_iter().collect())
-}
-
-/// Follows the steps of `docs/guides/upgrade.md#go-back-to-010`.
-fn take_first_host_back(cluster: &mut Cluster, previous: &Path) -> Result<()> {
-    eventually(120, || cluster.ctl("node ok-to-stop n1"))?;
-    let path = cluster.drive_path("n1");
-
-    let converted = inspect(cluster.host().bin_dir(), &path, 0)?.success()?.json()?;
-    let drive = converted.string("superblock/drive")?;
-    cluster.use_binaries(previous);
-    inspect(previous, &path, 0)?.mentions(&["format version 8"])?;
-    cluster.signal("m1", "TERM")?;
-    cluster.start("m1")?;
-    cluster.signal("b1 n1", "TERM")?;
-    // The command returns only when the node no longer misses its drive.
-    let starting = cluster.command("dev start n1").start()?;
-    eventually(30, || cluster.command("drive add --node n1 --force=downgrade --yes").arg(&path).run())?;
-    cluster.ctl(&format!("drive drain {drive} --wait"))?;
-    cluster.ctl(&format!("drive remove {drive} --yes"))?;
-    starting.wait()?.success()?;
-    cluster.start("b1")?;
-    BUSY.iter().try_for_each(|(volume, ..)| cluster.wait(volume, "healthy"))
 }
 
 fn create_template(cluster: &Cluster, volume: &str, options: &str) -> Result<()> {
@@ -222,7 +201,7 @@ fn log_of(volume: &str) -> String {
     format!("{}.log", volume.replace('/', "-"))
 }
 
-/// Creates one object of each kind with the previous release. Returns the ID of a backup of `template`.
+/// Creates one object of each kind with the previous programs. Returns the ID of a backup of `template`.
 fn populate(cluster: &Cluster) -> Result<String> {
     cluster.ctl("dev up --backup")?;
     cluster.ctl("key generate")?;
@@ -288,13 +267,15 @@ fn install(cluster: &mut Cluster, number: usize, bin_dir: &Path, guests: &mut [L
     BUSY.iter().try_for_each(|(volume, ..)| cluster.wait(volume, "healthy"))
 }
 
-/// Returns the number of metads and blockds that run the version under test.
-fn upgraded_daemons(cluster: &Cluster) -> Result<usize> {
-    let versions = cluster.json("cluster versions")?;
-    Ok(versions.list("daemons")?.iter().filter(|daemon| daemon["version"] == VERSION).count())
-}
-
-/// The leader asks the metads for their versions once a minute.
-fn wait_for_upgraded_daemons(cluster: &Cluster, count: usize) -> Result<()> {
-    e2e::wait_until(&format!("{count} upgraded daemons"), 150, || Ok(upgraded_daemons(cluster)? == count))
+/// Returns the number of daemons that run a program from `bin_dir`.
+fn daemons_from(cluster: &Cluster, bin_dir: &Path) -> Result<usize> {
+    let mut count = 0;
+    for pid in cluster.pids(None)? {
+        let running = std::fs::read_link(format!("/proc/{pid}/exe"))?;
+        let name = running.file_name().context("the program has no name")?;
+        if running == bin_dir.join(name).canonicalize()? {
+            count += 1;
+        }
+    }
+    Ok(count)
 }

@@ -26,7 +26,7 @@ exec $as_user "$bin/postgres" -D mnt/data -k "$PWD" -c listen_addresses= -c log_
 /// Maps `volume` on n1 with the default method, and measures on ext4. The job's depth is the number of clients.
 pub fn on_volume(cluster: &Cluster, volume: &str, job: &Job) -> Result<Sample> {
     prerequisites::require(&["mke2fs"])?;
-    // Release 0.1.0 knows only these names of the commands. After a failure, stopping the cluster removes the device.
+    // After a failure, stopping the cluster removes the device.
     let mut map = cluster.command(&format!("--format json volume map {volume} --node n1"));
     let mapping = map.env("BLOCKD_LINK_DIR", cluster.path("dev")).outcome()?.success()?.json()?;
     let device = mapping.string("device")?;

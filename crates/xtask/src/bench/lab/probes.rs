@@ -129,19 +129,16 @@ impl Turn<'_> {
         let journal_fill = cluster.metric("blockd_drive_journal_used_bytes")? as f64
             / cluster.metric("blockd_drive_journal_bytes")? as f64;
         let requests = || cluster.plain_metric("n1", "blockd_guest_requests_total");
-        // Release 0.1.0 has no cleaner.
-        let cleaned = || cluster.node_metric("n1", "blockd_drive_cleaned_bytes_total").ok();
-        let cleaned_before = cleaned();
+        let cleaned = || cluster.node_metric("n1", "blockd_drive_cleaned_bytes_total");
+        let cleaned_before = cleaned()?;
         let mut sample = meter.run(|| {
             let (before, stats) = (requests()?, fio.finish()?);
             // fio's own count begins a moment later than the meter.
             let ios = requests()? - before;
             Ok(Stats { ios, bytes: ios * 4096, ..stats })
         })?;
-        if let Some((before, after)) = cleaned_before.zip(cleaned()) {
-            let share = (after - before) as f64 / (sample["ios"] * 4096.0);
-            sample.insert("cleaned".into(), share);
-        }
+        let share = (cleaned()? - cleaned_before) as f64 / (sample["ios"] * 4096.0);
+        sample.insert("cleaned".into(), share);
         sample.insert("journal_fill".into(), journal_fill);
         Ok(sample)
     }

@@ -23,10 +23,8 @@ pub fn write_cost(subject: &Subject, job: &Job) -> Result<Sample> {
     let cost = cluster.cost_of_writes("v", &job.fio_options_by_size(subject.volume_mib))?;
     let copies = cluster.nodes().len() as f64;
     let mut figures = sample([("written", 3.0 * cost.written / copies), ("space", cost.space / copies)]);
-    if !subject.is_previous {
-        let limit = cluster.metric("blockd_drive_map_limit_bytes")? as f64;
-        figures.insert("map_fill".into(), cluster.metric("blockd_drive_map_bytes")? as f64 / limit);
-    }
+    let limit = cluster.metric("blockd_drive_map_limit_bytes")? as f64;
+    figures.insert("map_fill".into(), cluster.metric("blockd_drive_map_bytes")? as f64 / limit);
     Ok(figures)
 }
 

@@ -29,7 +29,6 @@ pub struct Subject {
     pub busy: Vec<String>,
     /// The device that has replaced the raw file.
     pub raw_device: Option<LoopDevice>,
-    pub is_previous: bool,
     sparse_zeroes: bool,
     /// One idle connection for each attached volume.
     guests: Vec<UnixStream>,
@@ -53,7 +52,6 @@ impl Subject {
             volume_mib: layout.volume_mib / divisor,
             busy: Vec::new(),
             raw_device: None,
-            is_previous: previous.is_some(),
             sparse_zeroes: layout.sparse_zeroes,
             guests: Vec::new(),
         };
@@ -103,7 +101,6 @@ impl Subject {
             Step::Scatter(percent) => {
                 self.write(&Job { percent: *percent, ..Job::new("randwrite", "4k", 32, 0) })?
             }
-            Step::ExceedMap(_) if self.is_previous && cluster.node_metric("n1", MAP_LIMIT).is_err() => {}
             Step::ExceedMap(factor) => limit_map(cluster, self.volume_mib * MAP_BYTES_PER_MIB / factor)?,
             Step::SecondDrives => add_second_drives(cluster)?,
             Step::FillDrives(percent) => fill_drives(cluster, *percent)?,

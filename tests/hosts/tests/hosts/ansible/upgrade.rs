@@ -1,4 +1,4 @@
-//! The playbook `upgrade`, from the package of the previous release.
+//! The playbook `upgrade`, between two packages of the current programs.
 
 use super::{inventory, names};
 use crate::guest::Guest;
@@ -14,7 +14,7 @@ fn installed_packages(hosts: &[Host]) -> Result<Vec<String>> {
 
 #[test]
 #[ignore = "boots hosts"]
-fn the_previous_release_is_upgraded_while_guests_write() -> Result<()> {
+fn a_cluster_is_upgraded_while_guests_write() -> Result<()> {
     let lab = Lab::new()?;
     let ansible = Ansible::new(&lab)?;
     with_logs(boot(&lab, 3)?, |hosts| {
@@ -33,12 +33,9 @@ fn the_previous_release_is_upgraded_while_guests_write() -> Result<()> {
         hosts[2].sh("systemctl start blockd")?;
         wait_for_cluster(&hosts[0], 3, 3, 3)?;
 
-        ansible.play("upgrade", &inventory, "")?.failed_with("allow-drive-conversion")?;
-        ensure!(installed_packages(hosts)? == old, "drives were converted without consent");
-
         let guests = hosts.iter().map(Guest::start).collect::<Result<Vec<_>>>()?;
-        let consent = "-e blockd_upgrade_allow_drive_conversion=true";
-        ensure!(ansible.play("upgrade", &inventory, consent)?.changed_hosts()? == names(hosts));
+        ensure!(ansible.play("upgrade", &inventory, "")?.changed_hosts()? == names(hosts));
+        hosts.iter().try_for_each(Host::check_upgraded)?;
         eventually(120, || {
             let versions = hosts[0].blockctl("cluster versions")?;
             let is_upgraded = |daemon: &serde_json::Value| {

@@ -1,4 +1,4 @@
-//! Sets up and upgrades the cluster. The commands have the names of release 0.1.0, which both releases understand.
+//! Sets up and upgrades the cluster.
 
 use super::evidence::{self, note};
 use anyhow::{Context, Result, ensure};
@@ -48,9 +48,9 @@ pub fn boot(lab: &Lab) -> Result<Vec<Host<'_>>> {
     Ok(hosts)
 }
 
-/// Forms a cluster of the previous release, with the wrapping key on every host.
+/// Forms a cluster of the previous package, with the wrapping key on every host.
 pub fn form(hosts: &[Host]) -> Result<()> {
-    note("Installing the previous release")?;
+    note("Installing the previous package")?;
     hosts.iter().try_for_each(|host| host.install(&hosts::previous_package()?))?;
     let admin = &hosts[0];
     ctl(admin, &format!("cluster init --address {}", admin.address()))?;
@@ -104,14 +104,14 @@ pub fn upgrade(admin: &Host, host: &Host) -> Result<()> {
     note(&format!("Upgrading {name}"))?;
     ctl(admin, &format!("node maintenance on {name}"))?;
     patiently(|| ctl(admin, &format!("node ok-to-stop {name}")))?;
-    host.sh("touch /etc/blockd/allow-drive-conversion")?;
     host.install(&hosts::package()?)?;
+    patiently(|| host.check_upgraded())?;
     patiently(|| ctl(admin, &format!("node maintenance off {name}")))?;
     wait_for_recovery(admin)
 }
 
-/// Waits for the new feature level, and switches on what the previous release lacks.
-pub fn use_new_features(admin: &Host) -> Result<()> {
+/// Waits for the highest feature level, and switches on the remaining features.
+pub fn finish_upgrade(admin: &Host) -> Result<()> {
     patiently(|| {
         let versions = ctl(admin, "cluster versions")?;
         let level = versions.uint("level")?;
@@ -124,7 +124,6 @@ pub fn use_new_features(admin: &Host) -> Result<()> {
     }
     // A read cache of the default size may take the whole run to fill, which looks like a leak.
     ctl(admin, "cache set --size 4MiB")?;
-    patiently(|| ctl(admin, "repository upgrade nas"))?;
     // The cluster is not healthy until this key has been exported.
     patiently(|| ctl(admin, "key export --metadata /root/metadata.key"))?;
     note("The upgrade is complete")

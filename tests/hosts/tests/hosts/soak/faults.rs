@@ -49,12 +49,11 @@ impl Plan {
         Plan { rng: Xoshiro256PlusPlus::seed_from_u64(seed), deck: Vec::new(), corruptions: 0 }
     }
 
-    pub fn draw(&mut self, is_upgraded: bool) -> Fault {
+    pub fn draw(&mut self) -> Fault {
         use Kind::*;
         let kind = loop {
-            // Release 0.1.0 may still have the data in its journal, which the scrub does not read.
-            if let Some(index) = self.deck.iter().position(|kind| is_upgraded || *kind != Corrupt) {
-                break self.deck.remove(index);
+            if let Some(kind) = self.deck.pop() {
+                break kind;
             }
             self.deck = vec![KillBlockd, KillMetad, KillBackupDaemon, KillHost, LoseHost];
             self.deck.extend([Freeze, Isolate, IsolateLeader, SlowLink, Corrupt]);
@@ -189,8 +188,7 @@ fn corrupt_archive(lab: &Lab, host: &Host, first_block: u64) -> Result<()> {
 fn a_plan_has_every_kind_in_ten_minutes() {
     for seed in 0..100 {
         let mut plan = Plan::new(seed);
-        let kinds = Vec::from_iter((0..10).map(|minute| plan.draw(minute > 3).kind));
+        let kinds = Vec::from_iter((0..10).map(|_| plan.draw().kind));
         assert!(kinds.iter().enumerate().all(|(index, kind)| !kinds[..index].contains(kind)), "{kinds:?}");
-        assert!(kinds[4..].contains(&Kind::Corrupt), "{kinds:?}");
     }
 }

@@ -28,7 +28,7 @@ struct Soak<'lab> {
     hosts: Vec<Host<'lab>>,
     database: Database,
     trends: Trends,
-    /// The number of hosts that still have the previous release. They are the first ones.
+    /// The number of hosts that still have the previous package. They are the first ones.
     old_hosts: usize,
 }
 
@@ -72,7 +72,7 @@ impl Soak<'_> {
         let mut plan = Plan::new(seed);
         let start = Instant::now();
         for minute in 0..minutes {
-            let fault = plan.draw(self.old_hosts == 0);
+            let fault = plan.draw();
             // After a slow recovery, the next faults follow without a pause until the run has caught up.
             std::thread::sleep((Duration::from_mins(minute) + fault.delay).saturating_sub(start.elapsed()));
             note(&format!("Minute {minute} of {minutes}"))?;
@@ -121,7 +121,7 @@ impl Soak<'_> {
             self.old_hosts -= 1;
             cluster::upgrade(&self.hosts[0], &self.hosts[self.old_hosts])?;
             if self.old_hosts == 0 {
-                cluster::use_new_features(&self.hosts[0])?;
+                cluster::finish_upgrade(&self.hosts[0])?;
             }
         }
         Ok(())
