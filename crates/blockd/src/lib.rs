@@ -13,8 +13,7 @@
 //! - The **control** thread ([`control`]) runs a tokio runtime for everything that may be slow: requests to
 //!   metad, the admin API and signals.
 //! - The **monitoring** thread ([`monitoring`]) serves the metrics over HTTPS, and tests the links and drives on request.
-//! - Short-lived threads find, open and lock drives ([`shard::device`]), convert those of release 0.1.0, and then hand
-//!   them to a shard.
+//! - Short-lived threads find, open and lock drives ([`shard::device`]), and then hand them to a shard.
 //! - Two threads talk to Redis, if the read cache is shared.
 //! - One thread per drive executes its discards.
 //! - One thread per connected hypervisor handles its vhost-user messages ([`shard::export::vhost_user`]).
@@ -27,7 +26,6 @@
 
 pub mod config;
 pub mod control;
-mod convert;
 pub mod monitoring;
 pub mod orders;
 pub mod shard_count;

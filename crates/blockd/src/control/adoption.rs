@@ -4,7 +4,7 @@
 //! an interrupted adoption by running the command again.
 
 use super::member::Member;
-use super::mount::{MountError, convert_slices};
+use super::mount::MountError;
 use crate::tools::format;
 use api::v1::{AdoptDriveRequest, MountHistory};
 use proto::limits::LEASE_EXPIRY_WAIT;
@@ -42,7 +42,6 @@ pub(super) fn adopt(member: &Member, path: &Path, check_only: bool) -> Result<()
 
     // This node does not know the read leases that the previous owner has granted, so they must expire first.
     std::thread::sleep(Duration::from_nanos(LEASE_EXPIRY_WAIT.0));
-    convert_slices(member, path, slices.iter().map(|(slice, superblock)| (slice, superblock.node)))?;
     // The first slice goes last, because its owner decides whether the next attempt comes here again.
     for (slice, _) in slices.iter().rev() {
         format::set_owner(slice, member.node)

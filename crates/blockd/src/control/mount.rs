@@ -1,7 +1,7 @@
 //! Mounting drives.
 //!
 //! A mount claims the drive within this process, locks it against other processes, checks its superblock,
-//! queues it for registration with metad, converts an old format and hands it to the shard.
+//! queues it for registration with metad, and hands it to the shard.
 //! These steps block, so they run outside the control thread's runtime. At startup, [`super::search`]
 //! decides what to mount.
 //!
@@ -10,11 +10,10 @@
 use super::member::Member;
 use super::metad_client::CallError;
 use super::pools;
-use crate::convert::convert;
 use crate::state_dir::StateError;
 use crate::tools::format::{self, FormatError, SuperblockError, remedy};
 use platform::locked;
-use proto::{DriveId, MountId, NodeId};
+use proto::{DriveId, MountId};
 use shard::device::claims::{Claim, Claims};
 use shard::device::{self, Access, DeviceError, Drive};
 use shard::to_shard::ToShard;
@@ -262,28 +261,6 @@ fn register(member: &Member, slices: &mut [(Drive, Superblock)], pool: &str) -> 
     Ok(())
 }
 
-/// Converts the slices that release 0.1.0 has written, in parallel. Each comes with the node that it must belong to.
-pub(super) fn convert_slices<'a>(
-    member: &Member,
-    path: &Path,
-    slices: impl Iterator<Item = (&'a Drive, NodeId)>,
-) -> Result<(), MountError> {
-    let convert_one = |slice: &Drive, owner: NodeId| -> Result<(), MountError> {
-        let result = convert(slice, (member.cluster, owner))
-            .map_err(|source| MountError::Io { path: path.into(), source })?;
-        // A device that has failed may have lost its cache, with writes that the next attempt would take for granted.
-        if result.as_ref().is_err_and(Failure::is_device_fault) {
-            member.state.set_failed(&slice.id.to_string())?;
-        }
-        result.map_err(|source| MountError::Failed { path: path.into(), source })
-    };
-    std::thread::scope(|scope| {
-        let threads =
-            Vec::from_iter(slices.map(|(slice, owner)| scope.spawn(move || convert_one(slice, owner))));
-        threads.into_iter().try_for_each(|thread| thread.join().expect("conversions do not panic"))
-    })
-}
-
 /// Mounts a claimed drive and waits for the result, without a limit if `timeout` is `None`.
 fn mount(
     member: &Member,
@@ -306,7 +283,6 @@ fn mount(
     }
     drop(claim);
     register(member, &mut slices, pool)?;
-    convert_slices(member, path, slices.iter().map(|(slice, _)| (slice, member.node)))?;
     // Nothing may fail once the first slice is with its shard.
     let mount_ids: io::Result<Vec<u64>> = slices.iter().map(|_| platform::random_u64()).collect();
     let mount_ids = mount_ids.map_err(|source| MountError::Io { path: path.into(), source })?;

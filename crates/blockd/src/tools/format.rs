@@ -199,9 +199,6 @@ pub fn read_superblock(file: &File) -> io::Result<Result<Superblock, Failure>> {
 }
 
 fn newest_superblock(file: &Reader) -> io::Result<Result<Superblock, Failure>> {
-    if let Some(found) = crate::convert::unconverted(file) {
-        return Ok(Ok(found));
-    }
     Ok(newest_copy(file)?.map(|(_, superblock)| superblock))
 }
 

@@ -28,12 +28,8 @@ pub fn inspect(drive: Drive, slice: u8) -> anyhow::Result<Value> {
     let drive = drive.with_context(|| {
         format!("there is no such slice; the drive has {}, and they are numbered from 0", first.slice_count())
     })?;
-    let is_unconverted = crate::convert::unconverted(&Reader::new(&drive)?).is_some();
-    let (file, old_damage) = crate::convert::preview(&drive)?;
-    let superblock = match file.overlay.get(&0).and_then(|page| Superblock::decode(page.bytes())) {
-        Some(previewed) => previewed?,
-        None => drive_superblock(&drive)?,
-    };
+    let file = Reader::new(&drive)?;
+    let superblock = drive_superblock(&drive)?;
     let read = &mut |offset, pages: u32| file.read_pages(offset, pages as usize).map(proto::PageBuf::freeze);
     let table = Table::read(&superblock, read);
     let on_device = |page: u64| drive.offset + page * BLOCK as u64;
@@ -43,7 +39,6 @@ pub fn inspect(drive: Drive, slice: u8) -> anyhow::Result<Value> {
         "schema": "drive.inspect/2",
         "path": drive.path.display().to_string(),
         "size": size,
-        "pending_conversion": is_unconverted.then(|| json!({ "damage": old_damage.map(|failure| failure.to_string()) })),
         "offset": drive.offset,
         "regions": regions,
         "superblock": describe_superblock(&superblock),

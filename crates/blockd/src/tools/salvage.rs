@@ -229,9 +229,6 @@ fn name(drive: &Drive) -> String {
 
 /// Reads the superblock leniently, because one intact copy is enough.
 fn lenient_superblock(file: &Reader) -> anyhow::Result<Superblock> {
-    if let Some(found) = crate::convert::unconverted(file) {
-        return Ok(found);
-    }
     let copies = &mut |at, blocks: u32| Ok::<_, io::Error>(read(file, at, blocks as usize).freeze());
     Ok(superblock(copies).map_err(|error| anyhow::anyhow!("{error}"))?.1)
 }
@@ -277,7 +274,7 @@ fn search_slice(drive: &Drive) -> Option<Superblock> {
 impl Source {
     /// Mounts a drive normally, and falls back to the store's salvage mode if that fails.
     fn open(drive: Drive, boot_id: [u8; 16]) -> anyhow::Result<(ClusterId, Source)> {
-        let (file, old_damage) = crate::convert::preview(&drive)?;
+        let file = Reader::new(&drive)?;
         let header =
             lenient_superblock(&file).map_err(|error| anyhow::anyhow!("{}: {error}", name(&drive)))?;
         anyhow::ensure!(header.drive == drive.id, "{}: holds {} instead", name(&drive), header.drive);
@@ -292,7 +289,7 @@ impl Source {
             now: Time(0),
         };
         let (store, damage) = match mount_store(&drive, &file, Store::new(params), true) {
-            Ok(store) => (store, old_damage.map(|failure| format!("{}: {failure}", name(&drive)))),
+            Ok(store) => (store, None),
             Err(reason) => {
                 // A device that was cut off within a slice, or within the space that was added later, still has the rest.
                 let has_start = drive.size >= header.layout.pages * BLOCK as u64;

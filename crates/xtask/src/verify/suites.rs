@@ -213,7 +213,7 @@ pub const SUITES: &[Suite] = &[
         needs_root: true,
         needs: &[Need::Programs, Need::Package, Need::PreviousPackage],
         queue: Queue::Platforms,
-        work: Work::Tests(&["blockd::convert::", "e2e::upgrade::", "hosts::ansible::upgrade::"]),
+        work: Work::Tests(&["e2e::upgrade::", "hosts::ansible::upgrade::"]),
     },
     Suite {
         name: "hosts",

@@ -5,8 +5,8 @@
 
 use super::Drive;
 use proto::limits::BLOCK;
-use proto::{DriveId, PageBuf, Payload};
-use std::collections::{BTreeMap, BTreeSet};
+use proto::{DriveId, PageBuf};
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::{FileExt, FileTypeExt};
@@ -83,8 +83,6 @@ pub struct Reader {
     pub file: File,
     /// The byte offset of the slice on the device.
     pub start: u64,
-    /// Pages that are read instead of those on the drive, by their byte offsets within the slice.
-    pub overlay: BTreeMap<u64, Payload>,
 }
 
 impl Reader {
@@ -95,20 +93,12 @@ impl Reader {
 
     /// Returns a reader for the part of `file` from the byte offset `start` on.
     pub fn at(file: File, start: u64) -> Reader {
-        Reader { file, start, overlay: BTreeMap::new() }
+        Reader { file, start }
     }
 
     /// Fills `bytes` with whole pages from the byte `offset` within the slice.
     pub fn read_exact_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
-        if self.overlay.range(offset..offset + bytes.len() as u64).count() * BLOCK < bytes.len() {
-            self.file.read_exact_at(bytes, self.start + offset)?;
-        }
-        for (at, to) in (offset..).step_by(BLOCK).zip(bytes.chunks_exact_mut(BLOCK)) {
-            if let Some(page) = self.overlay.get(&at) {
-                to.copy_from_slice(page.bytes());
-            }
-        }
-        Ok(())
+        self.file.read_exact_at(bytes, self.start + offset)
     }
 
     /// Reads 4 KiB pages from the byte `offset` within the slice.

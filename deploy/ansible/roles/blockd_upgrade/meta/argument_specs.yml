@@ -12,10 +12,6 @@ argument_specs:
         description: Do not ask `node ok-to-stop`, which never agrees in a cluster with fewer than three hosts.
         type: bool
         default: false
-      blockd_upgrade_allow_drive_conversion:
-        description: Accept that an upgrade from 0.1.0 converts the drives, and that 0.1.0 does not protect idle guests.
-        type: bool
-        default: false
       blockd_upgrade_timeout:
         description: Seconds to wait for the cluster to be healthy, before and after each node.
         type: int

@@ -22,13 +22,6 @@
           {{ blockd_upgrade_node if blockd_package_host.has_node and not blockd_upgrade_allow_interruption | bool else '' }}
         timeout: "{{ blockd_upgrade_timeout }}"
 
-    - name: Accept the risks of an upgrade from 0.1.0
-      ansible.builtin.copy:
-        content: ""
-        dest: /etc/blockd/allow-drive-conversion
-        mode: "0644"
-      when: blockd_upgrade_allow_drive_conversion | bool
-
     - name: Restart the node with the new version
       block:
         - name: Turn maintenance on
@@ -70,7 +63,7 @@
           changed_when: false
           when: blockd_package_host.has_node and not ansible_check_mode
 
-        # Converting a large drive may take longer than `down_out`, after which its replicas would be rebuilt elsewhere.
+        # Mounting a large drive may take longer than `down_out`, after which its replicas would be rebuilt elsewhere.
         - name: Wait until the node's drives serve again
           blockd.cluster.health:
             accept: "{{ blockd_upgrade_accept + ['NODE_MAINTENANCE'] }}"
