@@ -88,8 +88,6 @@ impl ReadPage for Recomputed {
 enum Trust {
     /// The replica is stale, lags behind the others, or is on a damaged drive.
     Low,
-    /// The replica is known to have lost a write in a power failure.
-    Lost,
     /// The drive has had a power failure, so the replica may have lost unflushed writes.
     Doubt,
     Full,
@@ -829,8 +827,6 @@ fn copies(
             newest.in_sync().any(|member| replica_of(member).is_some_and(|o| o.source == candidate.source));
         if !in_sync || source.damage.is_some() || Some(rank(candidate)) != best {
             Trust::Low
-        } else if source.store.has_lost_write(branch, candidate.replica.chunk) {
-            Trust::Lost
         } else if source.store.in_doubt().contains(&branch) {
             Trust::Doubt
         } else {

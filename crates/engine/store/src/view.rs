@@ -321,10 +321,6 @@ impl Store {
     pub fn uncompared(&self) -> Vec<BranchId> {
         self.cx.replayed().map_or_else(Vec::new, |disk| disk.records.uncompared_branches())
     }
-    /// Returns true if a mount in format 7 dropped a large write of this replica that other replicas may still have.
-    pub fn has_lost_write(&self, branch: BranchId, chunk: ChunkIndex) -> bool {
-        self.find_replica(branch, chunk).is_some_and(|replica| replica.record.lost != Version::ZERO)
-    }
     /// Returns a replica's incarnation and the number of its stored chunk configuration.
     pub fn replica(&self, branch: BranchId, chunk: ChunkIndex) -> Option<(Incarnation, ConfigNumber)> {
         let record = &self.find_replica(branch, chunk)?.record;

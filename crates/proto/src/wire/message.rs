@@ -443,9 +443,6 @@ pub struct FenceReport {
     pub in_doubt: bool,
     /// Whether the drive was mounted uncleanly since its replicas were last compared with their peers.
     pub uncompared: bool,
-    /// If the drive is in doubt: for each chunk, the oldest write that recovery dropped because its data was
-    /// missing. If another replica knows that write to be durable, this drive has lost flushed data.
-    pub lost_writes: Vec<(ChunkIndex, Version)>,
     /// The watermarks that the drive has stored.
     pub watermarks: Watermarks,
     /// The extents that were written, discarded or resynced above the durable watermark. One report has at

@@ -15,10 +15,8 @@ use proto::limits::{BLOCK, BLOCKS_PER_EXTENT, DRIVE_MIN, EXTENT, JOURNAL_DIVISOR
 pub const SUPERBLOCK_PAGES: u64 = 16;
 /// The longest batch header in pages.
 pub const HEADER_PAGES_MAX: usize = 4;
-/// The most regions of a drive.
+/// The most regions of a drive, and the most areas of its table log.
 pub const REGIONS_MAX: usize = 64;
-/// The most areas of the table log. A drive that was converted from format 7 has two in its first region.
-pub const LOG_AREAS_MAX: usize = REGIONS_MAX + 1;
 /// The most record slots. Below that, a drive has one for every two extents.
 pub const SLOTS_MAX: u32 = 262_160;
 /// The smallest journal that a test may request, in pages.
@@ -174,7 +172,7 @@ impl Layout {
         if offset < self.end() {
             return Err(LayoutError::Overlap);
         }
-        if self.regions.len() >= REGIONS_MAX || self.log.len() >= LOG_AREAS_MAX {
+        if self.regions.len() >= REGIONS_MAX || self.log.len() >= REGIONS_MAX {
             return Err(LayoutError::TooManyRegions);
         }
         let end =

@@ -82,12 +82,6 @@ pub struct ReplicaRecord {
     /// True if the newest retention list counts the replica as in-sync. It then holds every retained
     /// generation that is sealed.
     pub is_complete: bool,
-    /// The version of the oldest large write that a mount dropped because its data was missing, or zero.
-    /// Only drives that were converted from format 7 have one. It is reset when the branch's doubt ends or a resync of the
-    /// replica begins.
-    pub lost: Version,
-    /// The journal sequence number at which `lost` was last reset.
-    pub clear_seq: u64,
 }
 
 /// Generations covered by one [`RetentionWindow`].
@@ -205,9 +199,6 @@ struct RawReplica {
     member: [RawMember; proto::limits::MEMBERS_MAX],
     complete: U32,
     is_complete: u8,
-    lost_epoch: U32,
-    lost_seq: U64,
-    clear_seq: U64,
 }
 
 #[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
@@ -384,9 +375,6 @@ impl RawReplica {
         raw.number = replica.configuration.number.0.into();
         raw.complete = replica.complete_through.0.into();
         raw.is_complete = u8::from(replica.is_complete);
-        raw.lost_epoch = replica.lost.epoch.0.into();
-        raw.lost_seq = replica.lost.seq.into();
-        raw.clear_seq = replica.clear_seq.into();
         for (raw, member) in raw.member.iter_mut().zip(&replica.configuration.members) {
             raw.drive = member.location.drive.0.into();
             raw.incarnation = member.location.incarnation.0.into();
@@ -423,8 +411,6 @@ impl RawReplica {
             configuration,
             complete_through: Generation(self.complete.get()),
             is_complete: self.is_complete != 0,
-            lost: Version::new(Epoch(self.lost_epoch.get()), self.lost_seq.get()),
-            clear_seq: self.clear_seq.get(),
         })
     }
 }
@@ -525,7 +511,7 @@ mod tests {
             let replica = Slot::Replica(ReplicaRecord {
                 branch: BranchId(numbers[0]), chunk: ChunkIndex(small[0]), incarnation: Incarnation(numbers[1]),
                 configuration: Configuration { number: ConfigNumber(numbers[2]), members: std::iter::repeat_n(member, members).collect() },
-                complete_through: Generation(small[1]), is_complete, lost: Version::new(Epoch(small[2]), numbers[6]), clear_seq: numbers[7],
+                complete_through: Generation(small[1]), is_complete,
             });
             let retained = bits.into_iter().map(|bit| window * GENERATIONS_PER_WINDOW + bit).filter(|g| *g > 0).map(Generation).collect();
             let keep = Slot::Retention(RetentionWindow { branch: BranchId(numbers[3]), window, index: CommitIndex(numbers[4]), retained });

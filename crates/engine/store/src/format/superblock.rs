@@ -8,7 +8,7 @@
 
 use super::crc_without;
 use crate::event::Failure;
-use crate::format::layout::{LOG_AREAS_MAX, Layout, LogArea, REGIONS_MAX, Region, SUPERBLOCK_PAGES};
+use crate::format::layout::{Layout, LogArea, REGIONS_MAX, Region, SUPERBLOCK_PAGES};
 use crate::format::log::LogPoint;
 use arrayvec::ArrayVec;
 use proto::limits::{BLOCK, SLICES_MAX};
@@ -19,7 +19,7 @@ use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout, Unaligne
 
 const MAGIC: [u8; 8] = *b"BLOCKDSB";
 /// The version of the disk format. A drive with any other version is refused.
-pub const VERSION: u16 = 8;
+pub const VERSION: u16 = 9;
 /// The incompatible feature bits that this code supports. Any other such bit prevents mounting. Unknown
 /// *compatible* bits are preserved and ignored.
 pub const KNOWN_INCOMPATIBLE: u64 = INCOMPATIBLE_SLICED;
@@ -149,7 +149,7 @@ struct Raw {
     reserved: [u8; 11],
     mounts: [U64; MOUNTS_MAX],
     regions: [RawRegion; REGIONS_MAX],
-    log: [RawArea; LOG_AREAS_MAX],
+    log: [RawArea; REGIONS_MAX],
 }
 
 const _: () = assert!(size_of::<Raw>() <= BLOCK);

@@ -9,7 +9,7 @@ use crate::context::{Context, Phase};
 use crate::event::{Effect, Source};
 use crate::format::slot::{BranchRecord, ReplicaRecord, RetentionRecord};
 use crate::ids::ReplicaIndex;
-use crate::replica::records::{AttemptState, BlockSet, Branch, Replica};
+use crate::replica::records::{AttemptState, BlockSet, Branch};
 use crate::state::Disk;
 use crate::store::Store;
 use crate::table::TableEntry;
@@ -223,7 +223,6 @@ impl Store {
         self.adopt_epoch(scope)?;
         let cx = &mut self.cx;
         cancel_unordered(cx, &[replica]);
-        clear_lost_write(cx, replica);
         let ResyncAttempt { number, generation, size, .. } = *attempt;
         let records = &mut cx.disk_mut().records;
         records.begin_attempt(
@@ -287,7 +286,6 @@ fn end_doubt(cx: &mut Context, scope: &Scope) -> Result<(), Refusal> {
     let seq = cx.disk().journal.next_seq();
     let branch = branch_mut(cx, scope.branch)?;
     branch.record.clear_seq = seq;
-    branch.replica_list().into_iter().for_each(|replica| clear_lost_write(cx, replica));
     Ok(())
 }
 
@@ -298,17 +296,6 @@ fn mark_compared(cx: &mut Context, scope: &Scope) -> Result<(), Refusal> {
     let branch = branch_mut(cx, scope.branch)?;
     (branch.record.compared_seq, branch.uncompared) = (seq, false);
     Ok(())
-}
-
-/// Forgets that a mount in format 7 dropped a large write of this replica.
-fn clear_lost_write(cx: &mut Context, replica: ReplicaIndex) {
-    let seq = cx.disk().journal.next_seq();
-    let Replica { record, slot, .. } = cx.disk_mut().records.replica_mut(replica);
-    if record.lost != Version::ZERO {
-        (record.lost, record.clear_seq) = (Version::ZERO, seq);
-        let (branch, slot) = (record.branch, *slot);
-        cx.queue_slot(branch, slot, Completion::None);
-    }
 }
 
 /// Updates a branch's record or creates it. A new record is journaled now, because it must precede the
@@ -351,8 +338,6 @@ fn upsert_replica(cx: &mut Context, branch: BranchId, chunk: &ChunkRecord) {
             configuration: chunk.configuration.clone(),
             complete_through: Generation(0),
             is_complete: false,
-            lost: Version::ZERO,
-            clear_seq: 0,
         }),
     };
     cx.queue_slot(branch, slot, Completion::None);
@@ -409,13 +394,10 @@ fn fence_report(disk: &Disk, branch: BranchId, fence: u32) -> Option<FenceReport
     let branch = disk.records.branch(branch)?;
     let (in_doubt, watermarks) = (branch.in_doubt, branch.record.watermarks);
     let mut runs: Vec<ReportedRun> = Vec::new();
-    let (mut chunks, mut lost_writes) = (Vec::new(), Vec::new());
+    let mut chunks = Vec::new();
     for (&chunk, &index) in &branch.replicas {
         let replica = disk.records.replica(index);
         chunks.push((chunk, replica.record.incarnation));
-        if in_doubt && replica.record.lost != Version::ZERO {
-            lost_writes.push((chunk, replica.record.lost));
-        }
         // A 1 TiB volume has 16 million extents, and few of its chunks were written since the last flush.
         if replica.newest <= watermarks.durable {
             continue;
@@ -440,7 +422,6 @@ fn fence_report(disk: &Disk, branch: BranchId, fence: u32) -> Option<FenceReport
         fence,
         in_doubt,
         uncompared: branch.uncompared,
-        lost_writes,
         watermarks,
         runs,
         more: false,
@@ -449,14 +430,13 @@ fn fence_report(disk: &Disk, branch: BranchId, fence: u32) -> Option<FenceReport
     })
 }
 
-/// Splits a report into frames of at most `limit` runs and chunks. Only the last frame lists the chunks and
-/// the lost writes.
+/// Splits a report into frames of at most `limit` runs and chunks. Only the last frame lists the chunks.
 fn split_report(mut report: FenceReport, limit: usize) -> Vec<FenceReport> {
     let mut parts = vec![];
     while !report.runs.is_empty() && report.runs.len() + report.chunks.len() > limit {
         let rest = report.runs.split_off(report.runs.len().min(limit));
         let runs = std::mem::replace(&mut report.runs, rest);
-        let head = FenceReport { runs, more: true, chunks: vec![], lost_writes: vec![], ..report };
+        let head = FenceReport { runs, more: true, chunks: vec![], ..report };
         parts.push(head);
     }
     parts.push(report);

@@ -493,7 +493,7 @@ fn a_repeated_fence_cancels_large_and_blocked_writes() {
 
 #[test]
 fn an_older_format_version_is_refused() {
-    for old in 1..=7 {
+    for old in 1..=8 {
         let mut medium = medium();
         let mut page = medium.get(0, 1).bytes().to_vec();
         page[12] = old;

@@ -19,7 +19,7 @@ fn values(extent: u32) -> [u64; 16] {
     std::array::from_fn(|block| u64::from(extent) * 16 + block as u64 + 1)
 }
 
-/// The hash of format 7. Replicas in both formats are compared during an upgrade.
+/// The reference hash. It must not change, because different builds compare their replicas during an upgrade.
 fn hash(words: impl IntoIterator<Item = u64>) -> u64 {
     words.into_iter().fold(0, |hash, word| proto::checksum::xxh3(hash, &word.to_le_bytes()))
 }
@@ -103,7 +103,7 @@ fn the_manifest_of_whole_homes_needs_no_checksum_pages() {
 }
 
 #[test]
-fn manifests_and_digests_have_the_hashes_of_format_7_with_any_cache() {
+fn manifests_and_digests_have_the_reference_hashes_with_any_cache() {
     for parent in [false, true] {
         let (mut bench, entries) = mixed(parent);
         let digest = |versioned: u64| {

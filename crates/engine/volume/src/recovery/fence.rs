@@ -9,7 +9,7 @@
 //! its report is outdated, and all drives are fenced again under a new fence number.
 
 use crate::context::{Context, Phase};
-use crate::index::{DriveIx, SlotSet, Table};
+use crate::index::{DriveIx, Table};
 use crate::membership::chunk::Replica;
 use crate::membership::failure_detector::chunks_in_doubt;
 use crate::rpc::{MetaPurpose, Purpose, backoff};
@@ -17,7 +17,6 @@ use proto::bugs::Bug;
 use proto::control::MetaRequest;
 use proto::message::{FenceReport, ReportedRun, Request};
 use proto::{ChunkIndex, Refusal, Set, Span, Time};
-use std::collections::BTreeMap;
 
 /// The delay after a drive has refused a fence.
 const REFUSED_RETRY: Span = Span::millis(200);
@@ -118,37 +117,11 @@ impl Recovery {
         if cx.members.required_drives().any(|drive| self.report(drive).is_none()) {
             return false;
         }
-        self.find_lost_durable_writes(cx);
         let mut deficient = cx.members.deficient().iter().map(|&chunk| &cx.members[chunk]);
         let in_doubt = cx.members.required_drives().filter(|&drive| cx.peers[drive].in_doubt);
         let mut in_doubt = in_doubt.flat_map(|drive| cx.members.in_sync_on(drive));
         !deficient.any(|chunk| chunk.replicas(chunk.required).any(|replica| replica.deficient))
             && !in_doubt.any(|(chunk, replica)| self.is_outvoted(cx, chunk, replica))
-    }
-
-    /// Finds replicas that discarded a damaged write at mount, taking it for unflushed, although another
-    /// replica knows it to be durable. Reconciliation does not look below the durable watermark, so such a
-    /// replica must be resynced. If all replicas of a chunk lost a write, there is no better copy and they
-    /// all stay.
-    fn find_lost_durable_writes(&self, cx: &mut Context) {
-        let reports = || cx.members.required_drives().filter_map(|drive| Some((drive, self.report(drive)?)));
-        let durable = reports().map(|(_, report)| report.watermarks.durable).max().unwrap_or_default();
-        let mut affected: BTreeMap<ChunkIndex, SlotSet> = BTreeMap::new();
-        for (drive, report) in reports() {
-            for &(chunk, _) in report.lost_writes.iter().filter(|(_, version)| *version <= durable) {
-                if let Some(slot) = cx.members.get(chunk).and_then(|chunk| chunk.slot_of(drive)) {
-                    affected.entry(chunk).or_default().insert(slot);
-                }
-            }
-        }
-        for (chunk, slots) in affected {
-            let required = cx.members[chunk].required;
-            if !slots.is_superset(required) {
-                for slot in (required & slots).iter() {
-                    cx.dirty |= cx.members.mark_lost_durable(chunk, slot);
-                }
-            }
-        }
     }
 
     /// Whether the replica is in doubt while a majority of the copies is not. It is then dropped and

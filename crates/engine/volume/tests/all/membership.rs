@@ -553,30 +553,6 @@ fn recovery_stops_waiting_for_a_member_when_the_operator_accepts_the_loss() {
 }
 
 #[test]
-fn a_drive_that_lost_a_durable_write_is_resynced() {
-    let mut world = written_world(5, 1);
-    submit(&mut world, 0, GuestOp::Flush);
-    world.run_rounds(10);
-    write(&mut world, 0, 90, 2);
-    world.run_rounds(10);
-    submit(&mut world, 0, GuestOp::Flush);
-    world.run_rounds(10);
-    world.kill_session(0);
-    // All nodes lose power. Node 3 finds a flushed journal entry corrupt and discards it.
-    world.power_off(&[1, 2, 3]);
-    let d = world.drive_of(3);
-    let lost = d.current.remove(&(0, 5)).unwrap().version;
-    d.stable.remove(&(0, 5));
-    d.lost = Some(lost);
-    assert!(world.nodes[&NodeId(2)].drives[0].watermarks.durable >= lost);
-    let host = world.attach(NodeId(2), SessionKind::Guest);
-    world.run_rounds(400);
-    assert!(world.hosts[host].session.is_serving());
-    assert_eq!((state(&world, 0, 3), world.nodes[&NodeId(3)].drives[0].value(0, 5)), (Some(InSync), 1));
-    world.check_replicas_equal().unwrap();
-}
-
-#[test]
 fn a_member_is_promoted_only_after_the_others_have_flushed() {
     let mut world = written_world(5, 1);
     submit(&mut world, 0, GuestOp::Flush);

@@ -238,7 +238,6 @@ fn report() -> impl Strategy<Value = FenceReport> {
             fence,
             in_doubt,
             uncompared: !in_doubt,
-            lost_writes: vec![(ChunkIndex(fence), v)],
             watermarks: Watermarks { committed: v, durable: v },
             more: fence % 2 == 1,
             runs: es

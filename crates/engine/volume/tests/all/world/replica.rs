@@ -102,8 +102,6 @@ pub struct Drive {
     /// The configurations received so far, as (chunk, number).
     pub configurations_received: Vec<(u32, ConfigNumber)>,
     pub refuse_writes: Option<Refusal>,
-    /// The version of a write in chunk 0 that the drive reports as discarded during its mount.
-    pub lost: Option<Version>,
     /// Bad blocks that were already reported to a session.
     pub reported_bad: BTreeSet<(u32, u32)>,
 }
@@ -239,7 +237,6 @@ impl Drive {
             fence,
             in_doubt: self.in_doubt,
             uncompared: false,
-            lost_writes: self.lost.into_iter().map(|v| (ChunkIndex(0), v)).collect(),
             watermarks: self.watermarks,
             runs,
             more: false,
@@ -345,7 +342,7 @@ impl Drive {
                 vec![]
             }
             Request::ClearDoubt => {
-                (self.in_doubt, self.lost) = (false, None);
+                self.in_doubt = false;
                 vec![frame(Reply::Done)]
             }
             Request::Read { view: View::At(g), .. } if self.withdrawn.contains(&g) => {
