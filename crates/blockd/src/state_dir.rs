@@ -17,6 +17,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::Duration;
 
+// The packages do not read the drives, so the state format must also tell them of a new disk format.
+const _: () = assert!(
+    matches!((store::format::superblock::VERSION, platform::state_format::STATE_FORMAT), (9, 7..)),
+    "raise STATE_FORMAT with the disk format, and enter both numbers here"
+);
+
 /// The file that lists the cluster's nodes, each with the id of its key.
 const MEMBERS: &str = "members";
 

@@ -2,6 +2,7 @@
 //!
 //! The programs need only the C library. A package that is built on Debian 12 therefore also installs on Debian 13.
 
+mod preinst;
 mod proxmox;
 
 use crate::manual;
@@ -22,8 +23,7 @@ pub const PACKAGES: &str = "-p blockd -p metad -p blockctl -p kernel-devices -p 
 const MANUAL_DIR: &str = "usr/share/blockd/docs";
 
 /// The files of `deploy/debian` that are installed unchanged, each with its destination and mode.
-const FILES: [(&str, &str, u32); 21] = [
-    ("preinst", "DEBIAN/preinst", 0o755),
+const FILES: [(&str, &str, u32); 20] = [
     ("postinst", "DEBIAN/postinst", 0o755),
     ("prerm", "DEBIAN/prerm", 0o755),
     ("postrm", "DEBIAN/postrm", 0o755),
@@ -77,7 +77,7 @@ pub struct Options {
 impl Options {
     /// Returns the version of the packages, as Debian writes it.
     pub fn version(&self) -> String {
-        // Debian sorts `0.2.0~dev` before `0.2.0`, as Cargo does with `0.2.0-dev`.
+        // Debian sorts `0.3.0~dev` before `0.3.0`, as Cargo does with `0.3.0-dev`.
         self.version.clone().unwrap_or(env!("CARGO_PKG_VERSION").replace('-', "~"))
     }
 
@@ -114,6 +114,7 @@ pub fn build(options: &Options) -> Result<PathBuf> {
     for (source, destination, mode) in FILES {
         tree.write(destination, fs::read(Path::new("deploy/debian").join(source))?, mode)?;
     }
+    tree.write("DEBIAN/preinst", preinst::script(), 0o755)?;
     for (dir, name) in MONITORING_FILES {
         let content = fs::read(Path::new(dir).join(name))?;
         tree.write(&format!("usr/share/blockd/monitoring/{name}"), content, 0o644)?;

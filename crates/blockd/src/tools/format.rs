@@ -260,8 +260,9 @@ pub fn remedy(failure: &Failure) -> &'static str {
         }
         Failure::Shrunk { .. } => "Nothing was changed. Restore the device to its original size",
         Failure::UnsupportedVersion(_) => {
-            "Nothing was changed. Run the blockd version that wrote it, or reformat it (blockctl drive add \
-             --force=REASON) and let the other replicas refill it"
+            "Nothing was changed. Only the build that wrote the drive can read it. Back up or export its volumes \
+             with that build, and restore them with this one: see \"Move to a new cluster\" in \
+             docs/guides/upgrade.md. To erase the drive: blockctl drive add --force=REASON"
         }
         Failure::DuplicateId => {
             "The drive that was mounted first keeps serving. Remove the copy, or reformat it: blockctl \

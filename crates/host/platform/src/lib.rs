@@ -12,7 +12,7 @@
 //! - [`metrics`] renders the `/metrics` page.
 //! - [`network`] checks this host's addresses, and measures the path to a peer.
 //! - [`priority`] raises the scheduling priority of latency-sensitive threads.
-//! - [`state_dir`] is the locked directory in which a daemon keeps its state.
+//! - [`state_dir`] is the locked directory in which a daemon keeps its state, and [`state_format`] numbers its format.
 //!
 //! The crate root holds the helpers for starting and ending a process, the wall clock and random ids.
 #![deny(unsafe_code)]
@@ -35,6 +35,7 @@ pub mod process;
 pub mod redis;
 pub mod reserve;
 pub mod state_dir;
+pub mod state_format;
 
 pub use address::{Address, OptionalPort, Resolver};
 
@@ -43,6 +44,9 @@ use serde::{Deserialize, Serialize};
 use std::process::ExitCode;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+/// The exit code for a state directory of another format (`EX_CONFIG`). The systemd units do not restart after it.
+const EXIT_OTHER_FORMAT: u8 = 78;
 
 /// Output format of the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, Default, clap::ValueEnum)]
@@ -66,7 +70,10 @@ pub fn finish(result: anyhow::Result<ExitCode>) -> ExitCode {
                 eprintln!("cause: {cause}");
             }
         }
-        ExitCode::FAILURE
+        match error.downcast_ref() {
+            Some(state_dir::StateError::Format { .. }) => ExitCode::from(EXIT_OTHER_FORMAT),
+            _ => ExitCode::FAILURE,
+        }
     })
 }
 
@@ -136,11 +143,18 @@ pub fn random_u128() -> std::io::Result<u128> {
     Ok(u128::from(random_u64()?) << 64 | u128::from(random_u64()?))
 }
 
-/// Returns the text of `--version`: the build version and the supported feature levels.
+/// Returns the text of `--version`: the build version, the supported feature levels and the state format.
 #[must_use]
 pub fn long_version() -> &'static str {
     static TEXT: std::sync::OnceLock<String> = std::sync::OnceLock::new();
-    TEXT.get_or_init(|| format!("{}\nfeature levels: {}", proto::compat::VERSION, proto::compat::SUPPORTED))
+    TEXT.get_or_init(|| {
+        format!(
+            "{}\nfeature levels: {}\nstate format: {}",
+            proto::compat::VERSION,
+            proto::compat::SUPPORTED,
+            state_format::STATE_FORMAT
+        )
+    })
 }
 
 /// Locks `mutex` even if it is poisoned. A panic aborts a daemon, so that happens only in tests.

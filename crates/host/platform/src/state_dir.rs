@@ -1,5 +1,6 @@
-//! A daemon's state directory: its lock, its files and the recorded listen addresses.
+//! A daemon's state directory: its lock, its format, its files and the recorded listen addresses.
 
+use crate::state_format::{REMEDY, STATE_FORMAT};
 use crate::{files, reserve};
 use std::fs::{DirBuilder, File, OpenOptions};
 use std::io;
@@ -11,6 +12,11 @@ use std::time::Duration;
 /// How long a new process waits for the previous one to release the directory.
 pub const LOCK_WAIT: Duration = Duration::from_secs(10);
 
+/// The file that holds the directory's [`STATE_FORMAT`] in decimal.
+const FORMAT_FILE: &str = "format";
+/// A directory with any of these files belongs to a cluster.
+const MEMBER_FILES: [&str; 3] = ["credential.pem", "metad.redb", "node.toml"];
+
 /// An error in the state directory.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the error messages explain the fields")]
@@ -21,6 +27,11 @@ pub enum StateError {
     /// Another process holds the lock.
     #[error("{0}: another {1} is using this directory. Stop it, or configure a different state_dir")]
     InUse(PathBuf, &'static str),
+    /// An older or a newer build has written the directory.
+    #[error(
+        "{path} has {found}, but this build reads only state format {STATE_FORMAT}. Nothing was changed. {REMEDY}"
+    )]
+    Format { path: PathBuf, found: String },
     /// A file could not be parsed.
     #[error("{path}: the file is corrupt: {detail}. Correct this text file, or restore it from a backup")]
     Damaged { path: PathBuf, detail: String },
@@ -42,12 +53,14 @@ impl LockedDir {
     /// Creates the directory if necessary, and locks it for the program `daemon`.
     ///
     /// # Errors
-    /// Fails if the directory is inaccessible, or stays locked for `wait`.
+    /// Fails if the directory is inaccessible, or stays locked for `wait`. A directory of another format is refused
+    /// before anything in it changes.
     pub fn open(path: &Path, daemon: &'static str, wait: Duration) -> Result<LockedDir, StateError> {
         let at = |path: &Path| {
             let path = path.to_path_buf();
             move |source| StateError::Io { path, source }
         };
+        check_format(path)?;
         DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(at(path))?;
         let file = path.join("lock");
         let mut options = OpenOptions::new();
@@ -55,7 +68,12 @@ impl LockedDir {
         if !files::lock(&lock, wait).map_err(at(&file))? {
             return Err(StateError::InUse(path.into(), daemon));
         }
-        Ok(LockedDir { path: path.into(), _lock: lock })
+        let dir = LockedDir { path: path.into(), _lock: lock };
+        // Check again, because another build may have held the lock meanwhile.
+        if !check_format(path)? {
+            dir.write(FORMAT_FILE, &format!("{STATE_FORMAT}\n"))?;
+        }
+        Ok(dir)
     }
 
     /// Returns the path of the directory.
@@ -95,6 +113,24 @@ impl LockedDir {
         let last = self.read(name)?.and_then(|t| t.trim().parse::<SocketAddr>().ok());
         Ok(last.filter(|l| l.ip() == configured.ip()).unwrap_or(configured))
     }
+}
+
+/// Refuses a directory of another format. Returns whether the format is recorded, which it is not in a new directory.
+///
+/// The number has a file of its own, because opening metad's database can already write to it, and because
+/// `deploy/debian/preinst` makes the same check without the programs.
+fn check_format(dir: &Path) -> Result<bool, StateError> {
+    let path = dir.join(FORMAT_FILE);
+    let recorded = files::read_optional(&path).map_err(|source| StateError::Io { path, source })?;
+    let found = match recorded {
+        Some(text) if text.trim() == STATE_FORMAT.to_string() => return Ok(true),
+        Some(text) => format!("state format {}", text.trim()),
+        None if MEMBER_FILES.iter().any(|name| dir.join(name).exists()) => {
+            "the state of version 0.2.0 or earlier".into()
+        }
+        None => return Ok(false),
+    };
+    Err(StateError::Format { path: dir.into(), found })
 }
 
 #[cfg(test)]

@@ -14,6 +14,7 @@ use super::database_file::DatabaseFile;
 use super::encoding::{self, DecodeError};
 use super::types::{LogId, StoredMembership, Vote};
 use meta::{KeyChange, Row, Table};
+use platform::state_format::{REMEDY, STATE_FORMAT};
 use redb::{Database, Durability, ReadableDatabase, ReadableTable, ReadableTableMetadata, TableDefinition};
 use std::ops::RangeBounds;
 use std::path::Path;
@@ -36,9 +37,9 @@ const APPLIED: &str = "applied";
 const MEMBERSHIP: &str = "membership";
 const FORMAT_KEY: &str = "format";
 
-/// Format version of the redb tables. New rows and fields depend on the feature level instead, and do not change it.
-/// A database without a stored version has format 1.
-const FORMAT: u32 = 6;
+/// The database repeats the format of its directory, in case the file alone is copied from elsewhere. A database without
+/// a stored version has format 1.
+const FORMAT: u32 = STATE_FORMAT as u32;
 
 /// How long to wait for the previous owner to close the file.
 const OPEN_WAIT: Duration = Duration::from_secs(10);
@@ -57,9 +58,7 @@ pub enum DatabaseError {
     #[error("the database has a row in unknown table {0}; it was written by a newer metad")]
     UnknownTable(u8),
     #[error(
-        "the metadata database {path} has format {found}, but this metad reads format {FORMAT}. Run the \
-         metad version that wrote it. To discard the cluster instead, move state_dir away and wipe the \
-         drives"
+        "the metadata database {path} has format {found}, but this metad reads format {FORMAT}. {REMEDY}"
     )]
     Format { path: String, found: u32 },
     #[error("the database rejects writes after an error: {0}")]

@@ -8,7 +8,7 @@
 //!
 //! All integers are little-endian.
 //!
-//! 1. The 16-byte magic.
+//! 1. The 15-byte magic, and one byte for the format.
 //! 2. The length (`u32`) and the bytes of the encoded snapshot metadata.
 //! 3. For each row, the key length (`u32`), the value length (`u32`), the key and the value.
 //! 4. The end marker, the number of rows (`u64`), and the CRC-32C of all preceding bytes.
@@ -17,6 +17,7 @@ use super::database::{Applied, DatabaseError, Db, row_key, to_row};
 use super::encoding::{self, DecodeError};
 use super::types::SnapshotMeta;
 use meta::Row;
+use platform::state_format::STATE_FORMAT;
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::os::unix::fs::FileExt;
@@ -24,7 +25,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-const MAGIC: &[u8; 16] = b"blockd-metadata2";
+const MAGIC: &[u8; 15] = b"blockd-metadata";
+/// Counts from the character `0`, because files with `1` and `2` in this place exist.
+const FORMAT: u8 = b'0' + STATE_FORMAT;
 const CURRENT: &str = "snapshot";
 const PART: &str = ".part";
 /// Size of one chunk of a streamed snapshot or backup.
@@ -46,6 +49,10 @@ pub enum SnapshotError {
     Decode(#[from] DecodeError),
     #[error("invalid or corrupt snapshot: {0}")]
     Damaged(&'static str),
+    #[error(
+        "the metadata does not have state format {STATE_FORMAT}, which is the only one that this build reads"
+    )]
+    Format,
 }
 
 /// An open snapshot file.
@@ -264,6 +271,7 @@ impl<T: Write> Checksummed<T> {
     fn begin(&mut self, meta: &SnapshotMeta) -> Result<(), SnapshotError> {
         let head = encoding::put_snapshot_meta(meta);
         self.put(MAGIC)?;
+        self.put(&[FORMAT])?;
         self.put(&length(&head)?.to_le_bytes())?;
         self.put(&head)
     }
@@ -302,6 +310,9 @@ impl<T: Read> Checksummed<T> {
         if self.array()? != *MAGIC {
             return Err(SnapshotError::Damaged("the magic number is wrong"));
         }
+        if self.array()? != [FORMAT] {
+            return Err(SnapshotError::Format);
+        }
         let len = self.number()?;
         if len > VALUE_MAX {
             return Err(SnapshotError::Damaged("a length field is out of range"));
@@ -339,6 +350,17 @@ mod tests {
         assert_eq!(read_meta, meta);
         assert_eq!(rows, db.load().unwrap().0);
         assert_eq!(snapshots.current().unwrap().unwrap().0, meta);
+    }
+
+    #[tokio::test]
+    async fn a_backup_of_another_format_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let snapshots = Snapshots::open(&dir.path().join("s")).unwrap();
+        let (_, backup) = snapshots.write_temporary(&filled(dir.path()).await).unwrap();
+        for format in [b'2', FORMAT + 1] {
+            backup.file.write_all_at(&[format], MAGIC.len() as u64).unwrap();
+            assert!(matches!(read(&backup), Err(SnapshotError::Format)));
+        }
     }
 
     #[tokio::test]

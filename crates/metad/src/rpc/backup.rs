@@ -9,12 +9,13 @@
 use super::internal;
 use super::members::Members;
 use crate::raft::database::Db;
-use crate::raft::snapshot::{self, SnapshotFile, Snapshots};
+use crate::raft::snapshot::{self, SnapshotError, SnapshotFile, Snapshots};
 use crate::raft::types::{LogId, Membership, MetadId, SnapshotMeta, StoredMembership, Vote};
 use api::v1::backup_part::Part;
 use api::v1::{BackupHead, BackupPart, BackupTail};
 use meta::MetaState;
 use openraft::{BasicNode, CommittedLeaderId, Snapshot};
+use platform::state_format::REMEDY;
 use proto::ErrorCode;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
@@ -108,7 +109,13 @@ impl Backups {
 
 /// Verifies a backup file and builds the state from it.
 fn load(file: &SnapshotFile) -> Result<MetaState, Status> {
-    let (_, rows) = snapshot::read(file).map_err(invalid_backup)?;
+    let (_, rows) = snapshot::read(file).map_err(|error| match error {
+        SnapshotError::Format => {
+            let text = ["the backup is from an incompatible build", &error.to_string(), REMEDY];
+            crate::access::refuse(ErrorCode::METADATA_NOT_RESTORED, text)
+        }
+        error => invalid_backup(error),
+    })?;
     MetaState::load(rows).map_err(invalid_backup)
 }
 

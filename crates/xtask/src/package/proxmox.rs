@@ -1,6 +1,6 @@
 //! The package `blockd-pve`, which contains the Proxmox VE storage plugin of `deploy/proxmox`.
 
-use super::{Tree, changelog};
+use super::{Tree, changelog, preinst};
 use anyhow::Result;
 use e2e::Run;
 use std::fs;
@@ -35,6 +35,7 @@ pub fn build(version: &str, time: &str, output: &Path) -> Result<PathBuf> {
     for &(file, destination, mode) in FILES {
         tree.write(destination, fs::read(source.join(file))?, mode)?;
     }
+    tree.write("DEBIAN/preinst", preinst::script(), 0o755)?;
     let modules = Command::new("find").current_dir(source.join("lib")).words("PVE -name *.pm").run()?;
     for module in modules.lines() {
         tree.write(&format!("usr/share/perl5/{module}"), fs::read(source.join("lib").join(module))?, 0o644)?;

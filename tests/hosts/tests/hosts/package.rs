@@ -70,6 +70,7 @@ fn the_package_keeps_its_promises_on_debian_12_and_13() -> Result<()> {
             check_confinement(host)?;
             check_fuse_keeper(host)?;
             check_restarts(host)?;
+            check_other_format(host)?;
             check_shutdown_order(host)?;
             check_purge(host)?;
         }
@@ -152,6 +153,28 @@ fn check_restarts(host: &Host) -> Result<()> {
     wait_for_new(old)?;
     ensure!(socket()? == first_socket, "the NBD socket was closed");
     Ok(())
+}
+
+/// The package refuses a state of another format while the daemons keep running. The daemons refuse it and stay down.
+fn check_other_format(host: &Host) -> Result<()> {
+    let running = || host.sh("systemctl show --property MainPID metad blockd; stat -c %i /usr/bin/blockd");
+    let before = running()?;
+    host.sh("cp /var/lib/metad/format /root/; echo 200 | tee /var/lib/metad/format /var/lib/blockd/format")?;
+    host.upload(&hosts::package()?, "/tmp/same.deb")?;
+    host.shell("dpkg --install /tmp/same.deb")
+        .outcome()?
+        .exit_code(1)?
+        .mentions(&["Move to a new cluster"])?;
+    ensure!(running()? == before, "the refused package has stopped or replaced a daemon");
+
+    host.sh("! systemctl restart metad blockd")?;
+    eventually(60, || {
+        host.sh(
+            "systemctl is-failed metad && systemctl is-failed blockd && ! systemctl is-active blockd.socket",
+        )
+    })?;
+    host.sh("tee /var/lib/metad/format /var/lib/blockd/format < /root/format; systemctl start metad blockd")?;
+    eventually(60, || read(host, "data", 1))
 }
 
 /// A unit with the name of Proxmox VE's, and no dependencies, writes to a volume while it is being stopped.

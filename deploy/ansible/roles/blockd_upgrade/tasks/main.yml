@@ -12,6 +12,40 @@
     fail_msg: "The host must be in the cluster, and the play must have `serial: 1`."
     quiet: true
 
+# This also runs if the versions are equal, because two development builds may differ in their formats.
+- name: Ask the package whether it can read the host's state
+  check_mode: false
+  block:
+    - name: Create a temporary file
+      ansible.builtin.tempfile:
+        suffix: .deb
+      register: blockd_upgrade_probe
+      changed_when: false
+
+    - name: Copy the package to the temporary file
+      ansible.builtin.copy:
+        src: "{{ blockd_package_file }}"
+        dest: "{{ blockd_upgrade_probe.path }}"
+        mode: "0600"
+      changed_when: false
+
+    - name: Check the format of the state
+      ansible.builtin.command:
+        argv:
+          - sh
+          - -ec
+          - 'script=$(dpkg-deb --info "$0" preinst); sh -c "$script" preinst upgrade'
+          - "{{ blockd_upgrade_probe.path }}"
+      changed_when: false
+
+  always:
+    - name: Delete the temporary file
+      ansible.builtin.file:
+        path: "{{ blockd_upgrade_probe.path }}"
+        state: absent
+      changed_when: false
+      when: blockd_upgrade_probe.path is defined
+
 - name: Upgrade the node
   when: blockd_package_host.version != blockd_package_version
   block:

@@ -1,7 +1,37 @@
-//! The commands of a rolling upgrade (`docs/guides/upgrade.md`).
+//! The commands of a rolling upgrade, and the refusal of other formats (`docs/guides/upgrade.md`).
 
 use anyhow::{Result, ensure};
 use e2e::{Host, Json, Run, eventually};
+use platform::state_format::{REMEDY, STATE_FORMAT};
+
+#[test]
+fn the_daemons_refuse_a_state_of_another_format_and_change_nothing() -> Result<()> {
+    let cluster = Host::shared()?.cluster(1).start()?;
+    // After a crash, merely opening the database would repair it.
+    cluster.kill("all")?;
+    for (daemon, program) in [("m1", "metad"), ("n1", "blockd")] {
+        let dir = cluster.dir().join(daemon);
+        let file = dir.join("state/format");
+        let current = std::fs::read(&file)?;
+        let listing = || cluster.program("find").arg(&dir).args(["-printf", "%p %s %C@\n"]).run();
+        // Version 0.2.0 did not record a format.
+        for format in [Some(STATE_FORMAT - 1), Some(STATE_FORMAT + 1), None] {
+            match format {
+                Some(number) => std::fs::write(&file, format!("{number}\n"))?,
+                None => std::fs::remove_file(&file)?,
+            }
+            let before = listing()?;
+            let config = dir.join(format!("{program}.toml"));
+            let mut process = cluster.host().command(program).arg("--config").arg(config).start()?;
+            e2e::wait_until("the refusal", 60, || Ok(!process.is_running()?))?;
+            process.wait()?.exit_code(78)?.mentions(&[REMEDY])?;
+            assert_eq!(listing()?, before);
+        }
+        std::fs::write(&file, current)?;
+    }
+    cluster.start("all")?;
+    cluster.destroy()
+}
 
 #[test]
 fn a_node_in_maintenance_is_visible_and_keeps_the_next_one_from_stopping() -> Result<()> {

@@ -33,6 +33,11 @@ fn a_cluster_is_upgraded_while_guests_write() -> Result<()> {
         hosts[2].sh("systemctl start blockd")?;
         wait_for_cluster(&hosts[0], 3, 3, 3)?;
 
+        // Check mode installs nothing, so this refusal is the playbook's own.
+        hosts[0].sh("mv /var/lib/metad/format /root/")?;
+        ansible.play("upgrade", &inventory, "--check")?.failed_with("Move to a new cluster")?;
+        hosts[0].sh("mv /root/format /var/lib/metad/")?;
+
         let guests = hosts.iter().map(Guest::start).collect::<Result<Vec<_>>>()?;
         ensure!(ansible.play("upgrade", &inventory, "")?.changed_hosts()? == names(hosts));
         hosts.iter().try_for_each(Host::check_upgraded)?;
