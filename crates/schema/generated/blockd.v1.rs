@@ -213,6 +213,9 @@ pub struct AlertTarget {
     /// Why the current leader's latest delivery failed. Empty if it succeeded, or if there was none.
     #[prost(string, tag = "9")]
     pub last_error: ::prost::alloc::string::String,
+    /// The SHA-256 digest of its whole URL in hexadecimal, with which a script can tell whether the URL must change.
+    #[prost(string, tag = "10")]
+    pub url_sha256: ::prost::alloc::string::String,
 }
 impl ::prost::Name for AlertTarget {
     const NAME: &'static str = "AlertTarget";

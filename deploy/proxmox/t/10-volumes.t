@@ -75,7 +75,7 @@ subtest 'freed disks go to the trash, and temporary volumes do not' => sub {
     is(scalar(volids(101)->@*), 1, 'freed');
     is_deeply([grep { /^vm-10/ } volume_names('--trash')], ['vm-100-disk-0'], 'trash');
     is(error_of { free('vm-100-disk-0') }, 'no error', 'freeing can be repeated');
-    ctl('volume restore vm-100-disk-0');
+    ctl('volume undelete vm-100-disk-0');
     ok(io(path('vm-100-disk-0', 'monday'), 'read -P 7 0 4k'), 'restored with its snapshot');
 };
 

@@ -12,8 +12,8 @@ plan(skip_all => 'mapping needs root') if $> != 0;
 END {
     for my $node (1, 2) {
         on_node($node);
-        ctl("volume unmap $_->{name} --force", local => 1)
-            for $> == 0 ? ctl('volume map --list', local => 1)->{mappings}->@* : ();
+        ctl("volume detach --device $_->{name} --disconnect", local => 1)
+            for $> == 0 ? ctl('volume attach --device --list', local => 1)->{mappings}->@* : ();
     }
 }
 

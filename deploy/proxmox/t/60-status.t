@@ -30,7 +30,7 @@ my $status = do {
     # A busy machine must not fail this test. The benchmark checks the time.
     no warnings 'once';
     local $PVE::Storage::Custom::BlockdPlugin::STATUS_TIMEOUT = 60;
-    wait_until('all drives are up', sub { ctl('cluster status')->{drives_up} == 3 });
+    wait_until('all drives are up', sub { ctl('status')->{drives_up} == 3 });
     wait_until('all nodes have reported', sub { !ctl('df --copies=3')->{provisional} });
     status();
 };
@@ -41,7 +41,7 @@ is($used + $available, $total);
 ok($active);
 
 is_deeply(without_quorum(\&status), $status, 'a short outage shows the last values');
-is($PLUGIN->get_identity($SCFG, $STORE), ctl('cluster status')->{cluster}, 'identity');
+is($PLUGIN->get_identity($SCFG, $STORE), ctl('status')->{cluster}, 'identity');
 
 my $disk = alloc(600);
 ok(io(path($disk), 'write -P 1 0 1M'));

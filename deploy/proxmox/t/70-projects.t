@@ -9,7 +9,7 @@ use TestVm;
 
 END {
     local $?;
-    ctl('volume unmap team/vm-702-disk-0 --force', local => 1, missing_ok => 1) if $> == 0;
+    ctl('volume detach --device team/vm-702-disk-0 --disconnect', local => 1, missing_ok => 1) if $> == 0;
 }
 
 my sub volids() {
@@ -17,7 +17,7 @@ my sub volids() {
 }
 
 my sub class_and_copies($volname) {
-    my $properties = ctl("volume get team/$volname")->{properties};
+    my $properties = ctl("volume show --properties team/$volname")->{properties};
     return join(' ', map { $properties->{$_}->{value} } qw(class copies));
 }
 
@@ -76,7 +76,7 @@ subtest 'linked clones, renamed disks and imports stay in the project' => sub {
 };
 
 subtest 'the quota is the size of the storage' => sub {
-    wait_until('all drives are up', sub { ctl('cluster status')->{drives_up} == 3 });
+    wait_until('all drives are up', sub { ctl('status')->{drives_up} == 3 });
     wait_until('all nodes have reported', sub { !ctl('df --copies=3')->{provisional} });
     is_deeply(status(), [20 * MIB, 5 * MIB, 15 * MIB, 1], 'sizes count as used');
     ctl('project set team quota=10MB');
@@ -92,7 +92,7 @@ subtest 'the quota is the size of the storage' => sub {
 
 subtest 'new disks, linked clones and imports are encrypted' => sub {
     my $encryption = sub($volname) {
-        return ctl("volume get team/$volname")->{properties}->{encryption}->{value};
+        return ctl("volume show --properties team/$volname")->{properties}->{encryption}->{value};
     };
     ok($PLUGIN->options()->{'blockd-encrypt'} && $PLUGIN->properties()->{'blockd-encrypt'});
     delete local $SCFG->{'blockd-class'};
@@ -117,7 +117,7 @@ subtest 'new disks get the properties of the storage' => sub {
     like(error_of { $update->('iops=5') }, qr/use the properties .*at least 100/s);
     local $SCFG->{'blockd-properties'} = 'iops=3000 write_through=on';
     is(error_of { $update->($SCFG->{'blockd-properties'}) }, 'no error');
-    my $properties = ctl('volume get team/' . alloc(709))->{properties};
+    my $properties = ctl('volume show --properties team/' . alloc(709))->{properties};
     is_deeply([map { $properties->{$_}->{value} } qw(iops write_through)], [3000, 'on']);
 };
 

@@ -64,7 +64,7 @@ subtest 'reassigned, cloned and deleted disks' => sub {
 
     free('vm-802-disk-0');
     alloc(802);
-    ctl('volume restore vm-802-disk-0 --as vm-802-disk-5');
+    ctl('volume undelete vm-802-disk-0 --as vm-802-disk-5');
     is(group(802), 'vm-802-disk-0', 'the disk of an earlier guest with that ID stays out');
 };
 

@@ -153,7 +153,7 @@ impl ClusterHandle {
     }
 
     fn token(&self, options: &[&str]) -> Result<String> {
-        let response = self.ctl_on(1, &[&["cluster", "token"], options].concat())?;
+        let response = self.ctl_on(1, &[&["node", "add"], options].concat())?;
         Ok(response.string("token")?.to_owned())
     }
 }
@@ -275,14 +275,14 @@ impl Cluster {
         handle.ctl_on(1, &["cluster", "init", "--name", "jepsen-like", "--node-name", "n1"])?;
         for n in 2..=METADS {
             handle.ctl_on(n, &["cluster", "join", &handle.token(&[])?, "--node-name", &format!("n{n}")])?;
-            handle.ctl_on(1, &["cluster", "promote", &n.to_string()])?;
+            handle.ctl_on(1, &["cluster", "promote-metad", &n.to_string()])?;
         }
         handle.ctl_on(
             1,
             &["user", "create", "admin", "--output", &handle.dir.join("admin").to_string_lossy()],
         )?;
         // Disable the trash, so that deletions free space immediately.
-        handle.ctl(&["cluster", "config", "set", "trash=0"]).map(drop)
+        handle.ctl(&["config", "set", "trash=0"]).map(drop)
     }
 
     fn add_drive(&self, n: u32) -> Result<()> {
@@ -296,7 +296,7 @@ impl Cluster {
 
     /// Returns the node whose metad is the leader.
     pub fn leader(&self) -> Option<u32> {
-        let status = self.handle.ctl_within(&["cluster", "status"], STATUS_TIMEOUT).ok()?;
+        let status = self.handle.ctl_within(&["status"], STATUS_TIMEOUT).ok()?;
         status["metad"]["leader"].as_u64().and_then(|id| u32::try_from(id).ok()).filter(|id| *id > 0)
     }
 

@@ -9,7 +9,7 @@ pub enum Command {
     ///
     /// Each node caches blocks of snapshots that it reads from other nodes, and each backup daemon caches chunks of
     /// instant restores. The counters start with the process, and may be a few seconds old.
-    #[command(alias = "stats", after_help = examples!("cache show", "cache show --format json"))]
+    #[command(after_help = examples!("cache show", "cache show --format json"))]
     Show,
     /// Empty all caches, and stop using the entries that are in Redis.
     ///

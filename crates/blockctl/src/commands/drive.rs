@@ -1,7 +1,7 @@
 //! `blockctl drive`.
 
 use super::job::{DrainOptions, Waiting};
-use super::{cluster, pool, procedure, recovery};
+use super::{cluster, pool, procedure};
 use crate::local;
 use crate::prelude::*;
 use api::v1::blockd_admin_client::BlockdAdminClient;
@@ -42,9 +42,6 @@ pub enum Command {
     Add(Add),
     Replace(Replace),
     Set(pool::SetDrives),
-    /// The old name of `drive set --media`.
-    #[command(hide = true)]
-    Media(pool::SetMedia),
     /// Use the space that was added to a drive's device.
     ///
     /// Enlarge the logical volume, partition, virtual disk or file first. The drive keeps serving, and can never shrink
@@ -68,9 +65,6 @@ pub enum Command {
         #[command(flatten)]
         drain: DrainOptions,
     },
-    /// The old name of `recovery lose-drive`.
-    #[command(hide = true)]
-    Lost(recovery::LoseDrive),
     /// Remove a drained drive from the cluster.
     #[command(visible_alias = "rm", after_help = examples!("drive remove 3fa8"))]
     Remove {
@@ -89,7 +83,6 @@ impl Command {
             Command::Add(args) => args.run(context).await,
             Command::Replace(args) => args.run(context).await,
             Command::Set(args) => args.run(context).await,
-            Command::Media(args) => args.run(context).await,
             Command::Grow { drive, force } => grow(context, &drive, force).await,
             Command::Drain { drive, drain } => {
                 let id = find(context, &drive).await?.id;
@@ -98,7 +91,6 @@ impl Command {
                 let target = format!("drive {}", drive_id(id));
                 drain.run(context, "drive.drain/2", &target, request, Rpc::drain_drive).await
             }
-            Command::Lost(args) => args.run(context).await,
             Command::Remove { drive } => {
                 let id = find(context, &drive).await?.id;
                 let change = context.destructive_change(&format!("remove drive {}", drive_id(id)), &drive)?;

@@ -2,7 +2,7 @@
 //!
 //! Doc comments on commands and arguments become `--help` text and `docs/reference/cli.md`. The first
 //! paragraph is the summary that `-h` shows. Every command also needs `examples!`, which the tests below
-//! parse. The names follow `docs/reference/conventions.md`, and a hidden command is an old name from that page.
+//! parse. The names follow `docs/reference/conventions.md`.
 //!
 //! A handler that changes the cluster sends its requests through [`Context::change`] or
 //! [`Context::destructive_change`], which implement `--dry-run`. A handler that changes anything else makes
@@ -85,9 +85,6 @@ pub enum Command {
     /// Create, schedule, export and delete snapshots.
     #[command(subcommand, after_help = examples!("snapshot create web@monday"))]
     Snapshot(snapshot::Command),
-    /// The old name of `snapshot policy`.
-    #[command(subcommand, hide = true)]
-    Policy(policy::Command),
     /// Back up volumes to a repository, and restore them.
     #[command(subcommand, after_help = examples!("backup create web", "backup restore web --as web-restored"))]
     Backup(backup::Command),
@@ -103,9 +100,6 @@ pub enum Command {
     /// Manage the rules that move unused volumes to cheaper tiers or to the trash.
     #[command(subcommand, after_help = examples!("lifecycle run --dry-run"))]
     Lifecycle(tiers::lifecycle::Command),
-    /// The old name of `df --cost`.
-    #[command(hide = true)]
-    Cost,
     /// Manage projects, which group volumes under quotas and defaults.
     #[command(subcommand, after_help = examples!("project list"))]
     Project(definition::ProjectCommand),
@@ -141,9 +135,6 @@ pub enum Command {
     /// Report problems by e-mail, ntfy, Gotify or a webhook.
     #[command(subcommand, after_help = examples!("alert list"))]
     Alert(monitoring::alert::Command),
-    /// Manage the alert target named `webhook`. `blockctl alert` replaces this command.
-    #[command(subcommand, hide = true, after_help = examples!("webhook set https://chat.example.com/hooks/abc"))]
-    Webhook(monitoring::webhook::Command),
     Events(cluster::Events),
     /// List, export and verify the audit log of changes, attaches and denials.
     #[command(subcommand, after_help = examples!("audit list"))]
@@ -187,10 +178,7 @@ impl Command {
     /// Returns whether the command runs until it is interrupted, which is then not a failure.
     fn is_live(&self, context: &Context) -> bool {
         match self {
-            Command::Status { watch }
-            | Command::Cluster(cluster::Command::Status { watch })
-            | Command::Job(job::Command::List { watch }) => *watch,
-            Command::Volume(volume::Command::Metrics(args)) => args.watch,
+            Command::Status { watch } | Command::Job(job::Command::List { watch }) => *watch,
             Command::Volume(volume::Command::Show(args)) => args.watch,
             Command::Events(args) => args.watch,
             Command::Audit(audit::Command::List(args)) => args.watch,
@@ -208,11 +196,9 @@ impl Command {
             Command::Pool(command) => block_on(command.run(context)),
             Command::Volume(command) => command.run(context),
             Command::Snapshot(command) => command.run(context),
-            Command::Policy(command) => block_on(command.run(context)),
             Command::Standby(command) => block_on(command.run(context)),
             Command::Tier(command) => block_on(command.run(context)),
             Command::Lifecycle(command) => block_on(command.run(context)),
-            Command::Cost => block_on(tiers::cost(context)),
             Command::Backup(command) => block_on(command.run(context)),
             Command::Repository(command) => block_on(command.run(context)),
             Command::Project(command) => block_on(command.run(context)),
@@ -230,7 +216,6 @@ impl Command {
             Command::Df(args) => block_on(args.run(context)),
             Command::Dashboard(args) => block_on(args.run(context)),
             Command::Alert(command) => block_on(command.run(context)),
-            Command::Webhook(command) => block_on(command.run(context)),
             Command::Events(args) => block_on(args.run(context)),
             Command::Audit(command) => block_on(command.run(context)),
             Command::Job(command) => block_on(command.run(context)),

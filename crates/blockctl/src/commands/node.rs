@@ -33,9 +33,6 @@ pub enum Command {
         #[command(flatten)]
         blockd: local::LocalNode,
     },
-    /// The old name of `node show --local`.
-    #[command(hide = true)]
-    Status(local::LocalNode),
     Add(Add),
     Preflight(crate::host::preflight::Preflight),
     /// Check whether a node can be stopped without making data unavailable.
@@ -134,7 +131,7 @@ impl Command {
             Command::List { versions: true, .. } => versions::run(context).await,
             Command::List { .. } => list_nodes(context).await,
             Command::Show { name, local: false, .. } => show(context, name.unwrap_or_default()).await,
-            Command::Show { blockd, .. } | Command::Status(blockd) => status(context, &blockd).await,
+            Command::Show { blockd, .. } => status(context, &blockd).await,
             Command::Add(args) => args.run(context).await,
             Command::Preflight(args) => args.run(context).await,
             Command::OkToStop { node } => ok_to_stop(context, node).await,
@@ -408,27 +405,20 @@ pub struct Add {
     #[command(flatten)]
     token: access::Token,
     /// Only register a node in advance, and print the settings for a blockd.toml that you write yourself.
-    #[arg(long, value_name = "NAME", group = "named", conflicts_with = "Token")]
+    #[arg(long, value_name = "NAME", conflicts_with = "Token")]
     register: Option<String>,
-    /// The old form of `--register`.
-    #[arg(hide = true, group = "named", conflicts_with = "Token")]
-    name: Option<String>,
     /// With `--register`, the failure domain that contains the node, such as a rack [default: none]
-    #[arg(long, requires = "named", conflicts_with = "Token")]
+    #[arg(long, requires = "register", conflicts_with = "Token")]
     zone: Option<String>,
 }
 
 impl Add {
     async fn run(self, context: &Context) -> Result<Output> {
-        let on_terminal = std::io::stdout().is_terminal();
-        if self.name.is_some() && on_terminal {
-            eprintln!("This only registers a name. To add a host, run blockctl node add without a name.");
-        }
-        if let Some(name) = self.register.or(self.name) {
+        if let Some(name) = self.register {
             return register(context, name, self.zone.unwrap_or_default()).await;
         }
         let mut output = self.token.run(context).await?;
-        if on_terminal && output.json.contains_key("token") {
+        if std::io::stdout().is_terminal() && output.json.contains_key("token") {
             output
                 .text
                 .insert_str(0, "Install blockd on the new host, and run there:\n\n  blockctl cluster join ");

@@ -27,28 +27,6 @@ pub enum Command {
         /// Name of the pool.
         pool: String,
     },
-    /// The old name of `drive set --pool`.
-    #[command(hide = true)]
-    Add {
-        /// Name of the pool.
-        pool: String,
-        /// The drives, each by its ID, a unique prefix of the ID, or its path if only one node has that path.
-        #[arg(required = true)]
-        drives: Vec<String>,
-        #[command(flatten)]
-        options: AssignOptions,
-    },
-    /// The old name of `drive set --pool default`.
-    #[command(hide = true)]
-    Remove {
-        /// Name of the pool.
-        pool: String,
-        /// The drives, each by its ID, a unique prefix of the ID, or its path if only one node has that path.
-        #[arg(required = true)]
-        drives: Vec<String>,
-        #[command(flatten)]
-        options: AssignOptions,
-    },
     /// Delete a pool that has no drives and no volumes.
     #[command(visible_alias = "rm", after_help = examples!("pool delete fast"))]
     Delete {
@@ -82,24 +60,14 @@ async fn finish(
 
 impl Command {
     pub async fn run(self, context: &Context) -> Result<Output> {
-        let request = |pool: &str| v1::AssignDrivesRequest { pool: pool.into(), ..Default::default() };
         match self {
             Command::List => Ok(format_list(&list(context).await?)),
             Command::Show { pool } => show(context, &pool).await,
             Command::Create { pool, drives, options } => {
                 let with = text_if(!drives.is_empty(), format!(" with {}", count(drives.len(), "drive")));
                 let what = format!("pool {pool}{with}");
-                let request = v1::AssignDrivesRequest { create: true, ..request(&pool) };
+                let request = v1::AssignDrivesRequest { pool, create: true, ..Default::default() };
                 options.run(context, request, &drives, ["create", "Created", &what]).await
-            }
-            Command::Add { pool, drives, options } => {
-                let what = format!("{} to pool {pool}", count(drives.len(), "drive"));
-                options.run(context, request(&pool), &drives, ["add", "Added", &what]).await
-            }
-            Command::Remove { pool, drives, options } => {
-                let what = format!("{} from pool {pool}", count(drives.len(), "drive"));
-                let request = v1::AssignDrivesRequest { from: pool, ..request(DEFAULT_POOL) };
-                options.run(context, request, &drives, ["remove", "Removed", &what]).await
             }
             Command::Delete { pool } => {
                 let change = context.change(&format!("delete pool {pool}"))?;
@@ -218,18 +186,21 @@ impl SetDrives {
                 SetMedia { drive: drives.remove(0), media }.run(context).await
             }
             Some(_) => Err(Failure::usage("--media takes one drive", "run the command once for each drive")),
-            None => Command::Add { pool: pool.unwrap_or_default(), drives, options }.run(context).await,
+            None => {
+                let pool = pool.unwrap_or_default();
+                let what = format!("{} to pool {pool}", count(drives.len(), "drive"));
+                let request = v1::AssignDrivesRequest { pool, ..Default::default() };
+                options.run(context, request, &drives, ["add", "Added", &what]).await
+            }
         }
     }
 }
 
 /// The arguments of `drive set --media`.
-#[derive(clap::Args, Debug)]
 pub struct SetMedia {
     /// The drive's ID, a unique prefix of the ID, or its path if only one node has that path.
     drive: String,
     /// The media type, or `auto` for the detected one.
-    #[arg(value_parser = MEDIA)]
     media: String,
 }
 

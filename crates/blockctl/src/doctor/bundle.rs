@@ -21,17 +21,17 @@ use std::process::{Command, Stdio};
 const ROOT: &str = "blockd-bundle";
 /// The commands whose JSON describes the cluster, each with the name of its file.
 const STATE: [(&str, &[&str]); 14] = [
-    ("status", &["cluster", "status"]),
-    ("versions", &["cluster", "versions"]),
-    ("settings", &["cluster", "config", "get"]),
-    ("orphans", &["cluster", "orphans"]),
+    ("status", &["status"]),
+    ("versions", &["node", "list", "--versions"]),
+    ("settings", &["config", "get"]),
+    ("orphans", &["drive", "list", "--orphans"]),
     ("events", &["events", "--limit=10000"]),
     ("nodes", &["node", "list"]),
     ("drives", &["drive", "list"]),
     ("volumes", &["volume", "list"]),
     ("trash", &["volume", "list", "--trash"]),
     ("snapshots", &["snapshot", "list"]),
-    ("policies", &["policy", "list"]),
+    ("policies", &["snapshot", "policy", "list"]),
     ("jobs", &["job", "list"]),
     ("users", &["user", "list"]),
     ("tokens", &["token", "list"]),

@@ -17,7 +17,7 @@ use std::io;
 pub struct Reset {
     /// Reset the host even if it is still a member, or if the cluster cannot be asked. If it can, the host's metad
     /// leaves it first, so that the others keep their quorum. On the last voter, this destroys the cluster's metadata.
-    #[arg(long = "abandon", alias = "force")]
+    #[arg(long = "abandon")]
     force: bool,
     #[command(flatten)]
     installation: Installation,

@@ -178,7 +178,7 @@ fn measure_rewind(cluster: &Cluster, database: &Database) -> Result<()> {
     let before = written()?;
     let with = throughput(database, minutes)?;
     let written = written()? - before;
-    let space = |volume: &str| cluster.json(&format!("volume space {volume}"))?.uint("history_bytes");
+    let space = |volume: &str| cluster.json(&format!("volume show --space {volume}"))?.uint("history_bytes");
     let history = space("data")? + space("wal")?;
     println!("{without} transactions per second without rewind, and {with} with it, for {minutes} min each");
     println!("per copy: {} KiB written, {} KiB of history", written >> 10, history >> 10);

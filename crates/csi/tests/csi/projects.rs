@@ -32,7 +32,7 @@ fn modify(id: &str, parameters: &str) -> v1::ControllerModifyVolumeRequest {
 }
 
 fn assert_properties(cluster: &Cluster, volume: &str, expected: &str) -> Result<()> {
-    let shown = cluster.json(&format!("volume get {volume}"))?;
+    let shown = cluster.json(&format!("volume show --properties {volume}"))?;
     for (key, value) in pairs(expected) {
         assert_eq!(shown["properties"][&key].string("value")?, value, "{key} of {volume}");
     }
@@ -42,7 +42,7 @@ fn assert_properties(cluster: &Cluster, volume: &str, expected: &str) -> Result<
 pub fn check(cluster: &Cluster, controller: &Plugin, worker: &Worker) -> Result<()> {
     cluster.ctl("class create pair copies=2 iops=4000")?;
     cluster.ctl("project create lab class=pair quota=24MiB max_volume_size=16MiB max_snapshots=1")?;
-    cluster.ctl("policy create daily --schedule daily --keep-daily 7")?;
+    cluster.ctl("snapshot policy create daily --schedule daily --keep-daily 7")?;
     classes_and_attributes(cluster, controller).context("classes")?;
     the_credential_sets_only_limits(cluster).context("credential")?;
     quotas(cluster, controller, worker).context("quotas")?;

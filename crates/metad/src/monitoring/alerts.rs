@@ -73,6 +73,7 @@ pub async fn list(members: &Members) -> Result<v1::AlertTargets, Status> {
         kind: KINDS.iter().find(|pair| pair.1 == target.protocol).map_or(0, |pair| pair.0.into()),
         origin: alerts::origin(&target),
         last_error: last_error(members, &name, &target),
+        url_sha256: api::pki::Fingerprint::of(target.url.as_bytes()).to_string(),
         has_secret: !target.secret.is_empty(),
         has_ca: !target.ca_pem.is_empty(),
         name,
@@ -184,7 +185,9 @@ pub async fn show_webhook(members: &Members, is_test: bool) -> Result<v1::Webhoo
         }
         let failure =
             Failure::new(ErrorCode::WEBHOOK_FAILED, "Cannot test the webhook").with_exit(exit::PRECONDITION);
-        return Err(api::error::refusal(failure.cause("no webhook is set").fix("blockctl webhook set URL")));
+        return Err(api::error::refusal(
+            failure.cause("no webhook is set").fix("blockctl alert set webhook webhook URL"),
+        ));
     };
     if is_test {
         test(members, WEBHOOK, ErrorCode::WEBHOOK_FAILED).await?;

@@ -203,8 +203,7 @@ error_codes! {
     /// taint `node.kubernetes.io/out-of-service`.
     HOST_ALIVE = 2509, STATE, "Host may still be running"
 
-    /// The URL of a webhook starts with `http://` or `https://` and a host name. Quote it if it contains characters
-    /// that the shell interprets, or pass it on standard input with `blockctl webhook set -`.
+    /// The URL of a webhook starts with `http://` or `https://` and a host name.
     INVALID_WEBHOOK = 2600, USAGE, "Invalid webhook URL"
 
     /// No webhook is set, or its server did not respond with a 2xx status within four seconds. The leader posts the

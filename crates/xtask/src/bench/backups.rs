@@ -33,7 +33,8 @@ pub fn run() -> Result<()> {
     std::fs::remove_file(cluster.path("v.raw"))?;
     erase("copy")?;
     let restore = timed(|| cluster.ctl("backup restore v --as restored"))?;
-    let first_read = timed(|| qemu::io_read_only(cluster.ctl("backup uri v")?.trim(), &["read 500M 4k"]))?;
+    let first_read =
+        timed(|| qemu::io_read_only(cluster.ctl("backup show --uri v")?.trim(), &["read 500M 4k"]))?;
     cluster.destroy()?;
 
     let mut limits = Limits::default();

@@ -35,7 +35,7 @@ def problems(module):
     try:
         found = [
             "%s: %s" % (check["code"], check["text"])
-            for check in blockctl.try_run(module, ["cluster", "status"])["checks"]
+            for check in blockctl.try_run(module, ["status"])["checks"]
             if check["health"] != "HEALTH_WARN" or check["code"] not in module.params["accept"]
         ]
         if not found and module.params["ok_to_stop"]:

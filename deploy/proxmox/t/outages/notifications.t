@@ -30,7 +30,7 @@ my sub describe(@sent) {
 }
 
 my sub wait_until_healthy() {
-    return wait_until('it is healthy', sub { eval { !ctl('cluster status')->{checks}->@* } });
+    return wait_until('it is healthy', sub { eval { !ctl('status')->{checks}->@* } });
 }
 
 wait_until_healthy();

@@ -54,9 +54,9 @@ fn a_cluster_is_upgraded_under_load() -> Result<()> {
         cluster.ctl(&format!("snapshot create plain@after-host-{number}"))?;
         check_template(&cluster, &format!("n{number}"), "clone")?;
     }
-    cluster.ctl("cluster config set hold_level=off")?;
+    cluster.ctl("config set hold_level=off")?;
     eventually(60, || {
-        let versions = cluster.json("cluster versions")?;
+        let versions = cluster.json("node list --versions")?;
         ensure!(versions.uint("level")? == u64::from(SUPPORTED.max.0), "the level has not risen: {versions}");
         Ok(())
     })?;
@@ -218,33 +218,36 @@ fn populate(cluster: &Cluster) -> Result<String> {
         "volume clone template@s clone",
         "snapshot create vault@s",
         "volume clone vault@s vault-clone",
-        "policy create nightly --schedule yearly --keep-last 2",
-        "policy attach nightly clone",
+        "snapshot policy create nightly --schedule yearly --keep-last 2",
+        "snapshot policy attach nightly clone",
         "backup policy create p --volumes template --schedule yearly --keep-last 3",
         "tier set cold --repository r",
-        "tier move cold cold",
+        "volume move cold --tier cold",
     ] {
         cluster.ctl(command)?;
     }
-    cluster.json("backup policy run p")?.strings("backups", "id")?.pop().context("no backup was made")
+    cluster.json("backup create --policy p")?.strings("backups", "id")?.pop().context("no backup was made")
 }
 
 /// Checks that what [`populate`] has created is intact and still works.
 fn check_objects(cluster: &Cluster, backup: &str) -> Result<()> {
     cluster.ctl(&format!("backup restore {backup} --as restored"))?;
-    cluster.ctl("tier recall cold")?;
+    cluster.ctl("volume move --recall cold")?;
     for export in ["template", "template@s", "clone", "restored", "cold", "vault@s", "vault-clone"] {
         check_template(cluster, "n2", export)?;
     }
     for volume in ["template", "vault"] {
         cluster.verify(volume)?;
     }
-    let made = cluster.json("backup policy run p")?;
+    let made = cluster.json("backup create --policy p")?;
     ensure!(
         made.uint("backups/0/uploaded_bytes")? < BLOCK_SIZE as u64,
         "the backup is not incremental: {made}"
     );
-    ensure!(cluster.ctl("policy show nightly")?.contains("clone"), "the snapshot policy has lost its volume");
+    ensure!(
+        cluster.ctl("snapshot policy show nightly")?.contains("clone"),
+        "the snapshot policy has lost its volume"
+    );
     Ok(())
 }
 

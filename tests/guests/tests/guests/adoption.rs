@@ -16,7 +16,7 @@ const RETRY_SECS: u64 = 400;
 const START_VM: &str = "qm start $id; systemd-run --unit writer vm_write";
 const DIAGNOSIS: &str = "set +e; exec 2>&1; tail -n 25 /root/adopt.log /var/lib/blockd-adopt/move{,.log} \
     /etc/pve/qemu-server/*; timeout 60 lvs -a; ip -brief address; free -m; \
-    for c in 'cluster status' 'drive list' 'volume list' 'job list'; do timeout 30 blockctl $c; done; \
+    for c in 'status' 'drive list' 'volume list' 'job list'; do timeout 30 blockctl $c; done; \
     for u in blockd metad writer proxmox blockd-adopt-pve; do journalctl -q -n 30 -u $u; done";
 
 /// The hosts `pve1` to `pve3`, with the VMs 101 to 103. The command runs on `pve1`.
@@ -81,12 +81,12 @@ impl Cluster<'_> {
         self.retry(1, "blockctl cluster init --address 10.0.0.1")?;
         for setting in ["node_dead=30s", "down_out=1h", "rebuild_pace=urgent", "auto_balance=off", "scrub=0"]
         {
-            self.retry(1, &format!("blockctl cluster config set {setting}"))?;
+            self.retry(1, &format!("blockctl config set {setting}"))?;
         }
         // Three voters would use most of the emulated CPUs.
-        self.retry(1, "blockctl cluster config set auto_voters=off")?;
+        self.retry(1, "blockctl config set auto_voters=off")?;
         for host in 2..=count {
-            let token = self.retry(1, "blockctl cluster token")?;
+            let token = self.retry(1, "blockctl node add")?;
             self.retry(host, &format!("blockctl cluster join '{token}'"))?;
         }
         Ok(())

@@ -15,7 +15,7 @@ const TIMEOUT_SECS: u64 = 300;
 /// Defines `map` for all scripts. Under emulation, blockd can run out of time to open a volume after it has started.
 const PRELUDE: &str = r#"map() {
     for _ in {1..20}; do
-        blockctl volume map "$@" 2> /run/error && return
+        blockctl volume attach --device "$@" 2> /run/error && return
         grep -q E2400 /run/error || break
     done
     cat /run/error >&2; return 1
@@ -78,10 +78,13 @@ impl Guest<'_> {
         self.each("blockctl volume create $m --size 256MiB")?;
         // The default is NBD, because this kernel could not resize a ublk device.
         self.sh("map ublk --method ublk; map nbd")?;
-        assert_eq!(self.json("volume map --list")?.strings("mappings", "method")?, ["nbd", "ublk"]);
+        assert_eq!(
+            self.json("volume attach --device --list")?.strings("mappings", "method")?,
+            ["nbd", "ublk"]
+        );
         self.each("mkfs.ext4 -q /dev/blockd/$m; mkdir /mnt/$m; mount /dev/blockd/$m /mnt/$m")?;
         self.each("cp /usr/bin/blockd-map /mnt/$m/file")?;
-        self.fails("blockctl volume unmap ublk", &["E2404", "mounted on /mnt/ublk"])
+        self.fails("blockctl volume detach --device ublk", &["E2404", "mounted on /mnt/ublk"])
     }
 
     fn write_across_restarts(&mut self) -> Result<()> {
@@ -146,7 +149,7 @@ impl Guest<'_> {
 
     fn unmap_and_check(&mut self) -> Result<()> {
         self.each(
-            "device=$(realpath /dev/blockd/$m); umount /mnt/$m; blockctl volume unmap $m; \
+            "device=$(realpath /dev/blockd/$m); umount /mnt/$m; blockctl volume detach --device $m; \
              [ ! -e $device -a ! -L /dev/blockd/$m ] || exit 1; blockctl snapshot create $m@s",
         )?;
         // Each method reads what the other has written.
@@ -158,7 +161,7 @@ impl Guest<'_> {
             )?;
             self.sh(&format!(
                 "e2fsck -fn /dev/blockd/{name}; mount -r /dev/blockd/{name} /media; \
-                 cmp /media/file /usr/bin/blockd-map; umount /media; blockctl volume unmap {name}"
+                 cmp /media/file /usr/bin/blockd-map; umount /media; blockctl volume detach --device {name}"
             ))?;
         }
         Ok(())
@@ -169,17 +172,17 @@ impl Guest<'_> {
         self.sh(r"blockctl volume create disk --size 8MiB; map disk
               { printf '\0\0\0\0\x83\0\0\0\0\x08\0\0\0\x20\0\0'; head -c 48 /dev/zero; printf '\x55\xaa'; } |
                   dd of=/dev/blockd/disk bs=1 seek=446
-              mkfs.ext4 -q -F -L guest -E offset=1048576 /dev/blockd/disk 4M; blockctl volume unmap disk")?;
+              mkfs.ext4 -q -F -L guest -E offset=1048576 /dev/blockd/disk 4M; blockctl volume detach --device disk")?;
         for method in ["ublk", "nbd", "fuse"] {
             self.sh(&format!("map disk --method {method}"))?;
             self.wait_for("test -b /dev/blockd/disk-part1")?;
             self.sh("mount /dev/blockd/disk-part1 /media")?;
-            self.fails("blockctl volume unmap disk", &["E2404", "/media"])?;
-            self.sh("umount /media; blockctl volume unmap disk")?;
+            self.fails("blockctl volume detach --device disk", &["E2404", "/media"])?;
+            self.sh("umount /media; blockctl volume detach --device disk")?;
         }
-        self.sh("map disk; udevadm settle; test -e /dev/disk/by-label/guest; blockctl volume unmap disk")?;
+        self.sh("map disk; udevadm settle; test -e /dev/disk/by-label/guest; blockctl volume detach --device disk")?;
         self.sh("map disk --no-scan; cmp -n 0 /dev/blockd/disk /dev/null; udevadm settle; \
-             test -b /dev/blockd/disk-part1; test ! -e /dev/disk/by-label/guest; blockctl volume unmap disk")
+             test -b /dev/blockd/disk-part1; test ! -e /dev/disk/by-label/guest; blockctl volume detach --device disk")
             .map(drop)
     }
 
@@ -189,12 +192,12 @@ impl Guest<'_> {
         self.each(
             "dd if=/dev/zero of=/mnt/$m/lost bs=1M count=4 oflag=direct & writer=$!; \
              until [ $(ps -o state= $writer) = D ]; do sleep 0.2; done; device=$(realpath /dev/blockd/$m); \
-             blockctl volume unmap $m --force; if wait $writer; then exit 1; fi; umount /mnt/$m; \
+             blockctl volume detach --device $m --disconnect; if wait $writer; then exit 1; fi; umount /mnt/$m; \
              until [ ! -e $device ]; do sleep 0.2; done",
         )?;
         self.sh("udevadm settle; [ ! -L /dev/blockd/ublk -a ! -L /dev/blockd/nbd -a ! -e /dev/ublkc0 ]")?;
         self.sh("systemctl start blockd")?;
-        assert!(self.json("volume map --list")?.list("mappings")?.is_empty());
+        assert!(self.json("volume attach --device --list")?.list("mappings")?.is_empty());
         Ok(())
     }
 
@@ -209,9 +212,9 @@ impl Guest<'_> {
         self.each("echo unflushed > /mnt/$m/last")?;
         self.vm.reboot()?;
         self.wait_for("grep unflushed /mnt/ublk/last")?;
-        assert_eq!(self.json("volume map --list")?.strings("mappings", "name")?, ["ublk"]);
+        assert_eq!(self.json("volume attach --device --list")?.strings("mappings", "name")?, ["ublk"]);
         self.sh("map nbd; mount /dev/blockd/nbd /mnt/nbd; grep unflushed /mnt/nbd/last")?;
-        self.sh("umount /mnt/ublk; blockctl volume unmap ublk --persistent")?;
+        self.sh("umount /mnt/ublk; blockctl volume detach --device ublk --persistent")?;
         self.fails("systemctl is-enabled blockd-map@ublk >&2", &["disabled"])
     }
 }

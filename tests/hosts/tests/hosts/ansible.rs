@@ -161,7 +161,7 @@ fn a_witness_is_deployed_and_no_second_cluster_is_created() -> Result<()> {
         wait_for_cluster(&hosts[2], 2, 2, 3)?;
         ensure!(ansible.play("deploy", &inventory, "")?.changed_hosts()?.is_empty());
         ansible.play("remove_node", &inventory, "-e blockd_host=node03")?.changed_hosts()?;
-        ensure!(hosts[0].blockctl("cluster metads")?.strings("metads", "name")? == ["node01", "node02"]);
+        ensure!(hosts[0].blockctl("node list --metads")?.strings("metads", "name")? == ["node01", "node02"]);
         Ok(())
     })
 }

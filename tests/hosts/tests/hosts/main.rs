@@ -53,7 +53,7 @@ fn with_logs<'lab>(
 /// Waits until the cluster is healthy and has this many nodes, drives and voters.
 fn wait_for_cluster(host: &Host, nodes: u64, drives: u64, voters: usize) -> Result<()> {
     eventually(120, || {
-        let status = host.blockctl("cluster status")?;
+        let status = host.blockctl("status")?;
         let found = status.list("metad/members")?.iter().filter(|member| member["voter"] == true).count();
         let counts = (status.uint("nodes")?, status.uint("drives")?, found);
         ensure!(status["health"] == "HEALTH_OK" && counts == (nodes, drives, voters), "{status}");

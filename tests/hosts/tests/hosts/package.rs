@@ -31,7 +31,7 @@ fn three_hosts_form_a_cluster_and_a_killed_host_rejoins() -> Result<()> {
         for host in &hosts[1..] {
             let token = printed.split_whitespace().find(|word| word.starts_with("blockd1-"));
             host.sh(&format!("blockctl cluster join {}", token.context("no token was printed")?))?;
-            printed = hosts[0].sh("blockctl cluster token")?;
+            printed = hosts[0].sh("blockctl node add")?;
         }
         for host in hosts.iter() {
             host.sh(&format!("blockctl drive add {} --yes", host.drives()[0]))?;
@@ -107,7 +107,7 @@ fn check_confinement(host: &Host) -> Result<()> {
 /// A FUSE device survives a kill of all processes of its mapper's unit, because the keeper runs outside that unit.
 fn check_fuse_keeper(host: &Host) -> Result<()> {
     host.create_fuse_and_loop_nodes()?;
-    host.sh("blockctl volume map data --method fuse --no-scan")?;
+    host.sh("blockctl volume attach --device data --method fuse --no-scan")?;
     eventually(30, || host.sh("grep 'scope$' /proc/$(cat /run/blockd/map/data/keeper.pid)/cgroup"))?;
     let checksum = || {
         host.sh(
@@ -122,7 +122,7 @@ fn check_fuse_keeper(host: &Host) -> Result<()> {
         Ok(new != "0" && new != old)
     })?;
     ensure!(checksum()? == before, "the device returns other data after the kill");
-    host.sh("blockctl volume unmap data; blockctl volume wait data --state detached").map(drop)
+    host.sh("blockctl volume detach --device data; blockctl volume wait data --state detached").map(drop)
 }
 
 /// systemd replaces a daemon that hangs, and an upgrade replaces both. The NBD socket stays the same throughout.

@@ -24,7 +24,7 @@ fn form_cluster(hosts: &[Host]) -> Result<()> {
     let first = &hosts[0];
     first.sh(&format!("blockctl cluster init --address {}", first.address()))?;
     for host in &hosts[1..] {
-        let printed = first.sh("blockctl cluster token")?;
+        let printed = first.sh("blockctl node add")?;
         let token = printed.split_whitespace().find(|word| word.starts_with("blockd1-"));
         host.sh(&format!("blockctl cluster join {}", token.context("no token was printed")?))?;
     }
@@ -79,7 +79,7 @@ fn hosts_reboot_and_shut_down_and_a_failed_drive_is_named_and_replaced() -> Resu
             systemctl start blockd",
             hosts[2].drives()[0]
         ))?;
-        eventually(60, || hosts[0].sh("blockctl cluster status | grep 'serial SERIAL-node03'"))?;
+        eventually(60, || hosts[0].sh("blockctl status | grep 'serial SERIAL-node03'"))?;
         let spare = unused_device(&hosts[0], &hosts[2], "SPARE")?;
         check_that_a_guests_disk_is_refused(&hosts[2], &spare)?;
         hosts[0].sh(&format!("blockctl drive replace {old} {spare} --dry-run | grep 'serial SPARE'"))?;

@@ -22,7 +22,7 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Creates and fills the ballast volume, and lowers `warn_percent` so that `full_percent` can follow.
 pub fn ballast(handle: &ClusterHandle) -> Result<()> {
-    handle.ctl(&["cluster", "config", "set", "warn_percent=50"])?;
+    handle.ctl(&["config", "set", "warn_percent=50"])?;
     handle.ctl(&["volume", "create", "ballast", "--size", &BALLAST.to_string()])?;
     handle.ctl(&["volume", "wait", "ballast"])?;
     let mut client = Client::connect(&Uri::unix(handle.socket(1), "ballast"), Settings::default())?;
@@ -75,7 +75,7 @@ impl Threshold {
             bail!("could not change the full threshold within {} s", CHANGE_TIMEOUT.as_secs());
         }
         let setting = if self.wanted { LOWERED } else { DEFAULT };
-        let mut set = self.handle.command(&["cluster", "config", "set", setting], ATTEMPT_TIMEOUT);
+        let mut set = self.handle.command(&["config", "set", setting], ATTEMPT_TIMEOUT);
         let wanted = self.wanted;
         self.attempt = Some(std::thread::spawn(move || set.run().is_ok().then_some(wanted)));
         Ok(false)

@@ -142,14 +142,11 @@ pub fn describe_drill(drill: &v1::Drill) -> String {
 }
 
 /// The arguments of `backup show --uri`.
-#[derive(clap::Args, Debug)]
 pub struct Uri {
     /// ID of the backup, VOLUME for its newest backup, or VOLUME@SNAPSHOT.
     backup: String,
     /// Node on which the URI will be used [default: this host, or else the first node]
-    #[arg(long)]
     node: Option<String>,
-    #[command(flatten)]
     choice: Choice,
 }
 

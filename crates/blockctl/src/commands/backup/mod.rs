@@ -24,17 +24,11 @@ pub enum Command {
     List(listing::List),
     Show(listing::Show),
     Restore(Box<restore::Restore>),
-    /// The old name of `backup show --uri`.
-    #[command(hide = true)]
-    Uri(listing::Uri),
     Drill(restore::Drill),
     Verify(maintain::Verify),
     Prune(maintain::Prune),
     #[command(visible_alias = "rm")]
     Delete(maintain::Delete),
-    /// The old name of `recovery discard-record`.
-    #[command(hide = true)]
-    DiscardRecord(super::recovery::DiscardRecord),
     /// Manage policies that make, expire and test backups on a schedule.
     #[command(subcommand, after_help = examples!("backup policy list"))]
     Policy(policies::Command),
@@ -47,12 +41,10 @@ impl Command {
             Command::List(args) => args.run(context).await,
             Command::Show(args) => args.run(context).await,
             Command::Restore(args) => args.run(context).await,
-            Command::Uri(args) => args.run(context).await,
             Command::Drill(args) => args.run(context).await,
             Command::Verify(args) => args.run(context).await,
             Command::Prune(args) => args.run(context).await,
             Command::Delete(args) => args.run(context).await,
-            Command::DiscardRecord(args) => args.run(context).await,
             Command::Policy(command) => command.run(context).await,
         }
     }

@@ -22,14 +22,6 @@ pub enum Command {
         /// Name of the policy.
         policy: String,
     },
-    /// The old name of `backup create --policy`.
-    #[command(hide = true)]
-    Run {
-        /// Name of the policy.
-        policy: String,
-        #[command(flatten)]
-        waiting: Waiting,
-    },
     /// Confirm that a volume which no policy selects any more needs no backups. This ends the warning about it.
     #[command(after_help = examples!("backup policy release scratch"))]
     Release {
@@ -50,7 +42,6 @@ impl Command {
             Command::Create(args) => args.run(context).await,
             Command::List => list_policies(&context.control()?).await,
             Command::Show { policy } => Ok(show(fetch(&context.control()?, &policy).await?)),
-            Command::Run { policy, waiting } => run(context, policy, waiting).await,
             Command::Release { volume: name } => {
                 let change = context.change(&format!("release volume {name} from the backup policies"))?;
                 let request = v1::NameRequest { name, request_id: request_id() };

@@ -1,7 +1,7 @@
 //! `blockctl repository`: the places that receive backups.
 
 use super::access::{self, Access};
-use crate::commands::{job, key};
+use crate::commands::job;
 use crate::prelude::*;
 
 #[derive(clap::Subcommand, Debug)]
@@ -27,18 +27,6 @@ pub enum Command {
     Upgrade {
         /// Name of the repository.
         name: String,
-    },
-    /// The old name of `repository show --print-key`.
-    #[command(hide = true)]
-    Key {
-        /// Name of the repository.
-        name: String,
-    },
-    /// The old name of `key export --metadata`.
-    #[command(hide = true)]
-    ExportMetadataKey {
-        /// File to create. It must not exist.
-        file: PathBuf,
     },
     /// Make the cluster forget a repository and its key. The backups in it are left as they are.
     #[command(visible_alias = "rm", after_help = examples!("repository remove offsite"))]
@@ -66,12 +54,11 @@ impl Command {
             Command::Show { name, print_key: false } => Ok(show(fetch(&context.control()?, &name).await?)),
             Command::Set(args) => args.run(context).await,
             Command::Upgrade { name } => upgrade(context, name).await,
-            Command::Show { name, print_key: true } | Command::Key { name } => {
+            Command::Show { name, print_key: true } => {
                 let request = v1::ShowRepositoryAccessRequest { repository: Some(name.clone()) };
                 let key = context.control()?.call(request, Rpc::show_repository_access).await?.key;
                 Ok(Output::new("repository.key/1", json!({"repository": name, "key": key}), key))
             }
-            Command::ExportMetadataKey { file } => key::export_metadata_key(context, &file).await,
             Command::Remove { name } => {
                 fetch(&context.control()?, &name).await?;
                 let action =
@@ -175,7 +162,7 @@ pub struct Set {
     #[arg(long, requires = "s3_endpoint")]
     allow_http: bool,
     /// Accept the new address even if backups are missing there.
-    #[arg(long = "allow-missing", alias = "force")]
+    #[arg(long = "allow-missing")]
     force: bool,
 }
 

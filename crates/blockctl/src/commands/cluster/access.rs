@@ -66,7 +66,7 @@ pub struct RotateCa {
     #[arg(long)]
     prepare: bool,
     /// Continue without daemons that are down. Each will need `cluster join` with a new token.
-    #[arg(long = "skip-down", alias = "force")]
+    #[arg(long = "skip-down")]
     force: bool,
     /// Time to wait for the daemons at each of the three steps.
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = values::duration)]

@@ -20,13 +20,10 @@ const SET_ADDRESS_TIMEOUT: Duration = Duration::from_secs(30);
 pub enum Command {
     Init(enroll::Init),
     Join(enroll::Join),
-    /// The old name of `node list --metads`.
-    #[command(hide = true)]
-    Metads,
     /// Make a standby metad a voter.
     ///
     /// The leader chooses the voters by itself, and may undo this unless the setting `auto_voters` is off.
-    #[command(alias = "promote", after_help = examples!("cluster promote-metad 4"))]
+    #[command(after_help = examples!("cluster promote-metad 4"))]
     PromoteMetad {
         /// ID of the metad, as listed by `node list --metads`.
         id: u64,
@@ -50,23 +47,6 @@ pub enum Command {
         /// ID of the metad, as listed by `node list --metads`.
         id: u64,
     },
-    /// The old name of `cluster remove-metad`.
-    #[command(hide = true)]
-    Leave {
-        /// ID of the metad to remove.
-        #[arg(long)]
-        id: u64,
-    },
-    /// The old name of `status`.
-    #[command(hide = true)]
-    Status {
-        /// Keep running, and show each change. In JSON, each change is one line.
-        #[arg(long)]
-        watch: bool,
-    },
-    /// The old name of `node list --versions`.
-    #[command(hide = true)]
-    Versions,
     /// Spread replicas evenly over the drives.
     ///
     /// A balance also starts automatically when a drive is added or fills up much faster than others, unless
@@ -87,35 +67,8 @@ pub enum Command {
     /// Shut down the guests first. When the hosts are switched on again, in any order, the cluster resumes by itself.
     #[command(after_help = examples!("cluster shutdown"))]
     Shutdown,
-    /// The old name of `drive list --orphans`.
-    #[command(hide = true)]
-    Orphans,
     Backup(backup::Backup),
-    /// The old name of `recovery restore-metadata`.
-    #[command(hide = true)]
-    Restore(backup::Restore),
-    /// The old name of `recovery rebuild-metadata`.
-    #[command(hide = true)]
-    RecoverFromDrives(backup::RecoverFromDrives),
-    /// The old name of `recovery review`.
-    #[command(hide = true)]
-    Review,
-    /// The old name of `recovery resume`.
-    #[command(hide = true)]
-    Resume(Resume),
-    /// The old name of `recovery adopt`.
-    #[command(hide = true)]
-    Adopt(orphans::Adopt),
-    /// The old name of `recovery discard`.
-    #[command(hide = true)]
-    Discard(orphans::Discard),
-    /// The old name of `node add`.
-    #[command(hide = true)]
-    Token(access::Token),
     RotateCa(access::RotateCa),
-    /// The old name of `config`.
-    #[command(subcommand, hide = true)]
-    Config(Config),
 }
 
 impl Command {
@@ -123,17 +76,14 @@ impl Command {
         match self {
             Command::Init(args) => args.run(context).await,
             Command::Join(args) => args.run(context).await,
-            Command::Metads => access::metads(context).await,
             Command::PromoteMetad { id } => access::promote(context, id).await,
             Command::SetAddress { metads } => set_addresses(context, metads).await,
-            Command::RemoveMetad { id } | Command::Leave { id } => {
+            Command::RemoveMetad { id } => {
                 let action = format!("remove metad {id} from the cluster");
                 let change = context.destructive_change(&action, &id.to_string())?;
                 change.send(v1::RemoveMetadRequest { id, demote: false }, Rpc::remove_metad).await?;
                 Ok(change.done("cluster.leave/1", format!("Removed metad {id}")))
             }
-            Command::Status { watch } => status::run(context, watch).await,
-            Command::Versions => versions::run(context).await,
             Command::Balance(wait) => {
                 let change = context.change("balance replicas over the drives")?;
                 let job = change.send(v1::BalanceRequest { request_id: request_id() }, Rpc::balance).await?;
@@ -146,17 +96,8 @@ impl Command {
             Command::Shutdown => {
                 procedure::run(context, v1::JobKind::Shutdown, String::new(), job::Waiting::default()).await
             }
-            Command::Orphans => orphans::list(context).await,
             Command::Backup(args) => args.run(context).await,
-            Command::Restore(args) => args.run(context).await,
-            Command::RecoverFromDrives(args) => args.run(context).await,
-            Command::Review => review(context).await,
-            Command::Resume(args) => args.run(context).await,
-            Command::Adopt(args) => args.run(context).await,
-            Command::Discard(args) => args.run(context).await,
-            Command::Token(args) => args.run(context).await,
             Command::RotateCa(args) => args.run(context).await,
-            Command::Config(command) => command.run(context).await,
         }
     }
 }

@@ -6,4 +6,3 @@ pub mod df;
 pub mod token;
 pub mod top;
 pub mod volume;
-pub mod webhook;

@@ -13,12 +13,10 @@ use api::v1::{IoTotals, OperationTotals};
 const QUANTILES: [f64; 3] = [0.5, 0.99, 0.999];
 
 /// The arguments of `volume show --metrics`.
-#[derive(clap::Args, Debug)]
 pub struct Metrics {
     /// Name of the volume.
     pub volume: String,
     /// Keep running, and update the figures every two seconds. In JSON, each update is one line.
-    #[arg(long)]
     pub watch: bool,
 }
 

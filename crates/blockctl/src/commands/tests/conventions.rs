@@ -1,6 +1,5 @@
-//! Checks the whole command tree against `docs/reference/conventions.md`, and against release 0.1.0.
+//! Checks the whole command tree against `docs/reference/conventions.md`.
 
-use super::parse;
 use super::reference::all_commands;
 use crate::commands::{Cli, help};
 use clap::{Arg, Command, CommandFactory};
@@ -28,7 +27,7 @@ fn option<'a>(command: &'a Command, name: &str) -> Option<&'a Arg> {
 }
 
 fn children(command: &Command) -> BTreeSet<&str> {
-    command.get_subcommands().filter(|child| !child.is_hide_set()).map(Command::get_name).collect()
+    command.get_subcommands().map(Command::get_name).collect()
 }
 
 #[test]
@@ -95,46 +94,13 @@ fn only_the_listed_commands_need_wait_in_a_script() {
 }
 
 #[test]
-fn every_old_name_is_hidden_and_has_a_successor() {
-    let root = Cli::command();
-    let all = all_commands();
-    let is_visible = |path: &str| all.iter().any(|(name, _)| name.strip_prefix("blockctl ") == Some(path));
-    let renamed = rows("Old names");
-    for row in &renamed {
-        find(&root, row[0]);
-        let (new, rest) = row[1].split_once(" --").unwrap_or((row[1], ""));
-        assert!(!is_visible(row[0]) && is_visible(new), "{row:?}");
-        let flag = rest.split_whitespace().next();
-        assert!(flag.is_none_or(|flag| option(find(&root, new), flag).is_some()), "{row:?}");
-    }
-    for (parent, command) in &all {
-        for child in command.get_subcommands().filter(|child| child.is_hide_set()) {
-            let name = format!("{parent} {}", child.get_name());
-            assert!(
-                renamed.iter().any(|row| name == format!("blockctl {}", row[0])),
-                "`{name}` is not listed"
-            );
+fn no_command_or_option_has_a_hidden_name() {
+    for (name, command) in all_commands() {
+        assert!(!command.is_hide_set(), "`{name}` is hidden");
+        assert_eq!(command.get_aliases().count(), 0, "`{name}` has a hidden alias");
+        for arg in command.get_arguments() {
+            assert!(!arg.is_hide_set() && arg.get_all_aliases().is_none(), "`{name}`: {arg}");
         }
-    }
-}
-
-#[test]
-fn released_commands_and_options_are_still_accepted() {
-    let mut root = Cli::command();
-    root.build();
-    // Each line has a command and its options. An option that takes a value ends with `=`.
-    for line in include_str!("../../../tests/released/0.1.0-options.txt").lines() {
-        let (path, options) = line.split_once(':').unwrap();
-        let command = find(&root, path);
-        for word in options.split_whitespace() {
-            let name = word.trim_end_matches('=');
-            let has_alias = |arg: &&Arg| arg.get_all_aliases().unwrap_or_default().contains(&name);
-            let arg = option(command, name).or_else(|| command.get_arguments().find(has_alias));
-            assert_eq!(arg.map(|arg| arg.get_action().takes_values()), Some(word != name), "{path} --{name}");
-        }
-    }
-    for line in include_str!("../../../tests/released/0.1.0-examples.txt").lines() {
-        parse(line).unwrap_or_else(|error| panic!("{line}: {error}"));
     }
 }
 
@@ -142,28 +108,6 @@ fn files(path: PathBuf) -> Vec<PathBuf> {
     match path.read_dir() {
         Ok(entries) => entries.flat_map(|entry| files(entry.unwrap().path())).collect(),
         Err(_) => vec![path],
-    }
-}
-
-#[test]
-fn guides_and_remedies_use_the_new_names() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    // Only `webhook` itself leads to the remedies that name it.
-    let old = rows("Old names").into_iter().filter(|row| row[0] != "webhook");
-    let old = Vec::from_iter(old.map(|row| row[0]));
-    for path in ["README.md", "docs/guides", "crates"].into_iter().flat_map(|dir| files(root.join(dir))) {
-        let is_text =
-            path.extension().is_some_and(|kind| ["md", "rs", "js"].iter().any(|text| kind == *text));
-        // An upgrade begins with the previous release's blockctl.
-        if !is_text || path.ends_with("upgrade.md") {
-            continue;
-        }
-        for rest in std::fs::read_to_string(&path).unwrap().split("blockctl ").skip(1) {
-            for name in &old {
-                let is_old = rest.strip_prefix(*name).is_some_and(|after| !after.starts_with('-'));
-                assert!(!is_old, "{} uses the old name `{name}`", path.display());
-            }
-        }
     }
 }
 

@@ -26,14 +26,13 @@ const EXIT_CODES: &str = "\
 | 130 | The command was interrupted. |
 ";
 
-/// Returns every command with its full name, depth first. Old names and clap's own `help` commands are left out.
+/// Returns every command with its full name, depth first. clap's own `help` commands are left out.
 pub fn all_commands() -> Vec<(String, Command)> {
     let mut root = Cli::command().disable_help_subcommand(true);
     root.build();
     let (mut commands, mut stack) = (Vec::new(), vec![("blockctl".to_owned(), root)]);
     while let Some((name, command)) = stack.pop() {
-        let children: Vec<_> =
-            command.get_subcommands().filter(|child| !child.is_hide_set()).cloned().collect();
+        let children: Vec<_> = command.get_subcommands().cloned().collect();
         stack.extend(children.into_iter().rev().map(|child| (format!("{name} {}", child.get_name()), child)));
         commands.push((name, command));
     }
@@ -78,7 +77,7 @@ fn command_section(name: &str, mut command: Command) -> String {
     if command.has_subcommands() {
         text += "\n| Command | Description |\n| --- | --- |\n";
     }
-    for child in command.get_subcommands().filter(|child| !child.is_hide_set()) {
+    for child in command.get_subcommands() {
         let (anchor, child_name) = (name.replace(' ', "-"), child.get_name());
         let summary = child.get_about().map(sentence).unwrap_or_default();
         text += &format!("| [`{child_name}`](#{anchor}-{child_name}) | {summary} |\n");
@@ -116,7 +115,7 @@ fn the_command_reference_is_current() {
     let page = format!(
         "# Command reference\n\n{NOTICE}\n\nThis page lists every `blockctl` command. \
          `blockctl COMMAND --help` prints the same text. \
-         The [conventions](conventions.md) explain the shared words, and list the old names. \
+         The [conventions](conventions.md) explain the shared words. \
          Error codes and exit codes are in the [error reference](errors.md).\n{sections}"
     );
     assert_page_is_current("cli.md", &page);

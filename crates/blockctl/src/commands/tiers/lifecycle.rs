@@ -12,13 +12,6 @@ pub enum Command {
     #[command(subcommand, after_help = examples!("lifecycle rule list"))]
     Rule(RuleCommand),
     Run(Run),
-    /// The old name of `events --lifecycle`.
-    #[command(alias = "list-events", hide = true)]
-    Events {
-        /// Show at most this many of the most recent events.
-        #[arg(long, value_name = "N", default_value_t = 100)]
-        limit: usize,
-    },
 }
 
 #[derive(clap::Subcommand, Debug)]
@@ -60,7 +53,6 @@ impl Command {
                 job::run(&change, "lifecycle.rule.delete/1", request, Rpc::delete_lifecycle_rule).await
             }
             Command::Run(args) => args.run(context).await,
-            Command::Events { limit } => events(&context.control()?, limit).await,
         }
     }
 }

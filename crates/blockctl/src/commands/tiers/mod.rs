@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 pub enum Command {
     Set(Set),
     /// Remove the settings of a tier. Its volumes stay where they are, and cold ones can still be recalled.
-    #[command(visible_alias = "rm", alias = "unset", after_help = examples!("tier remove warm"))]
+    #[command(visible_alias = "rm", after_help = examples!("tier remove warm"))]
     Remove {
         /// hot, warm or cold.
         tier: Tier,
@@ -26,26 +26,6 @@ pub enum Command {
         /// List the volumes instead of the tiers.
         #[arg(long)]
         volumes: bool,
-    },
-    /// The old name of `volume move --tier`.
-    #[command(hide = true)]
-    Move {
-        /// Name of the volume.
-        volume: String,
-        /// hot, warm or cold.
-        tier: Tier,
-        #[command(flatten)]
-        waiting: Waiting,
-    },
-    /// The old name of `volume move --recall`.
-    #[command(hide = true)]
-    Recall {
-        /// Name of the volume.
-        volume: String,
-        #[command(flatten)]
-        losses: Losses,
-        #[command(flatten)]
-        waiting: Waiting,
     },
 }
 
@@ -60,8 +40,6 @@ impl Command {
             }
             Command::List { volumes: false } => list_tiers(&context.control()?).await,
             Command::List { volumes: true } => list_volumes(&context.control()?).await,
-            Command::Move { volume, tier, waiting } => move_volume(context, volume, tier, waiting).await,
-            Command::Recall { volume, losses, waiting } => recall(context, volume, losses, waiting).await,
         }
     }
 }

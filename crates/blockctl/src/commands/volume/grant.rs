@@ -72,7 +72,6 @@ impl Revoke {
 }
 
 /// The argument of `volume detach --kubernetes`.
-#[derive(clap::Args, Debug)]
 pub struct Unpublish {
     /// Name of the volume.
     pub volume: String,

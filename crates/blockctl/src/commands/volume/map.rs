@@ -155,7 +155,7 @@ pub struct Unmap {
     pub name: String,
     /// Detach the volume even if it is in use. The requests of a vhost-user guest then hang. The users of a block device
     /// get I/O errors and may lose unflushed writes; the device is removed even if blockd does not respond.
-    #[arg(long = "disconnect", alias = "force")]
+    #[arg(long = "disconnect")]
     pub force: bool,
     /// Also stop creating the block device at boot.
     #[arg(long)]

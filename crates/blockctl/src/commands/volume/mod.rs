@@ -26,18 +26,11 @@ use crate::runtime::block_on;
 
 #[derive(clap::Subcommand, Debug)]
 pub enum Command {
-    #[command(alias = "c")]
     Create(create::Create),
     #[command(visible_alias = "ls")]
     List(show::List),
     Show(show::Show),
-    /// The old name of `volume show --metrics`.
-    #[command(hide = true)]
-    Metrics(super::monitoring::volume::Metrics),
     Wait(wait::Wait),
-    /// The old name of `volume show --properties`.
-    #[command(hide = true)]
-    Get(set::Get),
     Set(set::Set),
     Label(set::Label),
     Resize(resize::Resize),
@@ -47,7 +40,6 @@ pub enum Command {
     Migrate(Migrate),
     #[command(visible_alias = "rm")]
     Delete(trash::Delete),
-    #[command(alias = "restore")]
     Undelete(trash::Undelete),
     Purge(trash::Purge),
     Clone(create::CloneVolume),
@@ -56,33 +48,12 @@ pub enum Command {
     Recover(recover::Recover),
     Flatten(resize::Flatten),
     Move(super::pool::Move),
-    /// The old name of `volume attach --device`.
-    #[command(hide = true)]
-    Map(map::Map),
-    /// The old name of `volume detach --device`.
-    #[command(hide = true)]
-    Unmap(map::Unmap),
     Import(crate::transfer::ImportImage),
     Export(crate::transfer::ExportImage),
     Quota(Quota),
     Grant(grant::Grant),
     Revoke(grant::Revoke),
-    /// The old name of `volume detach --kubernetes`.
-    #[command(hide = true)]
-    Unpublish(grant::Unpublish),
-    /// The old name of `volume show --space`.
-    #[command(hide = true)]
-    Space(space::Space),
     Verify(verify::Verify),
-    /// The old name of `recovery accept-loss`.
-    #[command(hide = true)]
-    AcceptLoss(AcceptLoss),
-    /// The old name of `recovery accept-stale`.
-    #[command(hide = true)]
-    AcceptStale(stale::AcceptStale),
-    /// The old name of `recovery salvage`.
-    #[command(hide = true)]
-    Salvage(salvage::Salvage),
 }
 
 impl Command {
@@ -91,9 +62,7 @@ impl Command {
             Command::Create(args) => block_on(args.run(context)),
             Command::List(args) => block_on(args.run(context)),
             Command::Show(args) => block_on(args.run(context)),
-            Command::Metrics(args) => block_on(args.run(context)),
             Command::Wait(args) => block_on(args.run(context)),
-            Command::Get(args) => block_on(args.run(context)),
             Command::Set(args) => block_on(args.run(context)),
             Command::Label(args) => block_on(args.run(context)),
             Command::Resize(args) => block_on(args.run(context)),
@@ -110,19 +79,12 @@ impl Command {
             Command::Recover(args) => block_on(args.run(context)),
             Command::Flatten(args) => block_on(args.run(context)),
             Command::Move(args) => block_on(args.run(context)),
-            Command::Map(args) => args.run(context),
-            Command::Unmap(args) => args.run(context),
             Command::Import(args) => args.run(context),
             Command::Export(args) => args.run(context),
             Command::Quota(args) => block_on(args.run(context)),
             Command::Grant(args) => block_on(args.run(context)),
             Command::Revoke(args) => block_on(args.run(context)),
-            Command::Unpublish(args) => block_on(args.run(context)),
-            Command::Space(args) => block_on(args.run(context)),
             Command::Verify(args) => block_on(args.run(context)),
-            Command::AcceptLoss(args) => block_on(args.run(context)),
-            Command::AcceptStale(args) => block_on(args.run(context)),
-            Command::Salvage(args) => args.run(context),
         }
     }
 }

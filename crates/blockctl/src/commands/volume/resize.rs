@@ -34,7 +34,7 @@ pub struct Resize {
     #[arg(long, conflicts_with = "shrink")]
     reconnect: bool,
     /// Allow shrinking. The job fails if data lies beyond the new end.
-    #[arg(long, alias = "force")]
+    #[arg(long)]
     shrink: bool,
     /// With `--shrink`, destroy any data beyond the new end.
     #[arg(long, requires = "shrink")]

@@ -4,12 +4,10 @@ use super::select::{Selection, describe};
 use crate::prelude::*;
 
 /// The arguments of `volume show --properties`.
-#[derive(clap::Args, Debug)]
 pub struct Get {
     /// Name of the volume.
     pub volume: String,
     /// Properties to show [default: all]
-    #[arg(value_name = "KEY")]
     pub keys: Vec<String>,
 }
 

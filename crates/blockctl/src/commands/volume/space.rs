@@ -12,12 +12,10 @@ const FAST_POLL_INTERVAL: Duration = Duration::from_millis(10);
 const FAST_POLL_PERIOD: Duration = Duration::from_millis(300);
 
 /// The arguments of `volume show --space`.
-#[derive(clap::Args, Debug)]
 pub struct Space {
     /// Name of the volume.
     pub volume: String,
     /// Maximum time to wait for the measurement.
-    #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = values::duration)]
     pub timeout: Duration,
 }
 

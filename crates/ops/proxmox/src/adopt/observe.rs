@@ -70,7 +70,7 @@ pub fn site(nodes: &[Node], local: &Node, storages: &Storages) -> Result<Site> {
     let volumes: Vec<VolumeRow> = query(local, &["volume", "list"], "volumes")?;
     let snapshots: Vec<Value> = query(local, &["snapshot", "list"], "snapshots")?;
     let members: Vec<Value> = query(local, &["node", "list"], "nodes")?;
-    let settings: Value = query(local, &["cluster", "config", "get", "full_percent"], "settings")?;
+    let settings: Value = query(local, &["config", "get", "full_percent"], "settings")?;
     let replications: Vec<Value> = local.get("/cluster/replication")?;
 
     let full_percent = field(&settings, "full_percent").parse::<u64>().ok();

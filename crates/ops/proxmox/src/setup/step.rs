@@ -91,7 +91,7 @@ impl Step {
             Step::Reach(peers) => peers.iter().try_for_each(|peer| reach(node, *peer)),
             Step::Create { address, storage } => enroll(node, &["init"], Some(*address), *storage, ""),
             Step::Join { member, address, storage } => {
-                let token = member.run(&["blockctl", "cluster", "token", "--ttl", "10m"])?;
+                let token = member.run(&["blockctl", "node", "add", "--ttl", "10m"])?;
                 // A firewall that rejects connections instead of dropping them passes the check of `Reach` early.
                 let code = ErrorCode::HOSTS_UNREACHABLE.to_string();
                 retry(

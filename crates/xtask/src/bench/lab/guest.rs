@@ -87,8 +87,9 @@ fn create_targets(vm: &mut Vm) -> Result<BTreeMap<&'static str, String>> {
         retry(format!("{blockctl} volume create {volume} --size {VOLUME_MIB}MiB"))?;
         retry(format!("{QEMU_IMG} bench -f raw -w --pattern=90 -s 1M -d 4 -c {VOLUME_MIB} '{target}'"))?;
         if let Some(method) = method {
-            let mapped =
-                retry(format!("{blockctl} volume map {volume} --method {method} --no-scan {socket}"))?;
+            let mapped = retry(format!(
+                "{blockctl} volume attach --device {volume} --method {method} --no-scan {socket}"
+            ))?;
             target = serde_json::from_str::<serde_json::Value>(&mapped)?.string("device")?.into();
         }
         targets.insert(volume, target);

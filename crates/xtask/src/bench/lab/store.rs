@@ -70,7 +70,7 @@ struct Mounted {
 impl Mounted {
     /// The drive has had only large writes and gets no reads, so its block map and its checksum cache are empty.
     fn after_restart(cluster: &Cluster) -> Result<Mounted> {
-        cluster.ctl("cluster config set scrub=0")?;
+        cluster.ctl("config set scrub=0")?;
         cluster.wait("v", "detached")?;
         cluster.wait_for_idle_drives()?;
         cluster.signal("n1", "TERM")?;

@@ -191,7 +191,7 @@ fn make_drives_dense(cluster: &Cluster) -> Result<()> {
 }
 
 fn limit_map(cluster: &Cluster, bytes: u64) -> Result<()> {
-    cluster.ctl(&format!("cluster config set block_map={}KiB", bytes >> 10))?;
+    cluster.ctl(&format!("config set block_map={}KiB", bytes >> 10))?;
     wait_until("the drive to limit its block map", 60, || Ok(cluster.node_metric("n1", MAP_LIMIT)? <= bytes))
 }
 

@@ -9,7 +9,7 @@
   check_mode: false
   block:
     - name: Read the cluster's name
-      ansible.builtin.command: blockctl cluster status --format json
+      ansible.builtin.command: blockctl status --format json
       register: blockd_monitoring_status
       changed_when: false
       # An unhealthy cluster needs monitoring too.

@@ -1,6 +1,6 @@
 ---
 - name: Read the webhook
-  ansible.builtin.command: blockctl webhook show --format json
+  ansible.builtin.command: blockctl alert list --format json
   delegate_to: "{{ blockd_monitoring_cluster_host }}"
   register: blockd_monitoring_webhook
   changed_when: false
@@ -9,12 +9,15 @@
 # The cluster reveals only the hash of the URL, which often contains a secret.
 - name: Change the webhook
   when: >-
-    (blockd_monitoring_webhook.stdout | from_json).url_sha256 | default('', true)
+    (blockd_monitoring_webhook.stdout | from_json).targets
+    | selectattr('name', 'eq', 'webhook') | map(attribute='url_sha256') | join
     != (blockd_monitoring_webhook_url | hash('sha256') if blockd_monitoring_webhook_url | length > 0 else '')
   block:
     - name: Set or remove the webhook
       ansible.builtin.command:
-        cmd: blockctl webhook {{ 'set -' if blockd_monitoring_webhook_url | length > 0 else 'remove' }}
+        cmd: >-
+          blockctl alert
+          {{ 'set webhook webhook -' if blockd_monitoring_webhook_url | length > 0 else 'remove webhook' }}
         stdin: "{{ blockd_monitoring_webhook_url }}"
       delegate_to: "{{ blockd_monitoring_cluster_host }}"
       register: blockd_monitoring_webhook_change

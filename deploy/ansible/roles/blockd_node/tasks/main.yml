@@ -55,7 +55,7 @@
     - blockd_node_members | length > 0 or inventory_hostname != blockd_node_sponsor
   block:
     - name: Create a token
-      ansible.builtin.command: blockctl cluster token --ttl 30m --format json
+      ansible.builtin.command: blockctl node add --ttl 30m --format json
       delegate_to: "{{ blockd_node_sponsor }}"
       register: blockd_node_token
       changed_when: false

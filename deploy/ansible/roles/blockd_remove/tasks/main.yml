@@ -19,7 +19,7 @@
   check_mode: false
 
 - name: List the metads
-  ansible.builtin.command: blockctl cluster metads --format json
+  ansible.builtin.command: blockctl node list --metads --format json
   register: blockd_remove_metads
   changed_when: false
   check_mode: false

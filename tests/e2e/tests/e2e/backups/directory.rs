@@ -28,7 +28,7 @@ fn backups_restore_exactly_and_their_damage_is_found() -> Result<()> {
     damage_is_found_and_repaired(&cluster, &mut guest)?;
     guest.client.disconnect();
 
-    cluster.ctl("repository export-metadata-key mk")?;
+    cluster.ctl("key export --metadata mk")?;
     cluster.ctl("dev down")?;
     let (id, image) = images.first_key_value().context("no backup")?;
     check_file(&cluster, &url, id, image)?;
@@ -44,7 +44,7 @@ fn backups_restore_exactly_and_their_damage_is_found() -> Result<()> {
     )?
     .success()?;
     // The command checks the file before it asks for confirmation.
-    cluster.refused("cluster restore meta", "E1921")?;
+    cluster.refused("recovery restore-metadata meta", "E1921")?;
     cluster.destroy()
 }
 
@@ -82,7 +82,7 @@ fn an_operator_backs_up_and_restores_only_the_volumes_of_its_project() -> Result
     assert_eq!(json("backup list")?.strings("backups", "id")?, own);
     cluster.ctl("project set lab class=standard")?;
     json("backup restore lab/db --as lab/again")?;
-    let properties = cluster.ctl("volume get lab/again")?;
+    let properties = cluster.ctl("volume show --properties lab/again")?;
     ensure!(
         properties.contains("standard") && !properties.contains("54321"),
         "the old limits are back: {properties}"
@@ -141,7 +141,7 @@ fn a_restore_is_held_and_survives_its_daemon(cluster: &Cluster) -> Result<()> {
     ensure!(read_uri(&cluster.uri("n3", "copy"))? == [guest.image, vec![0; CHUNK]].concat());
     let (original, copy) = (cluster.show("db")?, cluster.show("copy")?);
     assert_eq!((&copy["labels"], &copy["encrypted"]), (&original["labels"], &true.into()), "{copy}");
-    ensure!(cluster.ctl("volume get copy")?.contains("5000"), "a property was lost");
+    ensure!(cluster.ctl("volume show --properties copy")?.contains("5000"), "a property was lost");
     guest.client.disconnect();
     Ok(())
 }
@@ -159,7 +159,7 @@ fn a_policy_runs_its_hooks_and_drills(cluster: &Cluster) -> Result<()> {
     let log = cluster.path("hooks.log");
     install_hook(cluster, "log", &format!("echo \"$@\" $BLOCKD_SOURCE_VOLUME >> {}", log.display()))?;
     cluster.ctl("backup policy create local --volumes web --preset config-1y --freeze log")?;
-    let jobs = cluster.json("backup policy run local --no-wait")?;
+    let jobs = cluster.json("backup create --policy local --no-wait")?;
     assert_eq!(cluster.json(&format!("job wait {}", jobs.string("jobs/1")?))?["node"], "n2");
     cluster.ctl("backup policy delete local --yes")?;
     std::fs::remove_file(&log)?;

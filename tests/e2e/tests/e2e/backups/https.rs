@@ -77,10 +77,10 @@ fn the_requests_of_a_backup_grow_with_neither_its_chunks_nor_its_predecessors() 
     let guest = Guest::start(&cluster, "n1", "v", SIZE_MIB, "--copies 1")?;
     guest.client.disconnect();
     cluster.ctl("backup policy create p --volumes v --schedule yearly --keep-last 99")?;
-    let run = |mib| measure(&cluster, "garage", "backup policy run p", mib);
+    let run = |mib| measure(&cluster, "garage", "backup create --policy p", mib);
     ensure!(run(SIZE_MIB)? <= 70);
     let second = run(0)?;
-    (0..20).try_for_each(|_| cluster.ctl("backup policy run p").map(drop))?;
+    (0..20).try_for_each(|_| cluster.ctl("backup create --policy p").map(drop))?;
     ensure!(run(0)? <= second + 10);
     ensure!(measure(&cluster, "garage", "backup restore v --as w", SIZE_MIB)? <= 100);
     ensure!(read_uri(&cluster.uri("n1", "w"))? == guest.image);
@@ -188,7 +188,7 @@ fn prunes_and_moves_to_the_cold_tier_renew_the_locks() -> Result<()> {
     ensure!(unlocked()?.contains(&cold.0));
 
     cluster.ctl("tier set cold --repository r")?;
-    cluster.ctl("tier move archive cold")?;
+    cluster.ctl("volume move archive --tier cold")?;
     let exposed = unlocked()?;
     ensure!(
         exposed.contains(&kept.0) && !exposed.contains(&cold.0) && !exposed.contains("/pins/"),
@@ -202,7 +202,7 @@ fn prunes_and_moves_to_the_cold_tier_renew_the_locks() -> Result<()> {
     // The relay refuses to lock the commit marker of this backup again.
     cluster.ctl("backup create kept")?;
     let warns = || -> Result<bool> {
-        Ok(cluster.command("cluster status --format json").outcome()?.text().contains("locks may expire"))
+        Ok(cluster.command("status --format json").outcome()?.text().contains("locks may expire"))
     };
     std::fs::write(cluster.path("deny-locks"), "")?;
     ensure!(cluster.ctl("backup prune").is_err());

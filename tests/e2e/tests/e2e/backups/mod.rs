@@ -116,7 +116,7 @@ fn twenty_backups(cluster: &Cluster, guest: &mut Guest) -> Result<Images> {
     let mut made = Vec::new();
     for _ in 0..20 {
         guest.change()?;
-        made.push((back_up(cluster, "backup policy run p")?, guest.image.clone()));
+        made.push((back_up(cluster, "backup create --policy p")?, guest.image.clone()));
     }
     cluster.ctl("backup policy delete p --yes")?;
     let retained = made.split_off(17);
@@ -138,7 +138,7 @@ fn one_percent_costs_under_three(cluster: &Cluster, mib: usize) -> Result<()> {
         ensure!((size / 100..size * 3 / 100).contains(&second.uint(key)?), "{second}");
     }
     ensure!(
-        read_uri(&cluster.ctl("backup uri large")?)? == guest.image,
+        read_uri(&cluster.ctl("backup show --uri large")?)? == guest.image,
         "the instant restore has other data"
     );
     assert_eq!(cluster.snapshots("large")?.len(), 1, "only the base is retained");

@@ -19,7 +19,7 @@ fn read(cluster: &Cluster, export: &str) -> Result<Vec<u8>> {
 
 /// Runs the policy. Returns the IDs of the backups of `db` and `db-wal`, and the contents of their snapshots.
 fn ship(cluster: &Cluster) -> Result<(Vec<String>, [Vec<u8>; 2])> {
-    let made = cluster.json("backup policy run p")?;
+    let made = cluster.json("backup create --policy p")?;
     let mut backups = made.list("backups")?.to_vec();
     backups.retain(|backup| backup["policy"] == "p");
     let snapshot = backups.first().context("no backup")?.string("snapshot")?;

@@ -104,7 +104,7 @@ fn a_volume_goes_hot_warm_cold_and_back_by_rule() -> Result<()> {
     assert_eq!(cluster.show("data")?.string("hold/kind")?, "cold");
     assert_eq!(cluster.json("volume show --space data")?.uint("referenced_bytes")?, 0);
     ensure!(cluster.snapshots("data")?.is_empty() && read_uri(&cluster.uri("n1", "data")).is_err());
-    ensure!(cluster.json("cost")?.uint("projects/0/cold_bytes")? > 0);
+    ensure!(cluster.json("df --cost")?.uint("projects/0/cold_bytes")? > 0);
 
     cluster.refused("backup prune data --keep-last 1 --yes", "E2827")?;
     for id in backup_ids(&cluster, "data")? {

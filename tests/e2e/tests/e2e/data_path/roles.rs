@@ -21,7 +21,7 @@ fn members_see_and_open_only_their_project_and_the_audit_log_proves_it() -> Resu
     let cluster = Host::shared()?.cluster(1).start()?;
     cluster.enable_plain_nbd_tcp("n1")?;
     for command in [
-        "cluster config set trash=1h",
+        "config set trash=1h",
         "project create lab",
         "project create secret",
         "user create bob --role admin --project lab --output bob",
@@ -34,8 +34,8 @@ fn members_see_and_open_only_their_project_and_the_audit_log_proves_it() -> Resu
         "volume clone secret/base@s lab/child",
         "volume clone secret/base@s secret/flat",
         "volume flatten secret/flat",
-        "policy create daily --schedule daily --keep-last 1",
-        "policy attach daily secret/base",
+        "snapshot policy create daily --schedule daily --keep-last 1",
+        "snapshot policy attach daily secret/base",
     ] {
         cluster.ctl(command)?;
     }
@@ -51,26 +51,32 @@ fn members_see_and_open_only_their_project_and_the_audit_log_proves_it() -> Resu
 }
 
 fn check_commands(cluster: &Cluster) -> Result<()> {
-    let lists =
-        ["volume list", "volume list --trash", "snapshot list", "job list", "policy list", "project list"];
-    let details = ["volume show lab/child", "volume space lab/db", "snapshot show lab/db@s"];
+    let lists = [
+        "volume list",
+        "volume list --trash",
+        "snapshot list",
+        "job list",
+        "snapshot policy list",
+        "project list",
+    ];
+    let details = ["volume show lab/child", "volume show --space lab/db", "snapshot show lab/db@s"];
     for command in lists.into_iter().chain(details).map(|command| format!("--format json {command}")) {
         ensure!(cluster.ctl(&command)?.contains(SECRET), "`{command}` has nothing to hide");
         let text = as_user(cluster, "eve", &command)?.success()?.text();
         ensure!(!text.contains(SECRET), "`{command}` reveals another project: {text}");
     }
     // A cluster of one node always has a warning.
-    assert_ne!(cluster.command("--format json cluster status").outcome()?.json()?["checks"], json!([]));
-    assert_eq!(as_user(cluster, "eve", "--format json cluster status")?.json()?["checks"], json!([]));
+    assert_ne!(cluster.command("--format json status").outcome()?.json()?["checks"], json!([]));
+    assert_eq!(as_user(cluster, "eve", "--format json status")?.json()?["checks"], json!([]));
     eventually(60, || {
-        let status = as_user(cluster, "ann", "cluster status")?;
+        let status = as_user(cluster, "ann", "status")?;
         ensure!(status.text().contains("Usable:"), "{status}");
         Ok(())
     })?;
     let text = as_user(cluster, "bob", "snapshot delete lab/db@s")?.error_code("E1408")?.text();
     ensure!(!text.contains(SECRET), "{text}");
     for command in [
-        "volume restore v2 --as lab/mine",
+        "volume undelete v2 --as lab/mine",
         "volume purge v2",
         "job show j1",
         "volume show secret/base",
@@ -94,7 +100,10 @@ fn check_boundaries(cluster: &Cluster) -> Result<()> {
 
     cluster.ctl("volume set lab/db iops=1234")?;
     as_user(cluster, "bob", "volume clone lab/db@s lab/fast --class standard")?.success()?;
-    ensure!(cluster.ctl("volume get lab/fast")?.contains("1234"), "the clone has lost its source's limit");
+    ensure!(
+        cluster.ctl("volume show --properties lab/fast")?.contains("1234"),
+        "the clone has lost its source's limit"
+    );
     cluster.ctl("project set lab quota=1GiB")?;
     let file = cluster.path("lab.yaml");
     std::fs::write(&file, "projects:\n  lab:\n    quota: 1GiB\n    class: standard\n")?;

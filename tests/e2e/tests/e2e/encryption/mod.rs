@@ -41,7 +41,7 @@ fn ensure_locked(cluster: &Cluster, node: &str, export: &str, reason: &str) -> R
 /// Waits for a health check, and returns its text.
 fn wait_for_check(cluster: &Cluster, code: &str) -> Result<String> {
     eventually(60, || {
-        let status = cluster.command("--format json cluster status").outcome()?.json()?;
+        let status = cluster.command("--format json status").outcome()?.json()?;
         let check = status.list("checks")?.iter().find(|check| check["code"] == code);
         Ok(check.with_context(|| format!("expected {code}: {status}"))?.string("text")?.to_owned())
     })

@@ -66,7 +66,7 @@ fn corrupt_and_repair(host: &Host, count: usize) -> Result<()> {
     let (count, beyond_span) = (count as u64, beyond_span as u64);
     read_until_detected(&cluster, "busy", "beyond-span.log", beyond_span)?;
     read_until_detected(&cluster, "idle", "idle.log", beyond_span + count)?;
-    cluster.ctl("cluster config set scrub=20s")?;
+    cluster.ctl("config set scrub=20s")?;
     wait_until("the repairs of the idle volume", 120, || {
         Ok(bad_block_events(&cluster, "idle")? == (count, count))
     })?;

@@ -30,7 +30,7 @@ fn overwrite_allocated(cluster: &Cluster) -> Result<()> {
 
 fn wait_for_drive_full(cluster: &Cluster, expected: bool) -> Result<()> {
     eventually(60, || {
-        let status = cluster.json("cluster status")?;
+        let status = cluster.json("status")?;
         let full = status.list("checks")?.iter().any(|check| check["code"] == "DRIVE_FULL");
         ensure!(full == expected, "expected DRIVE_FULL to be {expected}: {status}");
         Ok(())

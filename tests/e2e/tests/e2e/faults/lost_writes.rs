@@ -28,7 +28,7 @@ fn copy(cluster: &Cluster, from: &Path, to: &Path) -> Result<()> {
 }
 
 fn has_check(cluster: &Cluster, code: &str) -> Result<bool> {
-    let status = cluster.command("--format json cluster status").outcome()?.json()?;
+    let status = cluster.command("--format json status").outcome()?.json()?;
     Ok(status.strings("checks", "code")?.iter().any(|found| found == code))
 }
 

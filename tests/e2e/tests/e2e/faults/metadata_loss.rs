@@ -61,10 +61,10 @@ pub fn replace_all_metads(cluster: &Cluster, daemons: &str, recovery: &str) -> R
 
 /// Enrolls an empty metad and makes it a voter.
 pub fn join_metad(cluster: &Cluster, id: u32) -> Result<()> {
-    let (token, socket) = (cluster.ctl("cluster token")?, cluster.dir().join(format!("m{id}/admin.sock")));
+    let (token, socket) = (cluster.ctl("node add")?, cluster.dir().join(format!("m{id}/admin.sock")));
     let mut join = cluster.host().command("blockctl");
     join.arg("--endpoint").arg(socket).words(&format!("cluster join {token} --node-name m{id}")).run()?;
-    cluster.ctl(&format!("cluster promote {id}")).map(drop)
+    cluster.ctl(&format!("cluster promote-metad {id}")).map(drop)
 }
 
 /// Lets the nodes obtain certificates from a new authority.
@@ -104,7 +104,7 @@ fn restore_from_backup(cluster: Cluster, commands: u64) -> Result<()> {
     cluster.wait("new", "ready")?;
     write_and_detach(&cluster, "n1", "new", "new.log")?;
 
-    replace_all_metads(&cluster, "all", "cluster restore metadata.backup")?;
+    replace_all_metads(&cluster, "all", "recovery restore-metadata metadata.backup")?;
     assert_eq!(cluster.show("changed")?["state"], "frozen", "no drive has reported its inventory yet");
     cluster.start("all")?;
     volumes.iter().try_for_each(|volume| cluster.wait(volume, "healthy"))?;
@@ -125,10 +125,10 @@ fn restore_from_backup(cluster: Cluster, commands: u64) -> Result<()> {
         cluster.check("n2", "busy", log)?;
     }
 
-    let orphans = cluster.json("cluster orphans")?;
+    let orphans = cluster.json("drive list --orphans")?;
     let orphan = orphans.list("found")?.iter().find(|orphan| orphan["name"] == "new");
     let orphan = orphan.with_context(|| format!("the new volume is not an orphan: {orphans}"))?;
-    cluster.ctl(&format!("cluster adopt {}", orphan.string("found")?))?;
+    cluster.ctl(&format!("recovery adopt {}", orphan.string("found")?))?;
     cluster.wait("new", "healthy")?;
     cluster.check("n3", "new", "new.log")?;
 
@@ -139,7 +139,7 @@ fn restore_from_backup(cluster: Cluster, commands: u64) -> Result<()> {
 /// Makes metad apply at least `commands` commands. In each round, a guest on the next node writes to the
 /// volume `busy` and one snapshot is kept. Returns the load log of each round.
 fn age_backup(cluster: &Cluster, commands: u64) -> Result<Vec<String>> {
-    let applied = || cluster.json("cluster status")?.uint("metad/applied");
+    let applied = || cluster.json("status")?.uint("metad/applied");
     let (target, nodes, mut logs) = (applied()? + commands, cluster.nodes(), Vec::new());
     while applied()? < target {
         let round = logs.len() + 1;
@@ -159,10 +159,10 @@ fn age_backup(cluster: &Cluster, commands: u64) -> Result<Vec<String>> {
 fn replace_one_metad(cluster: &Cluster) -> Result<()> {
     cluster.kill("m3")?;
     wipe(cluster, "m3")?;
-    cluster.ctl("cluster leave --id 3 --yes")?;
+    cluster.ctl("cluster remove-metad 3 --yes")?;
     cluster.start("m3")?;
     join_metad(cluster, 3)?;
-    let status = cluster.json("cluster status")?;
+    let status = cluster.json("status")?;
     let voters = status.list("metad/members")?.iter().filter(|member| member["voter"] == true);
     assert_eq!(voters.count(), 3, "{status}");
     Ok(())
@@ -181,8 +181,8 @@ fn recover_from_drives(host: &Host) -> Result<()> {
         cluster.wait(clone, "ready")?;
     }
     write_and_detach(&cluster, "n2", "written-clone", "clone.log")?;
-    let id = cluster.json("cluster status")?.string("cluster")?.to_owned();
-    let recovery = format!("cluster recover-from-drives --cluster {id} --name dev");
+    let id = cluster.json("status")?.string("cluster")?.to_owned();
+    let recovery = format!("recovery rebuild-metadata --cluster {id} --name dev");
 
     let mut guest = cluster.start_load("n1", "attached", "attached.log", "--span 16MiB")?;
     guest.wait_for_writes(2000)?;

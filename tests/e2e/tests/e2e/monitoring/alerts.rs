@@ -68,7 +68,7 @@ fn mail_needs_a_trusted_server_and_the_password_which_is_never_shown() -> Result
         printed += &cluster.refused("alert test mail", "E3181")?.mentions(&[reason])?.stderr;
     }
     assert!(cluster.json("alert list")?.string("targets/0/last_error")?.contains("535"));
-    assert!(cluster.json("cluster status")?.to_string().contains("ALERT_UNDELIVERED"));
+    assert!(cluster.json("status")?.to_string().contains("ALERT_UNDELIVERED"));
     assert!(mails(&cluster)?.is_empty());
 
     let api = Https::new(&cluster)?;
@@ -79,7 +79,7 @@ fn mail_needs_a_trusted_server_and_the_password_which_is_never_shown() -> Result
     }
     assert_eq!(count(&cluster, "Cluster", "as a test")?, 3);
     assert_eq!(mails(&cluster)?[0]["to"], json!(["ann@example.com", "bob@example.com"]));
-    assert!(!cluster.json("cluster status")?.to_string().contains("ALERT_UNDELIVERED"));
+    assert!(!cluster.json("status")?.to_string().contains("ALERT_UNDELIVERED"));
 
     for route in ["alert-targets", "sample", "export"] {
         printed += &api.get(&format!("/api/v1/{route}"))?.expect(200)?.body;

@@ -29,7 +29,7 @@ fn clients_start_backups_and_the_cluster_warns_without_any_backup_daemon() -> Re
     ensure!(warnings(&cluster)?.is_empty(), "{:?}", warnings(&cluster)?);
 
     cluster.ctl("backup policy create nightly --volumes survey --preset vm-30d --freeze missing")?;
-    cluster.refused("backup policy run nightly", "E2830")?;
+    cluster.refused("backup create --policy nightly", "E2830")?;
     ensure!(warnings(&cluster)? == ["BACKUP_FAILED"], "{:?}", warnings(&cluster)?);
 
     cluster.kill("b1 b2 b3")?;
@@ -73,7 +73,7 @@ fn warnings(cluster: &Cluster) -> Result<Vec<String>> {
     let is_ours = |code: &String| {
         ["BACKUP_", "DRILL_", "STANDBY_", "TIER_"].iter().any(|start| code.starts_with(start))
     };
-    Ok(cluster.json("cluster status")?.strings("checks", "code")?.into_iter().filter(is_ours).collect())
+    Ok(cluster.json("status")?.strings("checks", "code")?.into_iter().filter(is_ours).collect())
 }
 
 fn get(api: &Https, path: &str) -> Result<Value> {

@@ -85,7 +85,7 @@ fn a_browser_backs_up_and_restores_a_volume() -> Result<()> {
 
     cluster.ctl("backup drill web")?;
     cluster.ctl("backup policy create vms --volumes web --preset vm-30d --freeze missing")?;
-    cluster.refused("backup policy run vms", "E2830")?;
+    cluster.refused("backup create --policy vms", "E2830")?;
     browser.visit("backups")?;
     browser.wait_for("//section[header/h2='Latest backups']//td[contains(., 'the hook missing')]")?;
     browser.wait_for("//section[header/h2='Restore drills']//span[.='Passed']")?;
@@ -212,7 +212,7 @@ fn rewind_a_guest(cluster: &Cluster, browser: &Browser) -> Result<()> {
 fn follow_tiers_and_a_task(cluster: &Cluster, browser: &Browser) -> Result<()> {
     cluster.ctl("tier set hot --pool default --max-size 1GiB --cost-per-gb 0.10")?;
     cluster.ctl("tier set cold --repository nas --cost-per-gb 0.01")?;
-    cluster.ctl("tier move copy cold")?;
+    cluster.ctl("volume move copy --tier cold")?;
     let mut guest = Client::connect(&cluster.uri("n1", "web").parse()?, Settings::default())?;
     guest.write(0, &crate::random_bytes(16 << 20))?;
     guest.disconnect();

@@ -111,8 +111,8 @@ fn unpack(cluster: &Cluster, bundle: &str, name: &str) -> Result<String> {
 
 fn check_bundle(cluster: &Cluster) -> Result<()> {
     let api_token = cluster.json("token create prometheus")?.string("token")?.to_owned();
-    let join_token = cluster.json("cluster token")?.string("token")?.to_owned();
-    cluster.ctl("webhook set http://127.0.0.1:9/hooks/T0P-SECRET")?;
+    let join_token = cluster.json("node add")?.string("token")?.to_owned();
+    cluster.ctl("alert set webhook webhook http://127.0.0.1:9/hooks/T0P-SECRET")?;
     // These reach the bundle, and only the redaction removes them.
     cluster.edit_config("n1", "", &format!("# joined with {join_token}\n"))?;
     cluster.ctl(&format!("snapshot create v@s --label pasted={api_token}"))?;
@@ -137,7 +137,7 @@ fn check_bundle(cluster: &Cluster) -> Result<()> {
         ensure!(!all.contains(secret), "the bundle contains {secret}");
     }
     cluster.refused("doctor --bundle b.tar.gz", "E2640")?;
-    cluster.ctl("webhook remove --yes").map(drop)
+    cluster.ctl("alert remove webhook --yes").map(drop)
 }
 
 fn check_bundle_without_quorum(cluster: &Cluster) -> Result<()> {

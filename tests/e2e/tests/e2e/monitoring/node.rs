@@ -64,7 +64,7 @@ fn node_counts_requests_exactly_and_reports_space_and_drive_health() -> Result<(
         let page = scrape()?;
         ensure!(value(&page, "blockd_drive_media_errors_total")? == 5.0, "{page}");
         ensure!(value(&page, "blockd_drive_wear_ratio")? == 0.25, "{page}");
-        let status = cluster.command("--format json cluster status").outcome()?.text();
+        let status = cluster.command("--format json status").outcome()?.text();
         ensure!(status.contains("DRIVE_MEDIA_ERRORS"), "{status}");
         Ok(())
     })?;

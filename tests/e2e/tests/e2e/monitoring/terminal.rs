@@ -88,22 +88,25 @@ fn listen() -> Result<(String, Receiver<Value>)> {
 
 fn set_up_webhook(cluster: &Cluster) -> Result<Receiver<Value>> {
     let (origin, messages) = listen()?;
-    cluster.refused("webhook test", "E2601")?;
-    cluster.refused("webhook set ftp://example.com/x", "E2600")?;
-    cluster.ctl(&format!("webhook set {origin}{SECRET_PATH}-wrong"))?;
-    let mut printed = cluster.refused("webhook test", "E2601")?.mentions(&["404"])?.stderr;
-    assert!(cluster.json("webhook show")?.string("last_error")?.contains("404"));
+    cluster.command("alert test webhook").outcome()?.exit_code(3)?;
+    cluster.refused("alert set webhook webhook ftp://example.com/x", "E3180")?;
+    cluster.ctl(&format!("alert set webhook webhook {origin}{SECRET_PATH}-wrong"))?;
+    let mut printed = cluster.refused("alert test webhook", "E3181")?.mentions(&["404"])?.stderr;
+    assert!(cluster.json("alert list")?.string("targets/0/last_error")?.contains("404"));
     // Empty input must not remove the webhook.
-    cluster.command("webhook set -").stdin(Stdio::null()).outcome()?.exit_code(2)?;
+    cluster.command("alert set webhook webhook -").stdin(Stdio::null()).outcome()?.exit_code(2)?;
 
     let url = format!("{origin}{SECRET_PATH}");
     std::fs::write(cluster.path("url"), format!("{url}\n"))?;
-    printed += &cluster.command("webhook set -").stdin(File::open(cluster.path("url"))?).run()?;
-    for command in ["--dry-run webhook test", "--dry-run webhook remove", "webhook test", "webhook show"] {
+    printed +=
+        &cluster.command("alert set webhook webhook -").stdin(File::open(cluster.path("url"))?).run()?;
+    for command in
+        ["--dry-run alert test webhook", "--dry-run alert remove webhook", "alert test webhook", "alert list"]
+    {
         printed += &cluster.ctl(command)?;
     }
     assert_eq!(messages.try_iter().filter(|message| message["kind"] == "test").count(), 1);
-    let shown = cluster.json("webhook show")?;
+    let shown = cluster.json("alert list")?["targets"][0].take();
     assert_eq!((shown.string("origin")?, &shown["last_error"]), (&*origin, &Value::Null));
     assert_eq!(shown.string("url_sha256")?, api::pki::Fingerprint::of(url.as_bytes()).to_string());
     assert!(!printed.contains(SECRET_PATH), "{printed}");
@@ -136,9 +139,7 @@ fn check_capacity(cluster: &Cluster) -> Result<()> {
     assert!(usable.abs_diff(raw / 3 * 95 / 100) < 1 << 20, "{df}");
     assert!(df.uint("free_after_node_loss_bytes")?.abs_diff(raw / 4 * 95 / 100) < 1 << 20, "{df}");
     assert!(df["days_until_full"].is_null());
-    assert!(
-        cluster.ctl("cluster status")?.contains(&format!(" of {} used", proto::text::format_size(usable)))
-    );
+    assert!(cluster.ctl("status")?.contains(&format!(" of {} used", proto::text::format_size(usable))));
     Ok(())
 }
 
@@ -146,7 +147,7 @@ fn check_capacity(cluster: &Cluster) -> Result<()> {
 fn check_statistics(cluster: &Cluster, written: u64) -> Result<()> {
     let is_busy = |io: &Value| io["write_iops"].as_f64() > Some(0.0) && io["read_iops"].as_f64() == Some(0.0);
     eventually(TIMEOUT_SECS, || {
-        let metrics = cluster.json("volume metrics busy")?;
+        let metrics = cluster.json("volume show --metrics busy")?;
         ensure!(is_busy(&metrics["io"]) && metrics.uint("total/write/count")? >= written, "{metrics}");
         ensure!(metrics["last_minute"]["write"]["p99_seconds"].as_f64() > Some(0.0), "{metrics}");
         let top = cluster.json("top")?;
@@ -157,9 +158,9 @@ fn check_statistics(cluster: &Cluster, written: u64) -> Result<()> {
         ensure!((1..=8 << 20).contains(&used) && cluster.show("busy")?.uint("used_bytes")? > 0, "{used}");
         Ok(())
     })?;
-    assert!(cluster.json("volume metrics at-rest")?["total"].is_null());
-    assert!(cluster.ctl("volume metrics busy")?.contains("P99"));
-    cluster.refused("volume metrics nope --watch", "E1007")?;
+    assert!(cluster.json("volume show --metrics at-rest")?["total"].is_null());
+    assert!(cluster.ctl("volume show --metrics busy")?.contains("P99"));
+    cluster.refused("volume show --metrics nope --watch", "E1007")?;
     Ok(())
 }
 
@@ -206,7 +207,7 @@ fn the_commands_and_the_webhook_follow_a_cluster_through_failures() -> Result<()
     check_tokens(&cluster)?;
     let watch =
         |name, args| Background::start(&cluster, name, cluster.command(args).words("--watch --format json"));
-    let (status, events) = (watch("status.out", "cluster status")?, watch("events.out", "events")?);
+    let (status, events) = (watch("status.out", "status")?, watch("events.out", "events")?);
     let mut top = start_top(&cluster)?;
     top.wait_for(&["4 of 4 nodes up", "VOLUME", "busy"])?;
     status.wait_for(&["\"nodes_up\":4"])?;
@@ -230,7 +231,7 @@ fn the_commands_and_the_webhook_follow_a_cluster_through_failures() -> Result<()
     status.wait_for(&["NODE_DOWN", "E1984"])?;
     events.wait_for(&["NodeDown", "E1984"])?;
     cluster.start("m1")?;
-    cluster.ctl("webhook remove")?;
+    cluster.ctl("alert remove webhook")?;
     top.wait_for(&["NO UPDATES", "HEALTH_"])?;
     status.wait_for(&["E1984", "cluster.status/2"])?;
     events.wait_for(&["E1984", "WebhookRemoved"])?;

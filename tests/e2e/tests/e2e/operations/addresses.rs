@@ -16,7 +16,7 @@ fn start_moved(cluster: &Cluster, id: u32) -> Result<String> {
 
 fn wait_until_healthy(cluster: &Cluster) -> Result<()> {
     eventually(60, || {
-        let status = cluster.ctl("cluster status")?;
+        let status = cluster.ctl("status")?;
         ensure!(status.starts_with("HEALTH_OK"), "{status}");
         Ok(())
     })

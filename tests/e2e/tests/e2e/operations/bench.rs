@@ -29,7 +29,10 @@ fn bench_reports_and_leaves_no_volume_behind() -> Result<()> {
 
     let (mut bench, volume) = start_long_run(&cluster)?;
     // The expiry removes the volume of a command that is killed.
-    assert_ne!(cluster.json(&format!("volume get {volume}"))?.string("properties/expires/value")?, "none");
+    assert_ne!(
+        cluster.json(&format!("volume show --properties {volume}"))?.string("properties/expires/value")?,
+        "none"
+    );
     bench.signal(Signal::INT)?;
     bench.wait()?.error_code("E1931")?.mentions(&[&volume, "was deleted"])?;
     wait_until("the volume to be deleted", 60, || Ok(cluster.volumes()?.is_empty()))?;

@@ -19,7 +19,7 @@ pub fn as_user(cluster: &Cluster, dir: &str, args: &str) -> Command {
 pub fn give_token(cluster: &Cluster, node: &str) -> Result<()> {
     let state = cluster.dir().join(node).join("state");
     std::fs::create_dir_all(&state)?;
-    Ok(std::fs::write(state.join("join-token"), cluster.ctl("cluster token --node-only")?)?)
+    Ok(std::fs::write(state.join("join-token"), cluster.ctl("node add --node-only")?)?)
 }
 
 fn credential(cluster: &Cluster, daemon: &str) -> Result<String> {
@@ -53,7 +53,7 @@ fn users_survive_a_rotation_only_if_they_were_prepared() -> Result<()> {
     anonymous
         .env("HOME", cluster.dir())
         .args(["--endpoint", &metad])
-        .words("cluster token")
+        .words("node add")
         .outcome()?
         .error_code("E2100")?;
 

@@ -49,8 +49,8 @@ fn a_node_is_shown_only_under_its_name() -> Result<()> {
     drop(second);
     cluster.wait_until_degraded("v", "pve2")?;
     for command in [
-        "cluster status",
-        "cluster orphans",
+        "status",
+        "drive list --orphans",
         "events",
         "job list",
         "node list",
@@ -85,7 +85,7 @@ fn dry_runs_fail_like_the_real_commands_and_change_nothing() -> Result<()> {
     for command in [
         "snapshot create v@s",
         "snapshot export v@s stream",
-        "policy create p --schedule yearly --keep-last 1",
+        "snapshot policy create p --schedule yearly --keep-last 1",
     ] {
         cluster.ctl(command)?;
     }
@@ -95,19 +95,19 @@ fn dry_runs_fail_like_the_real_commands_and_change_nothing() -> Result<()> {
     let refused = [
         "cluster init",
         "cluster join wrong",
-        "cluster promote 9",
+        "cluster promote-metad 9",
         "user create a/b --output user",
         "user delete nope",
-        "cluster leave --id 9",
-        "cluster config set down_out=1s",
+        "cluster remove-metad 9",
+        "config set down_out=1s",
         "cluster backup stream",
-        "cluster adopt b9",
-        "cluster discard b9",
-        "cluster recover-from-drives --cluster 11111111111111111111111111111111",
-        "node add n1",
+        "recovery adopt b9",
+        "recovery discard b9",
+        "recovery rebuild-metadata --cluster 11111111111111111111111111111111",
+        "node add --register n1",
         "node drain nope",
         "node remove n1",
-        "drive lost 1",
+        "recovery lose-drive 1",
         "job cancel j99",
         &add(&drive),
         &add(&cluster.path("missing")),
@@ -122,11 +122,11 @@ fn dry_runs_fail_like_the_real_commands_and_change_nothing() -> Result<()> {
         "volume flatten v",
         "volume rename v v",
         "volume rollback v@nope",
-        "volume restore v",
+        "volume undelete v",
         "volume purge v",
         "volume migrate v --to nope",
         "volume quota nope --snapshots 1",
-        "volume accept-loss v",
+        "recovery accept-loss v",
         "snapshot create v@s",
         "snapshot delete v@nope",
         "snapshot rename v@s a/b",
@@ -134,10 +134,10 @@ fn dry_runs_fail_like_the_real_commands_and_change_nothing() -> Result<()> {
         "snapshot protect v@nope --until 1d",
         "snapshot export v@s stream",
         "snapshot import stream v",
-        "policy create p --schedule yearly --keep-last 1",
-        "policy attach p nope",
-        "policy detach p v",
-        "policy delete nope",
+        "snapshot policy create p --schedule yearly --keep-last 1",
+        "snapshot policy attach p nope",
+        "snapshot policy detach p v",
+        "snapshot policy delete nope",
         "dev up --nodes 4",
     ];
     for command in refused {
@@ -148,23 +148,22 @@ fn dry_runs_fail_like_the_real_commands_and_change_nothing() -> Result<()> {
         assert_eq!(error["exit_code"].as_i64(), dry.status.code().map(i64::from));
     }
     let state = || -> Result<Vec<String>> {
-        let lists = ["volume list", "snapshot list", "node list", "drive list", "policy list", "job list"];
+        let lists =
+            ["volume list", "snapshot list", "node list", "drive list", "snapshot policy list", "job list"];
         let counts = lists.iter().map(|list| Ok(cluster.ctl(list)?.lines().count().to_string()));
-        let members = cluster.json("cluster status")?.list("metad/members")?.len().to_string();
-        counts
-            .chain([Ok(members), cluster.ctl("cluster config get"), cluster.ctl("snapshot export v@s -")])
-            .collect()
+        let members = cluster.json("status")?.list("metad/members")?.len().to_string();
+        counts.chain([Ok(members), cluster.ctl("config get"), cluster.ctl("snapshot export v@s -")]).collect()
     };
     let before = state()?;
     for command in [
-        "cluster leave --id 3",
-        "cluster config set down_out=20s",
+        "cluster remove-metad 3",
+        "config set down_out=20s",
         "cluster balance",
-        "cluster token",
+        "node add",
         "cluster rotate-ca",
         "user create ann --output new",
         "cluster backup new",
-        "node add extra",
+        "node add --register extra",
         "node drain n1",
         &add(&spare),
         "volume create w --size 1M",
@@ -177,7 +176,7 @@ fn dry_runs_fail_like_the_real_commands_and_change_nothing() -> Result<()> {
         "snapshot delete v@s",
         "snapshot export v@s new",
         "snapshot import stream w",
-        "policy delete p",
+        "snapshot policy delete p",
         &format!("load {} --log new", cluster.uri("n1", "v")),
     ] {
         assert!(cluster.ctl(&format!("--dry-run {command}"))?.starts_with("Would "), "{command}");

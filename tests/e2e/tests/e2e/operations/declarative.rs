@@ -88,7 +88,10 @@ fn apply_and_change(cluster: &Cluster, file: &str) -> Result<()> {
     assert_eq!(cluster.ctl("config export")?, empty);
     assert_eq!((changes("")?, changes("")?), (9, 0));
     assert_eq!(cluster.show("lab/db")?.string("pool/name")?, "fast");
-    assert_eq!(cluster.json("volume get lab/logs")?.string("properties/iops/source")?, "class standard");
+    assert_eq!(
+        cluster.json("volume show --properties lab/logs")?.string("properties/iops/source")?,
+        "class standard"
+    );
 
     // The dry run checks a size against the quota that an earlier step sets.
     std::fs::write(cluster.path("f.yaml"), file.replace("quota: 1G", "quota: 50M").replacen("8M", "20M", 1))?;
@@ -119,7 +122,7 @@ fn export_and_reproduce(cluster: &Cluster, drive: &str) -> Result<()> {
     assert!(apply()?.starts_with("Made no changes"), "{export}");
     let describe = || {
         let properties = |volume| {
-            let mut all = cluster.json(&format!("volume get {volume}"))?["properties"].clone();
+            let mut all = cluster.json(&format!("volume show --properties {volume}"))?["properties"].clone();
             // An export names a volume's class even if it came from the project.
             all["class"]["source"].take();
             Ok((all, cluster.show(volume)?.uint("min_in_sync")?))
@@ -132,12 +135,15 @@ fn export_and_reproduce(cluster: &Cluster, drive: &str) -> Result<()> {
         cluster.ctl(&format!("volume delete {volume} --now --yes"))?;
         cluster.wait(&volume, "deleted")?;
     }
-    for command in
-        ["project delete lab", "class delete gold", "policy delete nightly", "policy delete weekly"]
-    {
+    for command in [
+        "project delete lab",
+        "class delete gold",
+        "snapshot policy delete nightly",
+        "snapshot policy delete weekly",
+    ] {
         eventually(60, || cluster.ctl(&format!("{command} --yes")))?;
     }
-    cluster.ctl(&format!("pool remove fast {drive}"))?;
+    cluster.ctl(&format!("drive set {drive} --pool default"))?;
     eventually(60, || cluster.ctl("pool delete fast"))?;
     assert_eq!(cluster.ctl("config export")?.trim(), "schema: config/1");
 

@@ -12,14 +12,14 @@ fn cluster_with_volume(host: &Host) -> Result<Cluster> {
     Ok(cluster)
 }
 
-/// Finds the health check with the given code in the output of `cluster status`.
+/// Finds the health check with the given code in the output of `status`.
 fn health_check<'a>(status: &'a Value, code: &str) -> Option<&'a Value> {
     status["checks"].as_array()?.iter().find(|check| check["code"] == code)
 }
 
 fn wait_for_status(cluster: &Cluster, expected: &str, matches: impl Fn(&Value) -> bool) -> Result<Value> {
     eventually(30, || {
-        let status = cluster.json("cluster status")?;
+        let status = cluster.json("status")?;
         ensure!(matches(&status), "expected {expected}: {status}");
         Ok(status)
     })
@@ -33,9 +33,9 @@ fn refusals_have_an_error_code_and_an_exit_code() -> Result<()> {
         .exit_code(2)?
         .mentions(&["300"])?;
     let remedy = "blockctl config set down_out=5s";
-    cluster.refused("cluster config set down_out=1s", "E1005")?.exit_code(2)?.mentions(&["fix: ", remedy])?;
+    cluster.refused("config set down_out=1s", "E1005")?.exit_code(2)?.mentions(&["fix: ", remedy])?;
     cluster.refused("dev up --drive-size 1GiB", "E1955")?.exit_code(4)?;
-    cluster.refused("volume accept-loss v --yes", "E1218")?.exit_code(5)?;
+    cluster.refused("recovery accept-loss v --yes", "E1218")?.exit_code(5)?;
 
     let add_drive = |path: &Path| cluster.command("drive add --node n1 --yes").arg(path).outcome();
     add_drive(Path::new("/nowhere/drive"))?
@@ -108,7 +108,7 @@ fn second_blockd_with_the_same_node_id_is_rejected() -> Result<()> {
     // The configuration has relative paths, so the copy must be in a sibling of the original's directory.
     let dir = cluster.dir().join("duplicate");
     fs::create_dir_all(dir.join("state"))?;
-    fs::write(dir.join("state/join-token"), cluster.ctl("cluster token --node-only")?)?;
+    fs::write(dir.join("state/join-token"), cluster.ctl("node add --node-only")?)?;
     let (config, log) = (dir.join("blockd.toml"), cluster.path("duplicate.log"));
     let original = fs::read_to_string(cluster.dir().join("n2/blockd.toml"))?;
     fs::write(&config, original.replace("drives = [\"drive0\"]", "drives = []"))?;

@@ -154,7 +154,7 @@ fn grown_drive_is_reported_and_used_after_it_is_reformatted() -> Result<()> {
         Ok(drive)
     })?;
     ensure!(cluster.ctl("drive list")?.contains("(+256 MiB unused)"));
-    ensure!(cluster.ctl("cluster status")?.contains("DRIVE_GROWN"));
+    ensure!(cluster.ctl("status")?.contains("DRIVE_GROWN"));
 
     cluster.kill("n2")?;
     let info: Value = serde_json::from_slice(&std::fs::read(cluster.dir().join("cluster.json"))?)?;

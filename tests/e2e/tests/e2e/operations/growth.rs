@@ -52,7 +52,7 @@ fn drive_doubles_under_load_but_not_over_foreign_data() -> Result<()> {
     file.set_len(512 * MIB)?;
     cluster.ctl(&format!("{grow} --dry-run"))?;
     eventually(30, || {
-        ensure!(cluster.ctl("cluster status")?.contains(&grow), "the status does not suggest the command");
+        ensure!(cluster.ctl("status")?.contains(&grow), "the status does not suggest the command");
         Ok(())
     })?;
     file.write_all_at(b"XFSB", 257 * MIB)?;
@@ -109,9 +109,9 @@ fn sliced_drive_doubles_under_load_although_blockd_is_killed_half_way() -> Resul
     let id = cluster.json("drive add --node n1 --yes --slices 4 sliced")?.string("id")?.to_owned();
     cluster.ctl(&format!("drive drain {old} --wait 120"))?;
     cluster.ctl(&format!("drive remove {old} --yes"))?;
-    cluster.ctl("cluster config set block_map=1MiB")?;
+    cluster.ctl("config set block_map=1MiB")?;
     grow_to(&cluster, &id, 1024 * MIB)?;
-    cluster.ctl("cluster config set auto_balance=off")?;
+    cluster.ctl("config set auto_balance=off")?;
     cluster.create_volume("v", "16MiB")?;
     let mut load = cluster.start_load("n1", "v", "log", "--reconnect")?;
 
@@ -144,7 +144,7 @@ fn sliced_drive_doubles_under_load_although_blockd_is_killed_half_way() -> Resul
     file.set_len(2100 * MIB)?;
     file.write_all_at(&vec![0; 128 << 10], 0)?;
     let is_salvaged = |(volume, pattern): (&str, u8)| {
-        let _ = cluster.ctl(&format!("volume salvage {volume} {volume}.img --drives sliced"));
+        let _ = cluster.ctl(&format!("recovery salvage {volume} {volume}.img --drives sliced"));
         std::fs::read(cluster.path(&format!("{volume}.img")))
             .is_ok_and(|image| image == vec![pattern; 288 << 20])
     };

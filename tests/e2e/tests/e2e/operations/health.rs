@@ -15,10 +15,10 @@ fn down_events(cluster: &Cluster) -> Result<Vec<String>> {
 fn stopping_the_leader_or_a_node_reports_no_missed_heartbeats() -> Result<()> {
     // On a loaded machine, a node might really miss its heartbeats.
     let cluster = Host::exclusive()?.cluster(3).set("node_dead=2500ms").start()?;
-    let leader = cluster.json("cluster status")?.uint("metad/leader")?;
+    let leader = cluster.json("status")?.uint("metad/leader")?;
     cluster.signal(&format!("m{leader}"), "TERM")?;
     eventually(60, || {
-        let status = cluster.json("cluster status")?;
+        let status = cluster.json("status")?;
         ensure!(status.uint("metad/leader")? != leader, "metad {leader} still leads");
         ensure!(status.strings("checks", "code")? == ["METAD_DOWN"], "{status}");
         Ok(())
@@ -35,9 +35,9 @@ fn stopping_the_leader_or_a_node_reports_no_missed_heartbeats() -> Result<()> {
 #[test]
 fn a_new_leader_reports_its_dead_predecessor_at_once() -> Result<()> {
     let cluster = Host::shared()?.cluster(3).start()?;
-    let leader = cluster.json("cluster status")?.uint("metad/leader")?;
+    let leader = cluster.json("status")?.uint("metad/leader")?;
     cluster.kill(&format!("m{leader}"))?;
-    let status = eventually(60, || cluster.json("cluster status"))?;
+    let status = eventually(60, || cluster.json("status"))?;
     assert_ne!(status["health"], "HEALTH_OK", "the new leader has had no response from the old one");
     cluster.destroy()
 }
@@ -50,10 +50,10 @@ const FULL_FILE_SYSTEM: &str = r#"
     dir=$1
     trap 'ctl dev down --wipe --yes' EXIT
     ctl dev up --nodes 1 --drive-size 256MiB
-    if ctl cluster status | grep STATE_DIR; then exit 1; fi
+    if ctl status | grep STATE_DIR; then exit 1; fi
     fallocate -l "$(($(df --output=avail -k "$dir" | tail -1) - 10240))KiB" "$dir/ballast"
     for attempt in $(seq 300); do
-        if [ "$(ctl cluster status | grep -c '^ *STATE_DIR_FULL:')" = 4 ]; then ctl cluster status; exit; fi
+        if [ "$(ctl status | grep -c '^ *STATE_DIR_FULL:')" = 4 ]; then ctl status; exit; fi
         sleep 0.2
     done
     exit 1

@@ -95,7 +95,7 @@ impl Hosts {
     }
 
     fn token(&self, through: u32, options: &str) -> Result<String> {
-        Ok(self.ctl(through, &format!("cluster token {options}"))?.string("token")?.into())
+        Ok(self.ctl(through, &format!("node add {options}"))?.string("token")?.into())
     }
 
     fn join_with(&self, host: u32, token: &str, options: &str) -> Result<Outcome> {
@@ -140,7 +140,7 @@ impl Hosts {
     /// Waits until the cluster reports exactly these health codes, and these hosts as voters.
     fn wait_for(&self, through: u32, codes: &[&str], voters: &str) -> Result<()> {
         eventually(90, || {
-            let status = self.ctl(through, "cluster status")?;
+            let status = self.ctl(through, "status")?;
             let found = metads(&status, true)?.join(" ");
             ensure!(status.strings("checks", "code")? == codes && found == voters, "{status}");
             Ok(())
@@ -237,8 +237,8 @@ fn mistakes_are_refused_before_any_change_and_commands_can_be_repeated() -> Resu
     hosts.join_with(2, &hosts.token(3, "")?, "")?.error_code("E2300")?;
 
     // Host 1 needs host 2 for its quorum until that has left.
-    hosts.install(2, "node reset --force")?.success()?;
-    assert_eq!(hosts.ctl(1, "cluster metads")?.strings("metads", "name")?, ["h1"]);
+    hosts.install(2, "node reset --abandon")?.success()?;
+    assert_eq!(hosts.ctl(1, "node list --metads")?.strings("metads", "name")?, ["h1"]);
     Ok(())
 }
 
@@ -280,7 +280,7 @@ fn voters_follow_the_hosts_and_a_removed_host_can_join_again() -> Result<()> {
     hosts.wait_for(1, &no_drives, "h1 h2 h3")?;
     hosts.join(4, "--zone c")?;
     hosts.wait_for(2, &no_drives, "h1 h3 h4")?;
-    assert_eq!(metads(&hosts.ctl(2, "cluster status")?, false)?, ["h2"]);
+    assert_eq!(metads(&hosts.ctl(2, "status")?, false)?, ["h2"]);
     hosts.join(5, "--zone c")?;
     hosts.wait_for(5, &no_drives, "h1 h2 h3 h4 h5")?;
 
@@ -290,7 +290,7 @@ fn voters_follow_the_hosts_and_a_removed_host_can_join_again() -> Result<()> {
     hosts.systemctl(1, "stop blockd.service")?;
     eventually(60, || hosts.ctl(3, "node remove h1"))?;
     eventually(60, || {
-        let status = hosts.ctl(3, "cluster status")?;
+        let status = hosts.ctl(3, "status")?;
         ensure!(metads(&status, true)?.len() == 3 && metads(&status, false)?.len() == 1, "{status}");
         Ok(())
     })?;
@@ -314,7 +314,7 @@ fn a_running_host_is_locked_out_and_returns_only_after_it_is_readmitted() -> Res
     let hoarded = hosts.token(3, "")?;
 
     hosts.ctl(1, "node revoke h3")?;
-    ensure!(hosts.ctl(3, "cluster token").is_err(), "the revoked host can still administer");
+    ensure!(hosts.ctl(3, "node add").is_err(), "the revoked host can still administer");
     hosts.join_with(4, &hoarded, "")?.error_code("E1003")?;
     e2e::wait_until("h3 to be down", 60, || Ok(hosts.ctl(1, "node show h3")?["up"] == false))?;
     eventually(60, || hosts.write(1))?;

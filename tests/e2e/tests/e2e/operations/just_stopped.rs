@@ -13,7 +13,7 @@ fn commands_wait_for_a_guest_a_drive_and_a_node_that_have_just_stopped() -> Resu
     cluster.create_volume("v", "16MiB")?;
     cluster.ctl("snapshot create v@s")?;
     let write = |node| qemu::io(&cluster.uri(node, "v"), &["write 0 4k"]);
-    for command in ["volume resize v --size 8MiB --force --wait", "volume rollback v@s", "volume rename v w"]
+    for command in ["volume resize v --size 8MiB --shrink --wait", "volume rollback v@s", "volume rename v w"]
     {
         write("n1")?;
         write("n2")?;

@@ -36,7 +36,7 @@ fn change_setting(cluster: &Cluster, count: u32) -> Result<()> {
 
 /// Pauses the leader until another metad leads. A restart would hide a leak.
 fn replace_leader(cluster: &Cluster) -> Result<()> {
-    let leader = || cluster.json("cluster status")?.uint("metad/leader");
+    let leader = || cluster.json("status")?.uint("metad/leader");
     let old = eventually(60, leader)?;
     cluster.signal(&format!("m{old}"), "STOP")?;
     eventually(60, || {

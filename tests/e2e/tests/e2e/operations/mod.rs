@@ -15,7 +15,6 @@ mod health;
 mod installation;
 mod just_stopped;
 mod metad_memory;
-mod old_names;
 mod pools;
 mod preflight;
 mod procedures;

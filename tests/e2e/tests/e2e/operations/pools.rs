@@ -113,11 +113,11 @@ fn losing_a_zone_and_then_all_metadata_loses_neither_data_nor_pools() -> Result<
     eventually(60, || ensure_one_copy_per_zone(&cluster))?;
     cluster.verify("v")?;
 
-    let id = cluster.json("cluster status")?.string("cluster")?.to_owned();
+    let id = cluster.json("status")?.string("cluster")?.to_owned();
     replace_all_metads(
         &cluster,
         "all",
-        &format!("cluster recover-from-drives --cluster {id} --name dev --offline"),
+        &format!("recovery rebuild-metadata --cluster {id} --name dev --offline"),
     )?;
     enroll_nodes(&cluster)?;
     cluster.start("all")?;

@@ -45,7 +45,7 @@ fn wait_for_plan(cluster: &Cluster, nodes: &[&str]) -> Result<Value> {
 }
 
 fn processes(cluster: &Cluster) -> Result<Vec<u64>> {
-    let of = |node: &String| cluster.json(&format!("node status --node {node}"))?.uint("process");
+    let of = |node: &String| cluster.json(&format!("node show --local --node {node}"))?.uint("process");
     cluster.nodes().iter().map(of).collect()
 }
 

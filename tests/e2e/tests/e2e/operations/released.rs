@@ -36,8 +36,8 @@ fn record(host: &Host) -> Result<()> {
         "volume create trashed --size 4MiB",
         "volume wait trashed --state healthy",
         "volume delete trashed --to-trash --yes",
-        "policy create daily --schedule daily --keep-last 2",
-        "policy attach daily clone",
+        "snapshot policy create daily --schedule daily --keep-last 2",
+        "snapshot policy attach daily clone",
         "volume quota v --snapshots 5",
     ] {
         cluster.ctl(command)?;
@@ -79,7 +79,7 @@ fn released_drives_streams_and_backups_are_readable() -> Result<()> {
     for (number, archive) in fixtures::released("drive.tar.gz").iter().enumerate() {
         fixtures::unpack(archive, &cluster.path(""));
         // The exit code says that another in-sync replica was not read.
-        cluster.command(&format!("volume salvage v {number}.raw --drives drive0")).outcome()?.exit_code(3)?;
+        cluster.command(&format!("recovery salvage v {number}.raw --drives drive0")).outcome()?.exit_code(3)?;
         let image = cluster.path(&format!("{number}.raw")).display().to_string();
         qemu::io(&image, &commands("read", &[SNAPSHOT, LATER].concat()))?;
     }
@@ -89,7 +89,7 @@ fn released_drives_streams_and_backups_are_readable() -> Result<()> {
     }
     for backup in fixtures::released("metadata.backup") {
         std::fs::copy(backup, cluster.path("metadata.backup"))?;
-        replace_all_metads(&cluster, "all", "cluster restore metadata.backup")?;
+        replace_all_metads(&cluster, "all", "recovery restore-metadata metadata.backup")?;
         let mut volumes = cluster.volumes()?;
         volumes.sort();
         assert_eq!(volumes, ["clone", "v"]);

@@ -64,7 +64,10 @@ fn volumes_are_served_by_their_shards_whatever_their_number() -> Result<()> {
     assert!(cluster.shard_metric("n1", "blockd_shard_guest_requests_total")?.iter().all(|n| *n >= 2.0));
     for volume in VOLUMES {
         check(&cluster, "n2", &format!("{volume}@s"), 1)?;
-        assert_eq!(cluster.json(&format!("volume space {volume}"))?.uint("used_bytes")?, 2 * LEN as u64);
+        assert_eq!(
+            cluster.json(&format!("volume show --space {volume}"))?.uint("used_bytes")?,
+            2 * LEN as u64
+        );
     }
 
     // Further clients find the shard of an attached volume without metad. qemu-io has no client record.

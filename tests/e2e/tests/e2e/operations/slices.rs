@@ -40,7 +40,7 @@ fn replace(cluster: &Cluster, old: &str, path: &str, slices: u8) -> Result<Strin
 fn salvage(cluster: &Cluster, path: &str) -> Result<usize> {
     let mut intact = 0;
     for (volume, pattern) in VOLUMES {
-        let _ = cluster.ctl(&format!("volume salvage {volume} image --drives {path}"));
+        let _ = cluster.ctl(&format!("recovery salvage {volume} image --drives {path}"));
         if let Ok(image) = std::fs::read(cluster.path("image")) {
             intact += usize::from(image[..1028 << 10].iter().all(|byte| *byte == pattern));
             std::fs::remove_file(cluster.path("image"))?;

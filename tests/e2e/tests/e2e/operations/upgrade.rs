@@ -42,7 +42,7 @@ fn a_node_in_maintenance_is_visible_and_keeps_the_next_one_from_stopping() -> Re
     assert_eq!(cluster.json("node show n1")?["maintenance"], false);
     assert_eq!(cluster.json("node maintenance on n1")?["maintenance"], true);
     assert!(cluster.ctl("node list")?.contains("up, maintenance"));
-    assert!(cluster.json("cluster status")?.strings("checks", "code")?.contains(&"NODE_MAINTENANCE".into()));
+    assert!(cluster.json("status")?.strings("checks", "code")?.contains(&"NODE_MAINTENANCE".into()));
     cluster.command("node ok-to-stop n2").outcome()?.exit_code(1)?;
     cluster.ctl("node maintenance off n1")?;
     eventually(30, || cluster.ctl("node ok-to-stop n2"))?;
@@ -52,7 +52,7 @@ fn a_node_in_maintenance_is_visible_and_keeps_the_next_one_from_stopping() -> Re
     cluster.command("node ok-to-stop n2").outcome()?.exit_code(1)?;
     cluster.signal("metad-leader", "TERM")?;
     eventually(30, || {
-        let versions = cluster.json("cluster versions")?;
+        let versions = cluster.json("node list --versions")?;
         let daemons = versions.list("daemons")?;
         let up =
             daemons.iter().filter(|daemon| daemon["up"] == true && daemon["level_max"] == versions["level"]);

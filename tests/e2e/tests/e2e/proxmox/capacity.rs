@@ -118,7 +118,7 @@ fn guests_can_write_what_is_shown_with_unequal_hosts_two_pools_and_a_quota() -> 
     large.fill(300)?;
 
     // A new leader knows no usage at first. The full storage must not look empty at any moment.
-    let leader = cluster.json("cluster status")?.uint("metad/leader")?;
+    let leader = cluster.json("status")?.uint("metad/leader")?;
     main.expect(written, 0)?;
     cluster.kill(&format!("m{leader}"))?;
     let hurried = "$PVE::Storage::Custom::BlockdPlugin::STATUS_TIMEOUT = 0.4; print(($PLUGIN->status($STORE, $SCFG))[1])";

@@ -133,7 +133,7 @@ fill
 ctl dev start m1 m2 m3 n1
 ctl volume create last --size 1MiB
 qemu-io -f raw -c 'write 0 4k' "nbd+unix:///last?socket=$dir/c/n1/nbd.sock"
-await 'ctl cluster status | grep STATE_DIR_FULL'
+await 'ctl status | grep STATE_DIR_FULL'
 [ "$(pieces)" -lt "$complete" ]
 
 rm "$dir/disk/ballast"

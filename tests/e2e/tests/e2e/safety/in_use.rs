@@ -34,7 +34,7 @@ fn an_idle_guest_keeps_its_volume_across_restarts_of_blockd() -> Result<()> {
         cluster.wait("v", "healthy")?;
         cluster.refused("volume delete v --with-snapshots --yes", "E1203")?;
         cluster.refused("volume rollback v@s --yes", "E1203")?;
-        cluster.refused("tier move v cold", "E2855")?;
+        cluster.refused("volume move v --tier cold", "E2855")?;
         assert!(qemu::io(&cluster.uri("n2", "v"), &["write -P 8 0 64k"]).is_err());
         guest.io(&["read -P 7 0 64k"])?;
     }

@@ -35,7 +35,7 @@ fn a_wrong_clock_neither_deletes_nor_postpones() -> Result<()> {
     )?;
     for daemons in ["b1", "all"] {
         site::set_clocks(&cluster, daemons, 100)?;
-        cluster.ctl("backup policy run p")?;
+        cluster.ctl("backup create --policy p")?;
         ensure!(cluster.json("lifecycle run --dry-run")?.list("steps")?.is_empty());
         cluster.ctl("lifecycle run --yes")?;
         check(&cluster, "v@today", &vec![0; SIZE])?;
@@ -57,7 +57,7 @@ fn backups_and_standbys_follow_the_volume_and_not_its_name() -> Result<()> {
     let second = site::start_second(&first)?;
     first.ctl("backup policy create p --volumes vm-* --schedule yearly --keep-last 2")?;
     let run = |volume, byte| {
-        fill(&first, volume, &vec![byte; SIZE]).and_then(|()| first.ctl("backup policy run p"))
+        fill(&first, volume, &vec![byte; SIZE]).and_then(|()| first.ctl("backup create --policy p"))
     };
     first.create_volume("vm-1", "1MiB")?;
     run("vm-1", 1)?;
@@ -154,23 +154,23 @@ fn a_recall_is_complete_or_fails() -> Result<()> {
     cluster.ctl("backup create v@keep")?;
     let objects = Vec::from_iter(site::data_objects(&cluster)?);
     fill(&cluster, "v", new)?;
-    cluster.ctl("tier move v cold")?;
+    cluster.ctl("volume move v --tier cold")?;
     cluster.ctl("volume resize v --size 6MiB")?;
 
-    let recall = |options| ended(&cluster, &submit(&cluster, &format!("tier recall v {options}"))?);
+    let recall = |options| ended(&cluster, &submit(&cluster, &format!("volume move --recall v {options}"))?);
     assert_eq!(site::while_missing(&cluster, &objects, || recall(""))?["state"], "failed");
     cluster.ctl("repository set r --bwlimit 200KB/s")?;
-    let job = submit(&cluster, "tier recall v")?;
+    let job = submit(&cluster, "volume move --recall v")?;
     wait_for_transfer(&cluster, &job)?;
     cluster.ctl(&format!("job cancel {job} --yes"))?;
     assert_eq!(ended(&cluster, &job)?["state"], "cancelled");
     cluster.ctl("repository set r --bwlimit 0")?;
-    cluster.ctl("tier recall v")?;
+    cluster.ctl("volume move --recall v")?;
     let grown = [new, &vec![0; 2 * SIZE]].concat();
     check(&cluster, "v@keep", old)?;
     check(&cluster, "v", &grown)?;
 
-    cluster.ctl("tier move v cold")?;
+    cluster.ctl("volume move v --tier cold")?;
     assert_eq!(site::while_missing(&cluster, &objects, || recall("--skip-damaged"))?["state"], "done");
     check(&cluster, "v", &grown)?;
     cluster.destroy()
@@ -185,7 +185,7 @@ fn restored_metadata_revives_no_job_and_pauses_deletions() -> Result<()> {
     }
     fill(&cluster, "v", &random_bytes(4 * SIZE))?;
     cluster.ctl("backup policy create p --volumes v --schedule yearly --keep-last 1")?;
-    cluster.ctl("backup policy run p")?;
+    cluster.ctl("backup create --policy p")?;
     cluster.ctl("lifecycle rule set unused --pattern idle --age 1s --delete --yes")?;
     cluster.ctl("repository set r --bwlimit 100KB/s")?;
     let unfinished = submit(&cluster, "backup restore v --as half --bwlimit 10KB/s")?;
@@ -196,19 +196,19 @@ fn restored_metadata_revives_no_job_and_pauses_deletions() -> Result<()> {
     assert_eq!(ended(&cluster, &finished)?["state"], "done");
     fill(&cluster, "whole", &vec![7; 4 * SIZE])?;
 
-    replace_all_metads(&cluster, "m1 m2 m3", "cluster restore metadata")?;
+    replace_all_metads(&cluster, "m1 m2 m3", "recovery restore-metadata metadata")?;
     [&unfinished, &finished].iter().try_for_each(|job| ended(&cluster, job).map(drop))?;
     check(&cluster, "whole", &vec![7; 4 * SIZE])?;
     assert_eq!(cluster.show("half")?.string("hold/kind")?, "restoring");
     ensure!(warns(&cluster, "DELETIONS_PAUSED")?);
-    cluster.ctl("backup policy run p")?;
+    cluster.ctl("backup create --policy p")?;
     cluster.ctl("lifecycle run --yes")?;
     assert_eq!((backup_ids(&cluster, "v")?.len(), cluster.volumes()?.len()), (2, 4));
-    let review = cluster.json("cluster review")?.strings("items", "object")?;
+    let review = cluster.json("recovery review")?.strings("items", "object")?;
     assert_eq!(review[..3], ["volume half", "backup policy p", "lifecycle rule unused"]);
 
     cluster.ctl("volume delete half --yes")?;
-    cluster.ctl("cluster resume --yes")?;
+    cluster.ctl("recovery resume --yes")?;
     ensure!(!warns(&cluster, "DELETIONS_PAUSED")?);
     wait_until("the rule", 60, || {
         cluster.ctl("lifecycle run --yes").and_then(|_| Ok(cluster.volumes()? == ["v", "whole"]))

@@ -80,14 +80,14 @@ fn a_new_address_counts_only_if_it_has_the_whole_repository() -> Result<()> {
     cluster.program("cp").words("-a repo outdated").run()?;
     let data = fill(&cluster, "v", 2)?;
     cluster.ctl("tier set cold --repository r")?;
-    cluster.ctl("tier move v cold")?;
+    cluster.ctl("volume move v --tier cold")?;
     let set = |directory: &str| format!("repository set r --url {}", url(&cluster, directory));
     cluster.refused(&set("nothing"), "E2821")?;
     cluster.refused(&set("other"), "E2838")?.mentions(&["its ID"])?;
     cluster.refused(&set("outdated"), "E2838")?.mentions(&["incomplete"])?;
 
     rename(cluster.path("repo"), cluster.path("new"))?;
-    let recall = start_job(&cluster, "tier recall v")?;
+    let recall = start_job(&cluster, "volume move --recall v")?;
     wait_for_output(&cluster, "job list", "it is waiting")?;
     cluster.ctl(&set("new"))?;
     cluster.ctl(&format!("job wait {recall} --timeout 2m"))?;
@@ -111,7 +111,7 @@ fn a_restore_waits_out_an_outage_and_keeps_its_progress() -> Result<()> {
     wait_until("the restore has passed a checkpoint", 120, || Ok(shown("done_bytes")? >= 12 * MIB))?;
     rename(cluster.path("repo"), cluster.path("away"))?;
     cluster.ctl("repository set r --bwlimit 0")?;
-    wait_for_output(&cluster, "cluster status", "is waiting")?;
+    wait_for_output(&cluster, "status", "is waiting")?;
 
     let stuck = start_job(&cluster, "backup create v")?;
     cluster.ctl(&format!("repository add other {}", url(&cluster, "other")))?;
@@ -184,7 +184,7 @@ fn a_node_that_lacks_the_repository_or_a_hook_is_named() -> Result<()> {
     }
     let cluster = with_repository(Host::shared()?.cluster(3).start()?)?;
     cluster.ctl("backup policy create p --volumes v --preset vm-30d --freeze absent")?;
-    wait_for_output(&cluster, "cluster status", "n1, n2, n3 cannot use hook absent")?;
+    wait_for_output(&cluster, "status", "n1, n2, n3 cannot use hook absent")?;
     std::fs::create_dir(cluster.path("empty"))?;
     cluster.program("cp").words("-a repo copy").run()?;
     cluster.ctl("backup create --metadata")?;
@@ -193,7 +193,7 @@ fn a_node_that_lacks_the_repository_or_a_hook_is_named() -> Result<()> {
         let script = format!(r#"mount --bind {directory} repo && "$0" --dir "$1" dev start b2"#);
         let blockctl = cluster.host().bin_dir().join("blockctl");
         cluster.program("unshare").words("-m sh -c").arg(script).arg(blockctl).arg(cluster.dir()).run()?;
-        wait_for_output(&cluster, "cluster status --format json", cause)?;
+        wait_for_output(&cluster, "status --format json", cause)?;
         wait_for_output(&cluster, "doctor --format json", "Node n2 cannot use repository r")?;
     }
     cluster.destroy()
@@ -210,7 +210,7 @@ fn the_key_of_a_repository_does_not_open_the_metadata() -> Result<()> {
         )
     };
     ensure!(warns()?);
-    cluster.ctl("repository export-metadata-key metadata.key")?;
+    cluster.ctl("key export --metadata metadata.key")?;
     ensure!(!warns()?);
 
     let restore =
@@ -219,6 +219,6 @@ fn the_key_of_a_repository_does_not_open_the_metadata() -> Result<()> {
     cluster.refused(&format!("{restore} --metadata-key-file key"), "E2822")?;
     cluster.ctl(&format!("{restore} --metadata-key-file metadata.key"))?;
     // The command checks the file before it asks for confirmation.
-    cluster.refused("cluster restore meta", "E1921")?;
+    cluster.refused("recovery restore-metadata meta", "E1921")?;
     cluster.destroy()
 }

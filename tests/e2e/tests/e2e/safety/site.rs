@@ -107,5 +107,5 @@ pub fn while_missing<T>(cluster: &Cluster, paths: &[PathBuf], work: impl FnOnce(
 }
 
 pub fn warnings(cluster: &Cluster) -> Result<Vec<String>> {
-    cluster.command("cluster status --format json").outcome()?.json()?.strings("checks", "code")
+    cluster.command("status --format json").outcome()?.json()?.strings("checks", "code")
 }

@@ -79,7 +79,7 @@ fn backups_leave_the_snapshot_quota_to_the_user_and_restores_respect_quotas() ->
     cluster.ctl("backup policy create p --volumes lab/* --group --schedule yearly --keep-last 5")?;
     for name in ["first", "second"] {
         cluster.ctl(&format!("snapshot create lab/v@{name}"))?;
-        cluster.ctl("backup policy run p")?;
+        cluster.ctl("backup create --policy p")?;
     }
     cluster.refused("snapshot create lab/v@third", "E2707")?;
     cluster.refused("backup restore lab/v --as lab/back --dry-run", "E2705")?;

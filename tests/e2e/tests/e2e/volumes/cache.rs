@@ -116,7 +116,7 @@ fn twenty_clones_fetch_each_block_of_a_remote_template_about_once_per_node() -> 
     site.read_fetches_once(0..SIZE)?;
     assert!(site.metric(0, "cache_hit_bytes_total")? >= 9 * SIZE);
     eventually(30, || {
-        let stats = site.cluster.json("cache stats")?;
+        let stats = site.cluster.json("cache show")?;
         ensure!(stats.string("caches/1/node")? == "n2" && stats.uint("caches/1/stats/used_bytes")? >= SIZE);
         Ok(())
     })?;
@@ -246,7 +246,7 @@ fn instant_restores_download_each_chunk_once_and_share_it_through_redis() -> Res
     // A daemon publishes its counters every few seconds. Encryption adds a little to each chunk.
     let expect = |node: &str, counter: &str, bytes: Range<u64>| {
         eventually(30, || {
-            let stats = cluster.json("cache stats")?;
+            let stats = cluster.json("cache show")?;
             let cache = stats
                 .list("caches")?
                 .iter()

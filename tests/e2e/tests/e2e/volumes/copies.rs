@@ -41,7 +41,7 @@ fn two_nodes_continue_on_one_copy_and_the_stale_copy_does_not_serve() -> Result<
     cluster.kill("n2")?;
     guest.wait_for_writes(20)?;
     eventually(30, || {
-        let status = cluster.command("cluster status").outcome()?.text();
+        let status = cluster.command("status").outcome()?.text();
         ensure!(status.contains("VOLUME_SINGLE_COPY"), "{status}");
         Ok(())
     })?;

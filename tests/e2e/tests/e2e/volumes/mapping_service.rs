@@ -250,7 +250,7 @@ fn published_volume_fails_over_grows_and_moves_between_hosts() -> Result<()> {
     write(&second, MARK, 2)?;
     ensure!(write(&first, MARK, 9).is_err(), "a remote device has written after it was unpublished");
     a.wait_for(State::Fenced)?;
-    assert_eq!(cluster.json("volume map --list")?.strings("mappings", "state")?, ["connected"]);
+    assert_eq!(cluster.json("volume attach --device --list")?.strings("mappings", "state")?, ["connected"]);
 
     unpublish(&cluster)?;
     b.publish(false)?;
@@ -259,7 +259,7 @@ fn published_volume_fails_over_grows_and_moves_between_hosts() -> Result<()> {
     n1.wait_for(State::Fenced)?;
     assert_eq!(read(&cluster, &third, MARK)?, 2);
     write(&third, MARK, 3)?;
-    cluster.ctl("volume unmap v --force")?;
+    cluster.ctl("volume detach --device v --disconnect")?;
 
     // This device is idle while the volume leaves its host and returns, and then it has to reconnect.
     unpublish(&cluster)?;

@@ -31,10 +31,10 @@ fn a_partial_last_block_works_everywhere_and_never_exposes_old_bytes() -> Result
     cluster.ctl("snapshot create v@__base__")?;
 
     // The first shrink cuts off zeroes, although their block holds data. The second would cut off data.
-    cluster.ctl("volume resize v --size 11264 --force --wait")?;
-    let refused = cluster.command("volume resize v --size 9216 --force --wait").outcome()?.exit_code(1)?;
+    cluster.ctl("volume resize v --size 11264 --shrink --wait")?;
+    let refused = cluster.command("volume resize v --size 9216 --shrink --wait").outcome()?.exit_code(1)?;
     assert!(refused.text().contains("byte 11263 holds data"), "{refused}");
-    cluster.ctl("volume resize v --size 4608 --force --discard --yes --wait")?;
+    cluster.ctl("volume resize v --size 4608 --shrink --discard --yes --wait")?;
     cluster.ctl("snapshot create v@old_")?;
     assert_eq!(cluster.json("volume resize v --size +7K")?.uint("size_bytes")?, 11776);
     let grown = ["read -P 1 0 4608", "read -P 0 4608 7168"];
@@ -66,7 +66,7 @@ fn a_partial_last_block_works_everywhere_and_never_exposes_old_bytes() -> Result
     cluster.ctl("dev down")?;
     let drives =
         cluster.nodes().iter().map(|node| cluster.drive_path(node).display().to_string()).collect::<Vec<_>>();
-    let salvage = format!("volume salvage pre- image --drives {}", drives.join(","));
+    let salvage = format!("recovery salvage pre- image --drives {}", drives.join(","));
     cluster.ctl(&format!("--dry-run {salvage}"))?;
     cluster.ctl(&salvage)?;
     assert!(std::fs::read(cluster.path("image"))? == [&[1; 4608][..], &[0; 6656], &[2; 512]].concat());
@@ -89,14 +89,14 @@ fn renamed_resized_and_deleted_volumes_are_recovered_as_they_were() -> Result<()
     for command in [
         "snapshot create web@s",
         "volume clone web@s clone",
-        "policy create p --schedule yearly --keep-last 1",
-        "policy attach p web",
+        "snapshot policy create p --schedule yearly --keep-last 1",
+        "snapshot policy attach p web",
         &format!("volume rename web {long}"),
         "volume create web --size 1MiB",
         "volume delete web --yes",
         "volume create web --size 528KiB",
         "volume create shrunk --size 1MiB",
-        "volume resize shrunk --size 4608 --force --wait",
+        "volume resize shrunk --size 4608 --shrink --wait",
     ] {
         cluster.ctl(command)?;
     }
@@ -111,11 +111,11 @@ fn renamed_resized_and_deleted_volumes_are_recovered_as_they_were() -> Result<()
         Ok(())
     })?;
 
-    let id = cluster.json("cluster status")?.string("cluster")?.to_owned();
+    let id = cluster.json("status")?.string("cluster")?.to_owned();
     cluster.kill("m1 m2 m3")?;
     wipe(&cluster, "m1 m2 m3")?;
     cluster.start("m1 m2 m3")?;
-    let recovery = "cluster recover-from-drives --yes --cluster";
+    let recovery = "recovery rebuild-metadata --yes --cluster";
     eventually(60, || cluster.ctl(&format!("--dry-run {recovery} {id}")))?;
     cluster.refused(&format!("{recovery} {}", "1".repeat(32)), "E1784")?.mentions(&[&id])?;
     cluster.ctl(&format!("{recovery} {id}"))?;

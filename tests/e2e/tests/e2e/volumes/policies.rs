@@ -9,13 +9,13 @@ fn policy_takes_snapshots_under_load_and_respects_quotas() -> Result<()> {
     let cluster = Host::shared()?.cluster(3).start()?;
     cluster.create_volume("v", "64MiB")?;
     let guest = cluster.start_load("n1", "v", "v.log", "--span 16MiB --depth 4")?;
-    cluster.command("policy create minutely --keep-last 2 --schedule").arg("* * * * *").run()?;
+    cluster.command("snapshot policy create minutely --keep-last 2 --schedule").arg("* * * * *").run()?;
 
     // The policy retains more snapshots than the quota allows, unless the quota counts only manual ones.
     cluster.ctl("volume quota v --snapshots 1")?;
-    cluster.refused("policy attach minutely v", "E1601")?;
+    cluster.refused("snapshot policy attach minutely v", "E1601")?;
     cluster.ctl("volume quota v --snapshots 1 --manual-only")?;
-    cluster.ctl("policy attach minutely v")?;
+    cluster.ctl("snapshot policy attach minutely v")?;
     cluster.ctl("snapshot create v@first")?;
     cluster.refused("snapshot create v@second", "E1602")?;
 
@@ -27,8 +27,8 @@ fn policy_takes_snapshots_under_load_and_respects_quotas() -> Result<()> {
     assert!(name.starts_with("v@minutely-20"), "{name} is not named after the policy and the date");
     guest.stop()?;
 
-    cluster.refused("policy delete minutely --yes", "E1603")?;
-    cluster.ctl("policy detach minutely v")?;
-    cluster.ctl("policy delete minutely --yes")?;
+    cluster.refused("snapshot policy delete minutely --yes", "E1603")?;
+    cluster.ctl("snapshot policy detach minutely v")?;
+    cluster.ctl("snapshot policy delete minutely --yes")?;
     cluster.destroy()
 }

@@ -22,7 +22,9 @@ fn projects_limit_their_volumes_and_labels_select_them() -> Result<()> {
 
     let first = cluster.volumes()?.remove(0);
     let iops = |volume: &str| {
-        Ok::<_, anyhow::Error>(cluster.json(&format!("volume get {volume}"))?["properties"]["iops"].clone())
+        Ok::<_, anyhow::Error>(
+            cluster.json(&format!("volume show --properties {volume}"))?["properties"]["iops"].clone(),
+        )
     };
     assert_eq!(iops(&first)?, serde_json::json!({"value": "5000", "source": "class standard"}));
     cluster.ctl(&format!("volume label {first} keep=yes"))?;

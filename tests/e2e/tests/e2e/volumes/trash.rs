@@ -16,8 +16,8 @@ fn deleted_volume_can_be_restored_until_it_expires() -> Result<()> {
 
     // The name is free at once, so restoring may need another one.
     cluster.ctl("volume create v --size 64MiB")?;
-    cluster.refused("volume restore v", "E1504")?;
-    cluster.ctl("volume restore v --as restored")?;
+    cluster.refused("volume undelete v", "E1504")?;
+    cluster.ctl("volume undelete v --as restored")?;
     cluster.check("n2", "restored", "v.log")?;
     cluster.check("n3", "restored@a", "v.log")?;
     cluster.wait("restored", "detached")?;

@@ -71,7 +71,7 @@ fn driver_reads_writes_and_sees_growth_until_it_is_fenced() -> Result<()> {
     assert!(clone["serial"] == "v+w" && clone.string("qemu")?.contains(",id=blockd-v.vol.w,"), "{clone}");
     assert!(clone.string("socket")?.ends_with("/vhost-user/v+w.sock"), "{clone}");
     assert_eq!(Client::connect(clone.string("socket")?)?.read(32 * MIB - 512, 512)?, [1; 512]);
-    cluster.ctl("volume detach v/w --force --node n2")?;
+    cluster.ctl("volume detach v/w --disconnect --node n2")?;
 
     assert!(Client::connect(&socket).is_err(), "a second hypervisor");
     assert!(Client::connect(&cluster.attach("n3", "v")?).is_err(), "another node");
@@ -93,7 +93,7 @@ fn driver_reads_writes_and_sees_growth_until_it_is_fenced() -> Result<()> {
     ensure_io_error(guest.write(0, &[5; 512]))?;
     wait_for_state(&cluster, "fenced")?;
 
-    cluster.ctl("volume detach v --force")?;
+    cluster.ctl("volume detach v --disconnect")?;
     assert!(!std::fs::exists(&socket)?);
     cluster.refused("volume detach v", "E1007")?;
     cluster.destroy()

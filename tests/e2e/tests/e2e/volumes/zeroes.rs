@@ -25,7 +25,7 @@ fn a_hidden_layer_is_freed_and_salvage_does_not_miss_it() -> Result<()> {
     let drives: Vec<String> =
         cluster.nodes().iter().map(|n| cluster.drive_path(n).display().to_string()).collect();
     // The command fails if it misses a parent.
-    cluster.command("volume salvage v v.raw").arg(format!("--drives={}", drives.join(","))).run()?;
+    cluster.command("recovery salvage v v.raw").arg(format!("--drives={}", drives.join(","))).run()?;
     let mut expected = vec![1; usize::try_from(EXTENT_SIZE)?];
     expected.resize(usize::try_from(16 * MIB)?, 0);
     assert!(std::fs::read(cluster.path("v.raw"))? == expected);

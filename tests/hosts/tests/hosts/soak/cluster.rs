@@ -15,7 +15,7 @@ pub const SPARED_HOSTS: usize = 2;
 pub const BUSY_VOLUMES: [&str; 5] = ["plain", "clone", "secret", "pair", "db"];
 /// Fills the volume `archive`, which no guest reads.
 pub const ARCHIVE_BYTE: u8 = 0xa5;
-pub const USUAL_SCRUB: &str = "cluster config set scrub=10m";
+pub const USUAL_SCRUB: &str = "config set scrub=10m";
 
 /// Runs `blockctl` with a time limit, records the outcome, and returns the JSON output.
 pub fn ctl(host: &Host, args: &str) -> Result<Value> {
@@ -57,7 +57,7 @@ pub fn form(hosts: &[Host]) -> Result<()> {
     ctl(admin, "key generate")?;
     admin.sh("cp /etc/blockd/keys.toml /nas/")?;
     for host in &hosts[1..] {
-        let token = ctl(admin, "cluster token")?;
+        let token = ctl(admin, "node add")?;
         ctl(host, &format!("cluster join {}", token.string("token")?))?;
         host.sh("install -m 600 /nas/keys.toml /etc/blockd/")?;
     }
@@ -88,14 +88,14 @@ pub fn create_volumes(admin: &Host) -> Result<()> {
 
 pub fn create_policies(admin: &Host) -> Result<()> {
     ctl(admin, USUAL_SCRUB)?;
-    ctl(admin, "policy create often --schedule '* * * * *' --keep-last 2")?;
-    ctl(admin, &format!("policy attach often {}", BUSY_VOLUMES.join(" ")))?;
+    ctl(admin, "snapshot policy create often --schedule '* * * * *' --keep-last 2")?;
+    ctl(admin, &format!("snapshot policy attach often {}", BUSY_VOLUMES.join(" ")))?;
     ctl(admin, "repository add nas /nas/repository")?;
     ctl(
         admin,
         "backup policy create often --volumes secret --volumes db --schedule '*/2 * * * *' --keep-last 2",
     )?;
-    ctl(admin, "backup policy run often").map(drop)
+    ctl(admin, "backup create --policy often").map(drop)
 }
 
 /// Takes the steps of the upgrade guide on one host.
@@ -113,7 +113,7 @@ pub fn upgrade(admin: &Host, host: &Host) -> Result<()> {
 /// Waits for the highest feature level, and switches on the remaining features.
 pub fn finish_upgrade(admin: &Host) -> Result<()> {
     patiently(|| {
-        let versions = ctl(admin, "cluster versions")?;
+        let versions = ctl(admin, "node list --versions")?;
         let level = versions.uint("level")?;
         let has_risen = versions.list("daemons")?.iter().all(|daemon| daemon["level_max"] == level);
         ensure!(has_risen, "the feature level has not risen: {versions}");
@@ -141,7 +141,7 @@ pub fn wait_for_recovery(admin: &Host) -> Result<()> {
     let mut good_answers = 0;
     patiently(|| {
         let earlier = std::mem::take(&mut good_answers);
-        let status = ctl(admin, "cluster status")?;
+        let status = ctl(admin, "status")?;
         let is_whole = status.uint("drives_up")? == HOSTS as u64
             && status.uint("volumes_unhealthy")? == 0
             && !status.strings("checks", "code")?.iter().any(reduces_redundancy);
@@ -153,7 +153,7 @@ pub fn wait_for_recovery(admin: &Host) -> Result<()> {
 
 pub fn wait_for_health(admin: &Host) -> Result<()> {
     patiently(|| {
-        let status = ctl(admin, "cluster status")?;
+        let status = ctl(admin, "status")?;
         ensure!(status["health"] == "HEALTH_OK", "the cluster is not healthy: {}", status["checks"]);
         Ok(())
     })?;
@@ -162,7 +162,7 @@ pub fn wait_for_health(admin: &Host) -> Result<()> {
 
 /// Returns the index of the host whose metad is the leader.
 pub fn leader(hosts: &[Host]) -> Result<usize> {
-    let status = ctl(&hosts[0], "cluster status")?;
+    let status = ctl(&hosts[0], "status")?;
     let id = status.uint("metad/leader")?;
     let member = status.list("metad/members")?.iter().find(|member| member["id"] == id);
     let address =

@@ -44,7 +44,7 @@ impl Database {
     /// Removes the device under the running server, which loses all that the server has not flushed.
     pub fn crash(&mut self, host: &Host) -> Result<()> {
         self.wait_for_commits()?;
-        ctl(host, "volume unmap db --force")?;
+        ctl(host, "volume detach --device db --disconnect")?;
         let server = self.server.as_mut().context("PostgreSQL is not running")?;
         server.signal(Signal::QUIT)?;
         wait_until("PostgreSQL to exit", 120, || Ok(!server.is_running()?))?;
@@ -83,7 +83,7 @@ impl Database {
 
     fn start_server(&mut self, host: &Host, mode: &str) -> Result<()> {
         host.create_fuse_and_loop_nodes()?;
-        let mapping = eventually(120, || ctl(host, "volume map db --method fuse --no-scan"))?;
+        let mapping = eventually(120, || ctl(host, "volume attach --device db --method fuse --no-scan"))?;
         let log = evidence::append_to("postgres.log")?;
         let mut command = Command::new("unshare");
         command.args([

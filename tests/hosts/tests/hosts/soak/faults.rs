@@ -137,15 +137,15 @@ impl Fault {
             return hosts[index].boot();
         }
         let admin = &hosts[0];
-        patiently(|| ctl(admin, "cluster config set down_out=10s"))?;
+        patiently(|| ctl(admin, "config set down_out=10s"))?;
         patiently(|| {
-            let status = ctl(admin, "cluster status")?;
+            let status = ctl(admin, "status")?;
             let is_rebuilt =
                 status.uint("nodes_up")? < HOSTS as u64 && status.uint("volumes_unhealthy")? == 0;
             ensure!(is_rebuilt, "the lost host's replicas were not rebuilt: {status}");
             Ok(())
         })?;
-        ctl(admin, "cluster config set down_out=10m")?;
+        ctl(admin, "config set down_out=10m")?;
         hosts[index].boot()?;
         cluster::wait_for_recovery(&hosts[0])?;
         // The host returns empty. Without this, all data would gather on the spared hosts.
@@ -169,7 +169,7 @@ fn corrupt_archive(lab: &Lab, host: &Host, first_block: u64) -> Result<()> {
         }
     }
     ensure!(damaged > 0, "the drive of {} has no block of the volume archive", host.name());
-    ctl(host, "cluster config set scrub=30s")?;
+    ctl(host, "config set scrub=30s")?;
     patiently(|| {
         let events =
             ctl(host, &format!("events --after {last_event} --limit 10000"))?.strings("events", "text")?;

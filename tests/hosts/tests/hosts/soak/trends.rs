@@ -51,7 +51,7 @@ impl Trends {
             }
             writeln!(file, "{minute},{name},{value}")
         };
-        record("used space".into(), ctl(&hosts[0], "cluster status")?.uint("used_bytes")?, 0, true)?;
+        record("used space".into(), ctl(&hosts[0], "status")?.uint("used_bytes")?, 0, true)?;
         let leader = cluster::leader(hosts)?;
         for (index, host) in hosts.iter().enumerate() {
             for daemon in ["blockd", "metad", "blockd-backup"] {

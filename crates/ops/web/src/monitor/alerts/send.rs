@@ -13,7 +13,7 @@ use std::time::Duration;
 use ureq::http::Uri;
 use ureq::tls::{Certificate, PemItem, RootCerts, TlsConfig};
 
-/// `blockctl webhook test` must get its result within one attempt of the client.
+/// A test of the webhook must get its result within one attempt of the client.
 const HTTP_TIMEOUT: Duration = Duration::from_secs(4);
 /// The time for each step of SMTP. Mail servers delay their greeting to deter spammers.
 const SMTP_TIMEOUT: Duration = Duration::from_secs(20);

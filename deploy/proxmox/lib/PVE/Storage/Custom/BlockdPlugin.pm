@@ -346,7 +346,7 @@ sub status($class, $storeid, $scfg, @) {
 }
 
 sub get_identity($class, $scfg, $storeid, @) {
-    my $status = blockctl("identify storage '$storeid'", [qw(cluster status)]);
+    my $status = blockctl("identify storage '$storeid'", [qw(status)]);
     return join('/', $status->{cluster}, grep { length } prefix($scfg) =~ s/\.\z//r);
 }
 

@@ -128,7 +128,9 @@ impl World {
             };
             Ok(listed.list("volumes")?.iter().any(is_detached))
         })?;
-        for command in [format!("volume delete {name} --with-snapshots"), format!("tier move {name} cold")] {
+        for command in
+            [format!("volume delete {name} --with-snapshots"), format!("volume move {name} --tier cold")]
+        {
             let outcome = self.first.command(&command).arg("--yes").outcome()?;
             ensure!(!outcome.status.success(), "`{command}` succeeded under a guest");
         }

@@ -139,7 +139,7 @@ impl World {
 
     pub fn run_policy(&mut self) -> Result<()> {
         self.write()?;
-        let jobs = self.complete("backup policy run p")?;
+        let jobs = self.complete("backup create --policy p")?;
         self.note_backups(&jobs, true)
     }
 
@@ -167,7 +167,7 @@ impl World {
     pub fn archive_and_recall(&mut self) -> Result<()> {
         let Some(name) = self.pick(|volume| !volume.is_parent) else { return Ok(()) };
         let before = site::data_objects(&self.first)?;
-        let archived = self.complete(&format!("tier move {name} cold"))?;
+        let archived = self.complete(&format!("volume move {name} --tier cold"))?;
         let id = archived[0].string("result/backup")?.into();
         let volume = &self.volumes[&name];
         self.backups.push(Backup { id, serial: volume.serial, data: volume.data.clone(), by_policy: false });
@@ -176,7 +176,7 @@ impl World {
         }
         self.order("backup prune")?;
         let added = Vec::from_iter(site::data_objects(&self.first)?.difference(&before).cloned());
-        self.attempt_and_complete(&format!("tier recall {name}"), &added)?;
+        self.attempt_and_complete(&format!("volume move --recall {name}"), &added)?;
         self.check(&name)
     }
 

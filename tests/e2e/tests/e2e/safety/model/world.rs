@@ -136,7 +136,7 @@ impl World {
         self.order("backup prune")?;
         self.volumes.keys().try_for_each(|name| self.check(name))?;
         for Backup { id, data, .. } in &self.backups {
-            let uri = self.first.ctl(&format!("backup uri {id}"))?;
+            let uri = self.first.ctl(&format!("backup show --uri {id}"))?;
             let mut client = Client::connect(&uri.trim().parse()?, Settings::default())?;
             site::compare(&mut client, data).with_context(|| format!("backup {id} is wrong"))?;
             client.disconnect();

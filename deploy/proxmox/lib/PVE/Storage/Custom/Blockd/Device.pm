@@ -21,7 +21,7 @@ sub path($export) {
 
 # Unmaps the export if it is mapped. Dies if the device is in use.
 sub remove($export, %options) {
-    blockctl("unmap $export", [qw(volume unmap), $export], local => 1, missing_ok => 1, %options);
+    blockctl("unmap $export", [qw(volume detach --device), $export], local => 1, missing_ok => 1, %options);
     return;
 }
 
@@ -31,7 +31,7 @@ sub remove_if_unused($export) {
 
 # Unmaps the volume and all its snapshots.
 sub remove_all($volume) {
-    my $list = blockctl("unmap $volume", [qw(volume map --list)], local => 1);
+    my $list = blockctl("unmap $volume", [qw(volume attach --device --list)], local => 1);
     remove($_) for grep { /^\Q$volume\E(?:\@|\z)/ } map { $_->{name} } $list->{mappings}->@*;
     return;
 }
@@ -39,7 +39,7 @@ sub remove_all($volume) {
 # Maps the export unless it is mapped, and returns the path of its device.
 sub create($export) {
     # Without --no-scan, the host would activate the LVM volumes and RAID arrays of its guests.
-    my @map = ("map $export", [qw(volume map), $export, '--no-scan'], local => 1);
+    my @map = ("map $export", [qw(volume attach --device), $export, '--no-scan'], local => 1);
     if (!blockctl(@map, tolerate => [MAPPING_FAILED])) {
         # The device is left over from before the guest ran on another node.
         remove($export);

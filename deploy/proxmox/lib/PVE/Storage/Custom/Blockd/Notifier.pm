@@ -43,7 +43,7 @@ my sub shared_file() {
 
 # Returns the problems by a key that stays the same while the counts in their texts change.
 my sub current_problems() {
-    my $status = blockctl('get the health', [qw(cluster status)], timeout => STATUS_TIMEOUT);
+    my $status = blockctl('get the health', [qw(status)], timeout => STATUS_TIMEOUT);
     my %problems;
     for my $problem ($status->{problems}->@*) {
         my $place = keys %problems;
