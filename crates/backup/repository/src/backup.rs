@@ -272,7 +272,7 @@ impl<'a> Upload<'a> {
         })
     }
 
-    /// The date is only a lower bound, which keeps the order among the backups of release 0.1.0.
+    /// The date is only a lower bound, which keeps the order among backups that store no sequence.
     async fn next_sequence(&self, time: u64) -> Result<u64> {
         let earlier = self.repository.list(Some(&self.request.volume)).await?.backups;
         self.repository.save_summary(&self.request.volume).await?;

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub const CLUSTER_NAME: &str = "cluster_name";
 /// The key in [`Manifest::properties`] of the volume's ID in its cluster, which tells volumes of one name apart.
 pub const VOLUME_ID: &str = "volume_id";
-/// The key in [`Manifest::properties`] of the [`lineage`]. Release 0.1.0 did not store it.
+/// The key in [`Manifest::properties`] of the [`lineage`]. A backup in format 1 may lack it.
 pub const LINEAGE: &str = "lineage";
 /// The key in [`Manifest::properties`] that is present if the volume was encrypted.
 pub const ENCRYPTED: &str = "encrypted";

@@ -183,8 +183,8 @@ impl Repository {
         self.format
     }
 
-    /// Changes the format to [`Format::Packed`] for the handles that are opened from now on. Release 0.1.0 then
-    /// refuses the repository. The existing backups stay as they are. The call may be repeated.
+    /// Changes the format to [`Format::Packed`] for the handles that are opened from now on.
+    /// The existing backups stay as they are. The call may be repeated.
     ///
     /// # Errors
     ///
@@ -194,7 +194,7 @@ impl Repository {
         let key = key.clone();
         let config = blocking(move || Ok(config.upgraded(&key))).await?;
         let config = config.ok_or_else(|| Error::WrongKey { location: self.url().to_owned() })?;
-        // Release 0.1.0 falls back to the copy, so the copy must have changed before any pack is written.
+        // A reader falls back to the copy, so the copy must have changed before any pack is written.
         self.storage.put(&config::copy_name(&config.id), config.to_json()).await?;
         self.storage.put(config::NAME, config.to_json()).await
     }

@@ -17,11 +17,6 @@ pub fn seal(key: &Key, file: &[u8]) -> Vec<u8> {
     [HEADER.as_bytes(), &sealed[..]].concat()
 }
 
-/// Whether a backup needs the metadata key. Those from below feature level 4 do not.
-pub fn is_sealed(blob: &[u8]) -> bool {
-    blob.starts_with(HEADER.as_bytes())
-}
-
 /// Reverses [`seal`].
 ///
 /// # Errors
@@ -45,7 +40,7 @@ mod tests {
         let key = Key::generate();
         let file: &[u8] = br#"{"blockd_backup":1}"#;
         let blob = seal(&key, file);
-        assert!(is_sealed(&blob) && !is_sealed(file));
+        assert!(unseal(&key, file).is_err());
         assert_eq!(unseal(&key, &blob).unwrap(), file);
         assert!(unseal(&Key::generate(), &blob).is_err());
     }

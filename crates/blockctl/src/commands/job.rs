@@ -76,8 +76,8 @@ impl Command {
     }
 }
 
-/// The options of the commands that did not wait for their jobs in release 0.1.0. Scripts rely on that, so these
-/// commands wait by default only if a person has typed them.
+/// The options of the commands whose jobs move replicas in the background. They wait by default only if a person has
+/// typed them.
 #[derive(clap::Args, Debug)]
 pub struct OptionalWait {
     /// Wait for the job even in a script, for at most this long [default if no value is given: 1d]

@@ -175,7 +175,7 @@ async fn list_nodes(context: &Context) -> Result<Output> {
 async fn show(context: &Context, node: String) -> Result<Output> {
     let control = context.control()?;
     let node = control.call(v1::ShowNodeRequest { node }, Rpc::show_node).await?;
-    // The shards are only in the node's reports, which an older leader or a lesser role does not provide.
+    // The shards are only in the node's reports, which a lesser role may not read.
     let samples = control.call(v1::SampleRequest {}, Rpc::sample).await.map(|sample| sample.nodes);
     let is_ours = |sample: &v1::NodeSample| sample.node.as_ref().is_some_and(|other| other.id == node.id);
     let sample = samples.ok().into_iter().flatten().find(is_ours).unwrap_or_default();

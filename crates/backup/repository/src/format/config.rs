@@ -67,7 +67,7 @@ impl std::fmt::Debug for Key {
 /// How new backups store their chunks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Format {
-    /// Each chunk is an object. Release 0.1.0 opens only this format.
+    /// Each chunk is an object. Version 0.2.0 could write such backups, so they must stay restorable.
     Loose = 1,
     /// Many chunks share an object.
     Packed = 2,

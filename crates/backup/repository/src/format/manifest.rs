@@ -62,7 +62,7 @@ pub struct Manifest {
     pub properties: BTreeMap<String, String>,
     /// The root of the index.
     pub root: String,
-    /// See [`Manifest::sequence()`]. Release 0.1.0 did not store it.
+    /// See [`Manifest::sequence()`]. A backup in format 1 may lack it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sequence: Option<u64>,
     /// Until when S3 Object Lock protects the backup, in milliseconds since 1970 by the storage's clock.

@@ -20,9 +20,9 @@ pub enum Command {
         print_key: bool,
     },
     Set(Set),
-    /// Let a repository of release 0.1.0 pack new chunks into large objects, and prune it.
+    /// Let a repository of format 1 pack new chunks into large objects, and prune it.
     ///
-    /// Release 0.1.0 cannot open the repository afterwards, so upgrade all clusters that use it first.
+    /// A new repository already has format 2. The existing backups stay as they are.
     #[command(after_help = examples!("repository upgrade offsite"))]
     Upgrade {
         /// Name of the repository.
@@ -189,7 +189,7 @@ impl Set {
 }
 
 async fn upgrade(context: &Context, name: String) -> Result<Output> {
-    let action = format!("upgrade repository {name}, which release 0.1.0 then cannot open");
+    let action = format!("upgrade repository {name} to format 2");
     let change = context.destructive_change(&action, &name)?;
     let request = v1::PruneBackupsRequest {
         repository: Some(name),

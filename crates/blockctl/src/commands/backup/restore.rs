@@ -103,10 +103,8 @@ impl Restore {
         }
         let control = repository::Control::new(self.limit.bwlimit);
         if backup.volume.starts_with(::backup::METADATA_PREFIX) {
-            let mut blob = repository.read_blob(&backup.id).await?;
-            if repository::metadata::is_sealed(&blob) {
-                blob = repository::metadata::unseal(&self.metadata_key(context).await?, &blob)?;
-            }
+            let sealed = repository.read_blob(&backup.id).await?;
+            let blob = repository::metadata::unseal(&self.metadata_key(context).await?, &sealed)?;
             crate::commands::key::write_new(path, &blob).map_err(|error| Failure::io(&file, &error))?;
             backup.size = blob.len() as u64;
         } else {

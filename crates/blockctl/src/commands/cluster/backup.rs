@@ -31,8 +31,6 @@ const TRAILER_BYTES: u64 = 12;
 const HEADER_BYTES_MAX: u64 = 4096;
 /// The time that a metad may take to load the state and become the leader.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(300);
-/// The time that a recovered cluster may take to get its feature level.
-const LEVEL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The first line of a backup file.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -289,7 +287,8 @@ impl RecoverFromDrives {
                     with a new token.";
         let Some(restored) = restored else { return Ok(change.preview()) };
         let Some(export) = export else { return Ok(report(&restored, next)) };
-        let imported = import_keys(change.control(), export).await.map_err(|error| {
+        let control = key::for_rewrapping(change.control());
+        let imported = control.call(export, Rpc::import_keys).await.map_err(|error| {
             Failure::from(error)
                 .cause("the cluster was recovered without its keys, so do not repeat this command")
                 .fix(format!("correct that, and run `blockctl key import`. {next}"))
@@ -297,19 +296,6 @@ impl RecoverFromDrives {
         let mut output = report(&restored, &format!("{}\n{next}", key::imported_text(imported)));
         output.json.insert("keys".into(), imported.keys.into());
         Ok(output)
-    }
-}
-
-/// Imports keys into a cluster that has just been recovered, and gets its feature level only a moment later.
-async fn import_keys(control: &Control, export: v1::KeyExport) -> Result<v1::KeysImported, ControlError> {
-    let (control, start) = (key::for_rewrapping(control), Instant::now());
-    loop {
-        match control.call(export.clone(), Rpc::import_keys).await {
-            Err(error) if error.is(ErrorCode::FEATURE_LEVEL_TOO_LOW) && start.elapsed() < LEVEL_TIMEOUT => {
-                tokio::time::sleep(Duration::from_millis(100)).await;
-            }
-            result => return result,
-        }
     }
 }
 

@@ -28,12 +28,7 @@ async fn without_quorum(context: &Context) -> Option<Output> {
     Some(Output { exit: exit::UNREACHABLE, ..Output::message("cluster.status/2", text) })
 }
 
-async fn describe(control: &Control, mut status: v1::ClusterStatus) -> Result<Output> {
-    // A leader of release 0.1.0 sends only the checks.
-    if status.problems.len() < status.checks.len() {
-        status =
-            admin::doctor::status(v1::ClusterSample { status: Some(status), ..Default::default() }, None);
-    }
+async fn describe(control: &Control, status: v1::ClusterStatus) -> Result<Output> {
     let capacity = tokio::time::timeout(SAMPLE_TIMEOUT, fetch_capacity(control)).await.ok().flatten();
     Ok(Output::new("cluster.status/2", json::of(&status), to_text(&status, capacity.as_ref())))
 }

@@ -76,10 +76,6 @@ impl Create {
                 confirm_leaving_project(context, &format!("token {name}"), &old.role, &role)?;
             }
         }
-        if user.is_some() {
-            // An older leader would ignore the user, but refuses this call.
-            change.control().call(v1::LoginQuery {}, Rpc::show_login_settings).await?;
-        }
         let user = user.unwrap_or_default();
         let secret = api::pki::generate_api_token();
         let hash = api::pki::api_token_hash(&secret).expect("a generated token is well-formed").0.to_vec();

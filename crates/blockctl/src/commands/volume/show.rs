@@ -8,7 +8,6 @@ use super::{rewind, trash};
 use crate::commands::monitoring::volume::Metrics;
 use crate::commands::pool;
 use crate::prelude::*;
-use std::collections::BTreeMap;
 
 /// The number of snapshot names in the text output.
 const SNAPSHOTS_SHOWN: usize = 8;
@@ -34,9 +33,7 @@ impl List {
         if self.trash {
             return trash::list_trash(context).await;
         }
-        let mut volumes = self.selection.volumes(context).await?;
-        let names = NodeNames::fetch(&context.control()?).await?;
-        volumes.iter_mut().for_each(|volume| names.correct(&mut volume.attached, volume.attached_node));
+        let volumes = self.selection.volumes(context).await?;
         let has_classes = volumes.iter().any(|volume| !volume.class.is_empty());
         let has_encrypted = volumes.iter().any(|volume| volume.encrypted);
         let has_holds = volumes.iter().any(|volume| volume.hold.is_some());
@@ -108,35 +105,10 @@ impl Show {
         let request = v1::ShowVolumeRequest { name: self.volume, first_chunk: 0, chunk_limit: self.chunks };
         let control = context.control()?;
         let mut detail = control.call(request, Rpc::show_volume).await?;
-        let names = NodeNames::fetch(&control).await?;
         let volume = detail.volume.get_or_insert_default();
-        volume.shares.iter_mut().for_each(|share| names.correct(&mut share.node_name, share.node));
-        volume
-            .migration
-            .iter_mut()
-            .for_each(|migration| names.correct(&mut migration.node_name, migration.node));
         rewind::add_cost(&control, volume).await;
         let text = to_text(volume);
         Ok(Output::new("volume.show/2", json::of(&detail), text))
-    }
-}
-
-/// The names of the cluster's nodes, by node ID.
-#[derive(Default)]
-pub struct NodeNames(BTreeMap<u32, String>);
-
-impl NodeNames {
-    pub async fn fetch(control: &Control) -> Result<NodeNames> {
-        // A provisioner may list its volumes, but not the nodes.
-        let nodes = empty_if_denied(control.call(v1::ListNodesRequest {}, Rpc::list_nodes).await)?.nodes;
-        Ok(NodeNames(nodes.into_iter().map(|node| (node.id, node.name)).collect()))
-    }
-
-    /// Sets the name of a node in a response, because a leader of release 0.1.0 sends only its ID.
-    fn correct(&self, name: &mut String, node: u32) {
-        if let Some(known) = self.0.get(&node) {
-            name.clone_from(known);
-        }
     }
 }
 
