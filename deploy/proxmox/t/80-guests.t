@@ -39,7 +39,7 @@ subtest 'the group of a guest follows its configuration' => sub {
     is_deeply(
         [labels('vm-9999-old')->@{ map { "pve.$_" } qw(owner name disk elsewhere state) }],
         [$identity, 'shop', 'scsi1', 'scsi2 scsi3', undef],
-        'a disk of release 0.1.0',
+        'a disk that had no labels',
     );
 
     configure_guest(2, 800, "name: store\nscsi0: $STORE:vm-800-disk-0\n");

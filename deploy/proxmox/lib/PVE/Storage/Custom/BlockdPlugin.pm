@@ -49,8 +49,6 @@ use constant {
     MIN_VOLUME_BYTES => 4096,
     NAME_IN_USE => 'E1008',
     NAME_ATTEMPTS => 20,
-    # The errors with which metad refuses a call that it does not know.
-    UNKNOWN_CALL => [qw(E1910 E2101)],
 };
 
 # pvestatd queries all storages in turn, so one that hangs makes the whole node look unknown.
@@ -313,14 +311,7 @@ sub cluster_lock_storage($class, $storeid, $shared, $timeout, $function, @parame
 
 my sub query_capacity($storeid, @options) {
     my $action = "get the status of storage '$storeid'";
-    my @limit = (timeout => $STATUS_TIMEOUT);
-    my $space = blockctl($action, ['df', @options], @limit, tolerate => UNKNOWN_CALL);
-    return $space if $space;
-
-    # During an upgrade, a leader of release 0.1.0 knows only the capacity of the whole cluster.
-    $space->@{qw(size_bytes available_bytes used_bytes)} =
-        blockctl($action, ['df'], @limit)->@{qw(usable_bytes usable_free_bytes stored_bytes)};
-    return $space;
+    return blockctl($action, ['df', @options], timeout => $STATUS_TIMEOUT);
 }
 
 sub status($class, $storeid, $scfg, @) {

@@ -59,7 +59,7 @@ my sub plan($identity, $find, @guests) {
                 next;
             }
             $labels->@{qw(pve.guest pve.disk)} = ($guest->{id}, $key);
-            # This covers the VMs that release 0.1.0 has started. See Hibernation.pm.
+            # A metadata restore can lose a running VM's label. See Hibernation.pm.
             $labels->{'pve.branch'} = $shown->{branch} if $guest->{is_local} && !$config->{vmstate};
             push @members, $labels;
         }

@@ -2,9 +2,9 @@ package PVE::Storage::Custom::Blockd::Owner;
 
 # Keeps Proxmox VE clusters that share a blockd cluster away from each other's volumes.
 #
-# The label pve.owner is set when a volume is created. A volume without it, from release 0.1.0 or
-# from blockctl, is claimed once a guest of this cluster has it as a disk. The plugin never replaces
-# the label of another cluster.
+# The label pve.owner is set when a volume is created. A volume without it, such as one from
+# blockctl, is claimed once a guest of this cluster has it as a disk. The plugin never replaces the
+# label of another cluster.
 
 use v5.36;
 

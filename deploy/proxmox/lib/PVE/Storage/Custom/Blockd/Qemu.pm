@@ -131,10 +131,9 @@ sub grow($volid, $volume, $size) {
     my @disks = grep { $_->{volume} eq $volume } map { disks_of($_) } running_vms(@users);
 
     # QEMU generates a name for a node that was opened from a bare URI, without reconnect-delay.
-    # Release 0.1.0 left such a node after an online move, and its VM may still be running.
     if (my ($disk) = grep { $_->{node} =~ /^#/ } @disks) {
         die "blockd: cannot resize volume $volume: VM $disk->{vmid} would get I/O errors, because"
-            . " the disk was moved while it ran; fix: migrate or reboot the VM first\n";
+            . " the disk does not reconnect; fix: migrate or reboot the VM first\n";
     }
 
     my @reconnect = @disks ? ('--reconnect') : ();
