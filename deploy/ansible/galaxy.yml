@@ -1,7 +1,7 @@
 ---
 namespace: blockd
 name: cluster
-version: 0.2.0
+version: 0.3.0-dev
 readme: README.md
 authors:
   - The blockd authors
