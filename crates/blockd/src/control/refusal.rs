@@ -27,7 +27,7 @@ fn error_code(error: &MountError) -> ErrorCode {
         | MountError::Format(FormatError::Io { source, .. })
         | MountError::Superblock(SuperblockError::Io { source, .. }) => of_io(source),
         MountError::Format(FormatError::NoSize { .. }) => ErrorCode::DRIVE_NOT_FOUND,
-        MountError::Format(FormatError::GuestDisk { .. }) => ErrorCode::DRIVE_IN_USE,
+        MountError::Format(FormatError::Used { .. }) => ErrorCode::DRIVE_IN_USE,
         MountError::Format(FormatError::Occupied { .. }) => ErrorCode::DRIVE_NOT_EMPTY,
         MountError::Format(FormatError::Layout { .. })
         | MountError::Superblock(SuperblockError::Truncated { .. }) => ErrorCode::DRIVE_UNUSABLE,

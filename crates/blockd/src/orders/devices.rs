@@ -8,6 +8,7 @@ use crate::control::member::Member;
 use crate::smart::Disks;
 use api::v1;
 use platform::devices::inventory::{self, Device};
+use platform::devices::signature::BLOCKD;
 use proto::DriveId;
 use proto::error::{ErrorCode, Failure};
 use std::path::Path;
@@ -89,9 +90,9 @@ fn objection(
         return Some((format!("its serial number is not {}", request.serial), choose));
     }
     let reason = device.reason.clone().filter(|_| !request.no_format)?;
-    if !device.is_only_occupied() {
+    if !device.is_only_occupied {
         Some((reason, choose))
-    } else if is_file || device.signature.is_some_and(|data| data.contains("blockd")) {
+    } else if is_file || device.signature == Some(BLOCKD) {
         // A failed drive may hold the last copy of a volume.
         Some((reason, "to overwrite it, run blockctl drive add --force=REASON on its host, without --node"))
     } else {
@@ -114,7 +115,9 @@ mod tests {
             ("contains a blockd drive", Some("a blockd drive"), false, false),
             ("a disk of a Proxmox VE guest", None, false, false),
         ] {
-            let device = Device { reason: Some(reason.into()), signature, ..Device::default() };
+            let is_only_occupied = reason.starts_with("contains");
+            let device =
+                Device { reason: Some(reason.into()), signature, is_only_occupied, ..Device::default() };
             assert_eq!(objection(Some(&device), is_file, &forced).is_none(), is_allowed, "{reason}");
             assert!(objection(Some(&device), is_file, &v1::AddDeviceRequest::default()).is_some());
         }

@@ -1,9 +1,9 @@
 //! Formatting drives and reading their superblocks.
 //!
-//! The `store` crate plans the layout and the writes, and this module executes the plan with blocking I/O. A
-//! drive that holds recognizable data is never formatted unless the operator forces it.
+//! The `store` crate plans the layout and the writes, and this module executes the plan with blocking I/O.
+//! Every request to format a drive ends here, where it is checked against the [definition](usage) of an unused device.
 
-use platform::devices::guests::GuestDisks;
+use platform::devices::usage::{self, Users};
 use proto::limits::{BLOCK, DRIVE_MIN};
 use proto::text::format_size;
 use proto::{ClusterId, DriveId, NodeId, PageBuf};
@@ -41,9 +41,12 @@ pub enum FormatError {
     /// The drive holds the data that `contents` describes, and formatting was not forced.
     #[error("{path}: contains {contents}. Nothing was changed. To overwrite it: {}", .tool.force())]
     Occupied { path: PathBuf, contents: String, tool: Tool },
-    /// A guest uses the device. Force does not override this, because the guest would overwrite the drive.
-    #[error("{path}: is {usage}. Nothing was changed. Detach it from the guest, or choose another device")]
-    GuestDisk { path: PathBuf, usage: &'static str },
+    /// The device has a user, or may have one. Force does not override this, because the user would overwrite the drive.
+    #[error(
+        "{path}: is {usage}. Nothing was changed, and --force does not override this. Choose a device that blockctl \
+         drive list --available offers"
+    )]
+    Used { path: PathBuf, usage: String },
     /// No layout fits a drive of this size.
     #[error("{path}: unsupported size of {}. {}", format_size(*.size), size_remedy(*.source))]
     Layout { path: PathBuf, size: u64, source: LayoutError },
@@ -131,15 +134,15 @@ pub(crate) fn prepare(path: &Path, options: &FormatOptions) -> Result<(File, u64
         layout(path, size, options.slices)?;
         device::create_file(path, size, options.preallocate).map_err(failed)?;
     }
-    if let Some(usage) = GuestDisks::read().usage(path) {
-        return Err(FormatError::GuestDisk { path: path.into(), usage });
+    if let Some(usage) = Users::read().of(path) {
+        return Err(FormatError::Used { path: path.into(), usage });
     }
     let drive = device::open(path, Access::ReadWrite, Duration::from_secs(1))?;
     let size = drive.size;
     let layout = layout(path, size, options.slices)?;
     let file = File::from(drive.fd);
     if !options.force
-        && let Some(contents) = existing_contents(&file, size).map_err(failed)?
+        && let Some(contents) = existing_contents(path, &file, size).map_err(failed)?
     {
         return Err(FormatError::Occupied { path: path.into(), contents, tool: options.tool });
     }
@@ -179,17 +182,19 @@ fn layout(path: &Path, size: u64, slices: u8) -> Result<Layout, FormatError> {
 }
 
 /// Describes the existing data on a drive, or returns `None` if it looks empty.
-fn existing_contents(file: &File, size: u64) -> io::Result<Option<String>> {
-    if size >= SUPERBLOCK_BYTES
-        && let Ok(found) = read_superblock(file)?
-    {
-        let cluster = crate::state_dir::format_cluster(found.cluster);
-        return Ok(Some(format!(
-            "a blockd drive ({}) of node {} in cluster {cluster}",
-            found.drive, found.node
-        )));
+fn existing_contents(path: &Path, file: &File, size: u64) -> io::Result<Option<String>> {
+    let contents = usage::contents(path, file, size)?;
+    if contents != Some(signature::BLOCKD) {
+        return Ok(contents.map(String::from));
     }
-    Ok(signature::find(file, size)?.map(String::from))
+    Ok(Some(match read_superblock(file)? {
+        Ok(found) => {
+            let cluster = crate::state_dir::format_cluster(found.cluster);
+            format!("a blockd drive ({}) of node {} in cluster {cluster}", found.drive, found.node)
+        }
+        Err(Failure::NoSuperblock) => "a blockd drive with damaged superblocks".into(),
+        Err(failure) => format!("a blockd drive that this version cannot read ({failure})"),
+    }))
 }
 
 /// Reads the newer of the two superblock copies. The outer error is an I/O error, and the inner one means
@@ -487,6 +492,46 @@ mod tests {
         assert_eq!(read_superblock(&file).unwrap().unwrap().drive, formatted.drive);
         file.write_all_at(&[0; BLOCK], 0).unwrap();
         assert!(read_superblock(&file).is_err(), "an unreadable drive must not look empty");
+    }
+
+    #[test]
+    fn a_drive_with_an_unreadable_superblock_is_neither_offered_nor_formatted() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("drive");
+        format(&path, &options()).unwrap();
+        let file = File::options().read(true).write(true).open(&path).unwrap();
+        let mut superblock = vec![0; BLOCK];
+        file.read_exact_at(&mut superblock, 0).unwrap();
+        let with_byte = |offset: usize, value: u8| {
+            let mut page = superblock.clone();
+            page[offset] = value;
+            page
+        };
+        // The magic begins at byte 0, and the format number at byte 12.
+        for (offset, page, expected) in [
+            (0, with_byte(12, 1), "contains a blockd drive"),
+            (0, with_byte(12, 200), "contains a blockd drive"),
+            (Layout::superblock(1), with_byte(12, 200), "contains a blockd drive"),
+            (Layout::superblock(1), with_byte(0, 0), "contains unrecognized data"),
+            // Only the journal is left.
+            (SUPERBLOCK_BYTES, vec![1; BLOCK], "contains unrecognized data"),
+        ] {
+            write_zeroes(&file, 0, SUPERBLOCK_BYTES).unwrap();
+            file.write_all_at(&page, offset).unwrap();
+            let listed = platform::devices::inventory::at(&path).unwrap();
+            assert!(listed.reason.is_some(), "{listed:?}");
+            let error = format(&path, &options()).unwrap_err().to_string();
+            assert!(error.contains(expected), "{error}");
+        }
+    }
+
+    #[test]
+    fn force_does_not_format_a_device_that_has_a_user() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("vm-100-disk-0.raw");
+        device::create_file(&path, DRIVE_MIN, false).unwrap();
+        let forced = format(&path, &FormatOptions { force: true, ..options() });
+        assert!(matches!(forced, Err(FormatError::Used { .. })), "{forced:?}");
     }
 
     #[test]

@@ -4,6 +4,7 @@
 //! own thread, because a broken device can block a read indefinitely.
 
 use crate::tools::format::{self, SuperblockError};
+use platform::devices::usage::is_mapped_volume;
 use proto::limits::DRIVE_MIN;
 use shard::device::claims::Identity;
 use shard::device::{Access, DeviceError};
@@ -112,7 +113,7 @@ fn candidates(hints: &[PathBuf], sys_block: &Path) -> Vec<PathBuf> {
             // A part of a multipath or RAID device can show the superblock of the whole.
             let is_part = entries(&device.path().join("holders")).next().is_some();
             let is_skipped = SKIPPED_DEVICES.iter().any(|prefix| name.starts_with(prefix));
-            if !is_part && !is_skipped && !may_be_a_volume(&device.path()) {
+            if !is_part && !is_skipped && !is_mapped_volume(&device.path()) {
                 paths.push(Path::new("/dev").join(name));
             }
         }
@@ -120,21 +121,6 @@ fn candidates(hints: &[PathBuf], sys_block: &Path) -> Vec<PathBuf> {
     let mut seen = BTreeSet::new();
     paths.retain(|path| seen.insert(path.clone()));
     paths
-}
-
-/// Returns whether this process may be the server of a device, or of one below it. `device` is its sysfs directory.
-///
-/// A read of such a device waits for blockd. If blockd is killed meanwhile, it can neither exit nor be started again.
-fn may_be_a_volume(device: &Path) -> bool {
-    let name = device.file_name().unwrap_or_default().to_string_lossy();
-    // The directory of a partition is inside that of its disk.
-    let is_mapping = |file: &str| {
-        std::fs::read_to_string(device.join(file)).is_ok_and(|path| path.contains("/blockd-mapping-"))
-    };
-    let mut below = std::fs::read_dir(device.join("slaves")).into_iter().flatten().flatten();
-    ["nbd", "ublkb"].iter().any(|prefix| name.starts_with(prefix))
-        || ["loop/backing_file", "../loop/backing_file"].into_iter().any(is_mapping)
-        || below.any(|lower| may_be_a_volume(&lower.path()))
 }
 
 #[cfg(test)]

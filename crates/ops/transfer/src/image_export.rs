@@ -124,6 +124,9 @@ impl ImageExport {
         if kind.is_file() {
             return self.file.canonicalize().map(Destination::File).map_err(io_error);
         }
+        if let Some(role) = platform::devices::usage::reserved_by_lvm(&self.file).map_err(io_error)? {
+            return Err(self.refusal(format!("it is {role}")).fix("create a logical volume for the image"));
+        }
         // The kernel refuses an exclusive open of a device that is mounted or part of another device.
         let exclusive = OFlags::EXCL.bits().cast_signed();
         let mut device = match File::options().write(true).custom_flags(exclusive).open(&self.file) {

@@ -9,4 +9,5 @@ mod adoption;
 mod disks;
 mod kernel_devices;
 mod remote_mapping;
+mod unused_devices;
 mod workload;

@@ -1,98 +1,127 @@
 //! Recognizes the disks of guests. They look unused, because QEMU does not open its disks exclusively, and a new or
 //! encrypted disk may have no signature.
 
-use super::inventory::{attribute, numbers};
-use rustix::fs::{major, minor};
-use std::os::unix::fs::{FileTypeExt, MetadataExt};
-use std::path::{Path, PathBuf};
+use super::usage::{LvmName, file_name, sysfs_dir};
+use super::{entries, text_of};
+use std::collections::BTreeMap;
+use std::io;
+use std::path::Path;
 
-/// The directories with the configurations of this host's Proxmox VE guests.
-const CONFIGS: [&str; 2] = ["/etc/pve/local/qemu-server", "/etc/pve/local/lxc"];
+pub(super) const PROXMOX_DISK: &str = "a disk of a Proxmox VE guest";
+/// The directories with the configurations of this host's guests, the extension of those files, and the description
+/// of a device that they name.
+const CONFIGS: [(&str, &str, &str); 3] = [
+    ("etc/pve/local/qemu-server", "conf", PROXMOX_DISK),
+    ("etc/pve/local/lxc", "conf", PROXMOX_DISK),
+    ("etc/libvirt/qemu", "xml", "a disk of a libvirt guest"),
+];
 
-/// The devices and files that this host's guests use at one moment.
-#[derive(Debug)]
-pub struct GuestDisks {
-    /// The sysfs directories of the devices that the configurations name.
-    configured: Vec<PathBuf>,
-    /// The text of `/proc/locks`.
-    locks: String,
+/// The devices of this host's guests, whether or not they are running. The keys are the kernel's names, such as `sda`.
+#[derive(Debug, Default)]
+pub(super) struct GuestDisks {
+    /// The description of each device that a configuration names.
+    configured: BTreeMap<String, &'static str>,
+    /// The last component of each zvol's name in ZFS.
+    zvols: BTreeMap<String, String>,
+    /// The PCI slots that are passed to guests.
+    slots: Vec<String>,
 }
 
 impl GuestDisks {
-    /// Reads the guests' configurations and the kernel's locks. Unreadable files are skipped.
-    #[must_use]
-    pub fn read() -> GuestDisks {
-        let files = CONFIGS.into_iter().filter_map(|dir| std::fs::read_dir(dir).ok()).flatten().flatten();
-        let mut configured = Vec::new();
-        for config in files.filter_map(|file| std::fs::read_to_string(file.path()).ok()) {
-            configured.extend(devices_in(&config).filter_map(sysfs_dir));
+    /// Reads the configurations below `root`, and fails if one is unreadable.
+    pub fn read(root: &Path) -> io::Result<GuestDisks> {
+        let local = root.join("etc/pve/local");
+        if root.join("usr/bin/pmxcfs").exists() && !local.try_exists()? {
+            return Err(io::Error::other("/etc/pve is not mounted, so the guests' disks are unknown"));
         }
-        GuestDisks { configured, locks: std::fs::read_to_string("/proc/locks").unwrap_or_default() }
-    }
-
-    /// Describes how a guest uses the device or file at `path`, or returns `None` if no guest does.
-    #[must_use]
-    pub fn usage(&self, path: &Path) -> Option<&'static str> {
-        if sysfs_dir(path).is_some_and(|dir| self.is_assigned(&dir)) {
-            return Some("a disk of a Proxmox VE guest");
+        let mut disks = GuestDisks::default();
+        for (dir, extension, description) in CONFIGS {
+            for file in entries(&root.join(dir))? {
+                if file.extension().is_some_and(|found| found == extension) {
+                    disks.add_config(root, &text_of(&file)?, description);
+                }
+            }
         }
-        let meta = path.metadata().ok()?;
-        let inode = format!(" {:02x}:{:02x}:{} ", major(meta.dev()), minor(meta.dev()), meta.ino());
-        // Only QEMU's kind of lock counts, and not udev's brief `flock`.
-        let is_locked = self.locks.lines().any(|line| line.contains("OFDLCK") && line.contains(&inode));
-        is_locked.then_some("in use by QEMU or another program")
+        // A guest can also name a PCI device through a mapping, which has one line for each node.
+        let node = format!("node={}", file_name(&local.read_link().unwrap_or_default()));
+        for line in text_of(&root.join("etc/pve/mapping/pci.cfg"))?.lines() {
+            if line.split([' ', ',']).any(|word| word == node) {
+                disks.slots.extend(pci_slots(line));
+            }
+        }
+        disks.add_zvols(&root.join("dev/zvol"))?;
+        Ok(disks)
     }
 
-    /// A partition's directory is inside that of its disk, and formatting either one damages the other.
-    fn is_assigned(&self, dir: &Path) -> bool {
-        self.configured.iter().any(|other| other.starts_with(dir) || dir.starts_with(other))
-            || attribute(dir, "dm/name").is_some_and(|name| is_guest_volume(&name))
-    }
-}
-
-fn sysfs_dir(path: &Path) -> Option<PathBuf> {
-    let meta = path.metadata().ok().filter(|meta| meta.file_type().is_block_device())?;
-    Path::new("/sys/dev/block").join(numbers(meta.rdev())).canonicalize().ok()
-}
-
-/// Returns the devices that a guest's configuration names outside its notes.
-fn devices_in(config: &str) -> impl Iterator<Item = &Path> {
-    let lines = config.lines().filter(|line| !line.starts_with('#'));
-    let words = lines.flat_map(|line| line.split([' ', ',', '=', '"', '\'']));
-    words.filter(|word| word.starts_with("/dev/")).map(Path::new)
-}
-
-/// LVM joins the names of the group and the volume with a hyphen, and doubles the hyphens within them.
-fn is_guest_volume(mapped_name: &str) -> bool {
-    let name = mapped_name.replace("--", "/");
-    let found = name.split_once("-vm/").or_else(|| name.split_once("-base/"));
-    found.is_some_and(|(_, id)| id.starts_with(|first: char| first.is_ascii_digit()))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_devices_in_a_guests_configuration_are_found() {
-        let config =
-            "#was /dev/sda\nscsi0: local:vm-1-disk-0\nscsi1: /dev/sdb,size=1T\nscsi2: file=/dev/sdc\n";
-        assert_eq!(Vec::from_iter(devices_in(config)), ["/dev/sdb", "/dev/sdc"].map(Path::new));
-    }
-
-    #[test]
-    fn devices_that_overlap_a_guests_disk_are_assigned() {
-        let guests = GuestDisks { configured: vec!["sda".into(), "sdb/sdb1".into()], locks: String::new() };
-        for (dir, expected) in
-            [("sda", true), ("sda/sda1", true), ("sdb", true), ("sdb/sdb2", false), ("sdaa", false)]
-        {
-            assert_eq!(guests.is_assigned(Path::new(dir)), expected, "{dir}");
+    fn add_config(&mut self, root: &Path, config: &str, description: &'static str) {
+        for line in config.lines().filter(|line| !line.starts_with('#')) {
+            if line.starts_with("hostpci") {
+                self.slots.extend(pci_slots(line));
+            }
+            for device in line.split([' ', ',', '=', '"', '\'']).filter_map(device_in) {
+                // A configuration may name a disk that has been unplugged.
+                let Ok(path) = root.join("dev").join(device).canonicalize() else { continue };
+                // Without udev, the entries of /dev/mapper are device nodes and not links to the kernel's names.
+                let name = file_name(&sysfs_dir(&path).ok().flatten().unwrap_or(path));
+                self.configured.insert(name, description);
+            }
         }
     }
 
-    #[test]
-    fn only_logical_volumes_with_a_guests_id_belong_to_guests() {
-        assert!(is_guest_volume("pve-vm--100--disk--0") && is_guest_volume("my--vg-base--100--disk--0"));
-        assert!(!is_guest_volume("ssd--vm--1-blockd") && !is_guest_volume("pve-vm--store"));
+    /// sysfs does not show the name of a zvol, but udev links each name to its device.
+    fn add_zvols(&mut self, dir: &Path) -> io::Result<()> {
+        for entry in entries(dir)? {
+            if let Ok(device) = entry.read_link() {
+                self.zvols.insert(file_name(&device), file_name(&entry));
+            } else if entry.is_dir() {
+                self.add_zvols(&entry)?;
+            }
+        }
+        Ok(())
     }
+
+    /// Describes how a guest uses the device with the sysfs directory `dir`, or returns `None` if no guest does.
+    pub fn usage(&self, dir: &Path) -> io::Result<Option<&'static str>> {
+        let device = file_name(dir);
+        if let Some(description) = self.configured.get(&device) {
+            return Ok(Some(description));
+        }
+        if pci_slots(&dir.to_string_lossy()).any(|slot| self.slots.contains(&slot)) {
+            return Ok(Some("on a PCI device that is passed to guests"));
+        }
+        let volume = if device.starts_with("zd") && !dir.join("partition").exists() {
+            let unnamed = || io::Error::other(format!("the zvol {device} has no link in /dev/zvol"));
+            Some(self.zvols.get(&device).ok_or_else(unnamed)?.clone())
+        } else {
+            LvmName::of(dir).map(|name| name.volume)
+        };
+        Ok(volume.is_some_and(|name| is_guest_volume(&name)).then_some(PROXMOX_DISK))
+    }
+}
+
+/// Returns the path below `/dev` that a word of a configuration names. Proxmox VE calls an iSCSI LUN
+/// `STORAGE:0.0.1.scsi-ID`.
+fn device_in(word: &str) -> Option<String> {
+    let lun = || word.split_once(".scsi-").map(|(_, id)| format!("disk/by-id/scsi-{id}"));
+    word.strip_prefix("/dev/").map(String::from).or_else(lun)
+}
+
+/// Returns whether Proxmox VE gives such a name to a guest's volume, or to a snapshot of one.
+pub(super) fn is_guest_volume(name: &str) -> bool {
+    let name = name.strip_prefix("snap_").unwrap_or(name);
+    let id = name.strip_prefix("vm-").or_else(|| name.strip_prefix("base-"));
+    id.is_some_and(|id| id.starts_with(|first: char| first.is_ascii_digit()))
+}
+
+/// Returns the slots of the PCI addresses, such as `0000:01:00.0` or `01:00`, in a sysfs path or a line of a
+/// configuration. Passing one function of a slot to a guest takes the others from the host too.
+pub fn pci_slots(text: &str) -> impl Iterator<Item = String> {
+    text.split(['/', ' ', ',', ';', '=']).filter_map(|word| {
+        let slot = word.split('.').next()?.to_lowercase();
+        match Vec::from_iter(slot.split(':').map(str::len))[..] {
+            [2, 2] => Some(format!("0000:{slot}")),
+            [4 | 5, 2, 2] => Some(slot),
+            _ => None,
+        }
+    })
 }

@@ -1,7 +1,7 @@
 //! The block devices of this host, from sysfs, and whether each can become a drive.
 
-use super::guests::GuestDisks;
-use super::{open, open_exclusive, signature};
+use super::usage::{self, Users};
+use super::{open, open_exclusive};
 use proto::limits::{BLOCK, DRIVE_MIN};
 use proto::text::format_size;
 use rustix::fs::{OFlags, major, minor};
@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 /// How long the devices may take to be read. A broken device can block a read indefinitely.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// Devices that are never listed: removable media, memory, and the volumes of other storage systems.
-const HIDDEN: [&str; 9] = ["fd", "sr", "ram", "zram", "nbd", "ublkb", "rbd", "drbd", "zd"];
+const HIDDEN: [&str; 7] = ["fd", "sr", "ram", "zram", "rbd", "drbd", "zd"];
 /// The unit of sizes in sysfs, in bytes.
 const SECTOR: u64 = 512;
 
@@ -38,14 +38,9 @@ pub struct Device {
     pub signature: Option<&'static str>,
     /// Why the device cannot become a drive as it is, or `None` if it can.
     pub reason: Option<String>,
-}
-
-impl Device {
-    /// Returns whether only its data keeps the device from becoming a drive.
-    #[must_use]
-    pub fn is_only_occupied(&self) -> bool {
-        self.reason.as_ref().is_some_and(|reason| reason.starts_with("contains "))
-    }
+    /// Whether only the data in `signature` keeps the device from becoming a drive. False for a partitioned disk,
+    /// because the contents of its partitions are unknown.
+    pub is_only_occupied: bool,
 }
 
 /// A device's write cache, as the kernel reports it.
@@ -76,9 +71,8 @@ pub fn list() -> io::Result<Vec<Device>> {
     for entry in std::fs::read_dir("/sys/class/block")?.flatten() {
         let (name, dir) = (entry.file_name().to_string_lossy().into_owned(), entry.path());
         let node = attribute(&dir, "dev").and_then(|numbers| nodes.get(&numbers));
-        let Some(node) = node.filter(|_| !HIDDEN.iter().any(|prefix| name.starts_with(prefix))) else {
-            continue;
-        };
+        let is_hidden = HIDDEN.iter().any(|prefix| name.starts_with(prefix)) || usage::is_mapped_volume(&dir);
+        let Some(node) = node.filter(|_| !is_hidden) else { continue };
         let mapped = attribute(&dir, "dm/name").map(|name| Path::new("/dev/mapper").join(name));
         devices.push(describe(&dir, mapped.filter(|path| path.exists()).unwrap_or_else(|| node.clone())));
     }
@@ -147,21 +141,15 @@ fn describe(dir: &Path, path: PathBuf) -> Device {
         is_disk: !is_partition && disk.join("device").exists(),
         cache,
         signature: None,
-        reason: obstacle(dir, &disk),
+        reason: unsuitability(dir, &disk),
+        is_only_occupied: false,
     }
 }
 
-/// Returns why the device is unusable whatever it holds.
-fn obstacle(dir: &Path, disk: &Path) -> Option<String> {
-    let entries = |dir: &Path| std::fs::read_dir(dir).into_iter().flatten().flatten();
+/// Returns why the device could not be a drive even if it were unused.
+fn unsuitability(dir: &Path, disk: &Path) -> Option<String> {
     let sector = attribute(disk, "queue/logical_block_size").and_then(|bytes| bytes.parse::<usize>().ok());
-    if let Some(holder) = entries(&dir.join("holders")).next() {
-        let name =
-            attribute(&holder.path(), "dm/name").unwrap_or_else(|| holder.file_name().display().to_string());
-        Some(format!("in use by {name}"))
-    } else if entries(dir).any(|entry| entry.path().join("partition").exists()) {
-        Some("has partitions".into())
-    } else if attribute(dir, "ro").is_some_and(|ro| ro == "1") {
+    if attribute(dir, "ro").is_some_and(|ro| ro == "1") {
         Some("read-only".into())
     } else {
         sector.filter(|bytes| *bytes > BLOCK).map(|bytes| format!("has sectors of {bytes} bytes"))
@@ -171,7 +159,9 @@ fn obstacle(dir: &Path, disk: &Path) -> Option<String> {
 /// Examines each device on its own thread, and gives up on those that do not respond.
 fn examine_all(mut devices: Vec<Device>) -> Vec<Device> {
     let (sender, results) = mpsc::channel();
+    let users = Users::read();
     for (index, device) in devices.iter_mut().enumerate() {
+        device.reason = users.of(&device.path).or(device.reason.take());
         let (copy, sender) = (device.clone(), sender.clone());
         device.reason = Some("does not respond".into());
         std::thread::spawn(move || sender.send((index, examine(copy))).is_ok());
@@ -181,34 +171,35 @@ fn examine_all(mut devices: Vec<Device>) -> Vec<Device> {
     while let Ok((index, device)) = results.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
         devices[index] = device;
     }
-    let guests = GuestDisks::read();
-    for device in devices.iter_mut().filter(|device| device.reason.is_none() || device.is_only_occupied()) {
-        if let Some(usage) = guests.usage(&device.path) {
-            device.reason = Some(usage.into());
-        }
-    }
     devices
 }
 
 /// Adds what only reading the device reveals.
-fn examine(device: Device) -> Device {
-    let read = || match open(&device.path, OFlags::RDONLY)? {
-        (_, 0) => Ok(None),
-        (file, size) => signature::find(&file, size),
-    };
-    let signature: io::Result<_> = read();
-    let reason = device.reason.clone().or_else(|| {
-        let busy =
-            open_exclusive(&device.path, OFlags::RDONLY).is_err_and(|e| e.kind() == ErrorKind::ResourceBusy);
-        match &signature {
-            Err(error) => Some(format!("cannot be read: {error}")),
-            Ok(Some(data)) if busy => Some(format!("in use, contains {data}")),
-            Ok(Some(data)) => Some(format!("contains {data}")),
-            Ok(None) if busy => Some("in use".into()),
-            Ok(None) => (device.size < DRIVE_MIN).then(|| format!("smaller than {}", format_size(DRIVE_MIN))),
+fn examine(mut device: Device) -> Device {
+    let path = &device.path;
+    let contents = open(path, OFlags::RDONLY).and_then(|(file, size)| usage::contents(path, &file, size));
+    device.signature = contents.as_ref().ok().copied().flatten();
+    if device.reason.is_some() {
+        return device;
+    }
+    // An exclusive open of a partitioned disk would make its partitions look busy to the other threads.
+    if device.signature == Some(usage::PARTITIONS) {
+        return Device { reason: Some("has partitions".into()), ..device };
+    }
+    device.reason = match (contents, open_exclusive(path, OFlags::RDONLY)) {
+        (Ok(data), Err(error)) if error.kind() == ErrorKind::ResourceBusy => {
+            Some(data.map_or("in use".into(), |data| format!("in use, contains {data}")))
         }
-    });
-    Device { signature: signature.ok().flatten(), reason, ..device }
+        (Err(error), _) | (_, Err(error)) => Some(format!("cannot be read: {error}")),
+        (Ok(Some(data)), Ok(_)) => {
+            device.is_only_occupied = true;
+            Some(format!("contains {data}"))
+        }
+        (Ok(None), Ok(_)) => {
+            (device.size < DRIVE_MIN).then(|| format!("smaller than {}", format_size(DRIVE_MIN)))
+        }
+    };
+    device
 }
 
 #[cfg(test)]
@@ -237,7 +228,7 @@ mod tests {
             ("sda/device/vpd_pg80", "\0?\0(  S45N"),
             ("sda/queue/write_cache", "write back\n"),
             ("sda/sda1/partition", "1\n"),
-            ("sda/sda1/holders/dm-0/dm/name", "pve-root\n"),
+            ("sda/sda1/ro", "1\n"),
         ]);
         let [nvme, sata, partition] =
             ["nvme0n1", "sda", "sda/sda1"].map(|name| describe(&sys.path().join(name), name.into()));
@@ -246,9 +237,9 @@ mod tests {
             (nvme.size, nvme.cache, nvme.is_disk, nvme.reason),
             (1 << 20, Cache::NonVolatile, true, None)
         );
-        assert_eq!((sata.cache, sata.reason.as_deref()), (Cache::Volatile, Some("has partitions")));
+        assert_eq!(sata.cache, Cache::Volatile);
         assert_eq!((partition.serial.as_deref(), partition.is_disk), (Some("S45N"), false));
-        assert_eq!(partition.reason.as_deref(), Some("in use by pve-root"));
+        assert_eq!(partition.reason.as_deref(), Some("read-only"));
     }
 
     #[test]
@@ -265,5 +256,8 @@ mod tests {
         file.unlock().unwrap();
         file.write_all_at(b"XFSB", 0).unwrap();
         assert_eq!(reason().unwrap(), "contains an xfs file system");
+        assert!(at(&path).unwrap().is_only_occupied);
+        file.lock().unwrap();
+        assert!(!at(&path).unwrap().is_only_occupied);
     }
 }

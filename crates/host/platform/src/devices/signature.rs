@@ -6,16 +6,21 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
-/// Number of bytes examined at the start of the drive.
+/// The description of a drive with a superblock of any format, even a damaged one.
+pub const BLOCKD: &str = "a blockd drive";
+
+/// All known signatures lie within this many bytes of the start.
 const HEAD_BYTES: usize = 256 << 10;
-/// Number of bytes examined at the end of the drive.
-const TAIL_BYTES: usize = 128 << 10;
-/// Any nonzero byte within this many bytes of the start counts as data, even without a known signature.
-const UNKNOWN_DATA_BYTES: usize = 64 << 10;
+/// Any nonzero byte within this many bytes of either end counts as data, even without a known signature. The range
+/// covers all four labels of ZFS, and the start of blockd's journal.
+const EDGE_BYTES: usize = 1 << 20;
 
 /// Known signatures: the name of a format, a byte offset, and the bytes there that identify it.
+/// blockd comes first, because a damaged superblock may match a short signature by chance.
 /// The MBR signature comes last because several other formats also contain it.
 const MAGICS: &[(&str, usize, &[u8])] = &[
+    (BLOCKD, 0, b"BLOCKDSB"),
+    (BLOCKD, 16 * BLOCK, b"BLOCKDSB"),
     ("an ext2, ext3 or ext4 file system", 1080, &[0x53, 0xef]),
     ("an xfs file system", 0, b"XFSB"),
     ("a btrfs file system", 0x1_0040, b"_BHRfS_M"),
@@ -27,8 +32,6 @@ const MAGICS: &[(&str, usize, &[u8])] = &[
     ("a FAT file system", 54, b"FAT1"),
     ("a FAT file system", 82, b"FAT32"),
     ("swap space", 4086, b"SWAPSPACE2"),
-    ("a blockd drive", 0, b"BLOCKDSB"),
-    ("a blockd drive", 16 * BLOCK, b"BLOCKDSB"),
     ("an LVM physical volume", 0, b"LABELONE"),
     ("an LVM physical volume", 512, b"LABELONE"),
     ("an LVM physical volume", 1024, b"LABELONE"),
@@ -53,15 +56,14 @@ const MAGICS: &[(&str, usize, &[u8])] = &[
 /// Fails if the drive cannot be read.
 pub fn find(file: &File, size: u64) -> io::Result<Option<&'static str>> {
     // Read into aligned pages, because the file may be open with `O_DIRECT`.
-    let mut head = PageBuf::zeroed(HEAD_BYTES.min(usize::try_from(size).unwrap_or(HEAD_BYTES)) / BLOCK);
-    file.read_exact_at(head.bytes_mut(), 0)?;
-    if let Some(name) = in_head(head.bytes()) {
+    let mut edge = PageBuf::zeroed(EDGE_BYTES.min(usize::try_from(size).unwrap_or(EDGE_BYTES)) / BLOCK);
+    file.read_exact_at(edge.bytes_mut(), 0)?;
+    if let Some(name) = in_head(edge.bytes()) {
         return Ok(Some(name));
     }
-    let mut tail = PageBuf::zeroed(TAIL_BYTES.min(usize::try_from(size).unwrap_or(TAIL_BYTES)) / BLOCK);
-    let from = size - tail.bytes().len() as u64;
-    file.read_exact_at(tail.bytes_mut(), from)?;
-    Ok(in_tail(tail.bytes()))
+    let from = size - edge.bytes().len() as u64;
+    file.read_exact_at(edge.bytes_mut(), from)?;
+    Ok(in_tail(edge.bytes()))
 }
 
 /// Names the known format that begins at byte `offset`, if any. Unlike [`find`], it ignores unrecognized data.
@@ -86,13 +88,15 @@ fn in_tail(tail: &[u8]) -> Option<&'static str> {
     }
     // Older Linux RAID formats and hardware RAID controllers keep their metadata only at the end of the
     // drive.
-    tail.iter().any(|b| *b != 0).then_some("unrecognized data at its end (possibly RAID metadata)")
+    has_data(tail).then_some("unrecognized data at its end (possibly RAID metadata)")
 }
 
 fn in_head(head: &[u8]) -> Option<&'static str> {
-    let unknown =
-        || head[..UNKNOWN_DATA_BYTES.min(head.len())].iter().any(|b| *b != 0).then_some("unrecognized data");
-    known(head).or_else(unknown)
+    known(head).or_else(|| has_data(head).then_some("unrecognized data"))
+}
+
+fn has_data(bytes: &[u8]) -> bool {
+    bytes.chunks(BLOCK).any(|block| *block != [0; BLOCK][..block.len()])
 }
 
 #[cfg(test)]
@@ -122,6 +126,10 @@ mod tests {
         // Linux RAID metadata 1.0 is located 8 KiB before the end.
         file.write_all_at(&[0; 512], (2 << 20) - 512).unwrap();
         file.write_all_at(&[0xfc, 0x4e, 0x2b, 0xa9], (2 << 20) - 8192).unwrap();
+        assert!(find(&file, 2 << 20).unwrap().unwrap().contains("at its end"));
+        // The third label of ZFS begins 512 KiB before the end.
+        file.write_all_at(&[0; 4], (2 << 20) - 8192).unwrap();
+        file.write_all_at(&[0x0c, 0xb1, 0xba], (2 << 20) - (384 << 10)).unwrap();
         assert!(find(&file, 2 << 20).unwrap().unwrap().contains("at its end"));
     }
 }

@@ -1,10 +1,12 @@
-//! Decides which disks of a node are unused.
+//! Chooses the disks of a node that the plan offers.
 //!
-//! The plan precedes the installation, so this module cannot ask blockd. It is also stricter than `drive add`, which
-//! makes its own checks afterwards: a blank disk may still belong to a stopped guest, or to another host on a SAN.
+//! [`platform::devices::usage`] defines an unused device, and `drive add` applies that definition before it formats a
+//! disk. The plan precedes the installation, so this module cannot ask blockd. It offers only the plainest case: a whole,
+//! local, blank disk that no guest or process refers to. A blank disk on a SAN may belong to another host.
 
 use crate::Result;
 use crate::nodes::Node;
+use platform::devices::guests::pci_slots;
 use proto::limits::DRIVE_MIN;
 use proto::text::format_size;
 use serde::Deserialize;
@@ -72,17 +74,6 @@ pub fn list(node: &Node) -> Result<Vec<Disk>> {
     Ok(devices.iter().map(|device| device.judge(&facts)).collect())
 }
 
-/// Returns the slot of a PCI address such as `0000:01:00.0` or `01:00`. Passing one function to a guest takes the
-/// others from the host too.
-fn pci_slot(word: &str) -> Option<String> {
-    let slot = word.split('.').next()?.to_lowercase();
-    match Vec::from_iter(slot.split(':').map(str::len))[..] {
-        [2, 2] => Some(format!("0000:{slot}")),
-        [4 | 5, 2, 2] => Some(slot),
-        _ => None,
-    }
-}
-
 impl Device {
     /// RAID controllers and hypervisors report no transport.
     fn is_local(&self) -> bool {
@@ -95,10 +86,7 @@ impl Device {
             Vec::from_iter(facts.lines().filter_map(|line| line.strip_prefix(kind)?.strip_prefix(' ')))
         };
         let is = |kind: &str| values(kind).contains(&self.name.as_str());
-        let slots = |kind: &str| {
-            let words = values(kind).into_iter().flat_map(|line| line.split(['/', ' ', ',', ';', '=']));
-            Vec::from_iter(words.filter_map(pci_slot))
-        };
+        let slots = |kind: &str| Vec::from_iter(values(kind).into_iter().flat_map(pci_slots));
         let passed = slots("pci");
         let is_passed = slots(&format!("parent:{}", self.name)).iter().any(|slot| passed.contains(slot));
         let contents = format!("contains {}", self.fstype.as_deref().unwrap_or_default());

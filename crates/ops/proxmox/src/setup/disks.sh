@@ -27,9 +27,12 @@ for disk; do
     read_at() {
         timeout 20 dd if="$disk" bs=$mib skip="$1" count=1 iflag=direct,skip_bytes 2>/dev/null
     }
+    has_superblock_at() {
+        [ "$(read_at "$1" | head -c 8 | tr -dc A-Z)" = BLOCKDSB ]
+    }
     if read_at 0 | cmp -s -n $mib - /dev/zero && read_at $((size - mib)) | cmp -s -n $mib - /dev/zero; then
         echo "blank $disk"
-    elif [ "$(read_at 0 | head -c 8 | tr -dc A-Z)" = BLOCKDSB ]; then
+    elif has_superblock_at 0 || has_superblock_at 65536; then
         echo "blockd $disk"
     fi
 done
