@@ -38,10 +38,11 @@ elif [ "$offered" = yes ]; then
 fi
 for device in "/dev/$group"/blockd-adopt* "/dev/zvol/$group"/blockd-adopt*; do
     [ -b "$device" ] || continue
-    section paths "${device##*/}"
-    for path in "$device" /dev/dm-* /dev/zd* /dev/mapper/* /dev/disk/by-id/*; do
-        [ ! "$path" -ef "$device" ] || echo "$path"
-    done
+    # A name or path proves nothing about the contents. Byte 72 of the superblock has the drive's ID.
+    id=$(dd if="$device" bs=4096 count=1 iflag=direct status=none | od -An -tx8 --endian=little -j72 -N8) || continue
+    id=${id# }
+    if [ -e "$state/removed-$id" ]; then section removed "${device##*/}"; fi
+    section drive "${device##*/}" "$id"
 done
 
 # Without the cluster file system, every volume would look unreferenced.

@@ -71,9 +71,12 @@ provide() {
     fi
     # Free extents hold old data. Erasing it once makes --force needless, which could format a drive with replicas.
     if [ "$place" = plain ] && lvs -o lv_tags "$group/$name" | grep -q blockd-blank; then
-        for offset in 0 $(($(blockdev --getsize64 "$devices/$name") / 1048576 - 16)); do
-            dd if=/dev/zero of="$devices/$name" bs=1M seek="$offset" count=16 conv=fsync status=none
-        done
+        # lvcreate has zeroed the first block. If it has data now, the volume was put to use after an interruption.
+        if dd if="$devices/$name" bs=4096 count=1 iflag=direct status=none | cmp -s -n 4096 - /dev/zero; then
+            for offset in 0 $(($(blockdev --getsize64 "$devices/$name") / 1048576 - 16)); do
+                dd if=/dev/zero of="$devices/$name" bs=1M seek="$offset" count=16 conv=fsync status=none
+            done
+        fi
         lvchange --deltag blockd-blank "$group/$name"
     fi
     blockctl --yes drive add "$devices/$name" || blockctl --yes drive add --no-format "$devices/$name"
@@ -149,12 +152,30 @@ drain() {
     blockctl --yes drive drain "$1"
 }
 
-# LVM and ZFS refuse to remove a device that blockd has open.
+# Removes the device $1, and first its drive $2, unless an earlier attempt has done that.
 remove_device() {
-    [ -z "$2" ] || blockctl --yes drive remove "$2"
-    if [ -z "$pool" ]; then zfs destroy "$group/$1"; else lvremove --yes "$group/$1"; fi
-    set -- "$devices"/blockd-adopt*
-    [ -e "$1" ] || rm -f "$units/blockd.service.wants/$unit" "$units/$unit"
+    if [ -n "$pool" ]; then
+        # lvremove would take the snapshots along, whereas zfs destroy refuses.
+        origins=$(lvs --noheadings -o origin "$group")
+        if printf '%s\n' $origins | grep -Fqx "$1"; then
+            echo "$group/$1 has an LVM snapshot; remove that first" >&2
+            exit 1
+        fi
+    fi
+    if [ -n "$2" ]; then
+        blockctl --yes drive remove "$2"
+        # The cluster no longer lists the drive, so only this receipt tells it from another cluster's.
+        store "$state/removed-$2" < /dev/null
+    fi
+    if [ -z "$pool" ]; then
+        zfs destroy "$group/$1"
+    else
+        lvremove --yes "$group/$1"
+        # An inactive volume has no device node, and still needs the unit.
+        names=$(lvs --noheadings -o lv_name "$group")
+        case $names in *blockd-adopt*) return ;; esac
+    fi
+    rm -f "$units/blockd.service.wants/$unit" "$units/$unit"
 }
 
 # Without --yes, LVM refuses if a volume has appeared in the pool since the decision. Discards would need it too.

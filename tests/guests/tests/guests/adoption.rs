@@ -238,6 +238,15 @@ fn a_removed_drive_is_released_so_that_its_pool_can_be_replaced() -> Result<()> 
         cluster.sh(1, "rm $config; lvremove -f pve/vm-$id-disk-0")?;
         cluster.run_command("", 0)?;
         cluster.expect_volumes(1, "blockd-adopt-data data root")?;
+
+        // A drive in a named pool must not be mistaken for a device without a drive.
+        let drive = "/dev/pve/blockd-adopt-data";
+        cluster.sh(1, &format!("blockctl --yes pool create fast {drive}"))?;
+        cluster.run_command("--remove-pools", 1)?;
+        cluster.sh(1, "grep 'pool fast' adopt.log")?;
+        cluster.expect_volumes(1, "blockd-adopt-data data root")?;
+        cluster.sh(1, &format!("blockctl --yes drive set {drive} --pool default"))?;
+
         cluster.run_command("--remove-pools", 0)?;
         cluster.expect_volumes(1, "blockd-adopt root")?;
         cluster.sh(1, "cksum < /dev/pve/root | cmp - root.sum").map(drop)

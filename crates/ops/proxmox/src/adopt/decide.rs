@@ -1,6 +1,9 @@
 //! Decides the next step from the observed state alone, so that resuming is no different from starting.
+//!
+//! A step deletes an object only on proof that it is the adoption's own and has no needed data. A name is no proof, and
+//! neither is the lack of a record.
 
-use super::site::{Device, Disk, Drive, Guest, Host, Kind, MIB, MoveNote, Side, Site};
+use super::site::{Device, Disk, Guest, Host, Kind, MIB, MoveNote, Side, Site};
 use proto::limits::DRIVE_MIN;
 use proto::text::format_size;
 use std::fmt;
@@ -62,21 +65,26 @@ pub enum Step {
     WithdrawStorage,
 }
 
+fn describe(kind: Kind) -> &'static str {
+    match kind {
+        Kind::Pooled => "the drive in the pool",
+        Kind::Plain => "the drive in the volume group",
+    }
+}
+
 impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let drive = |kind: &Kind| match kind {
-            Kind::Pooled => "the drive in the pool",
-            Kind::Plain => "the drive in the volume group",
-        };
         match self {
-            Step::Provide { kind, size } => write!(f, "provide {} for {}", format_size(*size), drive(kind)),
+            Step::Provide { kind, size } => {
+                write!(f, "provide {} for {}", format_size(*size), describe(*kind))
+            }
             Step::Move { guest, key, disk } => write!(f, "move {key} of guest {guest} ({})", disk.name),
             Step::CancelMove => write!(f, "cancel the move, because a pool or a drive is nearly full"),
             Step::DeleteSource { disk, .. } => write!(f, "delete the source {}", disk.name),
             Step::DeletePartialCopy { disk, .. } => write!(f, "delete the partial copy {}", disk.name),
             Step::ForgetMove => write!(f, "forget the previous move, and keep its volumes"),
-            Step::Drain(kind) => write!(f, "drain {}", drive(kind)),
-            Step::RemoveDevice(kind) => write!(f, "remove {}", drive(kind)),
+            Step::Drain(kind) => write!(f, "drain {}", describe(*kind)),
+            Step::RemoveDevice(kind) => write!(f, "remove {}", describe(*kind)),
             Step::RemovePool => write!(f, "remove the empty thin pool"),
             Step::WithdrawStorage => write!(f, "take the node out of the local storage"),
         }
@@ -121,7 +129,7 @@ pub fn next(site: &Site, choices: &Choices) -> Next {
     match choices.goal {
         Goal::Adopt => move_disk(site, choices, Side::Local),
         Goal::RemovePools => remove_pools(site),
-        Goal::Back => remove_devices(site).unwrap_or_else(|| move_disk(site, choices, Side::Blockd)),
+        Goal::Back => go_back(site, choices),
     }
 }
 
@@ -188,6 +196,9 @@ fn is_shared(site: &Site, host: &str, disk: &Disk) -> bool {
 
 fn provide(host: &Host, choices: &Choices) -> Option<Step> {
     let offer = |kind, room: u64, least: u64| {
+        if host.named_pools.contains_key(&kind) {
+            return None;
+        }
         let old = host.device(kind).size;
         let size = if room >= least.max(GRAIN) { old + room / GRAIN * GRAIN } else { old };
         let is_due =
@@ -284,31 +295,61 @@ fn move_disk(site: &Site, choices: &Choices, from: Side) -> Next {
     Next::End(remainders)
 }
 
-/// Continues the removal of a device.
-fn retire(name: &str, kind: Kind, drive: Option<&Drive>) -> Next {
-    match drive {
+/// Continues the removal of a device, or ends with the reason why it stays. Only this function deletes a device.
+fn retire(name: &str, host: &Host, kind: Kind) -> Next {
+    let keep = |reason: &str| {
+        let text = format!("{} on {name}: {reason}", describe(kind));
+        Next::End(vec![Remainder { text, lacks_space: false }])
+    };
+    if let Some(pool) = host.named_pools.get(&kind) {
+        return keep(&format!(
+            "it belongs to blockd's pool {pool}; return it with blockctl drive set DRIVE --pool default"
+        ));
+    }
+    match host.drive(kind) {
+        None if host.device(kind).is_released => Next::Do(name.into(), Step::RemoveDevice(kind)),
+        None => keep(
+            "its device is inactive, unreadable or unknown to this cluster, and may hold data; check it with blockd \
+             inspect, and remove it by hand",
+        ),
+        Some(drive) if drive.has_orphans => {
+            keep("it holds replicas of unknown volumes; see blockctl drive list --orphans")
+        }
         Some(drive) if !drive.is_draining => Next::Do(name.into(), Step::Drain(kind)),
         Some(drive) if drive.has_replicas => Next::Wait(format!("drive {} on {name} is draining", drive.id)),
-        _ => Next::Do(name.into(), Step::RemoveDevice(kind)),
+        Some(drive) if drive.is_empty => Next::Do(name.into(), Step::RemoveDevice(kind)),
+        Some(drive) => Next::Wait(format!("drive {} on {name} has not reported that it is empty", drive.id)),
     }
 }
 
-/// Ends the way back, once no drive of the adoption holds a replica.
-fn remove_devices(site: &Site) -> Option<Next> {
+/// Returns whether the adoption's drives have replicas, or may have the data of a guest.
+fn needs_devices(site: &Site) -> bool {
     let mut drives = site.hosts.values().flat_map(|host| &host.drives);
     if drives.any(|drive| drive.kind.is_some() && drive.has_replicas) {
-        return None;
+        return true;
     }
     // If the metadata was lost, blockd knows no replicas, but the devices have the only data of these disks.
     let guests = site.hosts.values().flat_map(|host| host.guests.values());
     let mut disks = guests.flat_map(|guest| guest.disks.values());
-    if disks.any(|disk| disk.side == Side::Blockd && !site.volumes.contains_key(&disk.name)) {
-        return None;
+    disks.any(|disk| disk.side == Side::Blockd && !site.volumes.contains_key(&disk.name))
+}
+
+fn go_back(site: &Site, choices: &Choices) -> Next {
+    let mut kept = Vec::new();
+    if !needs_devices(site) {
+        for (name, host) in &site.hosts {
+            for kind in host.devices.keys() {
+                match retire(name, host, *kind) {
+                    Next::End(reasons) => kept.extend(reasons),
+                    next => return next,
+                }
+            }
+        }
     }
-    site.hosts.iter().find_map(|(name, host)| {
-        let kind = *host.devices.keys().next()?;
-        Some(retire(name, kind, host.drive(kind)))
-    })
+    match move_disk(site, choices, Side::Blockd) {
+        Next::End(disks) => Next::End([disks, kept].concat()),
+        next => next,
+    }
 }
 
 fn remove_pools(site: &Site) -> Next {
@@ -335,9 +376,15 @@ fn remove_pools(site: &Site) -> Next {
             }
             shortage(&without, site.stored(), drive.used)
         });
-        let Some(reason) = reason else { return retire(name, Kind::Pooled, drive) };
-        let text = format!("the pool on {name}: without its drive, {reason}");
-        remainders.push(Remainder { text, lacks_space: true });
+        if let Some(reason) = reason {
+            let text = format!("the pool on {name}: without its drive, {reason}");
+            remainders.push(Remainder { text, lacks_space: true });
+            continue;
+        }
+        match retire(name, host, Kind::Pooled) {
+            Next::End(reasons) => remainders.extend(reasons),
+            next => return next,
+        }
     }
     Next::End(remainders)
 }

@@ -12,7 +12,7 @@ const MOVER: &str = include_str!("../../scripts/adopt-move.pl");
 pub const MOVE_LOG: &str = "/var/lib/blockd-adopt/move.log";
 
 /// Returns false, without a change, if the host's state is no longer that in `site`. A move only starts.
-pub fn run(node: &Node, storages: &Storages, site: &Site, step: &Step) -> Result<bool> {
+pub fn run(nodes: &[Node], node: &Node, storages: &Storages, site: &Site, step: &Step) -> Result<bool> {
     let host = &site.hosts[&node.name];
     let call = |arguments: &[&str]| -> Result<bool> {
         let generation = host.generation.to_string();
@@ -56,12 +56,10 @@ pub fn run(node: &Node, storages: &Storages, site: &Site, step: &Step) -> Result
         Step::RemoveDevice(kind) => call(&["remove_device", &storages.device_name(*kind), drive(*kind)]),
         Step::RemovePool => call(&["remove_pool"]),
         Step::WithdrawStorage => {
-            let others = site.hosts.iter().filter(|(name, host)| host.has_storage && **name != node.name);
-            call(&[
-                "withdraw",
-                &storages.local,
-                &Vec::from_iter(others.map(|(name, _)| name.as_str())).join(","),
-            ])
+            // A node whose volume group is missing at the moment keeps the storage, because its disks may return.
+            let names = nodes.iter().map(|other| other.name.as_str());
+            let others = names.filter(|name| *name != node.name && storages.is_offered_on(name));
+            call(&["withdraw", &storages.local, &Vec::from_iter(others).join(",")])
         }
     }
 }

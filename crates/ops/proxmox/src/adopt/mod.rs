@@ -137,7 +137,7 @@ impl Adoption {
                     let is_last_attempt = check_repetition(node, &step, &started)?;
                     say(format!("{name}: {step}"));
                     lowest_usage = u64::MAX;
-                    match execute::run(node, &storages, &site, &step) {
+                    match execute::run(&nodes, node, &storages, &site, &step) {
                         Ok(false) => continue,
                         Ok(true) => {}
                         Err(error) if is_last_attempt => return Err(error),

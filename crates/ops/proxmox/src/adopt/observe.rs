@@ -20,15 +20,48 @@ pub struct Report {
     pub host: Host,
     /// The host's name in blockd.
     node: String,
-    /// All paths under which blockd may know the devices.
-    paths: BTreeMap<String, Kind>,
+    /// The devices, by the drive IDs in their superblocks.
+    kinds: BTreeMap<String, Kind>,
+    /// The IDs of the drives that the node serves and finds empty.
+    empty: Vec<String>,
+}
+
+impl Report {
+    /// Completes the host with the cluster's view of its drives.
+    pub fn into_host(self, drives: &[DriveRow], orphans: &[OrphanRow], is_draining: bool) -> Host {
+        let mut host = self.host;
+        for drive in drives.iter().filter(|drive| drive.node == self.node) {
+            let kind = self.kinds.get(&drive.id).copied();
+            if drive.pool != "default" {
+                host.named_pools.extend(kind.map(|kind| (kind, drive.pool.clone())));
+                continue;
+            }
+            host.drives.push(Drive {
+                id: drive.id.clone(),
+                kind,
+                capacity: drive.capacity_bytes,
+                used: drive.used_bytes,
+                can_grow: drive.unused_bytes > 0,
+                is_draining: is_draining || drive.state == "draining",
+                has_replicas: drive.replicas > 0,
+                has_orphans: orphans.iter().any(|row| row.drive == drive.id && row.unknown > 0),
+                is_empty: drive.used_bytes == 0 && self.empty.contains(&drive.id),
+            });
+        }
+        host
+    }
 }
 
 #[derive(Deserialize)]
-struct DriveRow {
+pub struct OrphanRow {
+    drive: String,
+    unknown: u64,
+}
+
+#[derive(Deserialize)]
+pub struct DriveRow {
     id: String,
     node: String,
-    path: String,
     state: String,
     pool: String,
     capacity_bytes: u64,
@@ -67,6 +100,7 @@ pub fn site(nodes: &[Node], local: &Node, storages: &Storages) -> Result<Site> {
     })?;
     // blockd is read after the hosts, so that the state of a copy is newer than the end of its move.
     let drives: Vec<DriveRow> = query(local, &["drive", "list"], "drives")?;
+    let orphans: Vec<OrphanRow> = query(local, &["drive", "list", "--orphans"], "drives")?;
     let volumes: Vec<VolumeRow> = query(local, &["volume", "list"], "volumes")?;
     let snapshots: Vec<Value> = query(local, &["snapshot", "list"], "snapshots")?;
     let members: Vec<Value> = query(local, &["node", "list"], "nodes")?;
@@ -82,24 +116,15 @@ pub fn site(nodes: &[Node], local: &Node, storages: &Storages) -> Result<Site> {
             reports.push((format!("blockd node {node}"), Report { node, ..Report::default() }));
         }
     }
-    for (name, Report { mut host, node, paths }) in reports {
-        let Some(member) = members.iter().find(|member| member["name"] == node) else {
+    for (name, report) in reports {
+        let Some(member) = members.iter().find(|member| member["name"] == report.node) else {
             return Err(unsuitable(
                 format!("{name} is not in this blockd cluster"),
                 "blockctl proxmox setup",
             ));
         };
+        let mut host = report.into_host(&drives, &orphans, member["draining"] == true);
         host.zone = field(member, "zone");
-        let own = drives.iter().filter(|drive| drive.node == node && drive.pool == "default");
-        host.drives.extend(own.map(|drive| Drive {
-            id: drive.id.clone(),
-            kind: paths.get(&drive.path).copied(),
-            capacity: drive.capacity_bytes,
-            used: drive.used_bytes,
-            can_grow: drive.unused_bytes > 0,
-            is_draining: drive.state == "draining" || member["draining"] == true,
-            has_replicas: drive.replicas > 0,
-        }));
         for (id, guest) in &mut host.guests {
             if replications.iter().any(|job| field(job, "guest").parse::<u32>() == Ok(*id)) {
                 guest.obstacle = Some("the guest has a replication job; remove the job");
@@ -146,7 +171,13 @@ pub fn parse_section(report: &mut Report, storages: &Storages, title: &str, body
     match Vec::from_iter(title.split(' '))[..] {
         ["generation", count] => host.generation = count.parse().ok()?,
         ["busy"] => host.is_busy = true,
-        ["node"] => report.node = field(&serde_json::from_str(body).ok()?, "name"),
+        ["node"] => {
+            let status: Value = serde_json::from_str(body).ok()?;
+            report.node = field(&status, "name");
+            let drives = status["drives"].as_array()?.iter();
+            let empty = drives.filter(|drive| drive["state"] == "serving" && drive["used_bytes"] == 0);
+            report.empty = empty.map(|drive| field(drive, "id")).collect();
+        }
         ["note"] => host.note = Some(parse_note(storages, body)?),
         ["group", size, free] => {
             // As in a default installation, some space stays free for repairing or extending the pool's metadata.
@@ -155,9 +186,10 @@ pub fn parse_section(report: &mut Report, storages: &Storages, title: &str, body
             parse_lvm(host, storages, body)?;
         }
         ["zfs"] => parse_zfs(host, storages, body)?,
-        ["paths", name] => {
-            if let Some(kind) = kind_of(storages, name) {
-                report.paths.extend(body.lines().map(|path| (path.to_owned(), kind)));
+        ["drive", name, id] => report.kinds.extend(kind_of(storages, name).map(|kind| (id.to_owned(), kind))),
+        ["removed", name] => {
+            if let Some(device) = kind_of(storages, name).and_then(|kind| host.devices.get_mut(&kind)) {
+                device.is_released = true;
             }
         }
         ["guest", kind, id, state, digest] => {
@@ -211,7 +243,8 @@ fn parse_lvm(host: &mut Host, storages: &Storages, text: &str) -> Option<()> {
             host.pool =
                 Some(Pool { size, used, metadata_percent: hundredths(metadata)? / 100, ..Pool::default() });
         } else if let Some(kind) = kind_of(storages, name) {
-            host.devices.insert(kind, Device { size, allocated: if data.is_empty() { 0 } else { used } });
+            let allocated = if data.is_empty() { 0 } else { used };
+            host.devices.insert(kind, Device { size, allocated, is_released: false });
         } else if pool == storages.thin_pool {
             let has_snapshots = text.contains(&format!("snap_{name}_"));
             volumes.insert(
@@ -241,7 +274,7 @@ fn parse_zfs(host: &mut Host, storages: &Storages, text: &str) -> Option<()> {
             pool.size = (used + available.parse::<u64>().ok()?) / 100 * 85;
             pool.used = used;
         } else if kind_of(storages, name) == Some(Kind::Pooled) {
-            host.devices.insert(Kind::Pooled, Device { size, allocated: used });
+            host.devices.insert(Kind::Pooled, Device { size, allocated: used, is_released: false });
         } else if !name.contains('/') {
             let snapshot = format!("{path}@");
             let mut snapshots = text.lines().filter_map(|line| line.strip_prefix(&snapshot));

@@ -235,6 +235,7 @@ fn spread(site: &mut Site, data: u64) {
         total -= capacity;
         for drive in &mut host.drives {
             drive.used = if drive.is_draining { 0 } else { part(share, drive.capacity, capacity) };
+            drive.is_empty = drive.used == 0;
             drive.has_replicas = !drive.is_draining && (data > 0 || !site.volumes.is_empty());
         }
         let used = host.drive(Kind::Pooled).map_or(0, |drive| drive.used);

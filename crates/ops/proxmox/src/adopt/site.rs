@@ -63,6 +63,8 @@ pub struct Device {
     pub size: u64,
     /// The space that the device occupies in the pool.
     pub allocated: u64,
+    /// Whether the host has a receipt that an earlier step has removed the device's empty drive from the cluster.
+    pub is_released: bool,
 }
 
 #[derive(Clone, Default, Debug)]
@@ -75,7 +77,12 @@ pub struct Drive {
     /// Whether the device is larger than the drive.
     pub can_grow: bool,
     pub is_draining: bool,
+    /// Whether the metadata places replicas on the drive.
     pub has_replicas: bool,
+    /// Whether the drive has reported replicas that the metadata lacks, as it can after a restore.
+    pub has_orphans: bool,
+    /// Whether the drive's own node serves it, and finds no data on it.
+    pub is_empty: bool,
 }
 
 /// A thin pool, or a ZFS dataset.
@@ -134,6 +141,9 @@ pub struct Host {
     pub devices: BTreeMap<Kind, Device>,
     /// The drives in blockd's default pool.
     pub drives: Vec<Drive>,
+    /// The devices whose drives are in another pool of blockd, with its name. No step changes them, because the
+    /// arithmetic of space covers only the default pool.
+    pub named_pools: BTreeMap<Kind, String>,
     pub guests: BTreeMap<u32, Guest>,
     pub note: Option<MoveNote>,
 }

@@ -4,7 +4,7 @@ use super::plan::{apply, copy, extend, predict, rehearse};
 use super::site::{Disk, GIB, Guest, Host, Kind, Pool, Side, Site, Volume};
 use super::storages::Storages;
 use proptest::prelude::*;
-use serde_json::json;
+use serde_json::{Value, json};
 
 fn storages() -> Storages {
     let local = json!({"storage": "lvm", "type": "lvmthin", "vgname": "pve", "thinpool": "data"});
@@ -67,7 +67,10 @@ fn interrupt(site: &mut Site, name: &str, step: &Step) {
     let host = site.hosts.get_mut(name).unwrap();
     match step {
         Step::Provide { kind, size } => extend(host, *kind, *size),
-        Step::RemoveDevice(kind) => host.drives.retain(|drive| drive.kind != Some(*kind)),
+        Step::RemoveDevice(kind) => {
+            host.drives.retain(|drive| drive.kind != Some(*kind));
+            host.devices.get_mut(kind).unwrap().is_released = true;
+        }
         Step::Move { guest, key, disk } => {
             let target = copy(site, name, *guest, key, disk);
             let volumes = match target.side {
@@ -249,6 +252,64 @@ fn the_way_back_keeps_the_devices_of_a_cluster_that_has_lost_its_metadata() {
     site.volumes.clear();
     site.hosts.values_mut().for_each(|host| host.drives.clear());
     assert!(matches!(next(&site, &choices(Goal::Back, None)), Next::End(rest) if rest.len() == 3));
+}
+
+/// Returns the decision about a host whose pool has only a drained, empty drive, after one observed fact has changed.
+fn removal_with(goal: Goal, pointer: &str, value: Value) -> Next {
+    let mut facts = json!({
+        "device": "drive blockd-adopt-data d1",
+        "node": {"name": "n1", "drives": [{"id": "d1", "state": "serving", "used_bytes": 0}]},
+        "drive": {
+            "id": "d1", "node": "n1", "state": "draining", "pool": "default", "replicas": 0,
+            "capacity_bytes": 900, "used_bytes": 0, "unused_bytes": 0,
+        },
+        "orphans": {"drive": "d1", "unknown": 0},
+    });
+    *facts.pointer_mut(pointer).unwrap() = value;
+    let mut report = Report::default();
+    let mut parse = |title: &str, body: &str| parse_section(&mut report, &storages(), title, body).unwrap();
+    parse("node", &facts["node"].to_string());
+    parse("group 1000 0", "data|a|1000||1.00|1.00\nblockd-adopt-data|b|900|data|1.00|");
+    facts["device"].as_str().unwrap().lines().for_each(|title| parse(title, ""));
+    let drive = serde_json::from_value(facts["drive"].take()).unwrap();
+    let orphans = serde_json::from_value(facts["orphans"].take()).unwrap();
+    let mut site = site(&[]);
+    site.hosts.insert("n1".into(), report.into_host(&[drive], &[orphans], false));
+    next(&site, &choices(goal, None))
+}
+
+#[test]
+fn a_device_in_a_named_pool_or_with_unknown_contents_stays() {
+    for goal in [Goal::RemovePools, Goal::Back] {
+        for (pointer, value, reason) in [
+            ("/drive/pool", json!("fast"), "pool fast"),
+            ("/drive/node", json!("n2"), "may hold data"),
+            ("/device", json!("drive blockd-adopt-data foreign"), "may hold data"),
+            ("/device", json!(""), "may hold data"),
+            ("/orphans/unknown", json!(1), "--orphans"),
+        ] {
+            let decision = removal_with(goal, pointer, value);
+            assert!(matches!(&decision, Next::End(rest) if rest[0].text.contains(reason)), "{decision:?}");
+        }
+    }
+}
+
+#[test]
+fn a_device_is_removed_only_if_its_node_finds_it_empty_or_has_a_receipt() {
+    for goal in [Goal::RemovePools, Goal::Back] {
+        let removal = on_n1(Step::RemoveDevice(Kind::Pooled));
+        assert_eq!(removal_with(goal, "/drive/replicas", json!(0)), removal);
+        assert_eq!(removal_with(goal, "/device", json!("removed blockd-adopt-data")), removal);
+        for (pointer, value) in [
+            ("/drive/replicas", json!(1)),
+            ("/drive/state", json!("up")),
+            ("/node/drives", json!([])),
+            ("/node/drives/0/state", json!("failed")),
+            ("/node/drives/0/used_bytes", json!(4096)),
+        ] {
+            assert_ne!(removal_with(goal, pointer, value), removal, "{pointer}");
+        }
+    }
 }
 
 #[test]
