@@ -1,6 +1,6 @@
 # Stands in for Proxmox VE and SSH on a host with one VM, which has one disk. The VM is a
 # qemu-storage-daemon and a writer. As in Proxmox, a move writes the configuration that it loaded
-# before the copy, and does so only after QEMU's switch. Only the modules of perl-base are available.
+# before the copy, and does so only after QEMU's switch.
 package StandIn;
 
 use v5.36;

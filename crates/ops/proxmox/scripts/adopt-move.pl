@@ -10,9 +10,11 @@
 use v5.36;
 
 use IO::Handle;
+use JSON::PP qw(decode_json);
 use POSIX qw(WNOHANG);
 
-my ($state, $tool, $guest, $key, $storage, $digest) = @ARGV;
+# $backend is blockd, lvm or zfs, and $place is the storage's prefix, volume group or dataset.
+my ($state, $tool, $guest, $key, $storage, $digest, $backend, $place) = @ARGV;
 
 # Perl closes the descriptors that it knows on exec, so no daemon inherits the host's lock.
 open(my $host_lock, '>>&=', 9) or die "the host is not locked: $!\n";
@@ -117,6 +119,29 @@ sub on_monitor_command($original, @arguments) {
     return $original->(@arguments);
 }
 
+sub output_of(@command) {
+    open(my $pipe, '-|', @command) or die "cannot run $command[0]: $!\n";
+    my $output = do { local $/; <$pipe> };
+    close($pipe) or die "`@command` failed\n";
+    return $output;
+}
+
+# Returns the ID that tells the copy from a later volume with the same name.
+sub target_id() {
+    my $name = $target =~ s/^[^:]*://r;
+    if ($backend eq 'blockd') {
+        my $list = decode_json(output_of(qw(blockctl --format=json volume list)));
+        my ($volume) = grep { $_->{name} eq "$place$name" } $list->{volumes}->@*;
+        return $volume->{id};
+    }
+    my @command =
+        $backend eq 'lvm'
+        ? (qw(lvs --noheadings --separator | -o), 'lv_name,lv_uuid')
+        : (qw(zfs list -Hp -d 1 -o), 'name,guid');
+    my ($id) = output_of(@command, $place) =~ m{^ *(?:\Q$place\E/)?\Q$name\E[|\t](\S+)}m;
+    return $id;
+}
+
 sub on_allocation($original, @arguments) {
     # This runs under Proxmox's lock of the guest, so the VM cannot start after the check.
     if ($tool eq 'qm' && PVE::QemuServer::check_running($guest)) {
@@ -124,6 +149,13 @@ sub on_allocation($original, @arguments) {
         die "cannot guard the move in this version of Proxmox VE; upgrade blockd\n" if !$sees_monitor;
     }
     $target = $original->(@arguments);
+    my $id = eval { target_id() };
+    if (!defined($id)) {
+        my $cause = $@ || "it is not listed\n";
+        PVE::Storage::vdisk_free($arguments[0], $target);
+        die "cannot identify the new volume $target: $cause";
+    }
+    note("target_id=$id");
     note("target=$target");
     return $target;
 }

@@ -102,7 +102,7 @@ move() {
     rm -f $state/cancel
     printf 'guest=%s\nkey=%s\nsource=%s\nsource_id=%s\n' "$guest" "$4" "$5" "$6" | store $state/move
     printf %s "$8" > $state/move.pl
-    setsid --fork perl $state/move.pl $state "$tool" "$guest" "$4" "$7" "$digest" \
+    setsid --fork perl $state/move.pl $state "$tool" "$guest" "$4" "$7" "$digest" "$9" "${10}" \
         < /dev/null > $state/move.log 2>&1
 }
 

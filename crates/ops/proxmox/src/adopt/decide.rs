@@ -168,15 +168,20 @@ fn conclude(site: &Site, host: &str, note: &MoveNote) -> Next {
         return step(Step::ForgetMove);
     }
     let Some(current) = guest.disks.get(&note.key) else { return step(Step::ForgetMove) };
-    let is_partial = *current == note.source && !note.is_complete;
-    if is_partial && site.references(host, target) == 0 && site.volume(host, target).is_some() {
-        return step(Step::DeletePartialCopy { guest: id, disk: target.clone() });
+    // Another volume may have taken the copy's name, and Proxmox renames the copy of a template's disk.
+    let as_copy = |disk: &Disk| {
+        let volume = site.volume(host, disk)?;
+        (disk.side == target.side && note.target_id.as_ref() == Some(&volume.id)).then_some(volume)
+    };
+    if !note.is_complete {
+        let is_abandoned = *current == note.source && site.references(host, target) == 0;
+        if is_abandoned && as_copy(target).is_some() {
+            return step(Step::DeletePartialCopy { guest: id, disk: target.clone() });
+        }
+        return step(Step::ForgetMove);
     }
-    // Proxmox renames the copy of a template's disk.
-    let is_copy = current.side == target.side && current.name.replacen("base", "vm", 1) == target.name;
-    let copy = site.volume(host, current).filter(|_| is_copy || current == target);
     let unused = guest.disks.iter().find(|(key, disk)| key.starts_with("unused") && **disk == note.source);
-    let (Some(copy), Some((key, disk))) = (copy, unused) else { return step(Step::ForgetMove) };
+    let (Some(copy), Some((key, disk))) = (as_copy(current), unused) else { return step(Step::ForgetMove) };
     if let Some(fault) = &site.fault {
         Next::Wait(fault.clone())
     } else if current.side == Side::Blockd && copy.copies < site.copies {

@@ -34,9 +34,17 @@ pub fn run(nodes: &[Node], node: &Node, storages: &Storages, site: &Site, step: 
             call(&["provide", &storages.device_name(*kind), place, &old, &size.to_string(), drive(*kind)])
         }
         Step::Move { guest, key, disk } => {
-            let target = if disk.side == Side::Local { &storages.blockd } else { &storages.local };
+            let (target, backend, place) = match disk.side {
+                Side::Local => (&storages.blockd, "blockd", &storages.prefix),
+                Side::Blockd if storages.is_zfs() => (&storages.local, "zfs", &storages.group),
+                Side::Blockd => (&storages.local, "lvm", &storages.group),
+            };
             let source = site.volume(&node.name, disk).expect("only existing volumes move");
-            for_guest("move", guest, &[key, &storages.volume_id(disk), &source.id, target, MOVER])
+            for_guest(
+                "move",
+                guest,
+                &[key, &storages.volume_id(disk), &source.id, target, MOVER, backend, place],
+            )
         }
         Step::CancelMove => call(&["cancel"]),
         Step::DeleteSource { guest, key, disk } if disk.side == Side::Local => {

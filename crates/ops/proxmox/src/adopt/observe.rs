@@ -72,7 +72,7 @@ pub struct DriveRow {
 
 #[derive(Deserialize)]
 struct VolumeRow {
-    id: Value,
+    id: u64,
     name: String,
     state: String,
     size_bytes: u64,
@@ -223,6 +223,7 @@ fn parse_note(storages: &Storages, text: &str) -> Option<MoveNote> {
             Some(target) => Some(storages.disks_in(target).pop()?),
             None => None,
         },
+        target_id: values.get("target_id").map(|id| (*id).into()),
         is_switching: values.get("switching").is_some_and(|value| *value != "no"),
         is_complete: values.contains_key("complete"),
     })

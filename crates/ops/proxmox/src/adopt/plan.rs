@@ -144,7 +144,9 @@ pub fn apply(site: &mut Site, name: &str, step: &Step) {
         }
         Step::Move { guest, key, disk } => {
             let target = copy(site, name, *guest, key, disk);
-            let disks = &mut host_mut(site, name).guests.entry(*guest).or_default().disks;
+            let host = host_mut(site, name);
+            host.note.as_mut().expect("a copy leaves a note").is_complete = true;
+            let disks = &mut host.guests.entry(*guest).or_default().disks;
             disks.insert(key.clone(), target);
             disks.insert(format!("unused-{}", disk.name), disk.clone());
         }
@@ -200,8 +202,9 @@ pub fn copy(site: &mut Site, name: &str, guest: u32, key: &str, source: &Disk) -
         guest,
         key: key.into(),
         source: source.clone(),
-        source_id: old.id,
+        source_id: old.id.clone(),
         target: Some(target.clone()),
+        target_id: Some(old.id),
         is_switching: false,
         is_complete: false,
     });

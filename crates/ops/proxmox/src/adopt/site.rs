@@ -120,6 +120,8 @@ pub struct MoveNote {
     pub source_id: String,
     /// The copy, once Proxmox has allocated it.
     pub target: Option<Disk>,
+    /// The [`Volume::id`] of the copy.
+    pub target_id: Option<String>,
     /// Whether QEMU may have switched to the copy, while Proxmox has not updated the configuration.
     pub is_switching: bool,
     /// Whether the configuration may have named the copy, which can then have newer data than the source.

@@ -78,6 +78,7 @@ fn interrupt(site: &mut Site, name: &str, step: &Step) {
                 Side::Local => &mut site.hosts.get_mut(name).unwrap().pool.as_mut().unwrap().volumes,
             };
             volumes.get_mut(&target.name).unwrap().id = "partial".into();
+            site.hosts.get_mut(name).unwrap().note.as_mut().unwrap().target_id = Some("partial".into());
         }
         Step::DeleteSource { .. } | Step::DeletePartialCopy { .. } => {
             let note = host.note.clone();
@@ -243,6 +244,24 @@ fn a_complete_copy_stays_if_the_configuration_names_the_source_again() {
     };
     assert!(matches!(reverted(false), Next::Do(_, Step::DeletePartialCopy { .. })));
     assert_eq!(reverted(true), on_n1(Step::ForgetMove));
+}
+
+#[test]
+fn a_volume_that_has_taken_the_name_of_the_copy_causes_no_deletion() {
+    let replace = |site: &mut Site| site.volumes.get_mut("vm-100-disk-0").unwrap().id = "newer".into();
+    assert_eq!(after_move(replace), on_n1(Step::ForgetMove));
+    let after_failure = after_move(|site| {
+        n1(site).note.as_mut().unwrap().is_complete = false;
+        configure(site, "scsi0: lvm:vm-100-disk-0");
+        replace(site);
+    });
+    assert_eq!(after_failure, on_n1(Step::ForgetMove));
+}
+
+#[test]
+fn a_source_stays_if_a_partial_copy_was_attached_by_hand() {
+    let attached = after_move(|site| n1(site).note.as_mut().unwrap().is_complete = false);
+    assert_eq!(attached, on_n1(Step::ForgetMove));
 }
 
 #[test]
