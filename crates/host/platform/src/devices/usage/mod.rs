@@ -133,13 +133,15 @@ impl Users {
 /// # Errors
 /// Fails if the device cannot be read.
 pub fn contents(path: &Path, file: &File, size: u64) -> io::Result<Option<&'static str>> {
-    // The partitions outlive an erased table, until the kernel reads it again.
-    if let Some(dir) = sysfs_dir(path)?
+    let found = if size == 0 { None } else { signature::find(file, size)? };
+    // The kernel keeps the partitions of an erased table, even on a disk that has become a drive since.
+    if found != Some(signature::BLOCKD)
+        && let Some(dir) = sysfs_dir(path)?
         && !partitions(&dir)?.is_empty()
     {
         return Ok(Some(PARTITIONS));
     }
-    if size == 0 { Ok(None) } else { signature::find(file, size) }
+    Ok(found)
 }
 
 /// Describes the device at `path` if only LVM may write to it, such as a thin pool.
