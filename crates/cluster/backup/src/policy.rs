@@ -20,7 +20,7 @@ pub struct Policy {
     pub volumes: Vec<String>,
     /// A volume's labels must match this selector.
     pub selector: Option<String>,
-    /// Whether all volumes are snapshotted at the same instant.
+    /// Whether all volumes are snapshotted at the same instant. Those of one rewind group always are.
     pub group: bool,
     /// When the policy runs.
     pub schedule: Schedule,

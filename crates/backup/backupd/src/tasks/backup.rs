@@ -31,18 +31,18 @@ pub async fn run(job: &Job, work: &BackupWork) -> Result<Outcome> {
     let snapshots = take_snapshots(job, work, &names).await?;
     let repo = repositories::open(daemon, &work.repository).await?;
     let mut complete: Vec<CatalogEntry> = job.recall(COMPLETE).unwrap_or_default();
-    let mut first_error = None;
+    let mut errors = Vec::new();
     for snapshot in &snapshots {
         let volume = volumes::names(snapshot).0;
         if complete.iter().all(|entry| entry.volume != volume) {
             match back_up(job, &repo, work, snapshot).await {
                 Ok(entry) => complete.push(entry),
-                // The other volumes of a group are still worth a backup.
-                Err(error) if !error.is_temporary() && !error.is_lost() => {
-                    first_error.get_or_insert(error);
+                Err(error) if error.is_outage() || error.is_lost() => return Err(error),
+                // The other volumes of a group are still worth a backup, for example if this one has a bad block.
+                Err(error) => {
+                    errors.push(error);
                     continue;
                 }
-                Err(error) => return Err(error),
             }
             job.remember(COMPLETE, &complete).await?;
         }
@@ -56,7 +56,9 @@ pub async fn run(job: &Job, work: &BackupWork) -> Result<Outcome> {
         }
         repo.refresh_catalog(daemon, Some(volume)).await?;
     }
-    first_error.map_or_else(|| Ok(outcome(work, &complete)), Err)
+    // A temporary error takes precedence, so that its volume gets another attempt.
+    let error = errors.into_iter().min_by_key(|error| !error.is_temporary());
+    error.map_or_else(|| Ok(outcome(work, &complete)), Err)
 }
 
 fn outcome(work: &BackupWork, complete: &[CatalogEntry]) -> Outcome {
@@ -77,11 +79,13 @@ fn outcome(work: &BackupWork, complete: &[CatalogEntry]) -> Outcome {
 async fn take_snapshots(job: &Job, work: &BackupWork, names: &[String]) -> Result<Vec<v1::Snapshot>> {
     let (daemon, tag) = (&*job.daemon, job.tag());
     let name = work.snapshot.clone().unwrap_or_else(|| format!("backup-{tag}"));
+    // Once a volume is backed up, new snapshots would give the other volumes a later instant.
+    let may_create = work.snapshot.is_none() && job.recall::<Vec<CatalogEntry>>(COMPLETE).is_none();
     let mut snapshots = Vec::new();
     for volume in names {
         match volumes::sealed_snapshot(daemon, volume, &name).await {
             Ok(snapshot) => snapshots.push(snapshot),
-            Err(error) if error.is_not_found() && work.snapshot.is_none() && snapshots.is_empty() => {
+            Err(error) if error.is_not_found() && may_create && snapshots.is_empty() => {
                 job.step("taking the snapshot");
                 let policy = Some(work.policy.clone().unwrap_or_default());
                 let marks = Marks { policy, repository: Some(work.repository.clone()), ..Marks::default() };

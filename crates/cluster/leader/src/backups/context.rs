@@ -169,6 +169,24 @@ impl<'a> Context<'a> {
         volumes
     }
 
+    /// Divides volumes into their rewind groups, such as the disks of each guest. A volume without a group is alone in
+    /// its own. The groups are in the order of their first members.
+    ///
+    /// Each group needs one task, because a task takes its snapshots only when it leaves the queue.
+    pub fn by_guest(&self, volumes: &[String]) -> Vec<Vec<String>> {
+        let mut groups: Vec<Vec<String>> = Vec::new();
+        let mut positions = BTreeMap::new();
+        for name in volumes {
+            let group = self.state.volume_named(name).and_then(|(id, _)| self.state.rewind_group(id));
+            let position = *positions.entry(group.ok_or(name)).or_insert(groups.len());
+            match groups.get_mut(position) {
+                Some(members) => members.push(name.clone()),
+                None => groups.push(vec![name.clone()]),
+            }
+        }
+        groups
+    }
+
     pub fn inventory(&self) -> Inventory {
         Inventory { records: self.records.clone(), volumes: self.volumes(), timeline: self.state.timeline() }
     }

@@ -61,16 +61,18 @@ pub fn start_backup<'a>(cx: &'a Context, request: v1::StartBackupRequest) -> Res
         })
     };
     let mut works = Vec::new();
+    let mut volumes = Vec::new();
     for name in &names {
-        let (volume, snapshot) = name
-            .split_once('@')
-            .map_or((&**name, None), |(volume, snapshot)| (volume, Some(snapshot.to_owned())));
-        find_volume(cx.state, volume)?;
-        if let Some(snapshot) = snapshot.clone() {
-            find_snapshot(cx.state, &SnapshotName { volume: volume.into(), snapshot })?;
+        if let Some((volume, snapshot)) = name.split_once('@') {
+            find_volume(cx.state, volume)?;
+            find_snapshot(cx.state, &SnapshotName { volume: volume.into(), snapshot: snapshot.into() })?;
+            works.push(backup(vec![volume.into()], Some(snapshot.to_owned())));
+        } else {
+            find_volume(cx.state, name)?;
+            volumes.push(name.clone());
         }
-        works.push(backup(vec![volume.into()], snapshot));
     }
+    works.extend(cx.by_guest(&volumes).into_iter().map(|members| backup(members, None)));
     if request.group && names.len() > 1 {
         if names.iter().any(|name| name.contains('@')) {
             return Err(invalid(

@@ -14,7 +14,7 @@ use schema::v1;
 use schema::v1::EventKind;
 use std::collections::BTreeSet;
 
-/// The most backups or drills that one plan starts, which keeps its commit below the limit of 1 MiB.
+/// A plan starts no more backups or drills after this many volumes, which keeps its commit below the limit of 1 MiB.
 const TASKS_MAX: usize = 600;
 
 fn find<'a>(cx: &'a Context, name: &str) -> Result<&'a Policy> {
@@ -209,7 +209,7 @@ fn backups<'a>(
     cx: &'a Context,
     name: &str,
     policy: &Policy,
-    run: PolicyStatus,
+    mut run: PolicyStatus,
     queued: &[&Work],
 ) -> Plan<'a> {
     let backup = |volumes: &[String]| {
@@ -222,14 +222,24 @@ fn backups<'a>(
             ..BackupWork::default()
         })
     };
-    let rest = &run.volumes[run.volumes.len().saturating_sub(run.unsubmitted)..];
-    let mut groups = rest.chunks(if policy.group { rest.len().max(1) } else { 1 });
+    let rest = run.volumes.split_off(run.volumes.len().saturating_sub(run.unsubmitted));
+    let groups = if policy.group && !rest.is_empty() { vec![rest] } else { cx.by_guest(&rest) };
     // The metadata goes first, because it holds the keys of the encrypted volumes.
-    let metadata = Work::Metadata { repository: policy.repository.clone(), only_new_keys: true };
-    let works = [metadata].into_iter().chain(groups.by_ref().take(TASKS_MAX).map(backup));
-    let mut plan =
-        Plan::new(cx).depend_on(Policy::key(name)).start(works.filter(|work| !queued.contains(&work)));
-    let unsubmitted = groups.len();
+    let mut works = vec![Work::Metadata { repository: policy.repository.clone(), only_new_keys: true }];
+    let mut submitted = 0;
+    let mut unsubmitted = 0;
+    for members in groups {
+        if submitted < TASKS_MAX {
+            submitted += members.len();
+            works.push(backup(&members));
+        } else {
+            unsubmitted += members.len();
+        }
+        // This order leaves whole groups at the end of the list, where the next plan continues.
+        run.volumes.extend(members);
+    }
+    works.retain(|work| !queued.contains(&work));
+    let mut plan = Plan::new(cx).depend_on(Policy::key(name)).start(works);
     if unsubmitted > 0 {
         plan = plan.respond(format!(
             "The backups of {unsubmitted} more volumes follow; blockctl job list shows them"

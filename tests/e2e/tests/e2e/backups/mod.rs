@@ -1,6 +1,7 @@
 //! Backups, restores, policies and drills.
 
 mod directory;
+mod guests;
 mod https;
 mod memory;
 mod restorable;

@@ -115,6 +115,50 @@ fn a_run_that_exceeds_one_command_is_continued_by_the_next_leader() {
     assert_eq!(pending(&fleet).len(), 1701);
 }
 
+/// Returns the volumes of each pending backup.
+fn pending_groups(fleet: &Fleet) -> Vec<String> {
+    let groups = fleet.state.backups().pending_tasks().map(|task| task.work.volumes().join(" "));
+    groups.filter(|group| !group.is_empty()).collect()
+}
+
+#[test]
+fn the_disks_of_a_guest_share_one_job_however_the_backup_is_started() {
+    let disks = ["vm-1-disk-0", "vm-1-disk-1", "vm-2-disk-0"];
+    let volumes = disks.into_iter().chain(["v"]).map(String::from).collect();
+    for calls in [
+        vec![policy("* * * * *")],
+        vec![policy("yearly"), Call::RunBackupPolicy(named("p"))],
+        vec![Call::StartBackup(v1::StartBackupRequest { volumes, ..Default::default() })],
+    ] {
+        let mut fleet = fleet();
+        for disk in disks {
+            fleet.ready(disk, 1);
+        }
+        for (id, request) in (1..).zip(calls) {
+            change(&mut fleet, id, request).unwrap();
+        }
+        fleet.run(Span::secs(130));
+        assert_eq!(pending_groups(&fleet), ["v", "vm-1-disk-0 vm-1-disk-1", "vm-2-disk-0"]);
+    }
+}
+
+#[test]
+fn a_run_that_exceeds_one_command_divides_no_guest() {
+    let mut fleet = fleet();
+    change(&mut fleet, 1, policy("yearly")).unwrap();
+    let mut volumes = Vec::from_iter((0..700).map(|number| format!("v{number}")));
+    for (position, disk) in [(599, "vm-1-disk-0"), (699, "vm-1-disk-1")] {
+        fleet.ready(disk, 1);
+        volumes[position] = disk.into();
+    }
+    let run = backup::PolicyStatus { volumes, unsubmitted: 700, ..Default::default() };
+    fleet.admin(AdminRequest::Records(commit("p", &run))).unwrap();
+    fleet.run(Span::secs(10));
+    let groups = pending_groups(&fleet);
+    assert_eq!(groups.len(), 699);
+    assert_eq!(groups[599], "vm-1-disk-0 vm-1-disk-1");
+}
+
 #[test]
 fn rules_wait_for_an_hour_after_the_clock_has_jumped() {
     let mut fleet = fleet();
