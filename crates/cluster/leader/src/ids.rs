@@ -46,7 +46,7 @@ pub(crate) enum ProposalKey {
     Evict,
     /// The move of an expired volume to the trash.
     Expire(proto::VolumeId),
-    /// A run of a policy on a volume.
+    /// A run of a policy on this volume and the rest of its group.
     PolicyRun(proto::VolumeId, PolicyId),
     /// The rewind points of this volume and the rest of its group.
     HistoryRecord(proto::VolumeId),

@@ -3,7 +3,7 @@
 use crate::admin::AdminRequest;
 use crate::ids::ProposalKey;
 use crate::lookup::find_volume;
-use crate::policy::{Binding, due};
+use crate::policy::{Binding, delay_ms, due};
 use crate::service::Service;
 use meta::MetaState;
 use meta::command::{Op, SnapshotItem};
@@ -14,7 +14,7 @@ use meta::state::changelog::Change;
 use meta::state::clock::is_in_future;
 use proto::text::count as counted;
 use proto::{BranchId, DriveId, Span, Time, VolumeId, health_codes};
-use schedule::{Retention, Schedule, jitter, max_retained};
+use schedule::{Retention, Schedule, max_retained};
 use schema::v1::{self, Health, HealthCheck};
 use std::collections::BTreeMap;
 
@@ -27,6 +27,9 @@ const RETRY_INTERVAL: Span = Span::secs(60);
 
 /// The time between checks while a run waits for a host to freeze its file system.
 const FREEZE_INTERVAL: Span = Span::millis(20);
+
+/// The time between checks while a group waits for the session of a member.
+const GROUP_INTERVAL: Span = Span::secs(1);
 
 /// A run that is overdue by this long raises a health warning.
 const LATE_MS: u64 = 10 * 60_000;
@@ -55,26 +58,17 @@ impl Service {
         self.runs.next =
             if state.policy_bindings().is_empty() { Time::NEVER } else { now + RECHECK_INTERVAL };
         self.runs.tried.retain(|_, at| now < *at + RETRY_INTERVAL);
+        let mut groups = BTreeMap::<_, Vec<VolumeId>>::new();
         for (key, binding) in state.policy_bindings() {
             let policy = &state.policies()[&key.1];
             if !state.volumes().contains_key(&key.0) || state.hold(key.0).is_some() {
                 continue;
             }
-            match due(policy, binding, key.0, self.wall_ms) {
-                // Runs and rewind points are both due at the start of a minute, so a retry would collide again.
-                Ok(_) if self.is_recording(state, state.volumes()[&key.0].branch) => {
-                    self.runs.next = self.runs.next.min(now + Span::millis(200));
+            match due(policy, binding, delay_ms(state, policy, key.0), self.wall_ms) {
+                Ok(slot_ms) => {
+                    let group = state.rewind_group(key.0).ok_or(key.0);
+                    groups.entry((group, key.1, slot_ms)).or_default().push(key.0);
                 }
-                Ok(slot_ms) if !self.runs.tried.contains_key(key) => {
-                    let branch = state.volumes()[&key.0].branch;
-                    if obstacle(state, branch).is_none() && self.awaits_freeze(state, key.0) {
-                        self.runs.next = self.runs.next.min(now + FREEZE_INTERVAL);
-                        continue;
-                    }
-                    self.runs.tried.insert(*key, now);
-                    self.run(state, *key, policy, slot_ms);
-                }
-                Ok(_) => {}
                 Err(Some(next)) => {
                     let wait = Span::millis(next.saturating_sub(self.wall_ms)).min(RECHECK_INTERVAL);
                     self.runs.next = self.runs.next.min(now + wait);
@@ -82,25 +76,63 @@ impl Service {
                 Err(None) => {}
             }
         }
+        for ((_, policy, slot_ms), volumes) in groups {
+            if let Some(wait) = self.run(state, policy, &volumes, slot_ms) {
+                self.runs.next = self.runs.next.min(now + wait);
+            }
+        }
     }
 
-    fn run(&mut self, state: &MetaState, (volume, id): Binding, policy: &Policy, slot_ms: u64) {
-        let branch = state.volumes()[&volume].branch;
-        let row = &state.branches()[&branch];
-        if obstacle(state, branch).is_some() {
-            return;
+    /// Attempts the run of one group. If the run must wait briefly, returns the time until the next check.
+    fn run(
+        &mut self,
+        state: &MetaState,
+        policy: PolicyId,
+        volumes: &[VolumeId],
+        slot_ms: u64,
+    ) -> Option<Span> {
+        let bindings = || volumes.iter().map(|volume| (*volume, policy));
+        // Runs and rewind points are both due at the start of a minute, so a retry would collide again.
+        if volumes.iter().any(|volume| self.is_recording(state, state.volumes()[volume].branch)) {
+            return Some(Span::millis(200));
         }
-        let name = scheduled_snapshot_name(&policy.name, slot_ms);
-        // Another snapshot may already have this name, so try numeric suffixes too.
-        let names = std::iter::once(name.clone()).chain((2..10).map(|n| format!("{name}.{n}")));
-        let mut free = names.filter(|n| state.snapshot_named(volume, n).is_none());
-        let Some(name) = free.next() else { return };
-        let snapshot_id = run_id(state, volume, id, slot_ms, row.generation.0);
-        let item = SnapshotItem { volume, branch, name, id: snapshot_id };
-        let op = Op::PolicyRun { policy: id, item, slot_ms };
-        if self.propose_internal(ProposalKey::PolicyRun(volume, id), op) {
-            self.use_freeze(state, volume, snapshot_id);
+        if bindings().any(|key| self.runs.tried.contains_key(&key)) {
+            return None;
         }
+        let items = volumes.iter().map(|volume| run_item(state, *volume, policy, slot_ms));
+        let items = match items.collect::<Result<Vec<_>, _>>() {
+            Ok(items) => items,
+            Err(reason) => {
+                self.runs.refused.extend(bindings().map(|key| (key, reason.clone())));
+                self.runs.tried.extend(bindings().map(|key| (key, self.now)));
+                return None;
+            }
+        };
+        if items.len() > 1
+            && let Some(refusal) = self.seal_obstacle(state, &items)
+        {
+            self.runs.refused.extend(bindings().map(|key| (key, refusal.failure().summary())));
+            return Some(GROUP_INTERVAL);
+        }
+        // Asking orders the freeze, so every volume must be asked.
+        let mut must_wait = false;
+        for volume in volumes {
+            must_wait |= self.awaits_freeze(state, *volume);
+        }
+        if must_wait {
+            return Some(FREEZE_INTERVAL);
+        }
+        for key in bindings() {
+            self.runs.refused.remove(&key);
+            self.runs.tried.insert(key, self.now);
+        }
+        let op = Op::PolicyRun { policy, items: items.clone(), slot_ms };
+        if self.propose_internal(ProposalKey::PolicyRun(volumes[0], policy), op) {
+            for item in items {
+                self.use_freeze(state, item.volume, item.id);
+            }
+        }
+        None
     }
 
     /// Translates a policy or quota request into a command.
@@ -169,7 +201,7 @@ impl Service {
             let missed = *next_slots.entry((key.1, binding.last_slot_ms)).or_insert_with(|| {
                 policy.schedules.iter().filter_map(|s| s.next_after(binding.last_slot_ms)).min()
             });
-            let due_ms = missed.unwrap_or(u64::MAX).saturating_add(jitter(key.0.0, policy.jitter_ms));
+            let due_ms = missed.unwrap_or(u64::MAX).saturating_add(delay_ms(state, policy, key.0));
             if self.wall_ms < due_ms.saturating_add(LATE_MS) {
                 continue;
             }
@@ -209,10 +241,9 @@ action: "correct the clocks if they are behind; otherwise delete these snapshots
         let of = |volume: VolumeId| {
             let binding = &state.policy_bindings()[&(volume, id)];
             let name = state.volumes().get(&volume)?.name.clone();
-            let (next_run_ms, waits) = match due(p, binding, volume, self.wall_ms) {
-                Ok(slot) => {
-                    (slot + jitter(volume.0, p.jitter_ms), Some(self.late_reason(state, (volume, id))))
-                }
+            let delay = delay_ms(state, p, volume);
+            let (next_run_ms, waits) = match due(p, binding, delay, self.wall_ms) {
+                Ok(slot) => (slot + delay, Some(self.late_reason(state, (volume, id)))),
                 Err(next) => (next.unwrap_or(0), None),
             };
 
@@ -229,6 +260,26 @@ action: "correct the clocks if they are behind; otherwise delete these snapshots
             volumes: state.policy_volumes(id).filter_map(of).collect(),
         }
     }
+}
+
+/// Returns the snapshot that a run takes of a volume, or the reason why it cannot take one.
+fn run_item(
+    state: &MetaState,
+    volume: VolumeId,
+    policy: PolicyId,
+    slot_ms: u64,
+) -> Result<SnapshotItem, String> {
+    let row = &state.volumes()[&volume];
+    if let Some(reason) = obstacle(state, row.branch) {
+        return Err(format!("{}: {reason}", row.name));
+    }
+    let base = scheduled_snapshot_name(&state.policies()[&policy].name, slot_ms);
+    // Another snapshot may already have this name, so try numeric suffixes too.
+    let mut names = std::iter::once(base.clone()).chain((2..10).map(|n| format!("{base}.{n}")));
+    let free = names.find(|name| state.snapshot_named(volume, name).is_none());
+    let name = free.ok_or_else(|| format!("snapshot {}@{base} already exists", row.name))?;
+    let id = run_id(state, volume, policy, slot_ms, state.branches()[&row.branch].generation.0);
+    Ok(SnapshotItem { volume, branch: row.branch, name, id })
 }
 
 /// Returns the reason why no scheduled snapshot is taken of the branch now. A full drive is such a reason:

@@ -4,12 +4,15 @@
 //! Nothing here needs to survive a leader change, because the last slot is committed together with its
 //! snapshot. If several slots were missed, for example without a leader or while the volume was in the trash,
 //! only the latest one is run.
+//!
+//! The volumes of a rewind group, such as the disks of a guest, get their snapshots at one instant or not at all.
 
 pub(crate) mod driver;
 
 use meta::MetaState;
 use meta::model::{Policy, PolicyBinding, PolicyId};
 use meta::refusal::{AdminRefusal, ObjectKind};
+use proto::checksum::xxh3;
 use proto::{LogIndex, Time, VolumeId};
 use schedule::jitter;
 use std::collections::BTreeMap;
@@ -41,9 +44,17 @@ impl PolicyScheduler {
     }
 }
 
+/// Returns by how many milliseconds the volume's runs follow their slots. All volumes of a group have the same delay.
+fn delay_ms(state: &MetaState, policy: &Policy, volume: VolumeId) -> u64 {
+    if policy.jitter_ms == 0 {
+        return 0;
+    }
+    let seed = state.rewind_group(volume).map_or(volume.0, |(.., name)| xxh3(0, name.as_bytes()));
+    jitter(seed, policy.jitter_ms)
+}
+
 /// Returns `Ok` with the slot to run now, or `Err` with the time of the next run, if any (Unix ms).
-fn due(policy: &Policy, binding: &PolicyBinding, volume: VolumeId, wall_ms: u64) -> Result<u64, Option<u64>> {
-    let delay = jitter(volume.0, policy.jitter_ms);
+fn due(policy: &Policy, binding: &PolicyBinding, delay: u64, wall_ms: u64) -> Result<u64, Option<u64>> {
     let now = wall_ms.saturating_sub(delay);
     let last = policy.schedules.iter().filter_map(|s| s.last_until(now)).max();
     if let Some(slot) = last.filter(|slot| binding.may_run(*slot, wall_ms)) {

@@ -79,7 +79,7 @@ impl Service {
                 return None;
             }
         };
-        if let Some(obstacle) = self.obstacle(state, &items) {
+        if let Some(obstacle) = self.seal_obstacle(state, &items) {
             if late {
                 self.respond_to_admin(queued.token, Err(obstacle));
                 return None;
@@ -108,7 +108,11 @@ impl Service {
 
     /// Returns a temporary reason why the snapshots cannot be proposed yet. Requests sessions for group
     /// members that need one.
-    fn obstacle(&mut self, state: &MetaState, items: &[SnapshotItem]) -> Option<AdminRefusal> {
+    pub(crate) fn seal_obstacle(
+        &mut self,
+        state: &MetaState,
+        items: &[SnapshotItem],
+    ) -> Option<AdminRefusal> {
         let name = |i: &SnapshotItem| state.volumes()[&i.volume].name.clone();
         let proposed: BTreeSet<BranchId> = self.seals.proposed.values().flatten().copied().collect();
         let busy = |i: &&SnapshotItem| {

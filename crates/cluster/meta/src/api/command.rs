@@ -353,8 +353,8 @@ pub enum Op {
     PolicyDetach { policy: PolicyId, volume: VolumeId },
     /// Sets or removes the snapshot quota of a volume.
     QuotaSet { volume: VolumeId, quota: Option<Quota> },
-    /// Takes a policy's snapshot for a slot. Refused unless the slot is later than the last one run.
-    PolicyRun { policy: PolicyId, item: SnapshotItem, slot_ms: u64 },
+    /// Takes a policy's snapshots for a slot, at one instant. Refused unless the slot is later than each volume's last.
+    PolicyRun { policy: PolicyId, items: Vec<SnapshotItem>, slot_ms: u64 },
 
     // Shrinking.
     /// Starts a job that shrinks a volume.

@@ -173,7 +173,7 @@ impl CommandBuilder<'_> {
                 let branch = self.state.volumes().get(&volume).map_or(self.branch(), |v| v.branch);
                 let name = format!("p{}", self.n[3]);
                 let item = SnapshotItem { volume, branch, name, id: u128::from(self.n[4]) };
-                Op::PolicyRun { policy, item, slot_ms: 2_000_000 + u64::from(self.n[2]) * 1000 }
+                Op::PolicyRun { policy, items: vec![item], slot_ms: 2_000_000 + u64::from(self.n[2]) * 1000 }
             }
         }
     }

@@ -137,8 +137,8 @@ impl MetaState {
             Op::PolicyAttach { policy, volume } => Admin(self.apply_policy_attach(at, *policy, *volume)),
             Op::PolicyDetach { policy, volume } => Admin(self.apply_policy_detach(at, *policy, *volume)),
             Op::QuotaSet { volume, quota } => Admin(self.apply_quota(at, *volume, *quota)),
-            Op::PolicyRun { policy, item, slot_ms } => {
-                Admin(self.apply_policy_run(at, *policy, item, *slot_ms))
+            Op::PolicyRun { policy, items, slot_ms } => {
+                Admin(self.apply_policy_run(at, *policy, items, *slot_ms))
             }
             Op::Attach { .. }
             | Op::Detach { .. }

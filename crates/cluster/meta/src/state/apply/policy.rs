@@ -219,35 +219,36 @@ impl MetaState {
         manual + all.iter().filter_map(|p| Some(self.policies.get(p)?.max_snapshots.max(has(p)))).sum::<u64>()
     }
 
-    /// Starts the snapshot for a slot. It is sealed like any other snapshot.
+    /// Starts the snapshots for a slot. They are sealed like any other group.
     pub(crate) fn apply_policy_run(
         &mut self,
         at: u64,
         id: PolicyId,
-        item: &SnapshotItem,
+        items: &[SnapshotItem],
         slot_ms: u64,
     ) -> Decision {
         if !self.policies.contains_key(&id) {
             return Err(no_policy(id));
         }
-        let key = (item.volume, id);
-        let Some(binding) = self.policy_bindings.get(&key).filter(|binding| binding.may_run(slot_ms, at))
-        else {
-            // The policy was detached in the meantime, or this slot has already run.
-            return Err(AdminRefusal::Changed { name: self.live_name(item.volume)? });
-        };
-        check_name(&item.name)?;
-        let origin = PolicyOrigin { policy: id, binding: binding.attached, slot_ms };
-        let response = self.begin_seal(
-            at,
-            std::slice::from_ref(item),
-            &BTreeMap::new(),
-            0,
-            SnapshotOwner::Policy(origin),
-        )?;
-        let row = self.policy_bindings.get_mut(&key).expect("looked up above");
-        (row.previous_slot_ms, row.last_slot_ms) = (row.last_slot_ms, slot_ms);
-        self.mark_dirty(Key::PolicyUse(key.0, key.1));
+        for item in items {
+            if !self
+                .policy_bindings
+                .get(&(item.volume, id))
+                .is_some_and(|binding| binding.may_run(slot_ms, at))
+            {
+                // The policy was detached in the meantime, or this slot has already run.
+                return Err(AdminRefusal::Changed { name: self.live_name(item.volume)? });
+            }
+            check_name(&item.name)?;
+        }
+        let owner = SnapshotOwner::Policy { policy: id, slot_ms };
+        let response = self.begin_seal(at, items, &BTreeMap::new(), 0, owner)?;
+        for item in items {
+            let row = self.policy_bindings.get_mut(&(item.volume, id)).expect("looked up above");
+            row.previous_slot_ms = row.last_slot_ms;
+            row.last_slot_ms = slot_ms;
+            self.mark_dirty(Key::PolicyUse(item.volume, id));
+        }
         self.record_change(Change::Policies);
         Ok(response)
     }

@@ -13,7 +13,7 @@ use crate::api::command::SnapshotItem;
 use crate::state::MetaState;
 use crate::state::apply::snapshot::check_protection;
 use crate::state::changelog::Change;
-use crate::state::model::{Phase, PolicyOrigin, RewindPoint, Seal, Snapshot, SnapshotState};
+use crate::state::model::{Phase, PolicyId, PolicyOrigin, RewindPoint, Seal, Snapshot, SnapshotState};
 use crate::state::rows::Key;
 use proto::control::{MetaRefusal, MetaResponse};
 use proto::{BranchId, Epoch, Generation};
@@ -30,7 +30,11 @@ pub(crate) enum SnapshotOwner {
     Operator,
     /// A hidden snapshot for a clone. Its name is one that administrators cannot use.
     ForkPoint,
-    Policy(PolicyOrigin),
+    /// The run of a policy that is attached to all of the volumes.
+    Policy {
+        policy: PolicyId,
+        slot_ms: u64,
+    },
     /// The rewind point of the minute that starts at this time.
     History(u64),
 }
@@ -97,7 +101,13 @@ impl MetaState {
                 protect_until_uptime_ms,
                 created_ms: at,
                 hidden,
-                policy: if let SnapshotOwner::Policy(origin) = owner { Some(origin) } else { None },
+                policy: match owner {
+                    SnapshotOwner::Policy { policy, slot_ms } => {
+                        let binding = self.policy_bindings[&(item.volume, policy)].attached;
+                        Some(PolicyOrigin { policy, binding, slot_ms })
+                    }
+                    _ => None,
+                },
                 sealed_in: Epoch::default(),
                 rewind: minute_ms.map(|first_ms| RewindPoint {
                     first_ms,

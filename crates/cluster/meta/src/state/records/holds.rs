@@ -50,7 +50,9 @@ impl MetaState {
             | Op::Provision { volume, action: Action::Publish { .. } | Action::ReleaseSnapshot { .. } } => {
                 Some((*volume, Never))
             }
-            Op::PolicyRun { item, .. } => Some((item.volume, Never)),
+            Op::PolicyRun { items, .. } => {
+                Some((items.iter().find(|item| self.hold(item.volume).is_some())?.volume, Never))
+            }
             Op::SnapshotDelete { branch, .. } | Op::SnapshotRename { branch, .. } => {
                 Some((owner(branch)?, Never))
             }

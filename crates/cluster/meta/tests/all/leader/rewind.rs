@@ -5,7 +5,7 @@ use leader::AdminRequest;
 use meta::catalog::Owner;
 use meta::model::Quota;
 use meta::{AdminResponse, MetaState};
-use proto::control::MetaRequest;
+use proto::control::{MetaRequest, SessionState};
 use proto::text::format_minute;
 use proto::{BranchId, ErrorCode, NodeId, RequestId, Span};
 use schedule::calendar::{DAY, MINUTE};
@@ -203,4 +203,36 @@ fn only_a_request_that_names_the_window_shortens_a_history() {
     assert_eq!(fleet.define(Owner::Project, "lab", ""), refused);
     fleet.configure("lab/v", "class=brief rewind=inherit").unwrap();
     fleet.code(rename("lab/v", "v")).unwrap();
+}
+
+#[test]
+fn a_snapshot_policy_captures_each_group_at_one_instant_or_not_at_all() {
+    let names = ["vm-1-disk-0", "vm-1-disk-1", "vm-2-disk-0", "vm-2-disk-1"];
+    let (mut fleet, branches) = with_guests(names, "rewind=none");
+    let create = AdminRequest::PolicyCreate {
+        name: "p".into(),
+        schedules: vec!["2 * * * *".into()],
+        jitter_ms: MINUTE,
+        retention: schedule::Retention { last: 1, ..Default::default() },
+    };
+    fleet.admin(create).unwrap();
+    for name in names {
+        fleet.admin(AdminRequest::PolicyAttach { name: "p".into(), volume: name.into() }).unwrap();
+    }
+    let views = |fleet: &Fleet| Vec::from_iter(fleet.state.snapshots().keys().copied());
+    fleet.node_mut(1).sessions.get_mut(&branches[1]).unwrap().state = SessionState::Opening;
+    run_to(&mut fleet, 14);
+    assert_eq!(Vec::from_iter(views(&fleet).iter().map(|view| view.0)), branches[2..]);
+    let late = fleet.status().checks.into_iter().find(|check| check.code == "POLICY_LATE").unwrap();
+    assert!(late.text.contains(names[0]) && late.action.contains(names[1]), "{late:?}");
+
+    fleet.change_leader();
+    fleet.node_mut(1).sessions.get_mut(&branches[1]).unwrap().state = SessionState::Serving;
+    // The second run must expire the snapshots of the first.
+    for minute in [15, 63] {
+        run_to(&mut fleet, minute);
+        let views = views(&fleet);
+        assert_eq!(views.len(), 4);
+        assert!(views.chunks(2).all(|guest| fleet.state.are_one_instant(guest)));
+    }
 }

@@ -72,7 +72,7 @@ fn only_snapshots_that_expire_let_a_consolidation_start() {
     let retention = Retention { last: 2, ..Retention::default() };
     let create = Op::PolicyCreate { name: "p".into(), schedules, jitter_ms: 0, retention, max_snapshots: 2 };
     let item = SnapshotItem { volume, branch: new, name: "auto".into(), id: 9 };
-    let run = Op::PolicyRun { policy, item, slot_ms: world.at_ms + 86_400_000 };
+    let run = Op::PolicyRun { policy, items: vec![item], slot_ms: world.at_ms + 86_400_000 };
     for op in [create, Op::PolicyAttach { policy, volume }, run] {
         world.admin(op).expect("accepted");
     }

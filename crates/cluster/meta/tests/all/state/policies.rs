@@ -40,7 +40,7 @@ fn quota(volume: VolumeId, max: u32, manual_only: bool) -> Op {
 fn run_slot(world: &World, volume: VolumeId, slot_ms: u64) -> Op {
     let branch = world.state.volumes()[&volume].branch;
     let item = SnapshotItem { volume, branch, name: format!("run-{slot_ms}"), id: slot_ms.into() };
-    Op::PolicyRun { policy: POLICY, item, slot_ms }
+    Op::PolicyRun { policy: POLICY, items: vec![item], slot_ms }
 }
 fn no_policy() -> AdminRefusal {
     AdminRefusal::NotFound { noun: ObjectKind::Policy, name: "p1".into() }
