@@ -7,6 +7,7 @@ use api::v1::VolumeState;
 pub fn of_cluster(volume: &str, state: VolumeState) -> Option<String> {
     let problem = match state {
         VolumeState::Degraded => "degraded, with fewer in-sync replicas than copies",
+        VolumeState::Damaged => "damaged, and reads of its lost blocks fail",
         VolumeState::Unavailable | VolumeState::Frozen => "unavailable, and its I/O waits",
         _ => return None,
     };

@@ -96,7 +96,7 @@ health_codes! {
     DRILL_OVERDUE "A scheduled restore drill is overdue"
 
     /// Some blocks are corrupt or unreadable. They are repaired automatically from other replicas, and
-    /// guests are unaffected as long as one replica is intact. `blockctl events` reports blocks that
+    /// guests are unaffected as long as one replica is intact. `VOLUME_DAMAGED` reports blocks that
     /// are bad on every replica. If a drive keeps developing bad blocks, retire it with
     /// `blockctl drive drain DRIVE`.
     DRIVE_BAD_BLOCKS "Drive has bad blocks"
@@ -290,6 +290,11 @@ health_codes! {
     /// that time. `blockctl volume show` gives the reason for each volume.
     REWIND_INTERRUPTED "Rewind history is not being recorded"
 
+    /// The volume itself is readable, but these earlier states contain blocks of which no in-sync replica has an
+    /// intact copy. A clone, rollback or backup of them cannot read those blocks. A snapshot cannot be repaired, so
+    /// copy what you need and delete it. This is only a warning if blockd took the snapshots for its own purposes.
+    SNAPSHOT_DAMAGED "Snapshots have lost data"
+
     /// The clock was set back after a policy took these snapshots. The policy goes on, but it neither
     /// counts nor deletes them until their date has come. If the clocks are behind now, correct them.
     /// If they were ahead before, delete the snapshots with `blockctl snapshot delete`.
@@ -329,6 +334,12 @@ health_codes! {
     /// or fail on volumes created with `--fail-when-degraded`. Reads still work. Start the nodes that
     /// are down. `blockctl volume list` shows the affected volumes.
     VOLUME_BELOW_MIN "Volumes cannot accept writes"
+
+    /// No in-sync replica has an intact copy of some blocks, so reading them fails. The rest of the volume works.
+    /// Start any node that is down, because its replica may have the blocks. Otherwise stop the guest and run
+    /// `blockctl volume recover VOLUME`. The error also ends when the blocks are overwritten or discarded, or the
+    /// volume is deleted. See `docs/guides/lost-replicas.md#if-a-block-is-bad-on-all-replicas`.
+    VOLUME_DAMAGED "Volume has lost data"
 
     /// Some chunks have fewer in-sync replicas than configured. Guests are unaffected. The cluster
     /// restores redundancy automatically, by resynchronizing stale replicas or creating new ones.

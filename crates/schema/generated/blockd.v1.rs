@@ -8654,6 +8654,9 @@ pub struct VolumeSummary {
     /// Whether it is attached or published, or a guest is expected to reconnect to it.
     #[prost(bool, tag = "204")]
     pub in_use: bool,
+    /// Identifies the volumes that are captured at one instant, such as the disks of a guest. Empty if it has no group.
+    #[prost(string, tag = "205")]
+    pub rewind_group: ::prost::alloc::string::String,
 }
 impl ::prost::Name for VolumeSummary {
     const NAME: &'static str = "VolumeSummary";
@@ -10369,6 +10372,9 @@ pub struct Snapshot {
     /// Whether its volume is in the cold tier or on its way, and must be recalled before the snapshot can be used.
     #[prost(bool, tag = "23")]
     pub cold: bool,
+    /// Whether it is known to contain blocks of which no in-sync replica has an intact copy.
+    #[prost(bool, tag = "24")]
+    pub damaged: bool,
     /// Name of the policy that created the snapshot. Empty if it was created manually.
     #[prost(string, tag = "40")]
     pub policy: ::prost::alloc::string::String,
@@ -11739,6 +11745,8 @@ pub enum VolumeState {
     Growing = 5,
     /// The metadata was restored, and the volume waits for its drives to report their replicas.
     Frozen = 6,
+    /// No in-sync replica has an intact copy of some blocks, so reading them fails.
+    Damaged = 7,
 }
 impl VolumeState {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -11754,6 +11762,7 @@ impl VolumeState {
             Self::Creating => "VOLUME_STATE_CREATING",
             Self::Growing => "VOLUME_STATE_GROWING",
             Self::Frozen => "VOLUME_STATE_FROZEN",
+            Self::Damaged => "VOLUME_STATE_DAMAGED",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -11766,6 +11775,7 @@ impl VolumeState {
             "VOLUME_STATE_CREATING" => Some(Self::Creating),
             "VOLUME_STATE_GROWING" => Some(Self::Growing),
             "VOLUME_STATE_FROZEN" => Some(Self::Frozen),
+            "VOLUME_STATE_DAMAGED" => Some(Self::Damaged),
             _ => None,
         }
     }

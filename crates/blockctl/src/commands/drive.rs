@@ -411,7 +411,7 @@ fn format_drive(drive: &v1::Drive) -> Output {
             "Scrub",
             drive.scrub_percent.map(|percent| format!("{percent}% of the current pass")).unwrap_or_default(),
         ),
-        ("Bad blocks", text_if(drive.bad_blocks > 0, format!("{} awaiting repair", drive.bad_blocks))),
+        ("Bad blocks", text_if(drive.bad_blocks > 0, drive.bad_blocks.to_string())),
     ]);
     let rows = drive.slices.iter().map(|slice| {
         let (used, capacity) = (format_size(slice.used), format_size(slice.capacity));

@@ -387,7 +387,17 @@ fn to_json(snapshot: &v1::Snapshot, usage: Option<&v1::SnapshotSpace>) -> Value 
 fn format_snapshot(snapshot: &v1::Snapshot, usage: Option<&v1::SnapshotSpace>) -> Output {
     let text = details(&[
         ("Snapshot", SnapshotName::of(snapshot).to_string()),
-        ("State", if snapshot.sealed { "ready" } else { "in progress" }.into()),
+        (
+            "State",
+            if snapshot.damaged {
+                "damaged"
+            } else if snapshot.sealed {
+                "ready"
+            } else {
+                "in progress"
+            }
+            .into(),
+        ),
         ("Created", format!("{} ({})", format_date(snapshot.created_ms), ago(snapshot.created_ms))),
         ("Size", format_size(snapshot.size)),
         (

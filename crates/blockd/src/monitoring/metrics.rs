@@ -342,6 +342,7 @@ mod tests {
             in_doubt: Vec::new(),
             uncompared: Vec::new(),
             bad_blocks: Vec::new(),
+            damage: Default::default(),
             scrub_percent: 50,
             largest: Vec::new(),
         };

@@ -32,6 +32,10 @@ impl Service {
         let status = state.drives().get(&id).and_then(|d| self.liveness.drive(d.node, id));
         status.map_or(&[], |s| &s.bad_blocks)
     }
+    /// Returns whether a drive has bad blocks outside the branches that have lost data, which have their own checks.
+    pub(crate) fn may_have_repairs(&self, state: &MetaState, id: DriveId) -> bool {
+        self.bad_blocks_on(state, id).iter().any(|bad| state.lost_runs(bad.branch).is_empty())
+    }
     /// Returns the number of bad blocks of a branch on all drives.
     pub(crate) fn bad_block_count(&self, state: &MetaState, branch: BranchId) -> u64 {
         let all = state.drives().keys().flat_map(|d| self.bad_blocks_on(state, *d));

@@ -7,7 +7,7 @@
 //! | --- | --- |
 //! | `service`, `requests` | the event loop, and translating requests into commands |
 //! | `scope` | confining callers to their project or their volumes |
-//! | `liveness`, `corruption` | conclusions drawn from heartbeats |
+//! | `liveness`, `corruption`, `damage` | conclusions drawn from heartbeats |
 //! | `presence` | whether a host of a container orchestrator is still running |
 //! | `clocks` | the uptime, and checking the wall clock |
 //! | `watch`, `limits` | pushing changes to nodes |
@@ -39,6 +39,7 @@ mod clone;
 mod closing;
 mod consolidate;
 mod corruption;
+mod damage;
 mod drive_move;
 mod dry_run;
 mod eviction;

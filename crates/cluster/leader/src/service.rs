@@ -218,6 +218,7 @@ pub struct Service {
     pub(crate) uptime: Uptime,
     pub(crate) spaces: SpaceMeasurements,
     pub(crate) verifications: Verifications,
+    pub(crate) next_damage_check: Time,
     pub(crate) progress: Progress,
     pub(crate) inventory: InventoryRequests,
 }
@@ -414,6 +415,7 @@ impl Service {
         self.maintain_freezes(state);
         self.maintain_seals(state);
         self.maintain_clones(state);
+        self.maintain_damage(state);
         if !self.rollback.holds_timers(self.now, state) {
             self.maintain_consolidations(state);
             self.maintain_trash(state);

@@ -1,6 +1,7 @@
 //! The store's interface: the [`Event`]s that it consumes and the [`Effect`]s that it produces.
 
 use crate::format::layout::LayoutError;
+use proto::control::damage::DamageQuery;
 use proto::message::{DriveOwner, ReplyFrame, RequestFrame, Run};
 use proto::record::Checksum;
 use proto::{
@@ -145,6 +146,8 @@ pub enum Event {
     Device(DeviceSettings),
     /// The drive had no volatile cache when it was mounted, and has one now. This holds until the next mount.
     CacheEnabled,
+    /// Asks about lost blocks. [`Store::damage_reports`](crate::Store::damage_reports) has the answer.
+    Damage(DamageQuery),
     /// Configures the scrub, which is disabled until this event arrives.
     Scrub {
         /// Time for one pass over the whole data zone. Zero disables the scrub.

@@ -158,6 +158,8 @@ pub(crate) enum Purpose {
     Clean(usize),
     /// The scrubber is reading whole layers, which may belong to different replicas.
     Scrub,
+    /// metad has asked whether the blocks are still bad.
+    Damage,
 }
 
 /// A read of consecutive blocks, which may need several I/Os.

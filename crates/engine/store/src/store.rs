@@ -9,6 +9,7 @@
 
 use crate::background::bad_blocks::BadBlockReporter;
 use crate::background::cleaner::Cleaner;
+use crate::background::damage::DamageSurvey;
 use crate::background::discard::Discarder;
 use crate::background::gc::{Deps, GarbageCollector};
 use crate::background::scrub::Scrubber;
@@ -61,6 +62,7 @@ pub struct Store {
     discarder: Discarder,
     watchdog: Watchdog,
     pub(crate) reporter: BadBlockReporter,
+    pub(crate) survey: DamageSurvey,
 }
 
 impl Store {
@@ -104,6 +106,7 @@ impl Store {
             discarder: Discarder::default(),
             watchdog: Watchdog::default(),
             reporter: BadBlockReporter::default(),
+            survey: DamageSurvey::default(),
         }
     }
 
@@ -152,6 +155,7 @@ impl Store {
                 }
             }
             Event::Scrub { period } => self.scrubber.set_period(&self.cx, period),
+            Event::Damage(query) => self.survey.on_query(query),
             Event::Close => self.on_close(),
         }
         self.is_advance_owed &= self.cx.phase == Phase::Running;
@@ -257,6 +261,7 @@ impl Store {
             // This rewrites both superblocks, which a drive that is only read would otherwise never repair.
             self.checkpointer.request();
         }
+        self.survey.advance(cx, reader, reporter);
         reporter.advance(cx);
         self.discarder.advance(cx, allocator);
         if cx.intake.take_seal_request() || cx.intake.is_stalled() {
@@ -369,6 +374,7 @@ impl Store {
             Purpose::Merge(_) => self.collector.on_merge_read(&mut self.cx, job),
             Purpose::Clean(key) => self.cleaner.on_read(&mut self.cx, *key, job),
             Purpose::Scrub => self.scrubber.on_slice_read(),
+            Purpose::Damage => self.survey.on_read(),
         }
     }
 

@@ -18,6 +18,7 @@ use crate::store::Store;
 
 use crate::table::rows::page_of;
 use crate::write::op::Op;
+use proto::control::damage::DamageReport;
 use proto::control::{BadBlockCount, StoredReplica};
 use proto::inventory::{BranchInventory, ReplicaInventory, StoredRetention};
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT};
@@ -27,6 +28,7 @@ use proto::{
     BlockRange, BranchId, ChunkIndex, CommitIndex, ConfigNumber, Configuration, DriveId, Epoch, Generation,
     Generations, Incarnation, Map, NodeId, Payload, Version, Watermarks,
 };
+use std::collections::BTreeMap;
 
 /// The state of a block according to the store's metadata.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -460,6 +462,10 @@ impl Store {
     /// Returns the number of known bad blocks per branch, sorted by branch.
     pub fn damage(&self) -> Vec<BadBlockCount> {
         self.cx.replayed().map_or_else(Vec::new, |disk| self.reporter.damage(disk))
+    }
+    /// Returns the positions of the known bad blocks, and the answers to metad's queries.
+    pub fn damage_reports(&self) -> BTreeMap<BranchId, DamageReport> {
+        self.cx.replayed().map(|disk| self.survey.reports(disk)).unwrap_or_default()
     }
     /// Returns true if no work is in flight or pending, and a checkpoint has emptied the journal.
     pub fn is_idle(&self) -> bool {

@@ -8,6 +8,7 @@
 
 pub mod access;
 pub mod clients;
+pub mod damage;
 pub mod health;
 pub mod inventory;
 pub mod rebuild;
@@ -31,6 +32,7 @@ use crate::units::Geometry;
 use crate::verify::VerifyStatus;
 use crate::views::{BranchViews, CommitIndex, Level};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 /// The purpose of a session.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
@@ -118,6 +120,8 @@ pub struct DriveStatus {
     pub uncompared: Vec<BranchId>,
     /// The bad blocks that are currently on the drive, per branch.
     pub bad_blocks: Vec<BadBlockCount>,
+    /// The positions of those blocks, and the answers to [`WatchUpdate::Damage`].
+    pub damage: BTreeMap<BranchId, damage::DamageReport>,
     /// The progress of the current scrub pass, in percent.
     pub scrub_percent: u8,
     /// Up to [`LARGEST_REPLICAS_MAX`] of the replicas that use the most space, largest first, from which metad

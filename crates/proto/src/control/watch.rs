@@ -2,7 +2,7 @@
 
 #[cfg(doc)]
 use super::MetaRequest;
-use super::{Attached, JobAssignment, NodeSummary, StoredReplica, access, rebuild};
+use super::{Attached, JobAssignment, NodeSummary, StoredReplica, access, damage, rebuild};
 use crate::compat::FeatureLevel;
 use crate::ids::{BranchId, ChunkIndex, DriveId, Epoch, LogIndex, RequestId};
 use crate::space::MeasureRequest;
@@ -135,5 +135,12 @@ pub enum WatchUpdate {
     MapLimit {
         /// The bytes for each drive, which its slices share.
         bytes: u64,
+    },
+    /// Asks about blocks that were unreadable on every replica. metad repeats it until a heartbeat has the answer.
+    Damage {
+        /// The drive that must answer.
+        drive: DriveId,
+        /// The blocks.
+        query: damage::DamageQuery,
     },
 }

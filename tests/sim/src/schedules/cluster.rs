@@ -309,6 +309,7 @@ impl Cluster {
             in_doubt: vec![],
             uncompared: vec![],
             bad_blocks: vec![],
+            damage: Default::default(),
             scrub_percent: 0,
             largest: vec![],
         };

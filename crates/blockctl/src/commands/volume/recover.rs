@@ -74,16 +74,21 @@ fn diagnose(volume: &v1::Volume) -> Vec<String> {
     let name = &volume.name;
     let mut findings = Vec::from_iter(volume.hold.iter().map(|hold| format!("It is {}", hold.reason)));
     findings.extend(volume.faults.iter().map(|fault| format!("Fault: {}", fault_text(fault))));
+    let is_damaged = volume.state() == v1::VolumeState::Damaged;
     if is_unreadable(volume) {
         let advice =
             "If you can, start their nodes, which loses nothing. Otherwise see docs/guides/lost-replicas.md";
         findings.push(format!(
             "Some chunks have no reachable in-sync replica, so its snapshots are unusable too. {advice}"
         ));
+    } else if is_damaged {
+        findings.push(
+            "It has lost data: some blocks are bad on every replica. Restore it, or overwrite them".into(),
+        );
     } else if volume.unhealthy_chunks > 0 {
         findings.push("It is degraded but has all its data, so this needs no restore".into());
     }
-    if volume.bad_blocks > 0 {
+    if volume.bad_blocks > 0 && !is_damaged {
         findings.push(format!(
             "It has {}. To repair them, run: blockctl volume verify {name} --repair",
             count(volume.bad_blocks, "bad block")
@@ -160,7 +165,7 @@ async fn points(control: &Control, name: &str, volume: Option<&v1::Volume>) -> R
             .await?
             .snapshots;
         let first = points.len();
-        for snapshot in snapshots.iter().filter(|snapshot| snapshot.sealed) {
+        for snapshot in snapshots.iter().filter(|snapshot| snapshot.sealed && !snapshot.damaged) {
             points.push(Point {
                 name: SnapshotName::of(snapshot).to_string(),
                 repository: None,

@@ -206,7 +206,14 @@ fn to_text(volume: &v1::Volume) -> String {
         ),
         ("Resync", volume.resync_text().unwrap_or_default()),
         ("Placement", placement.collect::<Vec<_>>().join("\n")),
-        ("Bad blocks", text_if(volume.bad_blocks > 0, format!("{} awaiting repair", volume.bad_blocks))),
+        ("Bad blocks", text_if(volume.bad_blocks > 0, volume.bad_blocks.to_string())),
+        (
+            "Lost data",
+            text_if(
+                volume.state() == v1::VolumeState::Damaged,
+                format!("some blocks are bad on every replica; see blockctl volume recover {}", volume.name),
+            ),
+        ),
         ("Parent", volume.parent.clone()),
         ("Rewind", volume.rewind.as_ref().map(rewind::history_text).unwrap_or_default()),
         ("Policies", list(&volume.policies)),

@@ -219,7 +219,8 @@ impl<'a> Scope<'a> {
         (view.volumes, view.volumes_unhealthy, view.provisioned) = (0, 0, 0);
         for volume in state.volumes().values().filter(|volume| self.contains(&volume.name)) {
             view.volumes += 1;
-            view.volumes_unhealthy += u32::from(state.survey(volume.branch).degraded > 0);
+            view.volumes_unhealthy +=
+                u32::from(state.survey(volume.branch).degraded > 0 || state.is_damaged(volume.branch));
             view.provisioned =
                 view.provisioned.saturating_add(state.branches()[&volume.branch].geometry.size);
         }

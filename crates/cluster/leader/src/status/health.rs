@@ -28,7 +28,7 @@ struct Totals {
     degraded: u32,
     /// The degraded branches that `blockctl volume list` shows, which excludes the trash and hidden branches.
     degraded_listed: u32,
-    /// The other listed branches that have a replica on a suspect drive.
+    /// The other listed branches that have lost data, or have a replica on a suspect drive.
     suspect_listed: u32,
     /// Branches that are readable but have a chunk below `min_in_sync`.
     waiting: u32,
@@ -59,6 +59,7 @@ impl Service {
         let totals = self.totals(state, &conditions, &placements);
         let mut checks = Vec::new();
         frozen_checks(state, &mut checks);
+        checks.extend(crate::damage::checks(state));
         checks.extend(state.missing_keys_check());
         self.stall_checks(state, &mut checks);
         self.volume_checks(&totals, &mut checks);
@@ -125,6 +126,7 @@ impl Service {
             }
         }
         let mut suspect = self.suspect_branches(state);
+        suspect.extend(state.damage().keys().filter(|branch| state.is_damaged(**branch)));
         let mut fewest_copies = u8::MAX;
         for (branch, row, survey) in state.survey_all() {
             if survey.degraded > 0 {
@@ -307,7 +309,7 @@ impl Service {
     /// Returns the slice of the drive that has the most serious problem.
     fn worst_slice(&self, state: &MetaState, drive: DriveId) -> DriveId {
         let seriousness = |id: &DriveId| {
-            let (row, bad_blocks) = (&state.drives()[id], self.bad_blocks_on(state, *id).len());
+            let (row, bad_blocks) = (&state.drives()[id], self.may_have_repairs(state, *id));
             let outage = (row.rolled_back, row.down.is_some(), self.is_unserved(state, *id));
             (outage, row.fill.map(|(fill, _)| (fill, self.space(state, *id).1)), bad_blocks)
         };
@@ -368,9 +370,8 @@ impl Service {
                 let percent = used.saturating_mul(100).div_ceil(capacity.max(1));
                 let subject = if state.slices_of(whole).count() > 1 { "has a slice that is" } else { "is" };
                 Some(fill_check(subject, fill, percent, state.settings().full_percent))
-            } else if !self.bad_blocks_on(state, *id).is_empty() {
-                let action =
-                    "they are being repaired from other replicas; blockctl events lists unrecoverable blocks";
+            } else if self.may_have_repairs(state, *id) {
+                let action = "blockd rewrites each block of which another replica has an intact copy";
                 Some((
                     Health::Warn,
                     health_codes::DRIVE_BAD_BLOCKS,

@@ -488,6 +488,7 @@ pub(crate) fn snapshot_view(state: &MetaState, key: (BranchId, Generation)) -> O
         size: s.size,
         cold: state.hold(s.volume).is_some_and(|hold| matches!(hold.kind.parse(), Ok(v1::HoldKind::Cold))),
         sealed: s.state == SnapshotState::Sealed,
+        damaged: state.is_view_damaged(key),
         created_ms: s.created_ms,
         group: s.group.map_or(0, |g| g.0),
         labels: marks::labels(&s.labels),
@@ -593,6 +594,7 @@ pub(crate) fn volume_state(state: &MetaState, branch: BranchId, survey: &Survey)
         _ if state.is_frozen(branch) => VolumeState::Frozen,
         Phase::Creating => VolumeState::Creating,
         _ if survey.unavailable > 0 => VolumeState::Unavailable,
+        _ if state.is_damaged(branch) => VolumeState::Damaged,
         _ if survey.degraded > 0 => VolumeState::Degraded,
         Phase::Growing => VolumeState::Growing,
         Phase::Ready => VolumeState::Healthy,
@@ -667,6 +669,7 @@ fn condition_holds(
         // A script stops the next node on this answer, so the mere absence of a known fault is not enough.
         WaitFor::Healthy => {
             state.is_healthy(branch)
+                && !state.is_damaged(branch)
                 && !state.drives_of(branch).iter().any(|(drive, _)| service.is_unverified(state, *drive))
         }
         WaitFor::Attached => row.guest().is_some(),

@@ -76,7 +76,7 @@ impl Service {
     }
 
     /// Returns the drives that recent heartbeats report as serving.
-    fn serving_drives(&self, state: &MetaState) -> impl Iterator<Item = &DriveStatus> {
+    pub(crate) fn serving_drives(&self, state: &MetaState) -> impl Iterator<Item = &DriveStatus> {
         let period = state.settings().node_dead();
         let heartbeats = self.liveness.heartbeats.values().filter(move |h| self.now.since(h.at) < period);
         heartbeats.flat_map(|heartbeat| &heartbeat.drives).filter(|drive| drive.serving && !drive.failed)
@@ -155,7 +155,7 @@ impl Service {
 }
 
 /// Returns whether a configuration of the branch names the drive.
-fn stores(state: &MetaState, drive: DriveId, branch: BranchId) -> bool {
+pub(crate) fn stores(state: &MetaState, drive: DriveId, branch: BranchId) -> bool {
     state.index().uses.get(&drive).is_some_and(|branches| branches.contains_key(&branch))
 }
 

@@ -4,7 +4,7 @@
 //! (`docs/internals/consistency.md#lost-flushed-writes`). For the second, it relays between the client, which
 //! polls, and the session's node, and commits the result so that a mismatch stays a health error.
 
-mod driver;
+pub(crate) mod driver;
 
 use proto::verify::VerifyStatus;
 use proto::{NodeId, RequestId, Span, Time};

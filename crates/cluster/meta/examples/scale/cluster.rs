@@ -172,6 +172,7 @@ impl Cluster {
                 in_doubt: Vec::new(),
                 uncompared: Vec::new(),
                 bad_blocks: Vec::new(),
+                damage: Default::default(),
                 scrub_percent: 0,
                 // Without this list, no balance job can correct the planner's first choice.
                 largest: Vec::new(),

@@ -11,6 +11,7 @@ use crate::state::access::AccessOp;
 use crate::state::model::{Class, ClassChange, PolicyId, Quota};
 use crate::state::provisioning::Action;
 use proto::compat::{Build, FeatureLevel, SUPPORTED};
+use proto::control::damage::BadRun;
 use proto::control::{ChunkChange, Corruption, SessionKind, StoredReplica, VolumeRef};
 use proto::inventory::BranchInventory;
 use proto::{
@@ -482,6 +483,9 @@ pub enum Op {
     HistoryDrop { volumes: Vec<VolumeId>, before_uptime_ms: u64, for_drive: Option<DriveId> },
     /// Rolls back all of these volumes, or none.
     Rewind { items: Vec<RewindItem> },
+
+    /// Replaces the list of the blocks of a branch that no in-sync replica can read.
+    Damage { branch: BranchId, runs: Vec<BadRun> },
 }
 
 impl Op {

@@ -20,6 +20,7 @@ pub mod catalog;
 pub mod changelog;
 pub mod chunks;
 pub mod clock;
+pub mod damage;
 mod dedup;
 pub mod event;
 mod guards;
@@ -72,6 +73,7 @@ pub struct MetaState {
     pub(crate) policy_bindings: BTreeMap<(VolumeId, PolicyId), PolicyBinding>,
     pub(crate) quotas: BTreeMap<VolumeId, Quota>,
     pub(crate) branches: BTreeMap<BranchId, Branch>,
+    pub(crate) damage: BTreeMap<BranchId, damage::Damage>,
     /// The chunk configurations of each branch.
     pub(crate) chunks: BTreeMap<BranchId, Chunks>,
     /// Since when each stale replica has been stale, by branch and page of chunks.

@@ -29,6 +29,7 @@ impl MetaState {
             Key::Policy(p) => self.policies.get(&p).map(encode),
             Key::PolicyUse(v, p) => self.policy_bindings.get(&(v, p)).map(encode),
             Key::Quota(v) => self.quotas.get(&v).map(encode),
+            Key::Damage(b) => self.damage.get(&b).map(encode),
             Key::Usage(v) => self.usages.get(&v).map(encode),
             Key::Pools => self.has_pools().then(|| encode(&self.pools.names)),
             Key::DrivePool(d) => self.pools.drives.get(&d).map(encode),
@@ -82,6 +83,7 @@ impl MetaState {
             .chain(self.policy_bindings.keys().map(|(v, p)| Key::PolicyUse(*v, *p)))
             .chain(self.quotas.keys().map(|k| Key::Quota(*k)))
             .chain(self.branches.keys().map(|k| Key::Branch(*k)))
+            .chain(self.damage.keys().map(|k| Key::Damage(*k)))
             .chain(chunks)
             .chain(self.staleness.keys().map(|(b, p)| Key::Staleness(*b, *p)))
             .chain(self.garbage.keys().map(|(d, b, p)| Key::Garbage(*d, *b, *p)))
@@ -178,6 +180,7 @@ impl MetaState {
             Key::Quota(v) => drop(self.quotas.insert(v, decode(value)?)),
             Key::Usage(v) => drop(self.usages.insert(v, decode(value)?)),
             Key::Branch(b) => drop(self.branches.insert(b, decode(value)?)),
+            Key::Damage(b) => drop(self.damage.insert(b, decode(value)?)),
             Key::Pools => self.pools.names = decode(value)?,
             Key::DrivePool(d) => drop(self.pools.drives.insert(d, decode(value)?)),
             Key::Placement(v) => drop(self.pools.volumes.insert(v, decode(value)?)),

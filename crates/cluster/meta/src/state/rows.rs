@@ -140,6 +140,8 @@ tables! {
     Activities = 59 by Activity(volume: VolumeId),
     /// The volumes and snapshots that clients have open, by node.
     Clients = 64 by Clients(node: NodeId),
+    /// Lost blocks by branch.
+    Damage = 65 by Damage(branch: BranchId),
 }
 
 /// One stored row.

@@ -122,6 +122,11 @@ impl Node {
                 drives.delete_replicas(drive, replicas, index, outbox)
             }
             WatchUpdate::Retention { drive, lists } => drives.set_retention(drive, lists, outbox),
+            WatchUpdate::Damage { drive, query } => {
+                if let Some(drive) = drives.mounted(drive) {
+                    drive.send(outbox, store::Event::Damage(query));
+                }
+            }
             WatchUpdate::Scrub { period } => drives.set_scrub_period(period, outbox),
             WatchUpdate::FullThreshold { percent } => drives.set_full_percent(percent, outbox),
             WatchUpdate::MapLimit { bytes } => drives.set_map_limit(bytes, outbox),

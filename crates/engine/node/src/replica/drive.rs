@@ -508,6 +508,7 @@ impl Drive {
             in_doubt,
             uncompared,
             bad_blocks: Vec::new(),
+            damage: Default::default(),
             scrub_percent: 0,
             largest: Vec::new(),
         };
@@ -516,6 +517,7 @@ impl Drive {
             // Overwrites on a full drive use a reserve beyond the capacity.
             status.used = usage.used_bytes.min(mount.capacity);
             status.largest = self.store.largest_replicas(round);
+            status.damage = self.store.damage_reports();
             (status.free_replica_slots, status.bad_blocks) = (usage.replicas_left, self.store.damage());
             let scrub_percent = u64::from(usage.scrub_position) * 100 / u64::from(usage.extents.max(1));
             status.scrub_percent = u8::try_from(scrub_percent).unwrap_or(100);

@@ -8,6 +8,7 @@ mod attachments;
 mod busy_network;
 mod clones;
 mod corruption;
+mod damage;
 mod drives;
 mod failures;
 mod harness;

@@ -24,6 +24,9 @@ use std::collections::BTreeMap;
 
 /// Maximum bad blocks tracked. Later reads or scrub passes find any others again.
 const MAX_TRACKED: usize = 16_384;
+/// The blocks that each branch may add beyond that limit. Lost blocks stay tracked, so one ruined volume would
+/// otherwise keep the bad blocks of all others from being reported and repaired.
+const RESERVED_PER_BRANCH: usize = 256;
 /// Maximum blocks in one report frame.
 const BLOCKS_PER_FRAME: usize = 256;
 /// The delay before a branch's report is first repeated. It doubles with each repetition.
@@ -39,6 +42,8 @@ struct Reminder {
     backoff: Span,
     /// True if a session has fenced since the last scheduled report, and so has received the list.
     session_seen: bool,
+    /// The number of blocks that were tracked beyond [`MAX_TRACKED`].
+    excess: usize,
 }
 
 /// Reports bad blocks to sessions, and counts them.
@@ -96,15 +101,16 @@ impl BadBlockReporter {
     pub fn add(&mut self, cx: &mut Context, layer: LayerId, block: u32, checksum: Checksum) {
         let disk = cx.disk_mut();
         let Some(&ReplicaRecord { branch, chunk, .. }) = disk.live_owner(layer) else { return };
-        if disk.bad_blocks.len() >= MAX_TRACKED || disk.bad_blocks.insert((layer, block), checksum).is_some()
-        {
+        let is_full = disk.bad_blocks.len() >= MAX_TRACKED;
+        let excess = self.reminders.get(&branch).map_or(0, |reminder| reminder.excess) + usize::from(is_full);
+        if excess > RESERVED_PER_BRANCH || disk.bad_blocks.insert((layer, block), checksum).is_some() {
             return;
         }
         self.found += 1;
         self.report_at((layer, block), cx.now);
         self.reminders.insert(
             branch,
-            Reminder { due: cx.now + INITIAL_BACKOFF, backoff: INITIAL_BACKOFF, session_seen: false },
+            Reminder { due: cx.now + INITIAL_BACKOFF, backoff: INITIAL_BACKOFF, session_seen: false, excess },
         );
         cx.notice(Notice::BadBlock { branch, chunk, block: cx.disk().table.get(layer).chunk_block(block) });
     }
@@ -169,7 +175,7 @@ impl BadBlockReporter {
         let mut due = Vec::new();
         for (branch, reminder) in self.reminders.iter_mut().filter(|(_, reminder)| reminder.due <= cx.now) {
             let backoff = Span((reminder.backoff.0 * 2).min(MAX_BACKOFF.0));
-            *reminder = Reminder { due: cx.now + backoff, backoff, session_seen: false };
+            *reminder = Reminder { due: cx.now + backoff, backoff, session_seen: false, ..*reminder };
             due.push(*branch);
         }
         due.into_iter().for_each(|branch| self.report_branch(cx, branch));

@@ -3,6 +3,7 @@
 
 pub mod bad_blocks;
 pub mod cleaner;
+pub mod damage;
 pub mod discard;
 pub mod gc;
 pub mod merge;

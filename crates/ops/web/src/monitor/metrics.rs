@@ -111,8 +111,15 @@ impl Cluster {
         each.gauge("blockd_volume_used_bytes", "Space that one copy occupies, with snapshots", |volume| {
             volume.used
         });
+        let is_damaged = |volume: &v1::VolumeSummary| volume.state() == v1::VolumeState::Damaged;
         each.gauge("blockd_volume_degraded", "1 if the volume has reduced redundancy", |volume| {
-            u64::from(volume.state() == v1::VolumeState::Degraded)
+            u64::from(
+                volume.state() == v1::VolumeState::Degraded
+                    || (is_damaged(volume) && volume.unhealthy_chunks > 0),
+            )
+        });
+        each.gauge("blockd_volume_damaged", "1 if the volume has lost data", |volume| {
+            u64::from(is_damaged(volume))
         });
         let names: BTreeMap<u32, &String> = self.nodes().map(|node| (node.id, &node.name)).collect();
         let attached = self.volumes.iter().filter_map(|volume| {

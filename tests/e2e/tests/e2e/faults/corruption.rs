@@ -36,6 +36,44 @@ fn a_sole_replica_survives_the_loss_of_either_copy_of_its_metadata() -> Result<(
     cluster.destroy()
 }
 
+#[test]
+fn lost_data_is_an_error_until_the_volume_is_recovered() -> Result<()> {
+    let cluster = Host::shared()?.cluster(1).drive_size("256MiB").start()?;
+    cluster.create_volume("payroll", "16MiB")?;
+    let uri = cluster.uri("n1", "payroll");
+    for (pattern, snapshot) in [(1, "good"), (b'Z', "bad")] {
+        qemu::io(&uri, &[&format!("write -P {pattern} 0 64k"), "flush"])?;
+        eventually(60, || cluster.ctl(&format!("snapshot create payroll@{snapshot}")))?;
+    }
+    let drive = DriveFile::open(&cluster, "n1")?;
+    // The cleaner may move a block just before its old place is corrupted.
+    wait_until("a read to fail", 60, || {
+        for (position, _) in drive.scan(drive.data_start..256 * MIB, &[b'Z'; 64])? {
+            drive.flip_bit(position)?;
+        }
+        Ok(qemu::io(&uri, &["read 0 64k"]).is_err())
+    })?;
+
+    // Alerts announce the problems of the status.
+    eventually(60, || {
+        let status = cluster.json("cluster status")?;
+        let problems = status["problems"].to_string();
+        ensure!(status["health"] == "HEALTH_ERR" && status.uint("volumes_unhealthy")? == 1, "{status}");
+        ensure!(problems.contains("blockctl volume recover payroll"), "{problems}");
+        ensure!(!problems.contains("DRIVE_BAD_BLOCKS"), "{problems}");
+        Ok(())
+    })?;
+    assert_eq!(cluster.json("volume list")?.strings("volumes", "state")?, ["damaged"]);
+
+    cluster.wait("payroll", "detached")?;
+    cluster.ctl("volume recover payroll --from latest-snapshot --yes")?;
+    qemu::io(&uri, &["read -P 1 0 64k"])?;
+    cluster.wait("payroll", "healthy")?;
+    cluster.ctl("snapshot delete payroll@bad --yes")?;
+    wait_until("the error to end", 60, || Ok(cluster.json("cluster status")?["health"] != "HEALTH_ERR"))?;
+    cluster.destroy()
+}
+
 /// On the drive of n2, corrupts `count` blocks of an idle volume and a quarter as many of one under load.
 fn corrupt_and_repair(host: &Host, count: usize) -> Result<()> {
     // The scrub starts disabled, or it would repair blocks before a read has hit them.

@@ -93,7 +93,7 @@ impl DriveFile {
     }
 
     /// Returns the position of each block in `range` that starts with `magic`, and the three words that follow.
-    fn scan(&self, range: Range<u64>, magic: &[u8]) -> Result<Vec<(u64, [u64; 3])>> {
+    pub fn scan(&self, range: Range<u64>, magic: &[u8]) -> Result<Vec<(u64, [u64; 3])>> {
         let mut found = Vec::new();
         let mut buffer = vec![0; 256 * BLOCK_SIZE];
         for start in range.clone().step_by(buffer.len()) {

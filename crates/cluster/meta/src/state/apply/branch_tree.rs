@@ -84,6 +84,9 @@ impl MetaState {
         if self.frozen.remove(&branch).is_some() {
             self.mark_dirty(Key::Frozen(branch));
         }
+        if self.damage.remove(&branch).is_some() {
+            self.mark_dirty(Key::Damage(branch));
+        }
         self.branches.remove(&branch);
         self.release_key(branch);
         self.index.unhealthy.remove(&branch);

@@ -223,6 +223,7 @@ impl MetaState {
             }
             Op::MoveFinished { job } => Internal(self.apply_move_finished(at, *job)),
 
+            Op::Damage { branch, runs } => Internal(self.apply_damage(at, *branch, runs)),
             Op::Verified { branch, differing } => Internal(self.apply_verified(at, *branch, differing)),
             Op::CorruptionReported { branch, report } => {
                 Node(self.apply_corruption_report(at, *branch, *report))

@@ -147,6 +147,7 @@ impl MetaState {
             | Op::LossAcceptanceExpired { .. }
             | Op::AbortedSealFlushed { .. }
             | Op::Verified { .. }
+            | Op::Damage { .. }
             | Op::HandOver { .. }
             | Op::NodeReadmit { .. }
             | Op::Access(_)

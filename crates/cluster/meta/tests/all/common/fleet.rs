@@ -734,6 +734,7 @@ impl Fleet {
             in_doubt: node.in_doubt.clone(),
             uncompared: node.uncompared.clone(),
             bad_blocks: self.damage.get(&id).cloned().unwrap_or_default(),
+            damage: Default::default(),
             scrub_percent: 0,
             largest: Vec::new(),
         };

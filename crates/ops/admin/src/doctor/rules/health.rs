@@ -108,9 +108,11 @@ fn scope_of(evidence: &Evidence, check: &HealthCheck) -> Option<Scope> {
         evidence.nodes().find(|node| node.name == name).map(|node| Scope::Node(node.id))
     };
     match check.code.as_str() {
-        health_codes::VOLUME_STALLED | health_codes::REPLICA_DIFFERS | health_codes::POLICY_LATE => {
-            volume_in(text)
-        }
+        health_codes::VOLUME_STALLED
+        | health_codes::VOLUME_DAMAGED
+        | health_codes::SNAPSHOT_DAMAGED
+        | health_codes::REPLICA_DIFFERS
+        | health_codes::POLICY_LATE => volume_in(text),
         health_codes::NODE_CHECK_FAILED | health_codes::BACKUP_JOB_WAITING => {
             word_after("repository", subject).map(repository)
         }

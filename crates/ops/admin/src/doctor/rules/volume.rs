@@ -86,7 +86,10 @@ fn replica(evidence: &Evidence, volume: &Volume, share: &DriveShare) -> PathDriv
 fn redundancy(volume: &Volume) -> Option<Finding> {
     let Volume { name, lowest_in_sync, copies, .. } = volume;
     if volume.faults.is_empty()
-        && matches!(volume.state(), VolumeState::Healthy | VolumeState::Creating | VolumeState::Growing)
+        && matches!(
+            volume.state(),
+            VolumeState::Healthy | VolumeState::Creating | VolumeState::Growing | VolumeState::Damaged
+        )
     {
         return None;
     }

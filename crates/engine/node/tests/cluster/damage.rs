@@ -1,0 +1,126 @@
+//! Blocks that are bad on every replica: when metad reports them, and when it stops.
+
+use super::*;
+use schema::v1::Health;
+
+/// Corrupts a block of the head on `nodes`.
+fn corrupt(cluster: &mut Cluster, branch: BranchId, block: u32, nodes: &[u32]) {
+    for &node in nodes {
+        // Until the store is idle, the cleaner may still move the block.
+        cluster.wait_for(Span::secs(60), |cluster| cluster.store(node).is_idle());
+        let offset = cluster.store(node).data_offset(branch, ChunkIndex(0), block).unwrap();
+        cluster.host(node).media[0].flip_bit(offset, 5);
+    }
+}
+
+fn fail_to_read(cluster: &mut Cluster, export: u64, len: u32) {
+    let result = cluster.execute(1, export, GuestOp::Read { offset: 0, len }, Span::secs(8));
+    assert_eq!(result.unwrap_err(), GuestError::Io);
+}
+
+#[track_caller]
+fn wait_damaged(cluster: &mut Cluster, branch: BranchId, is_damaged: bool) {
+    cluster.wait_for(Span::secs(60), |cluster| cluster.metad.state.is_damaged(branch) == is_damaged);
+}
+
+fn errors(cluster: &mut Cluster) -> Vec<String> {
+    let meta::AdminResponse::Cluster(status) = cluster.metad.admin(leader::AdminRequest::ClusterStatus)
+    else {
+        panic!("expected the status")
+    };
+    let errors = status.checks.iter().filter(|check| check.health() == Health::Err);
+    errors.map(|check| check.code.clone()).collect()
+}
+
+#[test]
+fn a_loss_outlasts_restarts_and_ends_when_its_last_block_is_overwritten() {
+    let (mut cluster, branch) = with_guest(3, 1);
+    cluster.write(1, 1, 0, &pattern(1, 40 * 4096));
+    for block in [3, 37] {
+        corrupt(&mut cluster, branch, block, &[1, 2, 3]);
+    }
+    fail_to_read(&mut cluster, 1, 40 * 4096);
+    wait_damaged(&mut cluster, branch, true);
+    cluster.close(1, 1);
+    cluster.wait_for(Span::secs(60), |cluster| cluster.metad.holder(branch).is_none());
+    assert!(meta::MetaState::load(cluster.metad.state.rows()).unwrap().is_damaged(branch));
+
+    (1..=3).for_each(|node| cluster.kill(node));
+    cluster.metad.set_leader(false);
+    cluster.metad.set_leader(true);
+    (1..=3).for_each(|node| cluster.start(node));
+    let has_ended = |cluster: &Cluster| !cluster.metad.state.is_damaged(branch);
+    assert!(!cluster.run_until(Span::secs(30), has_ended));
+    assert_eq!(errors(&mut cluster), ["VOLUME_DAMAGED"]);
+
+    cluster.open(1, 2, "v");
+    cluster.write(1, 2, 3 * 4096, &[2; 4096]);
+    assert!(!cluster.run_until(Span::secs(10), has_ended));
+    cluster.write(1, 2, 37 * 4096, &[2; 4096]);
+    wait_damaged(&mut cluster, branch, false);
+    cluster.wait_for(Span::secs(10), |cluster| cluster.store(1).damage_reports().is_empty());
+}
+
+#[test]
+fn the_scrub_finds_a_loss_in_a_detached_volume() {
+    let (mut cluster, branch) = with_written_block();
+    cluster.close(1, 1);
+    corrupt(&mut cluster, branch, 0, &[1, 2, 3]);
+    cluster.metad.apply(Op::SettingSet { setting: meta::Setting::Scrub(10_000) });
+    wait_damaged(&mut cluster, branch, true);
+    cluster.metad.delete(branch);
+    assert!(errors(&mut cluster).is_empty());
+}
+
+#[test]
+fn different_bad_blocks_on_all_replicas_are_no_loss() {
+    let (mut cluster, branch) = with_guest(3, 1);
+    cluster.write(1, 1, 0, &pattern(1, 3 * 4096));
+    cluster.close(1, 1);
+    for (block, nodes) in [(0, [1, 2]), (1, [2, 3]), (2, [1, 3])] {
+        corrupt(&mut cluster, branch, block, &nodes);
+    }
+    cluster.wait_for(Span::secs(60), |cluster| cluster.metad.holder(branch).is_none());
+    // Failed attaches delay the repair, so that the leader sees the reports of all three drives.
+    cluster.metad.attach_responses_to_lose = 3;
+    cluster.metad.apply(Op::SettingSet { setting: meta::Setting::Scrub(10_000) });
+    cluster
+        .wait_for(Span::secs(30), |cluster| (1..=3).all(|node| cluster.store(node).usage().bad_blocks == 2));
+    cluster.wait_for(Span::secs(120), |cluster| {
+        assert!(cluster.metad.state.damage().is_empty());
+        (1..=3).all(|node| cluster.store(node).usage().blocks_repaired == 2)
+    });
+}
+
+#[test]
+fn a_returning_replica_with_an_intact_copy_ends_the_loss() {
+    let (mut cluster, branch) = with_written_block();
+    corrupt(&mut cluster, branch, 0, &[1, 2]);
+    cluster.kill(3);
+    fail_to_read(&mut cluster, 1, 4096);
+    wait_damaged(&mut cluster, branch, true);
+    cluster.start(3);
+    wait_damaged(&mut cluster, branch, false);
+    assert_eq!(cluster.read(1, 1, 0, 4096), [1; 4096]);
+}
+
+#[test]
+fn a_snapshot_and_its_clone_stay_damaged_when_the_volume_is_overwritten() {
+    let (mut cluster, branch) = with_written_block();
+    take_snapshot(&mut cluster, branch, "s");
+    corrupt(&mut cluster, branch, 0, &[1, 2, 3]);
+    cluster.open(1, 2, "v@s");
+    fail_to_read(&mut cluster, 2, 4096);
+    wait_damaged(&mut cluster, branch, true);
+    cluster.write(1, 1, 0, &[2; 4096]);
+    wait_damaged(&mut cluster, branch, false);
+    assert_eq!(errors(&mut cluster), ["SNAPSHOT_DAMAGED"]);
+
+    let clone = cluster.metad.create_clone(branch, "s", "c", 16 << 20, &[1, 2, 3]);
+    wait_created(&mut cluster, clone, 1);
+    wait_damaged(&mut cluster, clone, true);
+    cluster.open(1, 3, "c");
+    cluster.write(1, 3, 0, &[3; 4096]);
+    wait_damaged(&mut cluster, clone, false);
+    assert_eq!(errors(&mut cluster), ["SNAPSHOT_DAMAGED"]);
+}

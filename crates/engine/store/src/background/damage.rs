@@ -1,0 +1,170 @@
+//! Tells metad which blocks are unreadable on this drive, and in which views.
+//!
+//! The store knows its bad blocks only in memory, so after a mount its silence proves nothing. metad therefore sends
+//! the lost blocks back as a query, and believes the drive only after it has read them. See
+//! `docs/internals/consistency.md#lost-data`.
+
+use crate::background::bad_blocks::BadBlockReporter;
+use crate::context::{Context, Phase};
+use crate::format::states::blocks_in;
+use crate::ids::{LayerId, ReplicaIndex};
+use crate::read::{Purpose, ReadJob, Reader, ResolvedBlock};
+use crate::state::Disk;
+use proto::control::damage::{BadRun, DamageQuery, DamageReport};
+use proto::limits::BLOCKS_PER_EXTENT;
+use proto::message::View;
+use proto::{BlockRange, BranchId, Generation};
+use std::collections::BTreeMap;
+
+/// The most inherited runs in one report. Each clone of a damaged template adds its report to every heartbeat.
+const INHERITED_RUNS_MAX: usize = 32;
+
+struct Query {
+    digest: u64,
+    /// The branch's own blocks that remain to be read.
+    unread: Vec<BadRun>,
+    inherited: Vec<BadRun>,
+}
+
+/// The queries of metad.
+#[derive(Default)]
+pub(crate) struct DamageSurvey {
+    queries: BTreeMap<BranchId, Query>,
+    /// The branch of the one read in flight.
+    reading: Option<BranchId>,
+}
+
+impl DamageSurvey {
+    pub fn on_query(&mut self, query: DamageQuery) {
+        let Some(digest) = query.digest() else {
+            self.queries.remove(&query.branch);
+            return;
+        };
+        // A repetition must not restart the reads.
+        if self.queries.get(&query.branch).is_none_or(|known| known.digest != digest) {
+            let (inherited, unread) = query.runs.into_iter().partition(|run| run.from == BadRun::INHERITED);
+            self.queries.insert(query.branch, Query { digest, unread, inherited });
+        }
+    }
+
+    /// Starts the next read. The reader records the bad blocks that it finds.
+    pub fn advance(&mut self, cx: &mut Context, reader: &mut Reader, reporter: &mut BadBlockReporter) {
+        if cx.phase != Phase::Running || self.reading.is_some() {
+            return;
+        }
+        for (branch, query) in &mut self.queries {
+            while let Some(run) = query.unread.pop() {
+                let Some(job) = read_job(cx.disk(), *branch, &run) else { continue };
+                if reader.start(cx, reporter, job).is_none() {
+                    self.reading = Some(*branch);
+                    return;
+                }
+            }
+        }
+    }
+
+    pub fn on_read(&mut self) {
+        self.reading = None;
+    }
+
+    /// Returns a report for each branch that has bad blocks or an answered query.
+    pub fn reports(&self, disk: &Disk) -> BTreeMap<BranchId, DamageReport> {
+        let mut reports = BTreeMap::<BranchId, DamageReport>::new();
+        let bad_blocks = Vec::from_iter(disk.bad_blocks.keys().copied());
+        for in_layer in bad_blocks.chunk_by(|a, b| a.0 == b.0) {
+            let layer = in_layer[0].0;
+            let Some(owner) = disk.live_owner(layer) else { continue };
+            let entry = disk.table.get(layer);
+            let until = overwrites(disk, entry.replica, entry.extent.into(), layer);
+            reports.entry(owner.branch).or_default().runs.extend(in_layer.iter().map(|&(_, block)| BadRun {
+                chunk: owner.chunk,
+                blocks: BlockRange::new(entry.chunk_block(block), 1),
+                from: entry.generation,
+                until: until[block as usize],
+            }));
+        }
+        for (branch, query) in &self.queries {
+            if query.unread.is_empty() && self.reading != Some(*branch) {
+                let report = reports.entry(*branch).or_default();
+                report.answers = Some(query.digest);
+                report.runs.extend(inherited_runs(disk, *branch, &query.inherited));
+            }
+        }
+        for report in reports.values_mut() {
+            report.runs.sort();
+            report.runs.dedup_by(|next, run| join(run, next));
+        }
+        reports
+    }
+}
+
+/// Returns the replica that contains the run, if this drive has it and the run is valid.
+fn replica_of(disk: &Disk, branch: BranchId, run: &BadRun) -> Option<ReplicaIndex> {
+    let replica = disk.records.replica_index(branch, run.chunk)?;
+    let is_valid = run.blocks.count <= BadRun::BLOCKS_MAX && disk.check_range(replica, run.blocks).is_ok();
+    is_valid.then_some(replica)
+}
+
+fn read_job(disk: &Disk, branch: BranchId, run: &BadRun) -> Option<ReadJob> {
+    let replica = replica_of(disk, branch, run)?;
+    // A merge may have moved the blocks to a later generation, but not beyond the next view.
+    let view = disk.records.branch_of(replica).retained.at_or_above(run.from).map_or(View::Head, View::At);
+    let resolve = |block| {
+        let found = disk.lookup(replica, block, view);
+        // A drive can take seconds for each unreadable sector.
+        let is_known = disk.bad_blocks.contains_key(&(found.layer, block % BLOCKS_PER_EXTENT));
+        if is_known { ResolvedBlock::ABSENT } else { found }
+    };
+    let blocks = (run.blocks.first..run.blocks.end()).map(resolve).collect();
+    Some(ReadJob::new(Purpose::Damage, run.blocks.first, blocks))
+}
+
+/// Returns for each block of an extent the oldest generation above `base` that has written it, or [`BadRun::CURRENT`].
+/// [`LayerId::NONE`] stands for the parent.
+fn overwrites(
+    disk: &Disk,
+    replica: ReplicaIndex,
+    extent: u32,
+    base: LayerId,
+) -> [Generation; BLOCKS_PER_EXTENT as usize] {
+    let mut oldest = [BadRun::CURRENT; BLOCKS_PER_EXTENT as usize];
+    for (_, entry) in disk.table.walk(disk.newest(replica, extent)).take_while(|(layer, _)| *layer != base) {
+        for block in blocks_in(entry.states.present_mask()) {
+            oldest[block as usize] = entry.generation;
+        }
+    }
+    oldest
+}
+
+/// Returns the views in which the branch reads these lost blocks of its parent.
+fn inherited_runs(disk: &Disk, branch: BranchId, lost: &[BadRun]) -> Vec<BadRun> {
+    let mut runs: Vec<BadRun> = Vec::new();
+    for run in lost {
+        let Some(replica) = replica_of(disk, branch, run) else { continue };
+        for extent in run.blocks.first / BLOCKS_PER_EXTENT..run.blocks.end().div_ceil(BLOCKS_PER_EXTENT) {
+            for (block, until) in
+                (extent * BLOCKS_PER_EXTENT..).zip(overwrites(disk, replica, extent, LayerId::NONE))
+            {
+                let next = BadRun { blocks: BlockRange::new(block, 1), until, ..*run };
+                // No view precedes the first generation.
+                let is_read = until > Generation::FIRST && run.overlap(&next).is_some();
+                if is_read && !runs.last_mut().is_some_and(|last| join(last, &next)) {
+                    runs.push(next);
+                }
+            }
+        }
+    }
+    BadRun::truncate(&mut runs, INHERITED_RUNS_MAX);
+    runs
+}
+
+/// Extends `run` by `next`. Returns false if they cannot form one run.
+fn join(run: &mut BadRun, next: &BadRun) -> bool {
+    let count = run.blocks.count + next.blocks.count;
+    let continues = *next == BadRun { blocks: BlockRange::new(run.blocks.end(), next.blocks.count), ..*run };
+    if !continues || count > BadRun::BLOCKS_MAX {
+        return false;
+    }
+    run.blocks.count = count;
+    true
+}
