@@ -6,6 +6,7 @@ use crate::prelude::*;
 use crate::runtime::block_on;
 use crate::transfer;
 use crate::values::{self, SnapshotName};
+use std::collections::{BTreeMap, VecDeque};
 
 /// The timeout of a request that seals a generation. Such a request may have to wait for an earlier seal, for
 /// a session to open, and for a leader election.
@@ -165,7 +166,7 @@ pub struct Create {
     /// Name of the snapshots of the selected volumes. With `--all`, it defaults to emergency- and the time.
     #[arg(long, value_name = "SNAPSHOT", required_unless_present_any = ["names", "all"], conflicts_with = "names")]
     name: Option<String>,
-    /// Take all snapshots atomically at the same point in time, instead of one after another.
+    /// Take all snapshots atomically at the same point in time. Without this, only those of one guest's disks are.
     #[arg(long)]
     group: bool,
     /// Label to set on the snapshots. Repeat for each one.
@@ -181,6 +182,21 @@ pub fn time_suffix() -> String {
     let (now, digits) =
         (now_ms(), |text: &str| text.chars().filter(char::is_ascii_digit).collect::<String>());
     format!("{}-{}", digits(&format_date(now)[..10]), digits(&time_of_day(now)))
+}
+
+/// Divides new snapshots into those that share their name and their volume's rewind group. The groups are in the order
+/// of their first members.
+fn by_guest(names: &[SnapshotName], volumes: &[v1::VolumeSummary]) -> Vec<Vec<SnapshotName>> {
+    let grouped = volumes.iter().filter(|volume| !volume.rewind_group.is_empty());
+    let group_of = BTreeMap::from_iter(grouped.map(|volume| (&volume.name, &volume.rewind_group)));
+    let mut first_members = BTreeMap::new();
+    let mut groups = BTreeMap::<usize, Vec<SnapshotName>>::new();
+    for (index, name) in names.iter().enumerate() {
+        let key = (group_of.get(&name.volume).ok_or(index), &name.snapshot);
+        let first = *first_members.entry(key).or_insert(index);
+        groups.entry(first).or_default().push(name.clone());
+    }
+    groups.into_values().collect()
 }
 
 impl Create {
@@ -202,19 +218,27 @@ impl Create {
         volumes.sort_by_key(|volume| volume.unhealthy_chunks > 0);
         let change = context.change("")?.with_timeout(SEAL_TIMEOUT);
         let (mut created, mut failed, mut lines) = (Vec::new(), Vec::new(), String::new());
-        for volume in &volumes {
-            match change
-                .send(self.request(&[SnapshotName::new(&volume.name, &name)]), Rpc::create_snapshots)
-                .await
-            {
+        let names = Vec::from_iter(volumes.iter().map(|volume| SnapshotName::new(&volume.name, &name)));
+        let mut queue = VecDeque::from(by_guest(&names, &volumes));
+        let mut separated = Vec::new();
+        while let Some(names) = queue.pop_front() {
+            match change.send(self.request(&names), Rpc::create_snapshots).await {
                 Ok(response) => {
                     created.extend(
                         response.unwrap_or_default().snapshots.iter().map(|snapshot| to_json(snapshot, None)),
                     );
                 }
+                // In an emergency, disks from different instants are better than none.
+                Err(Failure { code, message, .. }) if names.len() > 1 => {
+                    let disks = Vec::from_iter(names.iter().map(|name| name.volume.clone()));
+                    lines += &format!("\n{} NOT AT ONE INSTANT: {message} ({code})", disks.join(", "));
+                    separated.extend(disks);
+                    queue.extend(names.into_iter().map(|name| vec![name]));
+                }
                 Err(Failure { code, message, .. }) => {
-                    lines += &format!("\n{} FAILED: {message} ({code})", volume.name);
-                    failed.push(json!({"volume": volume.name, "code": code.to_string(), "message": message}));
+                    let volume = &names[0].volume;
+                    lines += &format!("\n{volume} FAILED: {message} ({code})");
+                    failed.push(json!({"volume": volume, "code": code.to_string(), "message": message}));
                 }
             }
         }
@@ -223,7 +247,8 @@ impl Create {
             volumes.len() - failed.len(),
             count(volumes.len(), "volume")
         );
-        let (is_complete, json) = (failed.is_empty(), json!({"snapshots": created, "failed": failed}));
+        let is_complete = failed.is_empty() && separated.is_empty();
+        let json = json!({"snapshots": created, "failed": failed, "not_at_one_instant": separated});
         let output = match context.dry_run {
             true => Output::dry_run(&format!("create {object}{lines}")),
             false => Output::new("snapshot.create/1", json, format!("Created {object}{lines}")),
@@ -239,12 +264,19 @@ impl Create {
             let volumes = self.selection.names(context).await?;
             self.names = volumes.iter().map(|volume| SnapshotName::new(volume, name)).collect();
         }
+        let groups = if self.group || self.names.len() == 1 {
+            vec![self.names.clone()]
+        } else {
+            by_guest(&self.names, &self.selection.volumes(context).await?)
+        };
+        // A failure lists the snapshots before it as created.
+        self.names = groups.concat();
         let object = describe(&self.names) + &text_if(self.group, " as a group");
         let change = context.change(&format!("create {object}"))?.with_timeout(SEAL_TIMEOUT);
         let start = Instant::now();
         let mut created = Vec::new();
         // The snapshots in one request form a group.
-        for names in self.names.chunks(if self.group { self.names.len() } else { 1 }) {
+        for names in &groups {
             let result = change.send(self.request(names), Rpc::create_snapshots).await;
             let failed = |error| change.failed_after(&self.names[..created.len()], error);
             let snapshots = result.map_err(failed)?.unwrap_or_default().snapshots;

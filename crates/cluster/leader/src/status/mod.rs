@@ -621,6 +621,9 @@ pub(crate) fn volume_line(state: &MetaState, id: VolumeId) -> v1::VolumeSummary 
         hold: hold(state, id),
         pool: state.placement(id).pool,
         in_use: state.check_unused(id, Part::Contents).is_err(),
+        rewind_group: state.rewind_group(id).map_or_else(String::new, |(project, owner, name)| {
+            [project.unwrap_or_default(), owner.unwrap_or_default(), name].join("/")
+        }),
         usage: Some(v1::VolumeUse {
             created_ms: volume.created_ms,
             last_used_ms: activity.last_used_ms,

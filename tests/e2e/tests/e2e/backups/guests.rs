@@ -54,3 +54,19 @@ fn a_policy_backs_up_each_guest_at_one_instant() -> Result<()> {
     clients.into_iter().for_each(Client::disconnect);
     cluster.destroy()
 }
+
+#[test]
+fn a_snapshot_of_several_volumes_keeps_each_guest_together_or_says_so() -> Result<()> {
+    let cluster = Host::shared()?.cluster(1).start()?;
+    let disks = ["vm-1-disk-0", "vm-2-disk-0", "vm-1-disk-1"];
+    disks.iter().try_for_each(|disk| cluster.create_volume(disk, "1MiB"))?;
+    for arguments in ["--all", "vm-1-disk-0@s vm-2-disk-0@s vm-1-disk-1@s"] {
+        let created = cluster.json(&format!("snapshot create {arguments}"))?;
+        assert_eq!(created.uint("snapshots/0/group")?, created.uint("snapshots/1/group")?);
+        assert!(created["snapshots"][2]["group"].is_null());
+    }
+    cluster.ctl("snapshot create vm-1-disk-0@taken")?;
+    let output = cluster.command("snapshot create --all --name taken").outcome()?.text();
+    ensure!(output.contains("2 of 3") && output.contains("vm-1-disk-1 NOT AT ONE INSTANT"), "{output}");
+    cluster.destroy()
+}
