@@ -13,12 +13,10 @@
 mod fds;
 mod op;
 mod pairing;
-mod setup;
 pub mod tag;
 
 pub use fds::Fd;
 pub use op::{Errno, Outcome, Outgoing, UblkCommand};
-pub use setup::RingError;
 
 use io_uring::{IoUring, squeue, types};
 use op::{Operation, Step};
@@ -91,15 +89,8 @@ impl<T: Send> Ring<T> {
     ///
     /// # Errors
     /// Fails if io_uring is unavailable, forbidden or too old.
-    pub fn new() -> Result<Ring<T>, RingError> {
-        Ring::build(setup::build, setup::disabled_sysctl)
-    }
-
-    fn build(
-        build: impl FnOnce() -> io::Result<IoUring>,
-        disabled_sysctl: impl FnOnce() -> Option<u32>,
-    ) -> Result<Ring<T>, RingError> {
-        let uring = build().map_err(|e| setup::explain(e, disabled_sysctl()))?;
+    pub fn new() -> Result<Ring<T>, requirements::Unmet> {
+        let uring = requirements::ring::create()?;
         let fds = fds::Fds::default();
         Ok(Ring {
             uring,

@@ -296,8 +296,22 @@ fn idle_ring_sleeps_until_a_timeout_or_an_event() {
 }
 
 #[test]
-fn failed_setup_reports_the_cause() {
-    let refused = || Err(io::Error::from_raw_os_error(libc::EPERM));
-    let Err(e) = Ring::<u32>::build(refused, || Some(2)) else { panic!("setup must fail") };
-    assert!(e.to_string().contains("sysctl kernel.io_uring_disabled=0"), "{e}");
+fn setup_errors_name_their_cause_and_remedy() {
+    use requirements::ring::{Restrictions, explain};
+    let none = Restrictions { is_disabled: false, is_filtered: false };
+    let disabled = Restrictions { is_disabled: true, ..none };
+    let filtered = Restrictions { is_filtered: true, ..none };
+    for (errno, restrictions, words) in [
+        (libc::ENOSYS, none, "Linux 6.1 or newer with CONFIG_IO_URING"),
+        (libc::ENOSYS, filtered, "seccomp=unconfined"),
+        (libc::EPERM, filtered, "seccomp=unconfined"),
+        (libc::EPERM, disabled, "sysctl kernel.io_uring_disabled=0"),
+        (libc::EACCES, none, "SELinux"),
+        (libc::EINVAL, filtered, "too old"),
+        (libc::ENOMEM, filtered, "RLIMIT_MEMLOCK"),
+        (libc::EMFILE, none, "Too many open files"),
+    ] {
+        let text = explain(&io::Error::from_raw_os_error(errno), restrictions).to_string();
+        assert!(text.contains(words), "{errno}: {text}");
+    }
 }
