@@ -49,6 +49,8 @@ pub enum DevError {
     Format { path: PathBuf, stderr: String },
     #[error("{0} is damaged")]
     Damaged(PathBuf),
+    #[error("{}", .0.problem)]
+    Unsuitable(#[from] requirements::Unmet),
     #[error(transparent)]
     Control(#[from] ControlError),
 }

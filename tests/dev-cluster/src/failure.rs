@@ -50,6 +50,7 @@ impl From<DevError> for Failure {
             DevError::Damaged(path) => new(ErrorCode::DEV_DAMAGED)
                 .cause("it was edited or only partly written")
                 .fix(format!("inspect {}", path.display())),
+            DevError::Unsuitable(unmet) => new(ErrorCode::DEV_UNSUITABLE).fix(unmet.remedy),
             DevError::Control(error) => error.into(),
         }
     }

@@ -49,7 +49,7 @@ impl Options {
 ///
 /// # Errors
 ///
-/// Fails if the directory is unsuitable, or `options` contradict an existing cluster.
+/// Fails if the machine or the directory is unsuitable, or `options` contradict an existing cluster.
 pub fn check_up(cluster: &DevCluster, options: &Options) -> Result<Option<ClusterInfo>> {
     let info = match cluster.info() {
         Err(DevError::NoCluster(_)) => {
@@ -63,6 +63,8 @@ pub fn check_up(cluster: &DevCluster, options: &Options) -> Result<Option<Cluste
     {
         return Err(DevError::SizeMismatch { nodes, drive_size });
     }
+    // The nodes may be running, and then have their rings already.
+    requirements::ring::check(1)?;
     Ok(Some(info))
 }
 
@@ -110,8 +112,10 @@ fn check_preconditions(cluster: &DevCluster, nodes: u32, drive_size: u64) -> Res
         return Err(DevError::NotEmpty(dir.into()));
     }
     let existing = dir.ancestors().find(|ancestor| ancestor.is_dir()).unwrap_or(Path::new("/"));
-    let stat = rustix::fs::statvfs(existing).map_err(|errno| io_error(existing)(errno.into()))?;
-    let free = stat.f_bavail.saturating_mul(stat.f_frsize);
+    let scratch = tempfile::tempfile_in(existing).map_err(io_error(existing))?;
+    requirements::direct_io(&scratch, existing, "choose another --dir")?;
+    requirements::ring::check(nodes)?;
+    let free = requirements::free_bytes(existing).map_err(io_error(existing))?;
     // The drives are sparse files, but formatting fills their journals with zeroes.
     let journal = (drive_size / JOURNAL_DIVISOR).clamp(JOURNAL_MIN, JOURNAL_MAX);
     let needed = SPARE_BYTES + u64::from(nodes) * journal;

@@ -22,8 +22,8 @@ const CLUSTER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Measure this host's devices and its network paths to the other nodes.
 ///
 /// The command warns of a device below 100 GB, 1,000 IOPS or 100 MB/s or without power-loss protection, of a round
-/// trip above 2 ms, and of a path that drops packets of the full MTU. It takes a few seconds per device, and needs no
-/// cluster.
+/// trip above 2 ms, of a path that drops packets of the full MTU, and if io_uring is unavailable. It takes a few
+/// seconds per device, and needs no cluster.
 ///
 /// Writes are measured only on a device that is empty and not in use, in a region of 256 MiB that is zeroed again
 /// afterwards. Any other device that you name is only read.
@@ -50,6 +50,9 @@ impl Preflight {
         let action = format!("measure {} and [{}]", count(peers.len(), "peer"), list(&paths));
         if let Some(preview) = context.preview(&action) {
             return Ok(preview);
+        }
+        if let Err(unmet) = requirements::ring::check(1) {
+            report.warnings.push(unmet.to_string());
         }
         for device in &devices {
             report.measure_device(device);

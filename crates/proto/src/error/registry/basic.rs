@@ -533,6 +533,11 @@ error_codes! {
     /// cluster.
     DEV_INCOMPLETE = 1964, STATE, "Development cluster is incomplete"
 
+    /// A local cluster needs Linux 6.1 or newer, permission to use io_uring, a directory that supports
+    /// `O_DIRECT`, and enough space and memory. The message names what is missing. Docker and Podman
+    /// block io_uring unless the container is started with `--security-opt seccomp=unconfined`.
+    DEV_UNSUITABLE = 1965, PRECONDITION, "Machine cannot run a local cluster"
+
     /// This blockd already has the drive open, or something else holds it, such as another blockd, a
     /// mounted file system or LVM. Release it, or choose another device. To make this node close one of
     /// its drives, run `blockctl drive remove DRIVE`.

@@ -1,9 +1,10 @@
-//! An interrupted `blockctl dev up` leaves neither processes nor files behind.
+//! What `blockctl dev up` says and leaves behind when it is interrupted, is refused or fails.
 
 use anyhow::{Result, ensure};
-use e2e::{Host, Run, eventually, wait_until};
+use e2e::{Host, Run, binaries, eventually, wait_until};
 use rustix::process::Signal;
 use std::path::Path;
+use std::process::Command;
 
 #[test]
 fn interrupted_dev_up_leaves_nothing_behind() -> Result<()> {
@@ -29,6 +30,22 @@ fn interrupted_dev_up_leaves_nothing_behind() -> Result<()> {
         assert!(!dir.exists(), "{} is left", dir.display());
         // Orphaned daemons may take a moment to disappear.
         eventually(if killed { 10 } else { 0 }, || ensure_no_process_uses(&dir))?;
+    }
+    Ok(())
+}
+
+#[test]
+fn blocked_io_uring_is_refused_with_the_option_for_the_container() -> Result<()> {
+    let host = Host::shared()?;
+    let dir = tempfile::tempdir()?;
+    let filter = dir.path().join("no-io-uring");
+    binaries::compile_instrument("no-io-uring", "", &filter)?;
+    for (engine, args) in [("docker", "--dir c dev up"), ("podman", "--dir c dev up")] {
+        let mut blockctl = Command::new(&filter);
+        blockctl.arg(engine).arg(host.bin_dir().join("blockctl")).words(args);
+        let outcome = blockctl.current_dir(&dir).env("TMPDIR", dir.path()).outcome()?;
+        outcome.error_code("E1965")?.mentions(&["io_uring", "--security-opt seccomp=unconfined"])?;
+        assert_eq!(dir.path().read_dir()?.count(), 1, "`{args}` has left files");
     }
     Ok(())
 }
