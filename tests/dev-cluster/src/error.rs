@@ -51,6 +51,8 @@ pub enum DevError {
     Damaged(PathBuf),
     #[error("{}", .0.problem)]
     Unsuitable(#[from] requirements::Unmet),
+    #[error("{error}")]
+    Creation { dir: PathBuf, error: Box<DevError> },
     #[error(transparent)]
     Control(#[from] ControlError),
 }

@@ -16,7 +16,7 @@ impl From<DevError> for Failure {
                 .cause("cluster.json does not exist")
                 .fix(format!("blockctl --dir {} dev up", dir.display())),
             DevError::Incomplete(dir) => new(ErrorCode::DEV_INCOMPLETE)
-                .cause("another dev up is still creating it, or was killed")
+                .cause("another dev up is still creating it, has failed, or was killed")
                 .fix(format!("blockctl --dir {} dev down --wipe", dir.display())),
             DevError::NotEmpty(_) => new(ErrorCode::DEV_NOT_EMPTY).fix("use a new or empty --dir"),
             DevError::SocketPathTooLong { .. } => {
@@ -51,6 +51,9 @@ impl From<DevError> for Failure {
                 .cause("it was edited or only partly written")
                 .fix(format!("inspect {}", path.display())),
             DevError::Unsuitable(unmet) => new(ErrorCode::DEV_UNSUITABLE).fix(unmet.remedy),
+            DevError::Creation { dir, error } => {
+                Failure::from(*error).cause(format!("the daemons' logs are kept as {}/*/log", dir.display()))
+            }
             DevError::Control(error) => error.into(),
         }
     }

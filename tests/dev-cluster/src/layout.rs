@@ -86,6 +86,8 @@ impl fmt::Display for Daemon {
 #[derive(Serialize, Deserialize)]
 pub(super) struct CreationMarker {
     pub nodes: u32,
+    /// Whether the cluster was given up, so that only its logs remain.
+    pub failed: bool,
 }
 
 /// The contents of `cluster.json`.
@@ -243,6 +245,11 @@ impl DevCluster {
         read_json(self.marker_file())
     }
 
+    /// Returns the number of nodes of a failed cluster of which only the logs remain, if there is one.
+    pub(super) fn failed_nodes(&self) -> Result<Option<u32>> {
+        Ok(self.creation_marker()?.filter(|marker| marker.failed).map(|marker| marker.nodes))
+    }
+
     /// Returns the address of a metad, or `None` if it has never started. The kernel chooses the port, and
     /// the metad records it in its state directory.
     ///
@@ -271,6 +278,17 @@ impl DevCluster {
         if len > SOCKET_PATH_MAX { Err(DevError::SocketPathTooLong { path, len }) } else { Ok(()) }
     }
 
+    /// Deletes the drives, the daemons' state and the token of a cluster with `nodes` nodes. The logs and the
+    /// configuration files stay.
+    pub(super) fn remove_data(&self, nodes: u32) -> Result<()> {
+        for daemon in Daemon::all(nodes) {
+            remove(&self.daemon_dir(daemon).join("state"))?;
+        }
+        (1..=nodes).try_for_each(|node| remove(&self.drive(node)))?;
+        remove(&self.token_file())?;
+        remove(&self.info_file())
+    }
+
     /// Deletes the files that `dev up` creates for `nodes` nodes, the key file, and no others. The files that
     /// identify the cluster go last, so a deletion that fails or is interrupted can be repeated.
     pub(super) fn remove_files(&self, nodes: u32) -> Result<()> {
@@ -285,13 +303,18 @@ impl DevCluster {
             self.marker_file(),
             self.info_file(),
         ]) {
-            let result =
-                if path.is_dir() { std::fs::remove_dir_all(&path) } else { std::fs::remove_file(&path) };
-            if result.as_ref().is_err_and(|error| error.kind() != std::io::ErrorKind::NotFound) {
-                return result.map_err(io_error(path));
-            }
+            remove(&path)?;
         }
         Ok(())
+    }
+}
+
+/// Deletes a file or a directory, if it exists.
+fn remove(path: &Path) -> Result<()> {
+    let result = if path.is_dir() { std::fs::remove_dir_all(path) } else { std::fs::remove_file(path) };
+    match result {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
+        result => result.map_err(io_error(path)),
     }
 }
 

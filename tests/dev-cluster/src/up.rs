@@ -1,7 +1,7 @@
 //! `dev up`: creates a cluster in an empty directory, or restarts an existing one.
 //!
-//! Creation either completes or leaves nothing behind. Errors and Ctrl-C drop the [`Creation`], which cleans
-//! up. After SIGKILL, the marker file lets `dev down --wipe` do so.
+//! A creation that fails keeps its logs, until the next `dev up` or `dev down --wipe`. Ctrl-C drops the
+//! [`Creation`], which then removes everything. After SIGKILL, the marker file lets `dev down --wipe` do so.
 
 use crate::dashboard::ensure_token;
 use crate::error::{DevError, Result, io_error};
@@ -14,6 +14,7 @@ use proto::limits::{JOURNAL_DIVISOR, JOURNAL_MAX, JOURNAL_MIN};
 use std::fs::DirBuilder;
 use std::io::Write;
 use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
@@ -51,12 +52,14 @@ impl Options {
 ///
 /// Fails if the machine or the directory is unsuitable, or `options` contradict an existing cluster.
 pub fn check_up(cluster: &DevCluster, options: &Options) -> Result<Option<ClusterInfo>> {
-    let info = match cluster.info() {
-        Err(DevError::NoCluster(_)) => {
-            let (nodes, drive_size) = options.for_new_cluster();
-            return check_preconditions(cluster, nodes, drive_size).map(|()| None);
-        }
-        result => result?,
+    let existing = match cluster.info() {
+        Err(DevError::NoCluster(_)) => None,
+        Err(DevError::Incomplete(_)) if cluster.failed_nodes()?.is_some() => None,
+        result => Some(result?),
+    };
+    let Some(info) = existing else {
+        let (nodes, drive_size) = options.for_new_cluster();
+        return check_preconditions(cluster, nodes, drive_size).map(|()| None);
     };
     let ClusterInfo { nodes, drive_size, .. } = info;
     if options.nodes.is_some_and(|n| n != nodes) || options.drive_size.is_some_and(|size| size != drive_size)
@@ -73,11 +76,15 @@ pub fn check_up(cluster: &DevCluster, options: &Options) -> Result<Option<Cluste
 /// # Errors
 ///
 /// Fails if the directory is unsuitable, `options` contradict an existing cluster, or a daemon does not
-/// start. A cluster that this call began to create is then removed.
+/// start. A cluster that this call began to create is then removed, except for its logs.
 pub async fn up(cluster: &DevCluster, options: &Options) -> Result<ClusterInfo> {
     let Some(info) = check_up(cluster, options)? else {
         let (nodes, drive_size) = options.for_new_cluster();
-        return Creation::begin(cluster, nodes)?.run(drive_size, options).await;
+        let mut creation = Creation::begin(cluster, nodes)?;
+        let result = creation.run(drive_size, options).await;
+        creation.stage = if result.is_ok() { Stage::Complete } else { Stage::Failed };
+        return result
+            .map_err(|error| DevError::Creation { dir: cluster.path().into(), error: error.into() });
     };
     if let Some(shards) = options.shards {
         (1..=info.nodes).try_for_each(|node| set_shards(cluster, node, shards))?;
@@ -108,7 +115,8 @@ fn check_preconditions(cluster: &DevCluster, nodes: u32, drive_size: u64) -> Res
         sibling_program(program)?;
     }
     let dir = cluster.path();
-    if std::fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some()) {
+    let has_files = std::fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some());
+    if has_files && cluster.failed_nodes()?.is_none() {
         return Err(DevError::NotEmpty(dir.into()));
     }
     let existing = dir.ancestors().find(|ancestor| ancestor.is_dir()).unwrap_or(Path::new("/"));
@@ -122,8 +130,22 @@ fn check_preconditions(cluster: &DevCluster, nodes: u32, drive_size: u64) -> Res
     if free < needed { Err(DevError::NoSpace { path: existing.into(), free, needed }) } else { Ok(()) }
 }
 
+/// Deletes the data of a cluster whose daemons have exited, and lets the next `dev up` use its directory.
+fn keep_only_logs(cluster: &DevCluster, nodes: u32) -> Result<()> {
+    // The data goes first, because the cause of the failure may be a full file system.
+    cluster.remove_data(nodes)?;
+    write_json(&cluster.marker_file(), &CreationMarker { nodes, failed: true })
+}
+
+#[derive(PartialEq)]
+enum Stage {
+    Running,
+    Failed,
+    Complete,
+}
+
 /// A cluster that is being created. Dropping it before it is complete kills its processes and deletes its
-/// files.
+/// files, except for the logs of a failure.
 struct Creation<'a> {
     cluster: &'a DevCluster,
     nodes: u32,
@@ -131,16 +153,20 @@ struct Creation<'a> {
     spawned: Vec<Spawned>,
     /// The running `blockd format` processes, each with the ID of its node.
     formatters: Vec<(u32, Child)>,
-    complete: bool,
+    stage: Stage,
 }
 
 impl Drop for Creation<'_> {
     fn drop(&mut self) {
-        if self.complete {
+        if self.stage == Stage::Complete {
             return;
         }
         self.formatters.iter_mut().for_each(|(_, child)| kill_child(child));
         self.spawned.iter_mut().for_each(|spawned| kill_child(&mut spawned.child));
+        if self.stage == Stage::Failed {
+            let _ = keep_only_logs(self.cluster, self.nodes);
+            return;
+        }
         let _ = self.cluster.remove_files(self.nodes);
         if !self.dir_existed {
             let _ = std::fs::remove_dir(self.cluster.path());
@@ -152,18 +178,21 @@ impl<'a> Creation<'a> {
     /// Creates the directory and the marker file.
     fn begin(cluster: &'a DevCluster, nodes: u32) -> Result<Creation<'a>> {
         let dir_existed = cluster.path().exists();
-        write_json(&cluster.marker_file(), &CreationMarker { nodes })?;
+        if let Some(earlier_nodes) = cluster.failed_nodes()? {
+            cluster.remove_files(earlier_nodes)?;
+        }
+        write_json(&cluster.marker_file(), &CreationMarker { nodes, failed: false })?;
         Ok(Creation {
             cluster,
             nodes,
             dir_existed,
             spawned: Vec::new(),
             formatters: Vec::new(),
-            complete: false,
+            stage: Stage::Running,
         })
     }
 
-    async fn run(mut self, drive_size: u64, options: &Options) -> Result<ClusterInfo> {
+    async fn run(&mut self, drive_size: u64, options: &Options) -> Result<ClusterInfo> {
         let (cluster, settings) = (self.cluster, &options.settings);
         for metad in Daemon::metads() {
             write_durably(&cluster.config(metad), &metad_config(metad.number))?;
@@ -201,7 +230,6 @@ impl<'a> Creation<'a> {
         let info = ClusterInfo { nodes: self.nodes, drive_size, cluster: cluster_id };
         write_json(&cluster.info_file(), &info)?;
         // The cluster exists from here on. A marker file that remains beside `cluster.json` is ignored.
-        self.complete = true;
         let _ = std::fs::remove_file(cluster.marker_file());
         Ok(info)
     }
@@ -282,6 +310,8 @@ fn spawn_formatter(
     command.arg("format").arg(cluster.drive(node)).args(["--cluster", cluster_id]);
     command.args(["--node", &node.to_string(), "--size", &size.to_string()]);
     command.args(slices.map(|count| format!("--slices={count}")));
+    // If Ctrl-C reached the formatter, its exit would look like a failure.
+    command.process_group(0);
     command
         .stdin(Stdio::null())
         .stdout(Stdio::null())

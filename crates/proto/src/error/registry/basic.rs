@@ -528,8 +528,8 @@ error_codes! {
     /// cluster, stop its processes and delete the directory.
     DEV_DAMAGED = 1963, FAILURE, "Development cluster file is damaged"
 
-    /// Another `blockctl dev up` is still creating the cluster, or was killed with SIGKILL before it
-    /// could clean up. `blockctl dev down --wipe` stops the remaining processes and deletes the
+    /// Another `blockctl dev up` is still creating the cluster, has failed and kept its logs, or was
+    /// killed with SIGKILL. `blockctl dev down --wipe` stops the remaining processes and deletes the
     /// cluster.
     DEV_INCOMPLETE = 1964, STATE, "Development cluster is incomplete"
 

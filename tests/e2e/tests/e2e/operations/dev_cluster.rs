@@ -50,7 +50,40 @@ fn blocked_io_uring_is_refused_with_the_option_for_the_container() -> Result<()>
     Ok(())
 }
 
-fn ensure_no_process_uses(dir: &Path) -> Result<()> {
+/// Returns programs whose blockd formats drives, but runs the shell command `prelude` before it starts as a daemon.
+pub fn with_blockd_prelude(host: &Host, prelude: &str) -> Result<tempfile::TempDir> {
+    let dir = tempfile::tempdir()?;
+    let blockd = host.bin_dir().join("blockd");
+    let wrapper =
+        format!("#!/bin/sh\n[ $1 = format ] || {{ {prelude}; }}\nexec '{}' \"$@\"", blockd.display());
+    // A file that this process has open for writing could be inherited by another test's child and be busy.
+    let script = r#"cp "$0/blockctl" .; ln -s "$0/metad" .; printf %s "$1" >blockd; chmod +x blockd"#;
+    Command::new("sh").current_dir(&dir).args(["-ec", script]).arg(host.bin_dir()).arg(wrapper).run()?;
+    Ok(dir)
+}
+
+#[test]
+fn failed_dev_up_keeps_the_log_that_it_names_and_can_be_repeated() -> Result<()> {
+    let host = Host::shared()?;
+    let broken = with_blockd_prelude(&host, "echo out of order; exit 1")?;
+    let parent = tempfile::tempdir()?;
+    let dir = parent.path().join("c");
+    let blockctl = |host: &Host, args| host.command("blockctl").arg("--dir").arg(&dir).words(args).outcome();
+    let up = "dev up --nodes 1 --drive-size 256MiB";
+
+    let log = dir.join("n1/log");
+    blockctl(&host.with_binaries(broken.path()), up)?.mentions(&[&format!("fix: less {}", log.display())])?;
+    assert_eq!(std::fs::read_to_string(log)?, "out of order\n");
+    assert!(!dir.join("n1/drive0").exists());
+    ensure_no_process_uses(&dir)?;
+
+    blockctl(&host, up)?.success()?;
+    blockctl(&host, "dev down --wipe --yes")?.success()?;
+    assert!(!dir.exists());
+    Ok(())
+}
+
+pub fn ensure_no_process_uses(dir: &Path) -> Result<()> {
     for process in std::fs::read_dir("/proc")? {
         // The process may exit at any time.
         let command_line = std::fs::read(process?.path().join("cmdline")).unwrap_or_default();
