@@ -4,7 +4,6 @@
 //! cargo and runs them through the [`e2e`] library. Each larger task has a module of the same name.
 
 mod bench;
-mod demo;
 mod fuzz;
 mod image;
 mod manual;
@@ -14,10 +13,11 @@ mod release;
 mod tools;
 mod verify;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use clap::Parser;
 use e2e::{Run, binaries};
-use std::process::ExitCode;
+use std::os::unix::process::CommandExt;
+use std::process::{Command, ExitCode};
 
 /// From this many seeds on, link-time optimization saves more time than it costs.
 const LTO_MIN_SEEDS: u64 = 3_000;
@@ -37,10 +37,9 @@ enum Task {
     /// machine. They install what they need with apt-get and from conda-forge, and keep their results and logs in
     /// target/verify. If BLOCKD_BIN_DIR is set, they test the programs in that directory and save no results.
     Verify(verify::Options),
-    /// Start a local cluster, kill a node under load and show that no write is lost
+    /// Build blockd and run `blockctl demo`: a node failure, a snapshot, a clone and a rollback
     ///
-    /// On a terminal the cluster then keeps running, for you to try, until you press Ctrl-C. It is created in
-    /// TMPDIR, which needs 2 GiB of free space.
+    /// On a terminal the cluster then keeps running, for you to try, until you press Ctrl-C. It is created in TMPDIR.
     Demo,
     /// Build optimized binaries for installation and print their directory
     Dist,
@@ -90,11 +89,19 @@ fn main() -> ExitCode {
     }
 }
 
+fn demo() -> Result<()> {
+    eprintln!("Building blockd. The first build takes several minutes.");
+    let blockctl = binaries::minimal()?.join("blockctl");
+    // The demo replaces this process, so that after Ctrl-C the shell waits for its cleanup.
+    let error = Command::new(&blockctl).arg("demo").exec();
+    Err(error).with_context(|| format!("cannot run {}", blockctl.display()))
+}
+
 fn run(task: Task) -> Result<()> {
     std::env::set_current_dir(binaries::workspace_root())?;
     match task {
         Task::Verify(options) => verify::run(&options),
-        Task::Demo => demo::run(),
+        Task::Demo => demo(),
         Task::Dist => binaries::build_dist().map(|dir| println!("{}", dir.display())),
         Task::Package(options) => package::run(&options),
         Task::Image(options) => image::build(&options).map(|archive| println!("{}", archive.display())),

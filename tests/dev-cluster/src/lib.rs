@@ -19,4 +19,4 @@ pub use error::DevError;
 pub use layout::{ClusterInfo, Daemon, DevCluster, Role};
 pub use lifecycle::{check_down, down, kill, resolve, start};
 pub use process::{Process, ProcessState, Signal, sibling_program};
-pub use up::{DEFAULT_NODES, Options, add_backup_daemons, check_up, up};
+pub use up::{DEFAULT_NODES, Options, abandon, add_backup_daemons, check_up, up};

@@ -6,8 +6,8 @@
 use crate::dashboard::ensure_token;
 use crate::error::{DevError, Result, io_error};
 use crate::layout::{ClusterInfo, CreationMarker, Daemon, DevCluster, Role};
-use crate::lifecycle::{POLL_INTERVAL, READY_TIMEOUT, start, wait_for_metads, wait_for_nodes};
-use crate::process::{Spawned, kill_child, sibling_program};
+use crate::lifecycle::{POLL_INTERVAL, READY_TIMEOUT, kill, start, wait_for_metads, wait_for_nodes};
+use crate::process::{Signal, Spawned, kill_child, sibling_program};
 use api::v1;
 use client::control::{Control, LocalRpc, Rpc, call_local, request_id};
 use proto::limits::{JOURNAL_DIVISOR, JOURNAL_MAX, JOURNAL_MIN};
@@ -128,6 +128,16 @@ fn check_preconditions(cluster: &DevCluster, nodes: u32, drive_size: u64) -> Res
     let journal = (drive_size / JOURNAL_DIVISOR).clamp(JOURNAL_MIN, JOURNAL_MAX);
     let needed = SPARE_BYTES + u64::from(nodes) * journal;
     if free < needed { Err(DevError::NoSpace { path: existing.into(), free, needed }) } else { Ok(()) }
+}
+
+/// Kills the daemons of a cluster that has failed, and deletes its data. The logs stay.
+///
+/// # Errors
+///
+/// Fails if there is no cluster, a process survives SIGKILL, or a file cannot be deleted.
+pub fn abandon(cluster: &DevCluster) -> Result<()> {
+    kill(cluster, &cluster.daemons()?, Signal::Kill)?;
+    keep_only_logs(cluster, cluster.info()?.nodes)
 }
 
 /// Deletes the data of a cluster whose daemons have exited, and lets the next `dev up` use its directory.

@@ -64,11 +64,6 @@ impl Host {
         Host::new(Host::SLOTS, binaries::optimized_with_test_tools)
     }
 
-    /// Builds only the debug binaries that a cluster consists of. For the demo.
-    pub fn minimal() -> Result<Host> {
-        Host::new(Host::SLOTS, binaries::minimal)
-    }
-
     fn new(slots: usize, build: fn() -> Result<PathBuf>) -> Result<Host> {
         let reservation = Arc::new(Reservation::acquire(slots));
         Ok(Host { bin_dir: build()?, _reservation: reservation })

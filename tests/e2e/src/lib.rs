@@ -1,6 +1,6 @@
 //! Starts real blockd clusters on this machine and drives them the way a user would.
 //!
-//! The end-to-end tests in this package, the benchmarks and the demo are built on this library. It links
+//! The end-to-end tests in this package and the benchmarks are built on this library. It links
 //! none of the daemons: it builds them with cargo, starts them with `blockctl dev up` and talks to them
 //! through `blockctl` and NBD clients.
 //!

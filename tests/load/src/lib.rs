@@ -22,5 +22,5 @@ mod tests;
 
 pub use check::{CheckError, CheckOptions, CheckReport, Finding, check};
 pub use log::LogError;
-pub use run::{LoadError, Options, Report, run};
+pub use run::{LoadError, Options, Report, run, run_while};
 pub use stamp::{BlockContent, Stamp};

@@ -167,6 +167,16 @@ struct Runner<'a> {
 /// Fails if the run cannot start or its log cannot be written. Failed requests are counted in the report
 /// instead.
 pub fn run(options: &Options) -> Result<Report, LoadError> {
+    run_while(options, &mut |_| true)
+}
+
+/// Like [`run()`], but also stops submitting writes once `proceed` returns false. `proceed` gets the counters so far,
+/// after each batch of replies, or after 100 ms without one.
+///
+/// # Errors
+///
+/// Fails like [`run()`].
+pub fn run_while(options: &Options, proceed: &mut dyn FnMut(&Report) -> bool) -> Result<Report, LoadError> {
     let client = first_connection(options)?;
     let size = client.size();
     let blocks = options.span.map_or(size, |s| s.min(size)) / BLOCK as u64;
@@ -194,7 +204,7 @@ pub fn run(options: &Options) -> Result<Report, LoadError> {
         report: Report::default(),
     };
     runner.log.append(Line::Connected);
-    runner.generate()?;
+    runner.generate(proceed)?;
     Ok(runner.finish()?)
 }
 
@@ -216,8 +226,8 @@ fn first_connection(options: &Options) -> Result<Client, LoadError> {
 }
 
 impl Runner<'_> {
-    fn generate(&mut self) -> std::io::Result<()> {
-        let end = deadline_after(self.start, self.options.run_for);
+    fn generate(&mut self, proceed: &mut dyn FnMut(&Report) -> bool) -> std::io::Result<()> {
+        let mut end = deadline_after(self.start, self.options.run_for);
         while self.report.connection_error.is_none() && (Instant::now() < end || !self.in_flight.is_empty()) {
             if Instant::now() < end {
                 self.fill_queue();
@@ -226,6 +236,9 @@ impl Runner<'_> {
             }
             self.log.sync()?;
             self.poll().or_else(|error| self.reconnect(&error))?;
+            if !proceed(&self.report) {
+                end = end.min(Instant::now());
+            }
         }
         // A run that ends normally finishes with a flush, so that all of its acknowledged writes are durable.
         if self.report.connection_error.is_none() && self.in_flight.is_empty() {
@@ -313,6 +326,7 @@ impl Runner<'_> {
                 self.log.append(Line::Acknowledged { sequence });
                 self.locked_ranges.remove(&(offset / BLOCK as u64));
                 self.latency.add(now - sent);
+                self.report.writes = self.latency.count();
                 self.report.longest_us = self.report.longest_us.max(micros(now - sent));
                 self.report.bytes += len;
             }
@@ -392,7 +406,6 @@ impl Runner<'_> {
             client.disconnect();
         }
         let report = &mut self.report;
-        report.writes = self.latency.count();
         report.elapsed_us = micros(now - self.start);
         report.p50_us = micros(self.latency.percentile(50));
         report.p99_us = micros(self.latency.percentile(99));

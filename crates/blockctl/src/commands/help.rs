@@ -10,6 +10,7 @@ pub const COMMON: &[Group] = &[
     ("Watch the cluster", "status doctor df top events job alert dashboard"),
     ("Store and protect data", "volume snapshot backup repository"),
     ("Set up and maintain", "cluster node drive proxmox user config"),
+    ("Try it out", "demo"),
 ];
 
 /// The commands that `blockctl --help-all` adds.

@@ -13,6 +13,7 @@ pub mod backup;
 pub mod cache;
 pub mod cluster;
 mod definition;
+mod demo;
 mod dev;
 mod drive;
 mod explain;
@@ -145,6 +146,7 @@ pub enum Command {
     /// Recover from the loss of the metadata, or of a volume's current replicas.
     #[command(subcommand, after_help = examples!("recovery restore-metadata metadata.backup"))]
     Recovery(recovery::Command),
+    Demo(demo::Demo),
     Load(load::Load),
     /// Run a development cluster on this machine.
     ///
@@ -220,6 +222,7 @@ impl Command {
             Command::Audit(command) => block_on(command.run(context)),
             Command::Job(command) => block_on(command.run(context)),
             Command::Recovery(command) => command.run(context),
+            Command::Demo(_) => demo::run(context),
             Command::Load(args) => args.run(context),
             Command::Dev(command) => block_on(command.run(context)),
             Command::Explain { code } => explain::explain(&code),

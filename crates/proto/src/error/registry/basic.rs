@@ -538,6 +538,10 @@ error_codes! {
     /// block io_uring unless the container is started with `--security-opt seccomp=unconfined`.
     DEV_UNSUITABLE = 1965, PRECONDITION, "Machine cannot run a local cluster"
 
+    /// A step of `blockctl demo` did not have the expected result. The demo has stopped its cluster and
+    /// kept the logs in the directory that the message names. Include them when you report the failure.
+    DEMO_FAILED = 1966, FAILURE, "The demo failed"
+
     /// This blockd already has the drive open, or something else holds it, such as another blockd, a
     /// mounted file system or LVM. Release it, or choose another device. To make this node close one of
     /// its drives, run `blockctl drive remove DRIVE`.

@@ -40,7 +40,7 @@ fn blocked_io_uring_is_refused_with_the_option_for_the_container() -> Result<()>
     let dir = tempfile::tempdir()?;
     let filter = dir.path().join("no-io-uring");
     binaries::compile_instrument("no-io-uring", "", &filter)?;
-    for (engine, args) in [("docker", "--dir c dev up"), ("podman", "--dir c dev up")] {
+    for (engine, args) in [("docker", "--dir c dev up"), ("podman", "--dir c dev up"), ("docker", "demo")] {
         let mut blockctl = Command::new(&filter);
         blockctl.arg(engine).arg(host.bin_dir().join("blockctl")).words(args);
         let outcome = blockctl.current_dir(&dir).env("TMPDIR", dir.path()).outcome()?;

@@ -5,6 +5,7 @@ mod bench;
 pub mod certificates;
 mod command_line;
 mod declarative;
+mod demo;
 mod dev_cluster;
 mod diagnostics;
 mod drain;
