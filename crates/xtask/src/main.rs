@@ -8,6 +8,7 @@ mod fuzz;
 mod image;
 mod manual;
 mod package;
+mod preflight;
 mod publisher;
 mod release;
 mod tools;
@@ -90,6 +91,7 @@ fn main() -> ExitCode {
 }
 
 fn demo() -> Result<()> {
+    preflight::demo()?;
     eprintln!("Building blockd. The first build takes several minutes.");
     let blockctl = binaries::minimal()?.join("blockctl");
     // The demo replaces this process, so that after Ctrl-C the shell waits for its cleanup.

@@ -100,6 +100,9 @@ pub fn build_plugin(options: &Options) -> Result<PathBuf> {
 
 /// Builds the package `blockd` and returns its path.
 pub fn build(options: &Options) -> Result<PathBuf> {
+    if options.bin_dir.is_none() {
+        crate::preflight::package()?;
+    }
     prerequisites::require(&["dpkg-deb", "dpkg-shlibdeps", "strip"])?;
     // A missing tool should not be discovered after the long build.
     crate::tools::install("mdbook")?;

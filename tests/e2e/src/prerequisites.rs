@@ -46,6 +46,7 @@ fn package_of(program: &str) -> &str {
         "aiosmtpd" => "python3-aiosmtpd",
         "promtool" => "prometheus",
         "chromedriver" => "chromium-driver",
+        "dpkg-deb" => "dpkg",
         "dpkg-shlibdeps" => "dpkg-dev",
         "apt-ftparchive" => "apt-utils",
         "ping" => "iputils-ping",
@@ -111,8 +112,9 @@ pub fn install_if_root(programs: &[&str]) {
 /// request and are never skipped.
 pub fn require(programs: &[&str]) -> Result<()> {
     install_if_root(programs);
-    missing_packages(programs)
-        .map_or(Ok(()), |packages| anyhow::bail!("programs are missing; run `apt-get install {packages}`"))
+    missing_packages(programs).map_or(Ok(()), |packages| {
+        anyhow::bail!("programs are missing; run `apt-get install {packages}` as root")
+    })
 }
 
 /// Returns whether all `programs` are installed. If not, it calls [`skip`], and the caller leaves out the

@@ -79,6 +79,7 @@ pub fn install_common_programs() {
 /// Runs all steps, even after one has failed, and prints a summary.
 pub fn run(skips: Skips) -> Result<()> {
     let start = Instant::now();
+    crate::preflight::verify()?;
     install_common_programs();
     let skip_log = tempfile::NamedTempFile::new()?;
     let run_tests =

@@ -105,6 +105,7 @@ impl Runner<'_> {
     fn prepare(&mut self, pending: &mut Vec<&Suite>) -> Result<()> {
         self.results().begin(BUILD, &self.source, std::iter::empty());
         if pending.iter().any(|suite| matches!(suite.work, Work::Tests(_))) {
+            crate::preflight::verify()?;
             super::default::install_common_programs();
             self.tests = self.build("tests", || harness::ignored_tests(&harness::build_all()?))??;
         }

@@ -3,3 +3,4 @@
 mod doc_links;
 mod generated;
 mod layout;
+mod preflight;
