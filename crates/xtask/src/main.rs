@@ -11,6 +11,7 @@ mod package;
 mod preflight;
 mod publisher;
 mod release;
+mod source;
 mod tools;
 mod verify;
 
@@ -47,7 +48,7 @@ enum Task {
     /// Build the packages for Debian 12 and 13, and print their paths
     ///
     /// Build them on Debian 12, because programs that are built on Debian 13 may need its newer C library. The manual
-    /// needs mdBook 0.5: put it on the PATH, or install micromamba, which can download it.
+    /// needs mdBook 0.5: unless it is on the PATH, micromamba or else cargo installs it in target/tools.
     Package(package::Options),
     /// Build the container image of the CSI driver as an archive, and print its path
     ///

@@ -136,9 +136,7 @@ pub fn architecture() -> Result<String> {
 
 /// Returns the time of the source in Unix seconds, so that the same source gives the same package.
 pub fn source_time() -> Result<String> {
-    let time = std::env::var("SOURCE_DATE_EPOCH")
-        .or_else(|_| Command::new("git").words("log -1 --format=%ct").run());
-    Ok(time.context("outside a git checkout, set SOURCE_DATE_EPOCH")?.trim().to_owned())
+    std::env::var("SOURCE_DATE_EPOCH").or_else(|_| crate::source::time(binaries::workspace_root()))
 }
 
 /// Returns the file name and the text of a package's changelog.

@@ -1,4 +1,4 @@
-//! The programs that Debian 12 does not package. They are installed from conda-forge into `target/tools`.
+//! The programs that Debian 12 does not package. They are installed into `target/tools`, normally from conda-forge.
 
 use anyhow::{Context, Result};
 use e2e::{Run, binaries, prerequisites};
@@ -19,6 +19,15 @@ pub fn install(program: &str) -> Result<()> {
         return Ok(());
     }
     let installer = ["micromamba", "mamba", "conda"].into_iter().find(|program| is_installed(program));
+    // The packages contain the manual, and building them must need no second package manager.
+    if installer.is_none() && program == "mdbook" {
+        eprintln!("Building mdBook in {}", prefix.display());
+        // It runs for seconds, so optimizing it would cost more time than it saves.
+        return binaries::cargo("install --locked --debug --config profile.dev.debug=false mdbook@0.5.2")
+            .words("--no-default-features --features search --root")
+            .arg(&prefix)
+            .run_attached();
+    }
     let advice =
         format!("`{program}` is missing; put it on the PATH, or install micromamba, which can download it");
     eprintln!("Installing {program} from conda-forge in {}", prefix.display());

@@ -101,7 +101,10 @@ fn obstacles(publisher: &Publisher, source: &str, results: &Results, changelog: 
             "these suites have not passed on this source: {suites}; run `cargo xtask verify --all`"
         ));
     }
-    if Command::new("git").words(&format!("tag --points-at HEAD --list v{VERSION}")).run()?.is_empty() {
+    if !crate::source::is_checkout(Path::new(".")) {
+        obstacles.push("the source is not a git checkout; release from a clone".into());
+    } else if Command::new("git").words(&format!("tag --points-at HEAD --list v{VERSION}")).run()?.is_empty()
+    {
         obstacles.push(format!("the commit is not tagged as this version; run `git tag v{VERSION}`"));
     }
     Ok(obstacles)

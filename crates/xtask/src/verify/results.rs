@@ -25,14 +25,18 @@ pub fn lock() -> Result<File> {
 }
 
 /// Identifies the source in the work tree: by its commit, such as `191fd9c9`, or with uncommitted changes by the
-/// commit and a hash of all files, such as `191fd9c9+5be01a`.
+/// commit and a hash of all files, such as `191fd9c9+5be01a`. Without git, it is like `tarball+5be01a`.
 pub fn source_id() -> Result<String> {
+    let root = binaries::workspace_root();
+    if !crate::source::is_checkout(root) {
+        return Ok(format!("tarball+{}", crate::source::hash(root)?));
+    }
     // An index of its own leaves the user's staged changes alone.
     let scratch = tempfile::tempdir()?;
     let git = |args: &str| {
         let output =
             Command::new("git").env("GIT_INDEX_FILE", scratch.path().join("index")).words(args).run();
-        output.map(|text| text.trim().to_owned()).context("the suites must run in a git checkout")
+        output.map(|text| text.trim().to_owned())
     };
     let commit = git("rev-parse --short=8 HEAD")?;
     git("read-tree HEAD")?;
