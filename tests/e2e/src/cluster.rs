@@ -369,6 +369,9 @@ impl Drop for Cluster {
             let _ = std::fs::remove_dir_all(&self.dir);
             if self.succeeded {
                 let _ = std::fs::remove_dir_all(&self.work_dir);
+            } else {
+                // Further drives and disk images would fill the temporary directory, and fail the next tests.
+                let _ = self.program("find").words(". -xdev -type f -size +16M ! -name *.log -delete").run();
             }
         }
     }

@@ -9,7 +9,10 @@ use super::suites;
 use anyhow::{Result, ensure};
 use e2e::binaries::{self, cargo};
 use e2e::{Run, prerequisites};
-use std::path::Path;
+use std::fs::File;
+use std::io::{Seek, SeekFrom, Write};
+use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::sync::{Mutex, mpsc};
 use std::time::{Duration, Instant};
 
@@ -21,6 +24,14 @@ const PURE_CRATES: &[&str] = &[
 /// Crates that would give a pure crate the means to do so.
 const IMPURE_CRATES: &[&str] =
     &["libc", "io-uring", "tokio", "mio", "rustix", "nix", "rand", "getrandom", "tonic", "redb", "openraft"];
+
+/// The interval at which the output of a running test program is shown.
+const FOLLOW_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Returns the file with the tests' output and the errors of the last run.
+fn log_path() -> PathBuf {
+    super::results::directory().join("default.log")
+}
 
 /// What happens to a test whose prerequisites are missing.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -55,8 +66,13 @@ impl Steps {
     /// Prints the errors and a summary. Fails if a step has failed.
     fn finish(self, total: Duration) -> Result<()> {
         let verdicts = self.0.into_inner().expect("steps do not panic");
+        let mut log = File::options().append(true).open(log_path())?;
         for Verdict { name, error, .. } in &verdicts {
-            error.iter().for_each(|error| eprintln!("\nerror in {name}: {error:#}"));
+            if let Some(error) = error {
+                let text = format!("\nerror in {name}: {error:#}");
+                eprintln!("{text}");
+                writeln!(log, "{text}")?;
+            }
         }
         println!();
         for Verdict { name, duration, error } in &verdicts {
@@ -65,7 +81,12 @@ impl Steps {
         }
         println!("{:<30}{:>5} s", "total", total.as_secs());
         let failures = verdicts.iter().filter(|verdict| verdict.error.is_some()).count();
-        ensure!(failures == 0, "{failures} of {} steps failed", verdicts.len());
+        ensure!(
+            failures == 0,
+            "{failures} of {} steps failed. The errors and the tests' output are kept in {}",
+            verdicts.len(),
+            log_path().display()
+        );
         Ok(())
     }
 }
@@ -81,12 +102,14 @@ pub fn run(skips: Skips) -> Result<()> {
     let start = Instant::now();
     crate::preflight::verify()?;
     install_common_programs();
+    std::fs::create_dir_all(super::results::directory())?;
+    File::create(log_path())?;
     let skip_log = tempfile::NamedTempFile::new()?;
     let run_tests =
         |programs: &[TestProgram], options: &str| run_tests(programs, options, skips, skip_log.path());
 
     let steps = Steps::default();
-    steps.run("formatting", || cargo("fmt --all --check").run_attached());
+    steps.run("formatting", || cargo("fmt --all --check").run());
     steps.run("dependencies of pure crates", check_purity);
     steps.run("lock file of the fuzzer", crate::fuzz::check_lock_file);
     if let Some(end_to_end) = steps.run("build of the programs", || harness::build("--test e2e --test csi")) {
@@ -141,12 +164,29 @@ fn run_tests(programs: &[TestProgram], options: &str, skips: Skips, skip_log: &P
         if skips == Skips::Fail {
             tests.env("CI", "true");
         }
-        if tests.arg("--quiet").words(options).run_attached().is_err() {
+        if !run_logged(tests.arg("--quiet").words(options))? {
             failed.push(program.package());
         }
     }
     ensure!(failed.is_empty(), "tests of these packages failed: {}; see above", failed.join(", "));
     Ok(())
+}
+
+/// Runs a program, shows its output and appends it to the log. Returns whether the program has succeeded.
+fn run_logged(command: &mut Command) -> Result<bool> {
+    // A pipe would never close if a failed test left a daemon behind, so the output is read back from the file.
+    let log = File::options().append(true).open(log_path())?;
+    let mut output = File::open(log_path())?;
+    output.seek(SeekFrom::End(0))?;
+    let mut process = command.stdout(log.try_clone()?).stderr(log).start_uncaptured()?;
+    loop {
+        let status = process.status()?;
+        std::io::copy(&mut output, &mut std::io::stderr())?;
+        if let Some(status) = status {
+            return Ok(status.success());
+        }
+        std::thread::sleep(FOLLOW_INTERVAL);
+    }
 }
 
 fn run_documentation_tests() -> Result<()> {
