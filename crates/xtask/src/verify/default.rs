@@ -102,6 +102,8 @@ pub fn run(skips: Skips) -> Result<()> {
     let start = Instant::now();
     crate::preflight::verify()?;
     install_common_programs();
+    // Many users have the mask 002, but the daemons refuse hooks that the group can change.
+    rustix::process::umask(0o022.into());
     std::fs::create_dir_all(super::results::directory())?;
     File::create(log_path())?;
     let skip_log = tempfile::NamedTempFile::new()?;
@@ -202,6 +204,11 @@ fn print_skipped(skip_log: &Path) -> Result<()> {
     notices.iter().for_each(|notice| println!("{notice}"));
     if let Some(packages) = prerequisites::missing_packages(prerequisites::CLIENTS) {
         println!("SKIPPED in all crates: the tests that need `apt-get install {packages}`");
+    }
+    if !notices.is_empty() && !rustix::process::geteuid().is_root() {
+        println!(
+            "To run the skipped tests too, run this command as root. On Debian, it then installs their programs."
+        );
     }
     Ok(())
 }

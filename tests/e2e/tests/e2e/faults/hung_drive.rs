@@ -6,6 +6,9 @@ use e2e::{Host, Run, eventually, prerequisites, qemu, wait_until};
 
 #[test]
 fn hung_drive_is_failed_and_its_node_keeps_serving_and_shuts_down() -> Result<()> {
+    if !prerequisites::available(&["qemu-io"])? {
+        return Ok(());
+    }
     let host = Host::shared()?;
     let Some(mut disk) = mount(&host)? else { return prerequisites::skip(NEEDS) };
     let cluster = host.cluster(3).start()?;

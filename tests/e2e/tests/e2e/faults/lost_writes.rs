@@ -1,7 +1,7 @@
 //! A drive loses writes that it had reported as flushed. An older image of the drive stands in for that.
 
 use anyhow::{Result, ensure};
-use e2e::{Cluster, Host, Json, Run, eventually, qemu};
+use e2e::{Cluster, Host, Json, Run, eventually, prerequisites, qemu};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -50,6 +50,9 @@ fn mark_clean(image: &Path) -> Result<()> {
 
 #[test]
 fn flushed_data_survives_a_lying_drive_in_a_power_loss_of_all_nodes() -> Result<()> {
+    if !prerequisites::available(&["qemu-io"])? {
+        return Ok(());
+    }
     let cluster = cluster_with_old_image()?;
     cluster.kill("all")?;
     copy(&cluster, &cluster.path("image"), &cluster.drive_path("n1"))?;
@@ -67,6 +70,9 @@ fn flushed_data_survives_a_lying_drive_in_a_power_loss_of_all_nodes() -> Result<
 
 #[test]
 fn verify_names_and_repairs_a_replica_that_no_unclean_mount_reveals() -> Result<()> {
+    if !prerequisites::available(&["qemu-io"])? {
+        return Ok(());
+    }
     let cluster = cluster_with_old_image()?;
     mark_clean(&cluster.path("image"))?;
     cluster.kill("n1")?;

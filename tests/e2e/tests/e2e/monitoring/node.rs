@@ -2,7 +2,7 @@
 
 use super::http::Https;
 use anyhow::{Context, Result, ensure};
-use e2e::{Cluster, Host, Json, Run, eventually};
+use e2e::{Cluster, Host, Json, Run, eventually, prerequisites};
 use serde_json::json;
 use std::os::unix::fs::PermissionsExt;
 
@@ -15,6 +15,9 @@ fn value(page: &str, series: &str) -> Result<f64> {
 
 #[test]
 fn node_counts_requests_exactly_and_reports_space_and_drive_health() -> Result<()> {
+    if !prerequisites::available(&["fio"])? {
+        return Ok(());
+    }
     let cluster = Host::shared()?.cluster(3).start()?;
     let token = cluster.json("token create scraper --role read-only")?;
     let https = Https::new(&cluster)?.with_token(Some(token.string("token")?));

@@ -1,7 +1,7 @@
 //! Changes of the metads' and the nodes' IP addresses.
 
 use anyhow::{Result, ensure};
-use e2e::{Cluster, Host, Json, eventually, qemu};
+use e2e::{Cluster, Host, Json, eventually, prerequisites, qemu};
 
 const OLD_IP: &str = "address = \"127.0.0.1:0\"";
 const NEW_IP: &str = "address = \"127.0.1.1:0\"";
@@ -44,6 +44,9 @@ fn nodes_follow_metads_that_move_one_at_a_time() -> Result<()> {
 
 #[test]
 fn whole_cluster_moves_to_another_subnet() -> Result<()> {
+    if !prerequisites::available(&["qemu-io"])? {
+        return Ok(());
+    }
     let cluster = Host::shared()?.cluster(3).start()?;
     cluster.create_volume("v", "16MiB")?;
     qemu::io(&cluster.uri("n1", "v"), &["write -P 1 0 1M", "flush"])?;

@@ -1,7 +1,7 @@
 //! Users, and the renewal, rotation and expiry of certificates.
 
 use anyhow::{Result, ensure};
-use e2e::{Cluster, Host, Json, Run, eventually, qemu};
+use e2e::{Cluster, Host, Json, Run, eventually, prerequisites, qemu};
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 use std::time::{Duration, SystemTime};
@@ -110,6 +110,9 @@ fn users_survive_a_rotation_only_if_they_were_prepared() -> Result<()> {
 #[test]
 fn certificates_renew_themselves_and_an_expired_cluster_comes_back() -> Result<()> {
     const LIFETIME: Duration = Duration::from_secs(15);
+    if !prerequisites::available(&["qemu-io"])? {
+        return Ok(());
+    }
     let cluster = Host::shared()?.cluster(3).start()?;
     cluster.create_volume("v", "16MiB")?;
     let mut guest = cluster.start_load("n1", "v", "v.log", "--depth 1")?;

@@ -67,6 +67,9 @@ fn delete_volume_and_wait_for_discards(cluster: &Cluster, file: &Path) -> Result
 
 #[test]
 fn renamed_drive_is_found_and_its_freed_space_is_discarded() -> Result<()> {
+    if !prerequisites::available(&["qemu-io"])? {
+        return Ok(());
+    }
     let cluster = cluster_with_data()?;
     let (old, new) = (cluster.drive_path("n2"), cluster.drive_path("n2").with_file_name("drive1"));
     cluster.kill("n2")?;
@@ -100,6 +103,9 @@ impl Drop for LoopDevice {
 
 #[test]
 fn renumbered_block_device_is_found_and_its_freed_space_is_discarded() -> Result<()> {
+    if !prerequisites::available(&["qemu-io"])? {
+        return Ok(());
+    }
     let cluster = cluster_with_data()?;
     let (file, foreign) = (cluster.path("disk"), cluster.path("foreign"));
     resize(&file, 256 * MIB)?;
@@ -123,6 +129,9 @@ fn renumbered_block_device_is_found_and_its_freed_space_is_discarded() -> Result
 
 #[test]
 fn live_and_dead_drives_are_replaced_in_a_three_node_cluster() -> Result<()> {
+    if !prerequisites::available(&["qemu-io"])? {
+        return Ok(());
+    }
     let cluster = cluster_with_data()?;
     let (second, third) = (cluster.path("second"), cluster.path("third"));
     resize(&second, 256 * MIB)?;
@@ -145,6 +154,9 @@ fn live_and_dead_drives_are_replaced_in_a_three_node_cluster() -> Result<()> {
 
 #[test]
 fn grown_drive_is_reported_and_used_after_it_is_reformatted() -> Result<()> {
+    if !prerequisites::available(&["qemu-io"])? {
+        return Ok(());
+    }
     let cluster = cluster_with_data()?;
     let path = cluster.drive_path("n2");
     resize(&path, 512 * MIB)?;
@@ -172,6 +184,9 @@ fn grown_drive_is_reported_and_used_after_it_is_reformatted() -> Result<()> {
 
 #[test]
 fn reinstalled_host_takes_back_its_name_and_its_drive() -> Result<()> {
+    if !prerequisites::available(&["qemu-io"])? {
+        return Ok(());
+    }
     let cluster = cluster_with_data()?;
     let drive = drive_of(&cluster, "n3")?;
     cluster.refused("node readmit n3 --yes", "E1168")?;

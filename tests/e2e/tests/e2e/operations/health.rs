@@ -64,10 +64,11 @@ fn full_system_disk_is_reported_for_every_daemon() -> Result<()> {
     let host = Host::shared()?;
     // Root needs no user namespace, and cannot create one inside a chroot.
     let namespaces = if rustix::process::geteuid().is_root() { "-m" } else { "-rm" };
-    if Command::new("unshare").args([namespaces, "true"]).run().is_err() {
-        return prerequisites::skip("mount namespaces are not available");
-    }
     let dir = tempfile::tempdir()?;
+    let probe = r#"mount -t tmpfs none "$0" && dd if=/dev/null of="$0/drive" oflag=direct"#;
+    if Command::new("unshare").args([namespaces, "sh", "-c", probe]).arg(dir.path()).run().is_err() {
+        return prerequisites::skip("needs root or user namespaces, and Linux 6.6 for O_DIRECT on tmpfs");
+    }
     let mut shell = Command::new("unshare");
     shell
         .args([namespaces, "sh", "-c", FULL_FILE_SYSTEM])

@@ -2,7 +2,7 @@
 
 use crate::MIB;
 use anyhow::{Result, ensure};
-use e2e::{Cluster, Host, Json, Run, eventually, qemu};
+use e2e::{Cluster, Host, Json, Run, eventually, prerequisites, qemu};
 use serde_json::Value;
 use std::os::unix::fs::FileExt;
 
@@ -51,6 +51,9 @@ fn salvage(cluster: &Cluster, path: &str) -> Result<usize> {
 
 #[test]
 fn sliced_drive_is_one_drive_from_its_addition_to_its_removal() -> Result<()> {
+    if !prerequisites::available(&["qemu-io"])? {
+        return Ok(());
+    }
     let cluster = Host::shared()?.cluster(1).drive_size("256MiB").shards(2).start()?;
     let file = std::fs::File::create(cluster.path("sliced"))?;
     file.set_len(512 * MIB)?;
