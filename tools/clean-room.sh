@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
-# Runs commands in a fresh clone of this repository's last commit, on a minimal Debian 12 that has only a C compiler
+# Runs commands in a tarball of this repository's last commit, on a minimal Debian 12 that has only a C compiler
 # and the Rust toolchain. This shows that the README lists all prerequisites.
 #
 # Usage: tools/clean-room.sh root|user COMMAND [root|user COMMAND]...
 #
 # Each shell command runs as root or as an ordinary user, and finds the build of the commands before it. The script
-# itself needs root and mmdebstrap. It uses a temporary chroot with private mount and PID namespaces, and removes it
-# afterwards.
+# itself needs root, mmdebstrap and a git checkout. It uses a temporary chroot with private mount and PID namespaces,
+# and removes it afterwards.
 set -euo pipefail
 usage() {
     echo "usage: $0 root|user COMMAND [root|user COMMAND]..." >&2
@@ -24,7 +24,7 @@ chmod 755 "$root_dir"
 # shellcheck disable=SC2016 # apt-get expands the variable.
 mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Label: Debian' | sed -n 1p)
 mmdebstrap --quiet --variant=apt --include=gcc,libc6-dev,ca-certificates bookworm "$root_dir" ${mirror:+"$mirror"}
-git clone -q --no-local "$repository" "$root_dir/blockd"
+git --git-dir="$repository/.git" archive --prefix=blockd/ HEAD | tar -x --no-same-permissions -C "$root_dir"
 mkdir -p "$root_dir"/opt/{rustup,bin,cargo} "$root_dir/usr/local/share/ca-certificates"
 cp -L /etc/resolv.conf /etc/hosts "$root_dir/etc/"
 chroot "$root_dir" useradd --create-home --uid 1000 user
@@ -50,8 +50,12 @@ unshare --mount --pid --fork --kill-child bash -c '
     [ ! -d /sys/fs/ext4 ] || mount --bind /sys/fs/ext4 "$root_dir/sys/fs/ext4"
     while [ $# -gt 0 ]; do
         chroot "$root_dir" chown -R "$1:" /blockd /opt/cargo
-        chroot "$root_dir" setpriv --reuid "$1" --regid "$1" --clear-groups --reset-env \
-            env PATH=/opt/bin:/usr/sbin:/usr/bin:/sbin:/bin RUSTUP_HOME=/opt/rustup CARGO_HOME=/opt/cargo \
+        path=/opt/bin:/usr/bin:/bin
+        [ "$1" = user ] || path=$path:/usr/sbin:/sbin
+        # The limits are those of a login on Debian.
+        prlimit --nofile=1024: --memlock=8388608: \
+            chroot "$root_dir" setpriv --reuid "$1" --regid "$1" --clear-groups --reset-env \
+            env PATH=$path RUSTUP_HOME=/opt/rustup CARGO_HOME=/opt/cargo \
             sh -c "cd /blockd && $2"
         shift 2
     done

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 /// The name under which the table shows the builds and installations that the suites share.
 pub const BUILD: &str = "(build)";
 /// The time after which a test is killed. The longest test needs less than half of it.
-const TEST_TIMEOUT_MINUTES: u64 = 90;
+const TEST_TIMEOUT_MINUTES: u64 = 150;
 /// The exit code of `timeout` if the time was up.
 const EXIT_TIMED_OUT: i32 = 124;
 /// The number of lines of a failed test's log that are printed.

@@ -257,7 +257,7 @@ pub const SUITES: &[Suite] = &[
     },
     Suite {
         name: CLEAN_ROOM,
-        description: "The README's commands on a minimal Debian 12, in a fresh clone of the last commit",
+        description: "The README's commands on a minimal Debian 12, from a tarball of the last commit",
         needs_root: true,
         needs: &[],
         queue: Queue::Exclusive,
