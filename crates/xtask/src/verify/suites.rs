@@ -225,7 +225,7 @@ pub const SUITES: &[Suite] = &[
     },
     Suite {
         name: "release",
-        description: "The files of a release, and the README's installation from its APT repository",
+        description: "The files of a release, and an installation from its APT repository",
         needs_root: true,
         needs: &[Need::Release],
         queue: Queue::Platforms,

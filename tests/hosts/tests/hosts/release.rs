@@ -28,6 +28,7 @@ fn the_readme_leads_from_apt_to_a_volume_and_the_dashboard_on_debian_12_and_13()
             // The lab cannot reach Debian's mirrors.
             host.sh("rm -f /etc/apt/sources.list /etc/apt/sources.list.d/*")?;
         }
+        install_from_site(hosts)?;
         let printed = follow_readme(hosts)?;
         write(&hosts[0], "web", 1)?;
         read(&hosts[1], "web", 1)?;
@@ -60,17 +61,37 @@ fn serve_site(lab: &Lab) -> Result<Process> {
     Ok(server)
 }
 
-/// Runs the commands of the README's section "Install", and returns what they have printed. A command runs on the host
-/// of its prompt, or on all hosts if it has no prompt or its comment says so.
+/// Runs the installation guide's commands for an APT repository on each host.
+fn install_from_site(hosts: &[Host]) -> Result<()> {
+    let guide = fs::read_to_string(workspace_root().join("docs/guides/installation.md"))?;
+    let mut blocks = guide.split("```").filter_map(|block| block.strip_prefix("sh\n"));
+    let commands =
+        blocks.find(|block| block.contains("$SITE")).context("the guide has no commands for a site")?;
+    for host in hosts {
+        for command in commands.lines() {
+            type_in(host, command, "")?;
+        }
+    }
+    Ok(())
+}
+
+/// Runs `command` on a terminal, gives `answer` to its question, and returns what it has printed.
+fn type_in(host: &Host, command: &str, answer: &str) -> Result<String> {
+    // `script` provides a terminal, without which blockctl neither asks nor prints the invitation.
+    let mut shell = host.shell(&format!("echo {answer} | SITE={SITE} script -qec \"$0\" /dev/null"));
+    shell.arg(command).run().with_context(|| format!("on {}", host.name()))
+}
+
+/// Runs the `blockctl` commands of the README's section "Install", and returns what they have printed. A command runs
+/// on the host of its prompt, or on all hosts if its comment says so.
 fn follow_readme(hosts: &[Host]) -> Result<String> {
     let readme = fs::read_to_string(workspace_root().join("README.md"))?;
     let section = readme.split("\n## ").find(|section| section.starts_with("Install\n"));
     let lines = section.context("the README has no section `Install`")?.lines();
     let mut printed = String::new();
-    for line in lines.filter_map(|line| line.strip_prefix("    ")) {
-        let (prompt, command) =
-            line.split_once("# ").filter(|_| line.starts_with("node")).unwrap_or(("", line));
-        let is_for_all = prompt.is_empty() || command.contains("# on each host");
+    for line in lines.map(str::trim).filter(|line| line.starts_with("node") && line.contains("# blockctl ")) {
+        let (prompt, command) = line.split_once("# ").context("the line has no prompt")?;
+        let is_for_all = command.contains("# on each host");
         let chosen = Vec::from_iter(hosts.iter().filter(|host| is_for_all || host.name() == prompt));
         ensure!(!chosen.is_empty(), "this test has no host for `{line}`");
         for host in chosen {
@@ -79,10 +100,8 @@ fn follow_readme(hosts: &[Host]) -> Result<String> {
             if command.contains("TOKEN") {
                 command = command.replace("TOKEN", word_with(&printed, "blockd1-")?);
             }
-            // `script` provides a terminal, without which blockctl neither asks nor prints the invitation.
             let answer = if command.contains("drive add") { drive } else { "" };
-            let mut shell = host.shell(&format!("echo {answer} | SITE={SITE} script -qec \"$0\" /dev/null"));
-            printed += &shell.arg(command).run().with_context(|| format!("on {}", host.name()))?;
+            printed += &type_in(host, &command, answer)?;
         }
     }
     Ok(printed)
