@@ -2,5 +2,4 @@
 
 mod doc_links;
 mod generated;
-mod layout;
 mod preflight;
