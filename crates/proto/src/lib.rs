@@ -23,7 +23,6 @@
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
-pub mod bitmap;
 pub mod bugs;
 pub mod capacity;
 pub mod collections;

@@ -37,6 +37,7 @@
 #![warn(missing_docs)]
 
 mod background;
+mod bitmap;
 mod check;
 mod checkpoint;
 mod context;

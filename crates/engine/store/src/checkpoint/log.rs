@@ -5,12 +5,12 @@
 //! one lap behind, and the log stays within one and a half times the size of the state. A short log saves writes by
 //! sweeping half as fast, and so may be twice that size.
 
+use crate::bitmap::Bitmap;
 use crate::format::log::{BODY_BYTES, LayerRecord, LogPoint, LogRecord, SWEEP_LAP, SWEEP_LAYERS};
 use crate::format::superblock::Superblock;
 use crate::ids::{LayerId, SlotIndex};
 use crate::state::Disk;
 use crate::table::{Allocation, Filter, TableEntry};
-use proto::bitmap::Bitmap;
 use proto::bugs::Bug;
 use proto::limits::BLOCK;
 use proto::{DriveId, List, Payload};

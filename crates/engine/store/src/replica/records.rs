@@ -4,6 +4,7 @@
 //! at the same time. A second copy of each slot holds the *applied* state, which is the only state that
 //! the table log may show. Callers decide whether a change is permitted; this module does not.
 
+use crate::bitmap::Bitmap;
 use crate::event::Source;
 use crate::format::slot::{
     BranchRecord, EXTENTS_PER_WINDOW, GENERATIONS_PER_WINDOW, RECORD_SLOT, ReplicaRecord, RetentionWindow,
@@ -11,7 +12,6 @@ use crate::format::slot::{
 };
 use crate::ids::{BranchIndex, ReplicaIndex, SlotIndex};
 use crate::table::ExtentIndex;
-use proto::bitmap::Bitmap;
 use proto::control::StoredReplica;
 use proto::limits::BLOCKS_PER_EXTENT;
 use proto::{

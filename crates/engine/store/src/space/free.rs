@@ -9,8 +9,8 @@
 //!   every page intact that the checkpoint or the journal names.
 //! - A pinned page is not reused.
 
+use crate::bitmap::Bitmap;
 use crate::format::layout::{Layout, Page, Pages};
-use proto::bitmap::Bitmap;
 use proto::bugs::Bug;
 use proto::{List, Map};
 use std::collections::{BTreeMap, VecDeque};

@@ -1,8 +1,8 @@
 //! The packed storage of the layers: 32 bytes each, in segments that exist only while they are in use.
 
+use crate::bitmap::Bitmap;
 use crate::format::states::States;
 use crate::ids::{LayerId, ReplicaIndex};
-use proto::bitmap::Bitmap;
 use proto::{Epoch, Generation, Version};
 use slab::Slab;
 use std::collections::{BTreeMap, VecDeque};

@@ -11,13 +11,13 @@ mod entries;
 mod map;
 pub mod rows;
 
+use crate::bitmap::Bitmap;
 use crate::format::log::{LayerRecord, LooseBlock};
 use crate::ids::{LayerId, ReplicaIndex, Round};
 pub use chain::{ExtentIndex, MarkerState};
 pub use entries::{Allocation, Filter, TableEntry};
 use entries::{ENTRY_BYTES, Entries, OWNER_BYTES};
 use map::{BLOCK_BYTES, BlockMap};
-use proto::bitmap::Bitmap;
 use proto::{Epoch, Generation};
 use slab::Slab;
 

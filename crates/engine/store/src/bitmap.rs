@@ -2,7 +2,7 @@
 
 /// A set of `u32` values. Its memory grows with the largest member.
 #[derive(Default, Clone)]
-pub struct Bitmap {
+pub(crate) struct Bitmap {
     words: Vec<u64>,
     /// One bit for each word that is not zero, so that a search of a 1 TiB drive reads at most 32 KiB.
     summary: Vec<u64>,
@@ -88,7 +88,6 @@ impl Bitmap {
     }
 
     /// Returns the members, with the greatest first.
-    #[expect(clippy::missing_panics_doc, reason = "there are at most 2^26 words")]
     pub fn descending(&self) -> impl Iterator<Item = u32> {
         let count = u32::try_from(self.words.len()).expect("the members are 32-bit values");
         let used = (0..count).rev().filter(|index| self.words[*index as usize] != 0);
