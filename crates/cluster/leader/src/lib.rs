@@ -70,5 +70,6 @@ mod watch;
 
 pub use crate::ids::{Caller, Proposal, Token};
 pub use admin::AdminRequest;
+pub use planner::placement;
 pub use service::{Service, ServiceEffect, ServiceEvent};
 pub use status::reports::state_dir_check;

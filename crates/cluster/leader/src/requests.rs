@@ -10,6 +10,7 @@ use crate::closing::Arrival;
 use crate::ids::Token;
 use crate::liveness::LastHeartbeat;
 use crate::lookup::{Decided, find_node, find_snapshot, find_volume, nodes_and_zones};
+use crate::planner::placement::Candidate;
 use crate::planner::relocate::placer_in;
 use crate::rollback::session_branch;
 use crate::scope::Scope;
@@ -30,7 +31,6 @@ use proto::control::{
 use proto::keys::DataKeyId;
 use proto::limits::CHUNK_SHIFT_DEFAULT;
 use proto::{BranchId, DriveId, Geometry, NodeId, VolumeId};
-use schedule::placement::Candidate;
 
 impl Service {
     pub(crate) fn node_request(

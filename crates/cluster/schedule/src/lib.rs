@@ -1,4 +1,4 @@
-//! Scheduling rules that need no cluster state: snapshot schedules, retention, and the [`placement`] of replicas.
+//! Schedules and retention rules.
 //!
 //! A [`Schedule`] determines when a snapshot is due, and a [`Retention`] determines which snapshots to keep.
 //! All times are Unix milliseconds. The days and months of a retention are those of UTC.
@@ -25,7 +25,6 @@
 
 pub mod calendar;
 pub mod cron;
-pub mod placement;
 pub mod retain;
 
 pub use calendar::Moment;

@@ -2,6 +2,7 @@
 
 use crate::ids::ProposalKey;
 use crate::lookup::nodes_and_zones;
+use crate::planner::placement::Placer;
 use crate::planner::priority::fewest_copies_first;
 use crate::planner::relocate::{Placers, Relocation};
 use crate::planner::{
@@ -16,7 +17,6 @@ use meta::state::apply::volume::{ASSIGNED_MAX, ASSIGNED_MAX_AWAITED};
 use meta::state::changelog::Change;
 use proto::control::SessionKind;
 use proto::{BranchId, ChunkIndex, Configuration, DriveId, Map, Member, MemberState, NodeId, Span, Time};
-use schedule::placement::Placer;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The interval between scans, while anything could become due through the passing of time.

@@ -19,6 +19,7 @@
 //! on a drive that is nearly full.
 
 use crate::planner::balance::ReplicaMove;
+use crate::planner::placement::Candidate;
 use crate::planner::relocate::placer_in;
 use crate::pools::share;
 use crate::service::Service;
@@ -28,7 +29,6 @@ use meta::pools::Placement;
 use meta::pools::speed::Destination;
 use proto::control::{LARGEST_REPLICAS_MAX, ReplicaSize};
 use proto::{BranchId, ChunkIndex, Configuration, DriveId, NodeId};
-use schedule::placement::Candidate;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 

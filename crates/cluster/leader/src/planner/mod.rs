@@ -15,6 +15,7 @@ pub(super) mod capacity;
 mod driver;
 mod follow;
 mod loads;
+pub mod placement;
 mod priority;
 mod provision;
 pub(super) mod relocate;

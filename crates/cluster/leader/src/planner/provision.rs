@@ -4,6 +4,7 @@
 //! remaining replicas go on nodes that are down. The session cannot create those, so they start as stale. From
 //! then on they are like any replica that has missed writes: resynced when their node returns, or replaced.
 
+use crate::planner::placement::{Candidate, Placer, TooFewNodes};
 use crate::planner::relocate::placer_in;
 use crate::service::Service;
 use meta::MetaState;
@@ -13,7 +14,6 @@ use meta::pools::Placement;
 use meta::pools::speed::Destination;
 use meta::refusal::AdminRefusal;
 use proto::NodeId;
-use schedule::placement::{Candidate, Placer, TooFewNodes};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 

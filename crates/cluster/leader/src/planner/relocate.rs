@@ -6,6 +6,7 @@
 
 use crate::ids::ProposalKey;
 use crate::lookup::nodes_and_zones;
+use crate::planner::placement::{Candidate, Placer};
 use crate::planner::{DriveConditions, ITEMS_MAX, RESYNCING_MAX};
 use crate::service::Service;
 use meta::MetaState;
@@ -15,7 +16,6 @@ use meta::model::JobKind;
 use meta::pools::{FailureDomain, Placement};
 use proto::text::count as counted;
 use proto::{BranchId, Configuration, DriveId, Member, MemberState};
-use schedule::placement::{Candidate, Placer};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 

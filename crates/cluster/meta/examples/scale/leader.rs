@@ -6,6 +6,7 @@ use crate::cluster::{Cluster, PROCESS, drives_of};
 use crate::session::{self, Session};
 use crate::{Results, cpu_seconds};
 use leader::AdminRequest;
+use leader::placement::{Candidate, Placer};
 use meta::command::Plan;
 use meta::model::DownCause;
 use meta::pools::PoolOp;
@@ -14,7 +15,6 @@ use proto::control::{MetaResponse, SessionKind, VolumeRef};
 use proto::limits::{CHUNK_SHIFT_DEFAULT, DOWN_OUT_DEFAULT};
 use proto::{BranchId, Geometry, NodeId, Span};
 use schedule::Retention;
-use schedule::placement::{Candidate, Placer};
 
 const NODES: u32 = 100;
 const DRIVE_BYTES: u64 = 16 << 40;

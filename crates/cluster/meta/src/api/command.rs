@@ -24,8 +24,6 @@ use schema::settings::Setting;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-pub use schedule::placement::Plan;
-
 /// One entry of the Raft log.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Command {
@@ -40,6 +38,15 @@ pub struct Command {
     pub caller: Option<String>,
     /// The operation to apply.
     pub op: Op,
+}
+
+/// The placement of new chunks: each chunk refers to a group of drives.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Plan {
+    /// The groups of drives. Within a group, the preferred node's drive comes first.
+    pub groups: Vec<Vec<DriveId>>,
+    /// For each new chunk, an index into `groups`.
+    pub chunks: Vec<u16>,
 }
 
 /// New drives for a chunk whose replica records could not all be created.

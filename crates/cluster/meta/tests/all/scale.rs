@@ -5,11 +5,11 @@
 use crate::common::fleet::Fleet;
 use crate::common::{World, created_op, drive_of};
 use leader::AdminRequest;
+use leader::placement::{Candidate, Placer};
 use meta::{Class, Command, MetaState, Op};
 use proto::control::{MetaResponse, SessionKind};
 use proto::{BranchId, Geometry, LogIndex, NodeId, Span};
 use schedule::Retention;
-use schedule::placement::{Candidate, Placer};
 
 const NODES: u32 = 100;
 

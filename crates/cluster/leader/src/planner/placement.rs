@@ -13,8 +13,8 @@
 //! writes share a journal batch, a message and a wake-up (`docs/decisions/0009-adjacent-chunk-placement.md`).
 //! A large volume is still spread over the cluster.
 
+use meta::command::Plan;
 use proto::{DriveId, NodeId};
-use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
 /// The bounds on the number of rings. Each ring gives a node `2 * copies - 2` neighbors.
@@ -24,16 +24,6 @@ const RINGS_MAX: u32 = 8;
 const RUN_BYTES: u64 = 4 << 30;
 /// A run is also limited to `1 / RUN_SHARE` of the free space of the fullest drive.
 const RUN_SHARE: u64 = 4;
-
-/// The placement of new chunks: each chunk refers to a group of drives. Commands in the Raft log contain it, so its
-/// encoding must not change.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Plan {
-    /// The groups of drives. Within a group, the preferred node's drive comes first.
-    pub groups: Vec<Vec<DriveId>>,
-    /// For each new chunk, an index into `groups`.
-    pub chunks: Vec<u16>,
-}
 
 /// A drive that accepts new replicas.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -52,11 +42,11 @@ pub struct Candidate {
 impl Candidate {
     /// Returns the free bytes per replica if one more were added. The drive with the highest score is
     /// preferred.
-    pub fn score(&self) -> u64 {
+    pub(crate) fn score(&self) -> u64 {
         self.score_with(0)
     }
     /// Returns the score that the drive would have after receiving `more` replicas.
-    pub fn score_with(&self, more: u64) -> u64 {
+    pub(crate) fn score_with(&self, more: u64) -> u64 {
         self.free / (self.load + more + 1)
     }
 }
@@ -107,12 +97,12 @@ impl Placer {
     }
 
     /// Sets the drives that [`Placer::place_replica`] uses last.
-    pub fn avoid(&mut self, drives: BTreeSet<DriveId>) {
+    pub(crate) fn avoid(&mut self, drives: BTreeSet<DriveId>) {
         self.avoided = drives;
     }
 
     /// Removes `drives` from the candidates, unless `copies` replicas would then share a node or a zone.
-    pub fn without(self, drives: &BTreeSet<DriveId>, copies: u8) -> Placer {
+    pub(crate) fn without(self, drives: &BTreeSet<DriveId>, copies: u8) -> Placer {
         let others = self.candidates.iter().filter(|c| !drives.contains(&c.drive)).cloned().collect();
         let rest = Placer { strict_zones: self.strict_zones.clone(), ..Placer::new(others) };
         let keeps_zones = rest.use_zones(copies) || !self.use_zones(copies);
@@ -195,7 +185,7 @@ impl Placer {
     }
 
     /// Returns the number of adjacent chunks that share their drives.
-    pub fn run(&self, chunk_bytes: u64) -> usize {
+    pub(crate) fn run(&self, chunk_bytes: u64) -> usize {
         let free = self.candidates.iter().map(|c| c.free).min().unwrap_or(0);
         usize::try_from(RUN_BYTES.min(free / RUN_SHARE) / chunk_bytes).unwrap_or(1).max(1)
     }
@@ -349,7 +339,7 @@ impl Placer {
 
     /// Like [`Placer::place_replica`] for a chunk that may need several more replicas. It prefers the nodes that share
     /// a copyset with all of `others`.
-    pub fn place_towards_copyset(
+    pub(crate) fn place_towards_copyset(
         &mut self,
         copies: u8,
         others: &[NodeId],
@@ -361,7 +351,7 @@ impl Placer {
     }
 
     /// Accounts for one more replica on the drive.
-    pub fn add_load(&mut self, drive: DriveId) {
+    pub(crate) fn add_load(&mut self, drive: DriveId) {
         self.candidates.iter_mut().filter(|c| c.drive == drive).for_each(|c| c.load += 1);
     }
 
