@@ -27,9 +27,7 @@ pub mod placement;
 pub mod reflect;
 pub mod refusal;
 pub mod selector;
-pub mod settings;
 pub mod telemetry;
-pub mod validate;
 
 /// Implements `Display` and `FromStr` for a generated enum, with the words that JSON uses.
 macro_rules! words {

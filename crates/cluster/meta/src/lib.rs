@@ -31,10 +31,12 @@ mod api;
 
 pub mod state;
 
-pub use api::{answer, command, total};
+pub use api::{answer, command, total, validate};
 pub use proto::text::abbreviate;
-pub use schema::{refusal, settings, validate};
-pub use state::{access, apply::policy, catalog, chunks, event, model, provisioning, recovery, rows};
+pub use schema::refusal;
+pub use state::{
+    access, apply::policy, catalog, chunks, event, model, provisioning, recovery, rows, settings,
+};
 pub use state::{apply::rewind, keys, pools, records};
 
 pub use answer::{AdminResponse, Outcome, Response};

@@ -10,6 +10,7 @@
 use crate::state::access::AccessOp;
 use crate::state::model::{Class, ClassChange, PolicyId, Quota};
 use crate::state::provisioning::Action;
+use crate::state::settings::Setting;
 use proto::compat::{Build, FeatureLevel, SUPPORTED};
 use proto::control::damage::BadRun;
 use proto::control::{ChunkChange, Corruption, SessionKind, StoredReplica, VolumeRef};
@@ -20,7 +21,6 @@ use proto::{
 };
 use schedule::{Retention, Schedule};
 use schema::event::{DownCause, Fill};
-use schema::settings::Setting;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -5,6 +5,7 @@
 
 pub mod answer;
 pub mod command;
+pub mod validate;
 
 /// Sums byte counts with saturation, because values reported by nodes must not cause an overflow.
 pub fn total(bytes: impl Iterator<Item = u64>) -> u64 {

@@ -35,6 +35,7 @@ pub mod provisioning;
 pub mod records;
 pub mod recovery;
 pub mod rows;
+pub mod settings;
 mod slices;
 mod stale;
 pub mod survey;
@@ -52,12 +53,12 @@ use crate::state::model::{
 };
 use crate::state::recovery::Recovery;
 use crate::state::rows::{Key, KeyChange};
+use crate::state::settings::Settings;
 use proto::inventory::BranchInventory;
 use proto::{
     BranchId, ChunkIndex, CommitIndex, Configuration, DriveId, Generation, JobId, LogIndex, NodeId,
     RequestId, VolumeId,
 };
-use schema::settings::Settings;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// All cluster metadata, as of one Raft log index.

@@ -7,6 +7,7 @@ use super::{
 };
 use crate::api::answer::{AdminResponse, Response};
 use crate::api::command::{Command, Op};
+use crate::api::validate::check_name;
 use crate::state::MetaState;
 use crate::state::apply::Decision;
 use crate::state::catalog::{CatalogRefusal, Owner};
@@ -14,7 +15,6 @@ use crate::state::rows::Key;
 use proto::NodeId;
 use schema::event::EventKind;
 use schema::refusal::{AdminRefusal, ObjectKind};
-use schema::validate::check_name;
 use tenancy::roles::Rights;
 
 impl MetaState {

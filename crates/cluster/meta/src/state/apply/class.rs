@@ -13,6 +13,7 @@
 //! - `min_in_force` never exceeds the class's `min_in_sync`, and rises only while every chunk meets it.
 
 use crate::api::answer::AdminResponse;
+use crate::api::validate::check_copies;
 use crate::state::MetaState;
 use crate::state::apply::Decision;
 use crate::state::changelog::Change;
@@ -22,7 +23,6 @@ use proto::limits::COPIES_DEFAULT;
 use proto::{BranchId, ChunkIndex, Configuration, NodeId, VolumeId};
 use schema::event::EventKind;
 use schema::refusal::AdminRefusal;
-use schema::validate::check_copies;
 use std::collections::BTreeSet;
 
 impl MetaState {

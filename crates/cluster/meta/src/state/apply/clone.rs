@@ -13,6 +13,7 @@
 
 use crate::api::answer::AdminResponse;
 use crate::api::command::{Plan, SnapshotItem};
+use crate::api::validate::{check_copies, check_name, check_size};
 use crate::state::MetaState;
 use crate::state::apply::Decision;
 use crate::state::apply::seal::{SNAPSHOTS_MAX, SnapshotOwner};
@@ -21,7 +22,6 @@ use crate::state::rows::Key;
 use proto::{BranchId, Generation, Geometry, Level, VolumeId};
 use schema::event::EventKind;
 use schema::refusal::{AdminRefusal, ObjectKind};
-use schema::validate::{check_copies, check_name, check_size};
 use std::collections::BTreeMap;
 
 type Point = (BranchId, Generation);

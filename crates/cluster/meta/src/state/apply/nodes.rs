@@ -6,17 +6,17 @@
 
 use crate::api::answer::AdminResponse;
 use crate::api::command::Op;
+use crate::api::validate::check_name;
 use crate::state::MetaState;
 use crate::state::apply::Decision;
 use crate::state::changelog::Change;
 use crate::state::model::{Cluster, Drive, JobKind, JobState, Node};
 use crate::state::rows::Key;
+use crate::state::settings::Setting;
 use proto::control::{ChangeCause, MetaRefusal, MetaResponse, StoredReplica};
 use proto::{ChunkIndex, ClusterId, Configuration, DriveId, MemberState, MountId, NodeId, ProcessNumber};
 use schema::event::{DownCause, EventKind, Fill};
 use schema::refusal::{AdminRefusal, ObjectKind};
-use schema::settings::Setting;
-use schema::validate::check_name;
 use std::collections::BTreeMap;
 
 /// The number of mounts remembered per drive, to recognize delayed messages from earlier mounts.

@@ -14,6 +14,7 @@
 
 use crate::api::answer::AdminResponse;
 use crate::api::command::SnapshotItem;
+use crate::api::validate::check_name;
 use crate::state::MetaState;
 use crate::state::apply::Decision;
 use crate::state::apply::seal::SnapshotOwner;
@@ -28,7 +29,6 @@ use schedule::{Moment, Retention, Schedule};
 use schema::event::EventKind;
 use schema::marks;
 use schema::refusal::{AdminRefusal, ObjectKind};
-use schema::validate::check_name;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The maximum number of schedules in one policy.

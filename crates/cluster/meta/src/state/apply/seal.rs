@@ -10,6 +10,7 @@
 
 use crate::api::answer::AdminResponse;
 use crate::api::command::SnapshotItem;
+use crate::api::validate::{check_labels, check_name};
 use crate::state::MetaState;
 use crate::state::apply::snapshot::check_protection;
 use crate::state::changelog::Change;
@@ -19,7 +20,6 @@ use proto::control::{MetaRefusal, MetaResponse};
 use proto::{BranchId, Epoch, Generation};
 use schema::event::EventKind;
 use schema::refusal::{AdminRefusal, ObjectKind};
-use schema::validate::{check_labels, check_name};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The maximum number of snapshots of one volume.

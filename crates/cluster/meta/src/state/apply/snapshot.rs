@@ -5,6 +5,7 @@
 //! space later; the command never waits for them.
 
 use crate::api::answer::AdminResponse;
+use crate::api::validate::{check_labels, check_name};
 use crate::state::MetaState;
 use crate::state::apply::Decision;
 use crate::state::in_use::Part;
@@ -14,7 +15,6 @@ use proto::control::{MetaRefusal, MetaResponse, SnapshotInfo};
 use proto::{BranchId, Generation, Geometry, Level, VolumeId};
 use schema::event::EventKind;
 use schema::refusal::{AdminRefusal, ObjectKind};
-use schema::validate::{check_labels, check_name};
 use std::collections::{BTreeMap, BTreeSet};
 
 type SnapshotKey = (BranchId, Generation);

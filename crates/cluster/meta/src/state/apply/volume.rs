@@ -5,6 +5,7 @@
 
 use crate::api::answer::AdminResponse;
 use crate::api::command::Plan;
+use crate::api::validate::{check_chunk_shift, check_copies, check_size};
 use crate::state::apply::Decision;
 use crate::state::changelog::Change;
 use crate::state::chunks::{Chunks, PAGE_CHUNKS};
@@ -22,7 +23,6 @@ use proto::{
 };
 use schema::event::EventKind;
 use schema::refusal::{AdminRefusal, ObjectKind};
-use schema::validate::{check_chunk_shift, check_copies, check_size};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The maximum number of maintenance sessions assigned to one node.

@@ -7,6 +7,7 @@ use super::{
 };
 use crate::api::answer::AdminResponse;
 use crate::api::command::Plan;
+use crate::api::validate::{check_copies, check_labels, check_name};
 use crate::state::MetaState;
 use crate::state::apply::Decision;
 use crate::state::changelog::Change;
@@ -18,7 +19,6 @@ use proto::{Geometry, VolumeId};
 use schema::event::EventKind;
 use schema::placement::Placement;
 use schema::refusal::AdminRefusal;
-use schema::validate::{check_copies, check_labels, check_name};
 use std::collections::BTreeMap;
 use tenancy::catalog::is_required;
 use tenancy::catalog::{Config, Definition, Entry, Expiry, WriteMode};

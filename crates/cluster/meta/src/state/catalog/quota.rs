@@ -5,13 +5,13 @@
 
 use super::{CatalogRefusal, Owner, Property};
 use crate::api::command::Op;
+use crate::api::validate::{NameError, check_name};
 use crate::state::MetaState;
 use crate::state::model::PolicyId;
 use proto::VolumeId;
 use proto::limits::NAME_MAX;
 use proto::names::project_of;
 use schema::refusal::AdminRefusal;
-use schema::validate::{NameError, check_name};
 use tenancy::catalog::Layers;
 
 /// A volume as a command would leave it.

@@ -2,6 +2,7 @@
 
 use super::property::PRESETS;
 use super::{CatalogRefusal, Owner, Properties, Property, Resolved, Value};
+use crate::api::validate::{check_copies, check_labels};
 use crate::state::MetaState;
 use crate::state::keys::KeyRefusal;
 use crate::state::model::{Branch, Class, ClassChange};
@@ -13,7 +14,6 @@ use proto::{NodeId, Span, VolumeId};
 use schema::placement::{FailureDomain, Placement};
 use schema::refusal::AdminRefusal;
 use schema::v1;
-use schema::validate::{check_copies, check_labels};
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use tenancy::catalog::{Config, Definition, Entry, Layers, OFF, ON, Source};

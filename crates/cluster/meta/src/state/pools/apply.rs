@@ -2,6 +2,7 @@
 
 use super::{DriveRow, PoolEvent, PoolOp, PoolRefusal, Registration, VolumeRow};
 use crate::api::answer::AdminResponse;
+use crate::api::validate::check_name;
 use crate::state::MetaState;
 use crate::state::apply::Decision;
 use crate::state::changelog::Change;
@@ -11,7 +12,6 @@ use proto::{BranchId, DriveId, VolumeId};
 use schema::event::EventKind;
 use schema::placement::{DEFAULT_POOL, Placement};
 use schema::refusal::{AdminRefusal, ObjectKind};
-use schema::validate::check_name;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The maximum number of named pools.

@@ -3,6 +3,7 @@
 use super::PoolRefusal;
 use crate::api::command::Plan;
 use crate::api::total;
+use crate::api::validate::check_name;
 use crate::state::MetaState;
 use crate::state::layouts::Layout;
 use crate::state::model::JobKind;
@@ -11,7 +12,6 @@ use proto::{BranchId, Configuration, DriveId, JobId, Map, NodeId, VolumeId};
 use schema::placement::{DEFAULT_POOL, FailureDomain, Media, Placement};
 use schema::refusal::AdminRefusal;
 use schema::v1;
-use schema::validate::check_name;
 use std::collections::{BTreeMap, BTreeSet};
 
 fn count(n: usize) -> u32 {

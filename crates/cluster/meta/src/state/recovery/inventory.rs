@@ -7,6 +7,7 @@ use super::reconstruct::{Reconstructed, lineage};
 use super::restore::LINEAGE_MAX;
 use crate::api::answer::{AdminResponse, Response};
 use crate::api::command::Op;
+use crate::api::validate::check_name;
 use crate::state::MetaState;
 use crate::state::apply::Decision;
 use crate::state::apply::nodes::confirm_mounts;
@@ -23,7 +24,6 @@ use proto::{
 };
 use schema::event::{DownCause, EventKind};
 use schema::refusal::{AdminRefusal, ObjectKind};
-use schema::validate::check_name;
 use std::collections::BTreeSet;
 
 impl MetaState {

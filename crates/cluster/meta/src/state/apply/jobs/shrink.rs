@@ -16,6 +16,7 @@
 //! See `docs/internals/consistency.md#resizing`.
 
 use crate::api::answer::AdminResponse;
+use crate::api::validate::check_size;
 use crate::state::MetaState;
 use crate::state::apply::Decision;
 use crate::state::changelog::Change;
@@ -25,7 +26,6 @@ use proto::control::{JobAssignment, JobWork, MetaRefusal, MetaResponse};
 use proto::{BranchId, Epoch, JobId, NodeId, VolumeId};
 use schema::event::EventKind;
 use schema::refusal::AdminRefusal;
-use schema::validate::check_size;
 
 /// A node ID that no node has. Recording it as the newest guest prevents all earlier guests from resuming.
 pub(crate) const NO_NODE: NodeId = NodeId(0);

@@ -1,11 +1,11 @@
 //! Validation of the names, sizes and labels that administrators supply.
 
-use crate::refusal::AdminRefusal;
 use proto::limits::{
     CHUNK_SHIFT_MAX, CHUNK_SHIFT_MIN, COPIES_MAX, NAME_MAX, VOLUME_SIZE_MAX, VOLUME_SIZE_MIN,
     VOLUME_SIZE_STEP,
 };
 pub use proto::names::NameError;
+use schema::refusal::AdminRefusal;
 use std::collections::BTreeMap;
 
 /// Checks a name: 1 to [`NAME_MAX`] ASCII letters, digits, `-`, `_` or `.`, not beginning with `-` or `.`.

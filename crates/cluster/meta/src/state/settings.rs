@@ -1,14 +1,14 @@
 //! Cluster-wide settings. They are replicated through Raft and changed with `blockctl config set`.
 
-use crate::event::Fill;
-use crate::refusal::AdminRefusal;
-use crate::v1;
 use proto::Span;
 use proto::limits::{
     DOWN_OUT_DEFAULT, FULL_PERCENT_DEFAULT, HEARTBEAT_INTERVAL, MAP_BYTES_DEFAULT, NODE_DEAD_TIMEOUT,
     SCRUB_DEFAULT,
 };
 use proto::text::{format_ms, parse_duration, parse_size};
+use schema::event::Fill;
+use schema::refusal::AdminRefusal;
+use schema::v1;
 use serde::{Deserialize, Serialize};
 
 /// The current values of all settings.
