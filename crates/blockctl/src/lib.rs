@@ -52,6 +52,7 @@ mod commands;
 mod context;
 mod doctor;
 mod error;
+mod helm;
 mod host;
 mod local;
 mod output;

@@ -362,7 +362,7 @@ fn disk_of(drive: &v1::Drive) -> String {
 }
 
 fn flush_of(drive: &v1::Drive) -> String {
-    let latency = drive.flush_micros.map(|micros| admin::figures::latency(f64::from(micros) / 1e6));
+    let latency = drive.flush_micros.map(|micros| crate::output::figures::latency(f64::from(micros) / 1e6));
     Vec::from_iter(latency.into_iter().chain(drive.slow_flushes.then(|| "(slow)".to_owned()))).join(" ")
 }
 

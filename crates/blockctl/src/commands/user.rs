@@ -194,7 +194,7 @@ impl Create {
         let mut result = if let Some(output) = &output {
             write_files(&name, &role, output, &texts)?
         } else {
-            let (values, text) = admin::helm::values(&name, &file_names().zip(texts).collect());
+            let (values, text) = crate::helm::values(&name, &file_names().zip(texts).collect());
             Output::new("user.helm/1", json!({"name": name, "values": values}), text)
         };
         result.json.insert("not_in_force".into(), json!(certificates.not_in_force));

@@ -1,11 +1,12 @@
 //! `blockctl doctor`. It runs [`admin::doctor`] itself instead of asking the leader, so that it works without a quorum.
 
 mod bundle;
+pub mod render;
 
 use crate::local;
 use crate::prelude::*;
 use crate::runtime::block_on;
-use admin::doctor::{DAEMON_TIMEOUT, Evidence, Survey, diagnose, render};
+use admin::doctor::{DAEMON_TIMEOUT, Evidence, Survey, diagnose};
 use dev_cluster::Role;
 use tokio::task::JoinSet;
 use tokio::time::timeout;

@@ -156,7 +156,7 @@ impl Init {
         let token = create_token(&control, false).await?;
         // A script would not show the link to anybody, and a repeated command must not bring a deleted user back.
         let is_first = host.metad_credential.is_none() && context.format == Format::Table;
-        let login = admin::first_login::instructions(&control, is_first).await;
+        let login = crate::host::first_login::instructions(&control, is_first).await;
         let headline = if host.changed {
             format!("Created cluster {name}")
         } else {

@@ -4,6 +4,7 @@
 //! what is already there, so running a command again continues where it failed.
 
 pub mod enroll;
+pub mod first_login;
 pub mod preflight;
 pub mod reset;
 

@@ -1,4 +1,4 @@
-//! The administrative operations that consist of many calls: [`doctor`], [`apply`] and [`top`].
+//! The administrative operations that consist of many calls: [`doctor`] and [`apply`].
 //!
 //! Both `blockctl` and the metad leader run this code. It reaches the cluster through a [`client::control::Control`],
 //! which determines its rights. Because metad runs it for remote callers, it must not read files or the environment,
@@ -7,13 +7,7 @@
 #![warn(missing_docs)]
 
 pub mod apply;
-pub mod claim;
 pub mod doctor;
-pub mod figures;
-pub mod first_login;
-pub mod helm;
-pub mod tables;
-pub mod top;
 pub mod values;
 
 /// The result of an operation.

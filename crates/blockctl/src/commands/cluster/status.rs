@@ -1,10 +1,9 @@
 //! `blockctl status`.
 
-use crate::doctor;
+use crate::doctor::{self, render};
+use crate::output::figures::usable_text;
 use crate::prelude::*;
 use crate::watch;
-use admin::doctor::render;
-use admin::figures::usable_text;
 
 /// How long to wait for the usable capacity. The status is shown without it after that, or if metad is too old.
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -1,7 +1,7 @@
 //! `blockctl df`. The leader computes the figures, and `docs/guides/capacity.md` explains them.
 
+use crate::output::figures::{node_state, percent, size, usable_text, usage_text};
 use crate::prelude::*;
-use admin::figures::{node_state, percent, size, usable_text, usage_text};
 use api::v1::CapacitySummary;
 
 /// A forecast beyond this many days is shown without its number, which would suggest a precision that it lacks.

@@ -4,9 +4,9 @@
 //! is attached, so the leader has to ask the nodes for them.
 
 use crate::commands::volume::used_text;
+use crate::output::figures::{latency, mean_latency, per_second, throughput};
 use crate::prelude::*;
 use crate::watch;
-use admin::figures::{latency, mean_latency, per_second, throughput};
 use api::telemetry::REPORT_INTERVAL;
 use api::v1::{IoTotals, OperationTotals};
 

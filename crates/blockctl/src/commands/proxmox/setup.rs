@@ -43,7 +43,7 @@ impl Setup {
             eprint!("{plan}");
             context.confirm("carry out these steps", "setup")?;
             setup.run(&plan, |line| eprintln!("{line}"))?;
-            format!("Done. {}\n{}", plan.next, admin::first_login::HINT)
+            format!("Done. {}\n{}", plan.next, crate::host::first_login::HINT)
         };
         Ok(Output::new("proxmox.setup/1", json, text))
     }

@@ -23,7 +23,7 @@ pub struct Grant {
     #[arg(long, conflicts_with = "read_only")]
     kubernetes: bool,
     #[command(flatten)]
-    claim: admin::claim::ClaimOptions,
+    claim: crate::claim::objects::ClaimOptions,
 }
 
 /// Formats a grant as `backup` or `backup (read-only)`.

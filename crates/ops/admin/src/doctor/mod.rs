@@ -8,7 +8,6 @@
 mod evidence;
 mod gather;
 mod redact;
-pub mod render;
 mod report;
 mod rules;
 mod status;

@@ -1,13 +1,17 @@
-//! `blockctl top`: the terminal and the keyboard for [`admin::top`].
+//! `blockctl top`. A [`Source`] fetches the data, [`layout`] fits it into the screen, and this module reads the keyboard.
 
+mod layout;
+mod overview;
 mod screen;
+mod state;
 
 use crate::prelude::*;
 use crate::watch;
-use admin::top::{Sort, Source, State, View, layout};
 use clap::ValueEnum;
 use crossterm::event::{Event, KeyCode, KeyEvent, KeyModifiers};
+use overview::Source;
 use screen::Screen;
+use state::{Sort, State, View};
 use std::io::IsTerminal;
 use tokio::sync::mpsc;
 

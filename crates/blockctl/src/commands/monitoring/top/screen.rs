@@ -1,6 +1,6 @@
 //! Takes over the terminal, and gives it back however the command ends.
 
-use admin::top::layout::{Line, Style};
+use super::layout::{Line, Style};
 use crossterm::event::{self, Event};
 use crossterm::style::{Print, Stylize};
 use crossterm::terminal::{self, Clear, ClearType, EnterAlternateScreen, LeaveAlternateScreen};

@@ -1,8 +1,8 @@
 //! Formats a report as text.
 
-use super::report::milliseconds;
-use crate::figures::lasting;
-use crate::tables::{details, table};
+use crate::output::figures::lasting;
+use crate::output::{details, table};
+use admin::doctor::milliseconds;
 use api::v1::{self, AreaCheck, Diagnosis, Finding, PathLatency, VolumePath, VolumeState};
 use proto::text::{count, drive_id, text_if};
 use std::collections::BTreeMap;

@@ -3,13 +3,16 @@
 //! The JSON is an object whose `schema` key names its layout, such as `volume.list/1`. Programs depend on the
 //! other keys, so removing or renaming one requires a new schema version. The text may change at any time.
 
+pub mod figures;
+mod tables;
+
 use crate::error::exit;
 use serde_json::{Map, Value, json};
 
-pub use admin::figures::{lasting, time_of_day};
-pub use admin::tables::{details, partial_table, table};
+pub use figures::{lasting, time_of_day};
 pub use platform::wall_ms as now_ms;
 pub use proto::text::{approximate_duration, count, drive_id, exact_size, list, text_if};
+pub use tables::{details, partial_table, table};
 
 /// The values of `--format`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, clap::ValueEnum)]

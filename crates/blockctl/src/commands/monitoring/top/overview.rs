@@ -1,8 +1,8 @@
 //! The data of `top`, and its tables.
 
-use super::{Sort, View};
-use crate::Result;
-use crate::figures::{latency, mean_latency, node_state, per_second, percent, throughput};
+use super::state::{Sort, View};
+use crate::error::Result;
+use crate::output::figures::{latency, mean_latency, node_state, per_second, percent, throughput};
 use api::v1::{self, IoRates};
 use client::control::{Control, Rpc};
 use client::follow::Follower;

@@ -1,6 +1,6 @@
 //! Hands an existing volume to a Kubernetes cluster, and writes its PersistentVolume and its claim.
 
-use crate::Result;
+use crate::error::Result;
 use api::v1;
 use client::control::{Control, Rpc, request_id};
 use proto::error::{ErrorCode, Failure};

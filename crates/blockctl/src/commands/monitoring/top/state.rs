@@ -1,16 +1,11 @@
-//! The tables of `blockctl top`. A [`Source`] fetches their data, and [`layout`] fits their rows into a screen.
+//! The state of the live view: its table, its order and its data.
 
-pub mod layout;
-mod overview;
-
+use super::overview::Overview;
 use clap::ValueEnum;
 use proto::error::Failure;
 
-pub use overview::{Overview, Source};
-
 /// A table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, ValueEnum)]
-#[allow(missing_docs, reason = "clap would add the comments to the help")]
 pub enum View {
     #[default]
     Volumes,
@@ -20,7 +15,6 @@ pub enum View {
 
 /// An order of rows.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, ValueEnum)]
-#[allow(missing_docs, reason = "clap would add the comments to the help")]
 pub enum Sort {
     #[default]
     Iops,

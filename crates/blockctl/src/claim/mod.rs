@@ -1,7 +1,9 @@
 //! The option `--kubernetes` of the commands that bring a volume back.
 
+pub mod objects;
+
 use crate::prelude::*;
-use admin::claim::{ClaimOptions, check_driver};
+use objects::{ClaimOptions, check_driver};
 
 #[derive(clap::Args, Debug)]
 pub struct ForKubernetes {

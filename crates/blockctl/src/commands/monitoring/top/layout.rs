@@ -1,8 +1,8 @@
 //! Arranges an overview as lines of text, for a screen of any size or for a report.
 
 use super::overview::{Column, Overview, Row};
-use super::{Sort, State, View};
-use crate::figures::{mean_latency, per_second, throughput, time_of_day, usable_text};
+use super::state::{Sort, State, View};
+use crate::output::figures::{mean_latency, per_second, throughput, time_of_day, usable_text};
 use api::v1::{ClusterSample, Health};
 use clap::ValueEnum;
 use proto::text::{count, format_size, text_if};
