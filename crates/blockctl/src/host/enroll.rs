@@ -1,13 +1,13 @@
 //! `blockctl cluster init` and `cluster join`.
 
 use super::{DATA_PORT, METAD_PORT, credential_of, withdraw};
+use crate::host::installation::{Daemon, Installation};
+use crate::host::network::{check_local, route_to};
 use crate::local;
 use crate::prelude::*;
 use api::pki::{Credential, Token};
 use client::control::{DEFAULT_TIMEOUT, LocalRpc, call_local};
 use platform::Address;
-use platform::installation::{Daemon, Installation};
-use platform::network::{check_local, route_to};
 use proto::limits::NAME_MAX;
 use std::net::{IpAddr, SocketAddr};
 

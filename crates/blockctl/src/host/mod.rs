@@ -5,12 +5,14 @@
 
 pub mod enroll;
 pub mod first_login;
+mod installation;
+mod network;
 pub mod preflight;
 pub mod reset;
 
 use crate::error::{Failure, Result};
 use api::pki::Credential;
-use platform::installation::Daemon;
+use installation::Daemon;
 
 /// The default ports of metad and of blockd's data plane.
 const METAD_PORT: u16 = 7400;

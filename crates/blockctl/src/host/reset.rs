@@ -1,10 +1,10 @@
 //! `blockctl node reset`.
 
 use super::credential_of;
+use crate::host::installation::{Daemon, Installation};
 use crate::prelude::*;
 use api::pki::Subject;
 use client::control::DEFAULT_TIMEOUT;
-use platform::installation::{Daemon, Installation};
 use proto::limits::DRIVE_MIN;
 use std::io;
 

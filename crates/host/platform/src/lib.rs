@@ -5,12 +5,10 @@
 //! - [`devices`] lists, examines and measures block devices.
 //! - [`files`] locks and durably replaces the files of a state directory.
 //! - [`heap`] returns a daemon's free memory to the kernel.
-//! - [`installation`] configures, starts and stops this host's daemons.
 //! - [`keys`] has the cipher of encrypted volumes, and the wrapping keys in a file or in Vault.
 //! - [`logging`] writes rate-limited logfmt or JSON lines to stderr.
 //! - [`manual`] generates a program's manual pages.
 //! - [`metrics`] renders the `/metrics` page.
-//! - [`network`] checks this host's addresses, and measures the path to a peer.
 //! - [`priority`] raises the scheduling priority of latency-sensitive threads.
 //! - [`state_dir`] is the locked directory in which a daemon keeps its state, and [`state_format`] numbers its format.
 //!
@@ -23,13 +21,11 @@ pub mod config;
 pub mod devices;
 pub mod files;
 pub mod heap;
-pub mod installation;
 pub mod keys;
 mod log_rotation;
 pub mod logging;
 pub mod manual;
 pub mod metrics;
-pub mod network;
 pub mod priority;
 pub mod process;
 pub mod redis;

@@ -1,6 +1,6 @@
 //! The configuration file, state directory and systemd service of each daemon on this host.
 
-use crate::files;
+use platform::files;
 use proto::error::{ErrorCode, Failure};
 use proto::exit;
 use std::os::unix::fs::DirBuilderExt;

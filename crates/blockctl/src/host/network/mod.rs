@@ -2,7 +2,7 @@
 
 pub mod path;
 
-use crate::Address;
+use platform::Address;
 use proto::error::{ErrorCode, Failure};
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, TcpListener, TcpStream};
