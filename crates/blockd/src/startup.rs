@@ -211,7 +211,7 @@ impl<C: StateMachine, F: Fn(NodeParams) -> C + Sync> Launcher<'_, F> {
             shard: ShardId { index, count },
             boot_id: boot_id().context("cannot read the kernel's boot id")?,
             seed: platform::random_u64().context("cannot get random bytes from the kernel")?,
-            new_cipher: platform::keys::xts::new_cipher,
+            new_cipher: cipher::new_cipher,
         });
         let to_control = self.to_control.clone();
         // Sending cannot fail in practice, because the control thread runs until the process exits.

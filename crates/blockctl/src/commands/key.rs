@@ -2,7 +2,7 @@
 
 use super::job;
 use crate::prelude::*;
-use platform::keys::WrappingKeys;
+use key_wrapping::WrappingKeys;
 use proto::keys::DataKeyId;
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -101,10 +101,10 @@ fn generate(context: &Context, file: Option<PathBuf>) -> Result<Output> {
     let (path, is_shared) = match (file, context.dev_cluster()?) {
         (Some(file), _) => (file, false),
         (None, Some(cluster)) => (cluster.info().map(|_| cluster.key_file())?, true),
-        (None, None) => (platform::keys::DEFAULT_FILE.into(), false),
+        (None, None) => (key_wrapping::DEFAULT_FILE.into(), false),
     };
     let (file, is_new) = (path.display().to_string(), !path.exists());
-    let unusable = |error: platform::keys::Error| {
+    let unusable = |error: key_wrapping::Error| {
         Failure::new(ErrorCode::KEY_UNAVAILABLE, format!("Cannot add a wrapping key to {file}"))
             .cause(error.to_string())
             .fix("docs/reference/formats.md describes the key file")
@@ -147,7 +147,7 @@ fn status(v1::Keys { keys, metads }: &v1::Keys) -> Output {
     let failing = metads.iter().any(|metad| !metad.error.is_empty());
     let has_file = metads.iter().any(|metad| !metad.wrapping_keys.is_empty());
     let mut newest = metads.iter().filter_map(|metad| metad.wrapping_keys.last());
-    let is_outdated = newest.any(|newest| in_use.keys().any(|key| !platform::keys::covers(newest, key)));
+    let is_outdated = newest.any(|newest| in_use.keys().any(|key| !key_wrapping::covers(newest, key)));
     let advice = match () {
         () if !has_file && keys.is_empty() => "To start using encryption, run: blockctl key generate",
         () if failing => "Repair the key file or the key service; see docs/guides/encryption.md",
@@ -281,7 +281,7 @@ pub fn read_export(path: &Path) -> Result<v1::KeyExport> {
         false => (path.display().to_string(), std::fs::read(path)),
     };
     let text = String::from_utf8_lossy(&bytes.map_err(|error| Failure::io(&name, &error))?).into_owned();
-    let keys = platform::keys::export::read(&text).map_err(|error| {
+    let keys = key_wrapping::export::read(&text).map_err(|error| {
         Failure::new(ErrorCode::INVALID_KEY_EXPORT, format!("Cannot import the keys in {name}"))
             .cause(error.to_string())
             .fix("give a file from blockctl key export, and not the key file or a backup")

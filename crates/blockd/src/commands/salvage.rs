@@ -54,7 +54,7 @@ pub struct Arguments {
     #[arg(long, value_name = "FILE", requires = "volume")]
     keys: Option<PathBuf>,
     /// The key file with the wrapping key for --keys.
-    #[arg(long, value_name = "FILE", default_value = platform::keys::DEFAULT_FILE, requires = "keys")]
+    #[arg(long, value_name = "FILE", default_value = key_wrapping::DEFAULT_FILE, requires = "keys")]
     key_file: PathBuf,
     /// Check the drives, the volume and the image file, but recover nothing.
     #[arg(long)]
@@ -66,11 +66,11 @@ fn unlock(salvage: &mut Salvage, arguments: &Arguments) -> anyhow::Result<()> {
     let (Some(name), Some(export)) = (&arguments.volume, &arguments.keys) else { return Ok(()) };
     let branch = salvage.find(name).context("cannot select the volume")?;
     let needed = salvage.keys_needed(branch, arguments.generation.map(Generation));
-    let read = || Ok::<_, anyhow::Error>(platform::keys::export::read(&std::fs::read_to_string(export)?)?);
+    let read = || Ok::<_, anyhow::Error>(key_wrapping::export::read(&std::fs::read_to_string(export)?)?);
     let mut wrapped = read().with_context(|| format!("cannot read the keys in {}", export.display()))?;
     wrapped.retain(|key| needed.contains(&key.id));
     let unwrapped =
-        platform::keys::WrappingKeys::load(&arguments.key_file).and_then(|file| file.unwrap(&wrapped));
+        key_wrapping::WrappingKeys::load(&arguments.key_file).and_then(|file| file.unwrap(&wrapped));
     unwrapped
         .context("cannot unwrap the volume's keys (see --key-file)")?
         .iter()

@@ -393,7 +393,7 @@ impl Salvage {
 
     /// Supplies a data key.
     pub fn unlock(&mut self, key: &proto::keys::DataKey) {
-        self.ciphers.insert(platform::keys::id_of(key), platform::keys::xts::new_cipher(key));
+        self.ciphers.insert(key_wrapping::id_of(key), cipher::new_cipher(key));
     }
 
     /// Finds a volume by its name, preferably outside the trash, or any branch by its id, such as `b12`.

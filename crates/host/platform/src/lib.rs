@@ -5,7 +5,6 @@
 //! - [`devices`] lists, examines and measures block devices.
 //! - [`files`] locks and durably replaces the files of a state directory.
 //! - [`heap`] returns a daemon's free memory to the kernel.
-//! - [`keys`] has the cipher of encrypted volumes, and the wrapping keys in a file or in Vault.
 //! - [`logging`] writes rate-limited logfmt or JSON lines to stderr.
 //! - [`manual`] generates a program's manual pages.
 //! - [`metrics`] renders the `/metrics` page.
@@ -21,7 +20,6 @@ pub mod config;
 pub mod devices;
 pub mod files;
 pub mod heap;
-pub mod keys;
 mod log_rotation;
 pub mod logging;
 pub mod manual;

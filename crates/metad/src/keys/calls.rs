@@ -53,7 +53,7 @@ pub async fn unlock(members: &Members, ids: Vec<DataKeyId>) -> Result<MetaRespon
 async fn check_distributed(members: &Members) -> Result<(), Status> {
     let name =
         members.keys.with(|file| Ok(file.current_name())).await.map_err(|cause| unavailable(&cause))?;
-    if samples(members).await.iter().any(|key| platform::keys::covers(&name, &key.wrapping_key)) {
+    if samples(members).await.iter().any(|key| key_wrapping::covers(&name, &key.wrapping_key)) {
         return Ok(());
     }
     let mut metads = survey(members, &[&name]).await;
@@ -74,7 +74,7 @@ async fn check_distributed(members: &Members) -> Result<(), Status> {
 pub async fn attach_new_key(members: &Members, request: &mut AdminRequest) -> Result<(), Status> {
     if let AdminRequest::VolumeCreate { config, .. } | AdminRequest::VolumeClone { config, .. } = request {
         check_distributed(members).await?;
-        let wrapped = members.keys.with(|file| file.wrap(&[platform::keys::generate()])).await;
+        let wrapped = members.keys.with(|file| file.wrap(&[key_wrapping::generate()])).await;
         config.key = wrapped.map_err(|cause| unavailable(&cause))?.pop();
     }
     Ok(())
@@ -110,7 +110,7 @@ impl ClusterRpc {
                 file.rotate()?;
             }
             // Only a wrapped key reveals the version that a key service uses.
-            Ok(file.wrap(&[platform::keys::generate()])?.remove(0).wrapping_key)
+            Ok(file.wrap(&[key_wrapping::generate()])?.remove(0).wrapping_key)
         });
         let wrapping_key = newest.await.map_err(|cause| unavailable(&cause))?;
         dry_run::stop()?;
@@ -129,16 +129,15 @@ impl ClusterRpc {
     pub(crate) async fn export(&self) -> RpcResult<v1::KeyExport> {
         let export = self.read_keys(|state| {
             let stored = state.wrapped_keys();
-            let text = platform::keys::export::write(
-                stored.iter().map(|(id, key)| (key.clone(), state.needing(*id))),
-            );
+            let text =
+                key_wrapping::export::write(stored.iter().map(|(id, key)| (key.clone(), state.needing(*id))));
             v1::KeyExport { text, keys: stored.len() as u64 }
         });
         export.await.map(Response::new)
     }
 
     pub(crate) async fn import(&self, args: v1::KeyExport) -> RpcResult<v1::KeysImported> {
-        let wrapped = platform::keys::export::read(&args.text).map_err(|cause| {
+        let wrapped = key_wrapping::export::read(&args.text).map_err(|cause| {
             refuse(
                 ErrorCode::INVALID_KEY_EXPORT,
                 ["The keys cannot be imported", &cause.to_string(), "import another file"],

@@ -1,7 +1,7 @@
 //! This metad's file of wrapping keys, and the result of its latest check.
 
 use api::v1::{Health, HealthCheck, MetadKeys};
-use platform::keys::WrappingKeys;
+use key_wrapping::WrappingKeys;
 use platform::locked;
 use proto::health_codes;
 use proto::keys::WrappedKey;
@@ -34,7 +34,7 @@ impl KeyFile {
     /// Reads the file and runs `work` on a thread that may block.
     pub(crate) async fn with<T: Send + 'static>(
         &self,
-        work: impl FnOnce(WrappingKeys) -> Result<T, platform::keys::Error> + Send + 'static,
+        work: impl FnOnce(WrappingKeys) -> Result<T, key_wrapping::Error> + Send + 'static,
     ) -> Result<T, String> {
         let path = self.path.clone();
         let result = tokio::task::spawn_blocking(move || work(WrappingKeys::load(&path)?)).await;

@@ -35,7 +35,7 @@ async fn survey(members: &Members, needed: &[&str]) -> Vec<MetadKeys> {
         let report =
             if id == members.id { Some(members.keys.describe()) } else { info.and_then(|info| info.keys) };
         let mut report = report.unwrap_or_default();
-        let has = |key: &str| report.wrapping_keys.iter().any(|name| platform::keys::covers(name, key));
+        let has = |key: &str| report.wrapping_keys.iter().any(|name| key_wrapping::covers(name, key));
         let is_readable = !report.wrapping_keys.is_empty();
         if let Some(key) = needed.iter().find(|key| is_readable && !has(key)) {
             report.error = format!("its key file lacks the wrapping key {key}");

@@ -53,7 +53,7 @@ impl Salvage {
         if let Some(keys) = &self.keys {
             let key_file = self.key_file.clone().or(context.dev_cluster()?.map(|cluster| cluster.key_file()));
             command.arg("--keys").arg(keys);
-            command.arg("--key-file").arg(key_file.unwrap_or_else(|| platform::keys::DEFAULT_FILE.into()));
+            command.arg("--key-file").arg(key_file.unwrap_or_else(|| key_wrapping::DEFAULT_FILE.into()));
         }
         command.args(context.dry_run.then_some("--dry-run"));
         // Under another format, the program's messages become the cause of a structured error.

@@ -26,13 +26,13 @@ impl Secrets {
 
     /// Adds the data keys that the cluster has now, and the wrapping keys in its key file.
     pub fn add_keys(&mut self, cluster: &Cluster) -> Result<()> {
-        let wrapped = platform::keys::export::read(&cluster.ctl("key export -")?)?;
+        let wrapped = key_wrapping::export::read(&cluster.ctl("key export -")?)?;
         ensure!(!wrapped.is_empty(), "the cluster has no keys");
         self.wrapped = wrapped[0].ciphertext.clone().into_bytes();
-        for key in platform::keys::WrappingKeys::load(&key_file(cluster))?.unwrap(&wrapped)? {
+        for key in key_wrapping::WrappingKeys::load(&key_file(cluster))?.unwrap(&wrapped)? {
             key.bytes()
                 .chunks(32)
-                .for_each(|half| self.add(half, &format!("key {}", platform::keys::id_of(&key))));
+                .for_each(|half| self.add(half, &format!("key {}", key_wrapping::id_of(&key))));
         }
         for line in std::fs::read_to_string(key_file(cluster))?.lines() {
             if let Some(secret) = line.strip_prefix("secret = ") {

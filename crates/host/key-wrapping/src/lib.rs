@@ -1,17 +1,16 @@
-//! The cryptography of encrypted volumes.
+//! Generates and protects the data keys of encrypted volumes. The crate `cipher` encrypts blocks with them.
 //!
-//! - [`xts`] encrypts blocks with a volume's data key. blockd uses it.
 //! - [`WrappingKeys`] wraps and unwraps data keys, with the keys that a file lists. metad and `blockd salvage` use it.
 //! - [`export`] is the file format for wrapped keys.
 //!
 //! All primitives come from AWS-LC. `docs/decisions/0040-encryption.md` explains the design.
+#![forbid(unsafe_code)]
+#![warn(missing_docs)]
 
 pub mod export;
 mod local;
 mod vault;
 mod wrapping;
-#[allow(unsafe_code, reason = "aws-lc-rs has no safe interface to XTS")]
-pub mod xts;
 
 pub use wrapping::{DEFAULT_FILE, WrappingKeys, covers};
 

@@ -1,6 +1,6 @@
 //! The file that `blockctl key export` writes: the wrapped data keys as JSON.
 
-use crate::keys::Error;
+use crate::Error;
 use proto::keys::WrappedKey;
 use serde::{Deserialize, Serialize};
 

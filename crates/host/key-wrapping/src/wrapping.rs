@@ -1,8 +1,8 @@
 //! The key file, which lists the wrapping keys. `docs/reference/formats.md` documents its format.
 
-use crate::keys::local::{LocalKey, SECRET_LEN};
-use crate::keys::vault::VaultKey;
-use crate::keys::{Error, generate, id_of, random};
+use crate::local::{LocalKey, SECRET_LEN};
+use crate::vault::VaultKey;
+use crate::{Error, generate, id_of, random};
 use proto::keys::{DataKey, WrappedKey};
 use serde::Deserialize;
 use std::collections::BTreeMap;

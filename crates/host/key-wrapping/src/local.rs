@@ -3,7 +3,7 @@
 //! A wrapped key is the Base64 encoding of a random 12-byte nonce, followed by the data key's AES-256-GCM ciphertext and
 //! tag.
 
-use crate::keys::{Error, fingerprint, random};
+use crate::{Error, fingerprint, random};
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;

@@ -1,6 +1,6 @@
 //! A wrapping key in the transit secrets engine of HashiCorp Vault or OpenBao. The key never leaves the server.
 
-use crate::keys::Error;
+use crate::Error;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use proto::keys::DataKey;

@@ -2,6 +2,7 @@
 //!
 //! The data unit is one 4 KiB block. The tweak is the block's number within the volume, as a 128-bit little-endian
 //! integer. This is part of the disk format.
+#![warn(missing_docs)]
 
 use aws_lc_sys as ffi;
 use proto::keys::{Cipher, DataKey};
