@@ -10,8 +10,8 @@ use bytes::Bytes;
 use client::control::Control;
 use client::records;
 use node::cache::{Limits, Lru, ReadAhead, Window};
-use platform::redis::Redis;
 use proto::{Span, Time};
+use redis_cache::Redis;
 use repository::{BoxFuture, Repository};
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -119,7 +119,7 @@ fn start_redis(settings: &Settings, secret: &Secret) -> Option<Redis> {
     if settings.max_bytes == 0 || settings.redis_hosts.is_empty() {
         return None;
     }
-    let started = Redis::start(&platform::redis::Settings {
+    let started = Redis::start(&redis_cache::Settings {
         hosts: settings.redis_hosts.clone(),
         password: secret.redis_password.clone(),
         key: secret.redis_key,

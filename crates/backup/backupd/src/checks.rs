@@ -130,7 +130,7 @@ async fn check_redis(daemon: &Daemon, host: String) -> Result<()> {
     let secret = records::get::<Secret>(&daemon.control, "").await?;
     let password = secret.map(|secret| secret.value.redis_password).unwrap_or_default();
     let answer =
-        tokio::task::spawn_blocking(move || platform::redis::ping(&host, &password, REDIS_TIMEOUT)).await;
+        tokio::task::spawn_blocking(move || redis_cache::ping(&host, &password, REDIS_TIMEOUT)).await;
     answer.unwrap_or_else(|error| Err(error.into())).map_err(|error| {
         Error::io("PING", &error)
             .fix("check the server, the firewall and the password of `blockctl cache set`")

@@ -2,9 +2,9 @@
 
 use api::v1;
 use node::cache::Limits;
-use platform::redis::Redis;
 use proto::Span;
 use proto::text::format_size;
+use redis_cache::Redis;
 use shard::group::Group;
 use shard::to_shard::ToShard;
 use std::sync::Arc;
@@ -38,7 +38,7 @@ fn start_redis(settings: &v1::CacheSettings) -> Option<Redis> {
     if settings.max_bytes == 0 || settings.redis_hosts.is_empty() {
         return None;
     }
-    let started = Redis::start(&platform::redis::Settings {
+    let started = Redis::start(&redis_cache::Settings {
         hosts: settings.redis_hosts.clone(),
         password: settings.redis_password.clone(),
         key: settings.redis_key[..].try_into().ok()?,

@@ -3,7 +3,7 @@
 use super::mailbox::Sender;
 use crate::to_shard::ToShard;
 use api::v1;
-use platform::redis::Redis;
+use redis_cache::Redis;
 use std::sync::Arc;
 
 #[derive(Default)]

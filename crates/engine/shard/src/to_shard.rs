@@ -108,14 +108,14 @@ pub enum ToShard {
         /// The settings.
         settings: node::CacheSettings,
         /// The client for the shared cache, if there is one.
-        redis: Option<Arc<platform::redis::Redis>>,
+        redis: Option<Arc<redis_cache::Redis>>,
     },
     /// A lookup in the shared cache has ended.
     SharedCacheValues {
         /// The token of the lookup.
         token: u64,
         /// The authentic values.
-        values: platform::redis::Values,
+        values: redis_cache::Values,
     },
     /// Stop reporting a drive that failed to mount, because it was removed from the cluster.
     ForgetDrive(DriveId),

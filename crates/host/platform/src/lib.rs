@@ -26,7 +26,6 @@ pub mod manual;
 pub mod metrics;
 pub mod priority;
 pub mod process;
-pub mod redis;
 pub mod reserve;
 pub mod state_dir;
 pub mod state_format;

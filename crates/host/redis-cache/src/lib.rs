@@ -8,6 +8,8 @@
 //! - `servers` spreads the entries over the servers, and avoids one that has failed for a while.
 //!
 //! [`Redis`] runs them on two threads, so that storing never delays a lookup. No method blocks.
+#![forbid(unsafe_code)]
+#![warn(missing_docs)]
 
 mod connection;
 mod seal;
