@@ -402,7 +402,7 @@ impl Scenario {
         let mut rng = Rng::new(self.seed ^ 0xcac4e);
         self.cache =
             rng.permille(if self.operator.clones > 0 { 800 } else { 600 }).then(|| node::CacheSettings {
-                limits: node::cache::Limits {
+                limits: cache::Limits {
                     max_bytes: rng.pick(&[256 << 10, 4 << 20, 128 << 20]),
                     max_entries: rng.pick(&[5, 1_000_000, 1_000_000]),
                     ttl: Span::secs(rng.pick(&[2, 3600, 3600])),

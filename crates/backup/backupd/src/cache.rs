@@ -7,9 +7,9 @@ use crate::Daemon;
 use backup::ChunkCacheStats;
 use backup::cache::{Secret, Settings};
 use bytes::Bytes;
+use cache::{Limits, Lru, ReadAhead, Window};
 use client::control::Control;
 use client::records;
-use node::cache::{Limits, Lru, ReadAhead, Window};
 use proto::{Span, Time};
 use redis_cache::Redis;
 use repository::{BoxFuture, Repository};
@@ -73,7 +73,7 @@ impl State {
             self.clear();
         }
         let meminfo = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
-        let max_bytes = settings.max_bytes.min(node::cache::host_limit(&meminfo).unwrap_or(u64::MAX));
+        let max_bytes = settings.max_bytes.min(cache::host_limit(&meminfo).unwrap_or(u64::MAX));
         let ttl = Span(settings.ttl_ms.saturating_mul(Span::millis(1).0));
         self.chunks.set_limits(Limits {
             max_bytes,
@@ -210,7 +210,7 @@ pub(crate) async fn run(daemon: &Daemon) {
 /// One reader's access to the cache.
 struct Handle {
     cache: Arc<Cache>,
-    reader: node::cache::Reader,
+    reader: cache::Reader,
 }
 
 impl Handle {
@@ -218,7 +218,7 @@ impl Handle {
         let mut state = locked(&cache.state);
         state.open_readers += 1;
         state.last_reader += 1;
-        let reader = node::cache::Reader(state.last_reader);
+        let reader = cache::Reader(state.last_reader);
         drop(state);
         cache.opened.notify_one();
         Handle { cache, reader }

@@ -1,7 +1,7 @@
 //! Turns the read cache's settings, which metad sends with each response to a report, into messages for the shards.
 
 use api::v1;
-use node::cache::Limits;
+use cache::Limits;
 use proto::Span;
 use proto::text::format_size;
 use redis_cache::Redis;
@@ -16,7 +16,7 @@ const REDIS_TIMEOUT: Duration = Duration::from_millis(100);
 /// Applies settings that differ from the previous ones. Each shard gets an equal part of the cache.
 pub fn apply(shards: &Group, settings: &v1::CacheSettings) {
     let meminfo = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    let max_bytes = settings.max_bytes.min(node::cache::host_limit(&meminfo).unwrap_or(u64::MAX));
+    let max_bytes = settings.max_bytes.min(cache::host_limit(&meminfo).unwrap_or(u64::MAX));
     if max_bytes < settings.max_bytes {
         let size = format_size(max_bytes);
         tracing::warn!(size, "the read cache is limited to a quarter of this host's memory");

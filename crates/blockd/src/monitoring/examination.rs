@@ -107,7 +107,7 @@ impl Examiner {
         result.memory_needed_bytes =
             status.drives.iter().map(|drive| memory_when_full(drive.capacity, &drive.map)).sum();
         let meminfo = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
-        result.host_memory_bytes = node::cache::host_memory(&meminfo).unwrap_or(0);
+        result.host_memory_bytes = cache::host_memory(&meminfo).unwrap_or(0);
         (result.volume, result.volume_recent) =
             locked(&self.windows).volume(&status, &request.volume).unzip();
         if request.logs {

@@ -64,7 +64,7 @@ pub struct DriveParams {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct CacheSettings {
     /// The limits on its entries, each of which holds blocks of one extent.
-    pub limits: crate::cache::Limits,
+    pub limits: cache::Limits,
     /// The most bytes that are fetched ahead of a sequential reader.
     pub read_ahead_bytes: u64,
     /// Entries from under another number are not used, neither in memory nor in the shared cache. It must change when

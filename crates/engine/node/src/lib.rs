@@ -46,7 +46,6 @@
 
 mod attachment;
 mod balancer;
-pub mod cache;
 mod combiner;
 mod deadline;
 pub mod event;

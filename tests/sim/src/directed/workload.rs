@@ -125,6 +125,6 @@ impl Feature {
 
 fn cache_settings(shared: bool) -> node::CacheSettings {
     let limits =
-        node::cache::Limits { max_bytes: 4 << 20, max_entries: 1000, ttl: Span::secs(3600), compress: false };
+        cache::Limits { max_bytes: 4 << 20, max_entries: 1000, ttl: Span::secs(3600), compress: false };
     node::CacheSettings { limits, read_ahead_bytes: 0, namespace: 0, shared }
 }

@@ -1,8 +1,8 @@
 //! The cache's own requests that are in flight, indexed so that a read finds those that it can wait for.
 
 use super::Origin;
-use crate::cache::Reader;
 use crate::token::CACHE_BASE;
+use cache::Reader;
 use proto::limits::{BLOCK, FRAME_PAYLOAD_MAX};
 use proto::message::Scope;
 use proto::{BlockRange, Time};

@@ -26,11 +26,11 @@ mod tests;
 
 pub use blocks::SHARED_VALUE_MAX;
 
-use crate::cache::{Lru, ReadAhead, Reader, Window};
 use crate::event::{CacheSettings, Effect};
 use crate::status::CacheStats;
 use crate::token::INSTANCE_SHIFT;
 use blocks::{Assembly, Extent, blocks_of, common, extents_of};
+use cache::{Lru, ReadAhead, Reader, Window};
 use fetches::{Fetch, Fetches, Stage};
 use proto::bugs::Bug;
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT, CHUNK_SHIFT_MIN, READER_EPOCH, RESPONSE_TIMEOUT};

@@ -1,7 +1,7 @@
 //! Tests of the cache alone, against a replica whose blocks follow from their numbers.
 
 use super::*;
-use crate::cache::Limits;
+use cache::Limits;
 use proto::checksum::Checksum;
 use proto::message::{BlockState, Run};
 use proto::{Epoch, Payload, Refusal, Version};

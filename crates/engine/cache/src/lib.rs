@@ -5,6 +5,8 @@
 //! `docs/guides/tuning.md` has the operator's view.
 //!
 //! Neither uses I/O, a clock or randomness.
+#![forbid(unsafe_code)]
+#![warn(missing_docs)]
 
 mod lru;
 mod read_ahead;
