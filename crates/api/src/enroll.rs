@@ -5,7 +5,7 @@ use crate::tls::{Security, channel};
 use crate::v1::enrollment_service_client::EnrollmentServiceClient;
 use crate::v1::{Certificates, EnrollRequest, MetadMember};
 use crate::{dry_run, error};
-use proto::error::{ErrorCode, Failure};
+use errors::{ErrorCode, Failure};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use tonic::{Code, Status};

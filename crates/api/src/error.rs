@@ -1,9 +1,8 @@
 //! Conversion between [`Failure`], its protobuf form [`ErrorDetail`], and gRPC statuses.
 
 use crate::v1::ErrorDetail;
+use errors::{ErrorCode, Failure, exit};
 use prost::Message;
-use proto::error::{ErrorCode, Failure};
-use proto::exit;
 use tonic::{Code, Status};
 
 /// The lengths in bytes to which the texts of an error are shortened. A status travels in HTTP/2 headers, which are

@@ -3,8 +3,7 @@
 use crate::output::Format;
 use serde_json::json;
 
-pub use proto::error::{ErrorCode, Failure};
-pub use proto::exit;
+pub use errors::{ErrorCode, Failure, exit};
 
 /// The result of a command.
 pub type Result<T, E = Failure> = std::result::Result<T, E>;

@@ -145,10 +145,10 @@ mod tests {
             )
         };
         let denied = for_errno(13);
-        assert_eq!((denied.code, denied.exit), (ErrorCode::PERMISSION_DENIED, proto::exit::PERMISSION));
+        assert_eq!((denied.code, denied.exit), (ErrorCode::PERMISSION_DENIED, errors::exit::PERMISSION));
         assert!(denied.cause.starts_with("transport error: Permission denied"), "{denied}");
         let missing = for_errno(2);
-        assert_eq!((missing.code, missing.exit), (ErrorCode::BLOCKD_UNREACHABLE, proto::exit::UNREACHABLE));
+        assert_eq!((missing.code, missing.exit), (ErrorCode::BLOCKD_UNREACHABLE, errors::exit::UNREACHABLE));
         assert!(missing.cause.contains("No such file"), "{missing}");
     }
 }

@@ -19,7 +19,7 @@ use api::tls::Security;
 use api::v1::ErrorDetail;
 use api::v1::cluster_service_client::ClusterServiceClient;
 use api::v1::local_service_client::LocalServiceClient;
-use proto::ErrorCode;
+use errors::ErrorCode;
 use schema::calls::Call;
 use schema::reflect::DynamicMessage;
 use std::collections::BTreeMap;
@@ -536,17 +536,17 @@ fn classify(status: &Status) -> Failure {
             Code::Unavailable => Failure::Unreachable(root_cause(status)),
             Code::InvalidArgument => {
                 let failure =
-                    proto::error::Failure::new(ErrorCode::MALFORMED_REQUEST, "the request is malformed");
+                    errors::Failure::new(ErrorCode::MALFORMED_REQUEST, "the request is malformed");
                 Failure::Refused(Box::new(failure.cause(message).fix("correct the request").into()))
             }
             Code::Unimplemented => Failure::Refused(Box::new(
-                proto::error::Failure::new(ErrorCode::UNSUPPORTED_REQUEST, message)
+                errors::Failure::new(ErrorCode::UNSUPPORTED_REQUEST, message)
                     .cause("metad runs another release than this client, as happens during an upgrade")
                     .fix("finish the upgrade, or run the command on the metad leader's host; see blockctl status")
                     .into(),
             )),
             Code::FailedPrecondition | Code::NotFound => Failure::Refused(Box::new(
-                proto::error::Failure::new(ErrorCode::UNSUPPORTED_REQUEST, message)
+                errors::Failure::new(ErrorCode::UNSUPPORTED_REQUEST, message)
                     .cause(format!("metad returned the gRPC status {:?}", status.code()))
                     .fix("use a client of the same version as metad")
                     .into(),

@@ -2,8 +2,7 @@
 
 use crate::control::ControlError;
 use crate::discovery::LOCAL_SOCKET;
-use proto::error::{ErrorCode, Failure};
-use proto::exit;
+use errors::{ErrorCode, Failure, exit};
 use proto::text::list;
 
 impl From<ControlError> for Failure {

@@ -6,7 +6,7 @@
 use crate::control::{Control, ControlError, Rpc, request_id};
 use crate::v1;
 use backup::{Record, Records, Stored, Work};
-use proto::error::ErrorCode;
+use errors::ErrorCode;
 
 /// The longest text of an event or a hold, in bytes.
 const TEXT_MAX: usize = 1000;

@@ -2,7 +2,7 @@
 
 use crate::control::{Control, ControlError, Rpc};
 use crate::v1;
-use proto::error::{ErrorCode, Failure};
+use errors::{ErrorCode, Failure};
 use proto::text::format_duration;
 use std::time::{Duration, Instant};
 
@@ -59,7 +59,7 @@ impl Control {
         let volume = self.volume(name).await?;
         let message = format!("volume {name} is not {state} after {}", format_duration(timeout));
         Err(Failure::new(ErrorCode::VOLUME_TIMEOUT, message)
-            .with_exit(proto::exit::FAILURE)
+            .with_exit(errors::exit::FAILURE)
             .cause(volume.status_line())
             .cause(volume.faults.first().map(|fault| fault.describe("")).unwrap_or_default())
             .fix(format!("blockctl volume show {name}")))

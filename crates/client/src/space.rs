@@ -2,7 +2,7 @@
 
 use crate::control::{Control, ControlError, Rpc};
 use api::v1;
-use proto::error::{ErrorCode, Failure};
+use errors::{ErrorCode, Failure};
 use std::time::{Duration, Instant};
 
 /// How often a job should call [`reserve`] while it writes.

@@ -2,9 +2,9 @@
 //!
 //! See `docs/internals/consistency.md#metadata-rollback`.
 
+use errors::ErrorCode;
 use meta::MetaState;
 use platform::files;
-use proto::ErrorCode;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;

@@ -15,9 +15,8 @@
 //! - [`capacity`] computes how much data fits on hosts of unequal sizes.
 //! - [`keys`] defines the keys of encrypted volumes.
 //! - [`compat`] lets the formats of both planes grow from release to release.
-//! - [`error`] and [`health_codes`] list the problems that are reported to users.
 //! - [`bugs`] declares the seeded bugs, with which the tests prove that they detect a broken rule.
-//! - [`payload`], [`pooled`], [`depot`], [`time`], [`collections`], [`text`] and [`exit`] are utilities.
+//! - [`payload`], [`pooled`], [`depot`], [`time`], [`collections`] and [`text`] are utilities.
 //!
 //! `docs/internals/protocol.md` specifies the encodings, and `docs/reference/glossary.md` defines the terms.
 #![forbid(unsafe_code)]
@@ -29,9 +28,6 @@ pub mod collections;
 pub mod compat;
 pub mod control;
 pub mod depot;
-pub mod error;
-pub mod exit;
-pub mod health_codes;
 pub mod ids;
 pub mod keys;
 pub mod limits;
@@ -52,7 +48,6 @@ pub use wire::{deframer, frame, handshake, message, refusal};
 
 pub use collections::{Map, Set};
 pub use configuration::{Configuration, Member, MemberState, ReplicaLocation};
-pub use error::ErrorCode;
 pub use generations::Generations;
 pub use ids::*;
 pub use payload::{Page, PageBuf, Payload};

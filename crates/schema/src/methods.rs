@@ -1,8 +1,7 @@
 //! Conversions and derived values of the generated messages.
 
 use crate::v1::{self, ErrorDetail, NodeState, SnapshotName};
-use proto::error::{ErrorCode, Failure};
-use proto::exit;
+use errors::{ErrorCode, Failure, exit};
 use proto::text::{approximate_duration, count, drive_id, format_size, list, text_if};
 use std::fmt;
 use std::str::FromStr;

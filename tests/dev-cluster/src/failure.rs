@@ -1,8 +1,7 @@
 //! Gives each [`DevError`] its code, cause and remedy.
 
 use crate::error::DevError;
-use proto::error::{ErrorCode, Failure};
-use proto::exit;
+use errors::{ErrorCode, Failure, exit};
 
 impl From<DevError> for Failure {
     fn from(error: DevError) -> Failure {

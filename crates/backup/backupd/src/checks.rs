@@ -10,7 +10,7 @@ use backup::{
     DaemonStatus, HostCheck, Need, Record, Records, RepositoryConfig, RepositoryStatus, Task, TaskState, Work,
 };
 use client::records;
-use proto::error::{ErrorCode, Failure};
+use errors::{ErrorCode, Failure};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -1,9 +1,8 @@
 //! The error of a task, which says whether another attempt may succeed.
 
 use client::control::ControlError;
+use errors::{ErrorCode, Failure, exit};
 use nbd::Errno;
-use proto::error::{ErrorCode, Failure};
-use proto::exit;
 use std::fmt;
 
 /// The result of a step of a task.

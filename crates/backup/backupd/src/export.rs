@@ -5,12 +5,13 @@
 
 use crate::cache::CachedReader;
 use crate::{Daemon, Error, Result, repositories};
+use errors::ErrorCode;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use nbd::{Errno, Export, Op, Query, ReadPiece, RefusalKind, Refused, RequestId, Server};
 use proto::limits::BLOCK;
 use proto::message::{BlockState, Run};
-use proto::{ErrorCode, Generation, Payload, Version};
+use proto::{Generation, Payload, Version};
 use repository::{Extent, Kind};
 use std::fs::DirBuilder;
 use std::io::{self, Read, Write};

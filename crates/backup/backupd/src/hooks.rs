@@ -8,7 +8,7 @@
 
 use crate::{Error, Options, Result};
 use backup::Hooks;
-use proto::ErrorCode;
+use errors::ErrorCode;
 use proto::text::format_duration;
 use rustix::process::{Pid, Signal, geteuid, kill_process_group};
 use serde::{Deserialize, Serialize};

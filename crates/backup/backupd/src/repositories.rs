@@ -7,7 +7,7 @@ use backup::{
 };
 use client::control::Rpc;
 use client::records::{self, Commit};
-use proto::ErrorCode;
+use errors::ErrorCode;
 use repository::{Key, Location, Repository};
 use std::sync::Arc;
 use std::time::Duration;

@@ -9,7 +9,7 @@ use api::v1::{self, EventKind};
 use backup::{DaemonStatus, Need, Records, RepositoryConfig, Stored, Task, TaskId, TaskState, Work};
 use client::control::Rpc;
 use client::records::Commit;
-use proto::ErrorCode;
+use errors::ErrorCode;
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;

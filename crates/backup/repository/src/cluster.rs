@@ -5,8 +5,7 @@
 
 use crate::{Control, Depth, Error, Key, Location, Manifest, Repository, Result};
 use backup::{CatalogEntry, METADATA_PREFIX, RepositoryConfig, RepositorySecret};
-use proto::error::{ErrorCode, Failure};
-use proto::exit;
+use errors::{ErrorCode, Failure, exit};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -257,7 +257,7 @@ mod tests {
         ] {
             let error = Error::Storage { location: "/r".into(), action: "write", object: "x".into(), reason };
             assert_eq!(error.is_outage(), is_outage, "{error}");
-            assert!(proto::error::Failure::from(error).fix.contains(advice), "{advice}");
+            assert!(errors::Failure::from(error).fix.contains(advice), "{advice}");
         }
     }
 }

@@ -4,7 +4,7 @@
 //! repository, such as a standby site, must not get these.
 
 use bytes::Bytes;
-use proto::error::{ErrorCode, Failure};
+use errors::{ErrorCode, Failure};
 
 use crate::Key;
 use crate::format::seal::Keys;

@@ -3,8 +3,7 @@
 use crate::error::Result;
 use api::v1;
 use client::control::{Control, Rpc, request_id};
-use proto::error::{ErrorCode, Failure};
-use proto::exit;
+use errors::{ErrorCode, Failure, exit};
 use proto::names::project_of;
 use schema::claim::{ACCESS, ANY_FILE_SYSTEM, BLOCK, CONTENTS, NAME, NAMESPACE};
 use serde_json::{Value, json};

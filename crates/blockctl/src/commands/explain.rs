@@ -1,8 +1,7 @@
 //! `blockctl explain`: prints the explanation of an error code or a health code.
 
 use crate::prelude::*;
-use proto::error::Explanation;
-use proto::{ErrorCode, health_codes};
+use errors::{ErrorCode, Explanation, health_codes};
 
 /// Runs `blockctl explain`. The code is case-insensitive, and the `E` of an error code is optional.
 pub fn explain(input: &str) -> Result<Output> {
@@ -20,7 +19,7 @@ pub fn explain(input: &str) -> Result<Output> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use proto::exit;
+    use errors::exit;
 
     #[test]
     fn codes_are_accepted_in_any_spelling() {

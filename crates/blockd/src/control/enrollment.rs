@@ -11,8 +11,8 @@ use anyhow::{Context, bail};
 use api::enroll::{CREDENTIAL_FILE, KEY_FILE, RENEW_INTERVAL};
 use api::pki::{Credential, Key, Tls, Token};
 use api::v1::{EnrollRequest, RegisterRequest, RenewRequest};
+use errors::ErrorCode;
 use platform::OptionalPort;
-use proto::ErrorCode;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 

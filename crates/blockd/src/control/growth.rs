@@ -5,9 +5,9 @@
 
 use super::member::Member;
 use api::v1::{DriveGrowth, GrowthOrder};
+use errors::{ErrorCode, Failure};
 use node::DriveState;
 use proto::DriveId;
-use proto::error::{ErrorCode, Failure};
 use shard::device::claims::Claims;
 use shard::device::growth::{self, ALIGNMENT, SHARE_MIN, Share, Slice};
 use shard::device::{self, Access, signature};

@@ -13,8 +13,8 @@ use api::v1::{self, RenewRequest, RenewResponse};
 use api::v1::{
     DriveIds, ErrorDetail, NodeRequest, RegisterRequest, RegisterResponse, WatchEvent, WatchRequest,
 };
+use errors::ErrorCode;
 use platform::locked;
-use proto::ErrorCode;
 use proto::control::{MetaRequest, MetaResponse};
 use std::collections::HashMap;
 use std::path::PathBuf;

@@ -2,7 +2,7 @@
 
 use super::mount::MountError;
 use crate::tools::format::{FormatError, SuperblockError};
-use proto::ErrorCode;
+use errors::ErrorCode;
 use shard::device::DeviceError;
 use std::io;
 use store::event::Failure;
@@ -64,7 +64,7 @@ pub fn refusal(error: &MountError) -> Status {
     };
     let (message, fix) = text.split_once(". ").unwrap_or((&text, default_fix));
     let fix = fix.strip_prefix("Remedy: ").unwrap_or(fix);
-    api::error::refusal(proto::error::Failure::new(code, message).fix(fix))
+    api::error::refusal(errors::Failure::new(code, message).fix(fix))
 }
 
 #[cfg(test)]

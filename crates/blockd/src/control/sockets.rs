@@ -7,7 +7,7 @@ use super::member::Member;
 use crate::state_dir::SOCKETS_FILE;
 use api::v1::SocketState;
 use api::v1::VhostUserExport;
-use proto::ErrorCode;
+use errors::ErrorCode;
 use shard::export::vhost_user::{self, Options, State};
 use shard::group::Group;
 use shard::net::listener;

@@ -7,10 +7,10 @@ use crate::control::admin;
 use crate::control::member::Member;
 use crate::smart::Disks;
 use api::v1;
+use errors::{ErrorCode, Failure};
 use platform::devices::inventory::{self, Device};
 use platform::devices::signature::BLOCKD;
 use proto::DriveId;
-use proto::error::{ErrorCode, Failure};
 use std::path::Path;
 use std::sync::Arc;
 

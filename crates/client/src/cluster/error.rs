@@ -4,7 +4,7 @@ use super::JobId;
 use crate::control::ControlError;
 use crate::selector::InvalidSelector;
 use crate::v1::ErrorDetail;
-use proto::exit;
+use errors::exit;
 
 /// The result of a method of [`Cluster`](super::Cluster).
 pub type Result<T> = std::result::Result<T, Error>;

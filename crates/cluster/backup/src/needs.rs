@@ -2,7 +2,7 @@
 
 use crate::cache::Settings;
 use crate::{DaemonStatus, Need, Policy, Records, RepositoryConfig};
-use proto::error::Failure;
+use errors::Failure;
 use std::collections::BTreeMap;
 
 impl Records {

@@ -1,7 +1,7 @@
 //! Backup policies: which volumes are backed up when, and for how long the backups are retained.
 
 use crate::guard::is_in_future;
-use proto::error::Failure;
+use errors::Failure;
 use schedule::{Retention, Schedule};
 use schema::claim;
 use schema::selector::Selector;
@@ -155,7 +155,7 @@ impl Policy {
             .filter(|(_, policy)| policy.selector.as_deref().is_some_and(is_by_claim))
             .find_map(|(name, policy)| Some((name, policy.check_claims(&volumes).err()?)))?;
         let text = format!("Backup policy {name}: {}", failure.message);
-        Some(v1::HealthCheck::warning(proto::health_codes::BACKUP_UNCOVERED, text, failure.fix))
+        Some(v1::HealthCheck::warning(errors::health_codes::BACKUP_UNCOVERED, text, failure.fix))
     }
 
     /// Returns the later of `date_ms` and the policy's creation. A date in the future is ignored, because it would

@@ -14,7 +14,7 @@ use crate::{
     Catalog, DaemonStatus, DrillResult, MetadataKey, Policy, PolicyStatus, Receipt, RepositoryConfig,
     RepositorySecret, RepositoryStatus, Task, VolumeStatus,
 };
-use proto::error::{ErrorCode, Failure};
+use errors::{ErrorCode, Failure};
 use proto::limits::JUMP_HOLD_MS;
 use proto::{DriveId, VolumeId};
 use schema::v1;
@@ -205,7 +205,7 @@ impl Records {
             ErrorCode::INVALID_RECORD,
             format!("Backups are paused, because the record {key} cannot be read"),
         )
-        .with_exit(proto::exit::STATE)
+        .with_exit(errors::exit::STATE)
         .cause("a later release or another program has written it")
         .fix(format!("upgrade all hosts, or run: blockctl recovery discard-record {key}")))
     }

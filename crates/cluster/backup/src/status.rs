@@ -114,7 +114,7 @@ pub struct HostCheck {
     /// The version of the record that named it.
     pub version: u64,
     /// Why the node cannot use it. `None` means that it can.
-    pub failure: Option<proto::error::Failure>,
+    pub failure: Option<errors::Failure>,
 }
 
 /// The state of a daemon's cache of chunks. The fields are those of `CacheStats` in `records.proto`.

@@ -5,7 +5,7 @@
 
 use crate::tiers::TierWork;
 use crate::{Hooks, Retention};
-use proto::error::Failure;
+use errors::Failure;
 use schema::v1::{JobKind, JobState};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -337,7 +337,7 @@ impl Task {
     #[must_use]
     pub fn revival() -> Failure {
         Failure::new(
-            proto::ErrorCode::TASK_INTERRUPTED,
+            errors::ErrorCode::TASK_INTERRUPTED,
             "the job was stopped, because the metadata was restored",
         )
         .cause("it may have ended after the metadata was backed up, and guests may have written since")

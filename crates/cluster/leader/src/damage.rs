@@ -6,12 +6,13 @@
 use crate::ids::ProposalKey;
 use crate::service::Service;
 use crate::verify::driver::stores;
+use errors::health_codes;
 use meta::{MetaState, Op, abbreviate};
 use proto::control::damage::{BadRun, DamageQuery};
 use proto::control::{DriveStatus, WatchUpdate};
 use proto::limits::BLOCK;
 use proto::text::{count, format_size};
-use proto::{BranchId, ChunkIndex, DriveId, Generation, Span, VolumeId, health_codes};
+use proto::{BranchId, ChunkIndex, DriveId, Generation, Span, VolumeId};
 use schema::marks;
 use schema::v1::{Health, HealthCheck};
 use std::collections::{BTreeMap, BTreeSet};

@@ -3,9 +3,9 @@
 //! The command repeats the checks that depend only on the state. The leader adds what it knows from heartbeats.
 
 use crate::service::Service;
+use errors::{ErrorCode, Failure};
 use meta::MetaState;
 use meta::refusal::AdminRefusal;
-use proto::error::{ErrorCode, Failure};
 use proto::{DriveId, MountId, NodeId};
 use std::collections::BTreeMap;
 

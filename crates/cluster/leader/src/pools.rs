@@ -3,6 +3,7 @@
 use crate::lookup::{Decided, find_volume};
 use crate::service::Service;
 use backup::tiers::{Tier, TierConfig};
+use errors::health_codes;
 use meta::command::Op;
 use meta::model::JobKind;
 use meta::pools::rules::Placements;
@@ -10,7 +11,7 @@ use meta::pools::{Placement, PoolOp, PoolRefusal, PoolRequest};
 use meta::refusal::AdminRefusal;
 use meta::{AdminResponse, MetaState, abbreviate, total};
 use proto::text::count as counted;
-use proto::{BranchId, DriveId, VolumeId, health_codes};
+use proto::{BranchId, DriveId, VolumeId};
 use schema::v1::{Health, HealthCheck};
 use std::collections::{BTreeMap, BTreeSet};
 

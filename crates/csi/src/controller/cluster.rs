@@ -4,7 +4,7 @@ use super::parameters::Properties;
 use crate::{Result, names};
 use api::v1 as meta;
 use client::control::{Control, ControlError, Rpc, request_id};
-use proto::ErrorCode;
+use errors::ErrorCode;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tonic::{Code, Status};

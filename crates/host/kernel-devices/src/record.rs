@@ -4,7 +4,7 @@
 //! default.
 
 use api::v1::ErrorDetail;
-use proto::ErrorCode;
+use errors::ErrorCode;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::path::{Path, PathBuf};

@@ -9,8 +9,8 @@ use crate::rpc::revocation::Revoked;
 use api::error::refusal;
 use api::pki::Fingerprint;
 use api::v1::{self, Done};
+use errors::ErrorCode;
 use platform::wall_ms;
-use proto::ErrorCode;
 use tenancy::access::login::{
     Hidden, HttpsCertificate, INVITATION_TTL_MS, Inviter, LoginOp, Method, Provider, Stamp, Totp, UserChange,
 };

@@ -13,7 +13,7 @@ pub mod port;
 pub mod roster;
 pub mod upstream;
 
-use proto::error::{ErrorCode, Failure};
+use errors::{ErrorCode, Failure};
 use tonic::Status;
 
 /// Builds a refusal from its error code, and its message, cause and remedy.

@@ -1,9 +1,9 @@
 //! This metad's file of wrapping keys, and the result of its latest check.
 
 use api::v1::{Health, HealthCheck, MetadKeys};
+use errors::health_codes;
 use key_wrapping::WrappingKeys;
 use platform::locked;
-use proto::health_codes;
 use proto::keys::WrappedKey;
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard};

@@ -6,10 +6,10 @@ use api::error::refusal;
 use api::v1::{self, EventKind};
 use backup::Record;
 use backup::procedure::{Kind, Procedure};
+use errors::{ErrorCode, Failure};
 use leader::AdminRequest;
 use meta::records::{Commit, RecordEvent, RecordRefusal};
 use meta::{AdminRefusal, MetaState};
-use proto::error::{ErrorCode, Failure};
 use tonic::Status;
 
 /// The number of ended procedures that `job list` keeps.

@@ -104,7 +104,7 @@ pub fn class_change(args: &v1::SetVolumeRequest) -> Result<ClassChange, Status> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use proto::ErrorCode;
+    use errors::ErrorCode;
 
     fn code(args: &v1::CreateVolumeRequest) -> Option<ErrorCode> {
         class(args).err().map(|s| api::error::detail(&s).expect("the status has an ErrorDetail").error_code())

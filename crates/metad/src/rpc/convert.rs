@@ -1,8 +1,8 @@
 //! Parses ids, and describes the replicas of a chunk.
 
 use api::v1;
+use errors::Failure;
 use meta::{AdminRefusal, AdminResponse};
-use proto::error::Failure;
 use proto::{ChunkIndex, Configuration, MemberState, RequestId};
 use schema::marks;
 use std::collections::{BTreeMap, BTreeSet};

@@ -14,7 +14,7 @@ use api::error::refusal;
 use api::v1;
 use api::v1::cluster_service_server::ClusterServiceServer;
 use client::control::Control;
-use proto::error::{ErrorCode, Failure};
+use errors::{ErrorCode, Failure};
 use tokio::sync::{Semaphore, oneshot};
 use tonic::Response;
 use tonic::service::Routes;

@@ -3,7 +3,7 @@
 
 use crate::raft::types::MetadId;
 use api::v1;
-use proto::health_codes;
+use errors::health_codes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 

@@ -10,7 +10,7 @@ use super::members::Members;
 use crate::access::refuse;
 use crate::driver::{Driver, ShuttingDown};
 use api::v1::Done;
-use proto::error::ErrorCode;
+use errors::ErrorCode;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::Status;

@@ -179,7 +179,7 @@ async fn add_node(all: &[&TestMetad], name: &str) -> Duration {
                 }
                 Err(s) => {
                     let detail = api::error::detail(&s).unwrap_or_default();
-                    assert!([proto::ErrorCode::NOT_LEADER.number(), 1009].contains(&detail.code), "{s:?}");
+                    assert!([errors::ErrorCode::NOT_LEADER.number(), 1009].contains(&detail.code), "{s:?}");
                 }
             }
         }

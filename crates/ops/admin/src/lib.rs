@@ -11,4 +11,4 @@ pub mod doctor;
 pub mod values;
 
 /// The result of an operation.
-pub type Result<T, E = proto::error::Failure> = std::result::Result<T, E>;
+pub type Result<T, E = errors::Failure> = std::result::Result<T, E>;

@@ -6,7 +6,7 @@ use crate::membership::{Cluster, resolve};
 use crate::network::Network;
 use crate::nodes::{self, Node};
 use api::v1::{Area, ClusterSample, Finding, Grade};
-use proto::health_codes;
+use errors::health_codes;
 
 /// The program of the package `blockd-pve` that checks and extends LVM's filter.
 pub(crate) const LVM_FILTER: &str = "/usr/libexec/blockd-pve/lvm-filter";

@@ -14,4 +14,4 @@ pub mod nodes;
 pub mod setup;
 
 /// The result of an operation.
-pub type Result<T, E = proto::error::Failure> = std::result::Result<T, E>;
+pub type Result<T, E = errors::Failure> = std::result::Result<T, E>;

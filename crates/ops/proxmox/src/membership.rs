@@ -2,7 +2,7 @@
 
 use crate::Result;
 use crate::nodes::Node;
-use proto::error::{ErrorCode, Failure};
+use errors::{ErrorCode, Failure};
 use serde::Deserialize;
 use std::net::{SocketAddr, ToSocketAddrs};
 

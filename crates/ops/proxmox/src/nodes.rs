@@ -1,7 +1,7 @@
 //! The nodes of the Proxmox VE cluster, and commands on them.
 
 use crate::Result;
-use proto::error::{ErrorCode, Failure};
+use errors::{ErrorCode, Failure};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;

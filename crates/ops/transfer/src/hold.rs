@@ -8,7 +8,7 @@ use crate::cluster::Cluster;
 use crate::stream::SnapshotRef;
 use api::v1::{self, HoldKind, SnapshotName};
 use client::records::Commit;
-use proto::error::{ErrorCode, Failure};
+use errors::{ErrorCode, Failure};
 use std::time::{Duration, Instant};
 
 /// The time allowed for metad to learn that the import's own connection has closed.

@@ -9,7 +9,7 @@ use crate::image::unreadable;
 use crate::truncation::{self, Mapping};
 use client::nbd_client::{Client, Error, Settings};
 use client::uri::Uri;
-use proto::error::{ErrorCode, Failure};
+use errors::{ErrorCode, Failure};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use std::fs::File;

@@ -6,7 +6,7 @@
 use crate::cluster::parse_snapshot_id;
 use crate::stream::{Begin, Item, Reader, StreamError};
 use crate::{Ranges, Result, interrupt};
-use proto::error::{ErrorCode, Failure};
+use errors::{ErrorCode, Failure};
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom};
 use std::path::Path;

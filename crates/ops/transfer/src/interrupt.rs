@@ -4,7 +4,7 @@
 //! The command polls that flag with [`check`] and fails in the normal way, which lets it clean up.
 
 use crate::Result;
-use proto::error::Failure;
+use errors::Failure;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::Duration;

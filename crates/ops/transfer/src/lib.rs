@@ -39,4 +39,4 @@ pub use stream_export::{check_creatable, directory_of, export};
 pub use stream_import::import;
 
 /// The result of an operation.
-pub type Result<T, E = proto::error::Failure> = std::result::Result<T, E>;
+pub type Result<T, E = errors::Failure> = std::result::Result<T, E>;

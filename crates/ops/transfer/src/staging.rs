@@ -8,7 +8,7 @@ use crate::cluster::Cluster;
 use crate::{Result, interrupt};
 use api::v1;
 use client::control::{Rpc, request_id};
-use proto::error::{ErrorCode, Failure};
+use errors::{ErrorCode, Failure};
 use proto::limits::NAME_MAX;
 
 const SUFFIX: &str = ".importing";

@@ -14,7 +14,7 @@ use axum::http::{StatusCode, header};
 use axum::middleware::Next;
 use axum::response::Response;
 use client::control::Rpc;
-use proto::ErrorCode;
+use errors::ErrorCode;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenancy::roles::Callers;

@@ -5,8 +5,7 @@ use axum::Json;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use client::control::ControlError;
-use proto::ErrorCode;
-use proto::exit;
+use errors::{ErrorCode, exit};
 use serde::Serialize;
 
 /// The result of a handler.
@@ -91,8 +90,8 @@ impl From<ControlError> for Error {
     }
 }
 
-impl From<proto::error::Failure> for Error {
-    fn from(failure: proto::error::Failure) -> Error {
+impl From<errors::Failure> for Error {
+    fn from(failure: errors::Failure) -> Error {
         ControlError::Refused(Box::new(failure.into())).into()
     }
 }

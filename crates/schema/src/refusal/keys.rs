@@ -3,7 +3,7 @@
 use proto::keys::DataKeyId;
 use tenancy::catalog::Source;
 
-proto::refusals! {
+errors::refusals! {
     /// A refusal. Variants are stored by position, so new ones go at the end.
     pub enum KeyRefusal {
         /// The new volume is to be encrypted, and the request brings no key. metad's I/O layer then generates one and

@@ -15,8 +15,8 @@ pub use pools::PoolRefusal;
 pub use provisioning::ProvisioningRefusal;
 pub use records::RecordRefusal;
 
+use errors::{ErrorCode, Failure};
 use proto::compat::{Build, FeatureLevel};
-use proto::error::{ErrorCode, Failure};
 use proto::names::NameError;
 use proto::text::{abbreviate, count as counted, format_date, format_size};
 use proto::{BranchId, ChunkIndex, ClusterId, DriveId, Epoch, NodeId, VolumeId};
@@ -60,7 +60,7 @@ impl ObjectKind {
     }
 }
 
-proto::refusals! {
+errors::refusals! {
     /// The reason why an administrative request was refused.
     ///
     /// `name` is the name of the object concerned, and sizes are in bytes. Refusals are stored in the response

@@ -4,7 +4,7 @@ use crate::placement::{FailureDomain, Placement};
 use proto::DriveId;
 use proto::text::{abbreviate, count as counted, format_size};
 
-proto::refusals! {
+errors::refusals! {
     /// A refusal. Variants are stored by position, so new ones go at the end.
     pub enum PoolRefusal {
         /// No pool has this name.

@@ -1,6 +1,6 @@
 //! The refusals that concern publications.
 
-proto::refusals! {
+errors::refusals! {
     /// A refusal. Variants are stored by position, so new ones go at the end.
     pub enum ProvisioningRefusal {
         /// The volume's publication to `host`, and possibly others, is in the way.

@@ -1,6 +1,6 @@
 //! The refusals that concern records, holds and clients.
 
-proto::refusals! {
+errors::refusals! {
     /// A refusal. Variants are stored by position, so new ones go at the end.
     pub enum RecordRefusal {
         /// The record does not have the expected version.

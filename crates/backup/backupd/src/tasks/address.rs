@@ -8,7 +8,7 @@ use crate::{Error, Job, Outcome, Result};
 use api::v1::EventKind;
 use backup::{Catalog, ProposedAccess, RepositoryConfig, RepositorySecret, RepositoryStatus};
 use client::records::{self, Commit};
-use proto::ErrorCode;
+use errors::ErrorCode;
 use proto::text::{abbreviate, count};
 use repository::{Control, Repository};
 use serde_json::json;

@@ -8,7 +8,7 @@ use crate::{Daemon, Job, Outcome, Result, hooks, volumes};
 use api::v1::{self, EventKind, Marks};
 use backup::{BackupWork, CatalogEntry, Incident, Policy, VolumeStatus, volume_record_name};
 use client::records;
-use proto::error::{ErrorCode, Failure};
+use errors::{ErrorCode, Failure};
 use proto::text::format_size;
 use serde_json::json;
 use std::time::Instant;

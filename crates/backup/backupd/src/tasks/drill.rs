@@ -13,7 +13,7 @@ use backup::{DrillResult, DrillWork, volume_record_name};
 use client::control::Rpc;
 use client::records::{self, Commit};
 use client::uri::Uri;
-use proto::error::{ErrorCode, Failure};
+use errors::{ErrorCode, Failure};
 use proto::text::{abbreviate, format_size};
 use repository::Manifest;
 use serde_json::json;

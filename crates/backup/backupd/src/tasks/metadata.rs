@@ -7,8 +7,7 @@ use api::v1::backup_part::Part;
 use backup::{Incident, METADATA_PREFIX, RepositoryConfig, RepositoryStatus, Retention};
 use client::control::Rpc;
 use client::records;
-use proto::error::{ErrorCode, Failure};
-use proto::exit;
+use errors::{ErrorCode, Failure, exit};
 use repository::BackupRequest;
 use serde_json::json;
 

@@ -11,7 +11,7 @@ use crate::{Error, Job, Outcome, Result, tiers, volumes};
 use ::backup::{BackupWork, Work};
 use api::v1::{EventKind, JobKind};
 use client::records::Commit;
-use proto::error::{ErrorCode, Failure};
+use errors::{ErrorCode, Failure};
 
 /// Returns the work for the volumes that its names denoted at its submission. A backup follows a volume that was
 /// renamed, and a policy skips one that was deleted. Other work fails in both cases.

@@ -8,8 +8,8 @@ use api::v1::{self, EventKind};
 use backup::RestoreWork;
 use backup::tiers::Start;
 use client::records::Commit;
+use errors::{ErrorCode, exit};
 use proto::text::format_size;
-use proto::{ErrorCode, exit};
 use repository::{Kind, Manifest};
 use serde_json::json;
 

@@ -7,7 +7,7 @@ use crate::{Daemon, Error, Job, Outcome, Result, volumes};
 use api::v1::EventKind;
 use backup::{PruneWork, RepositoryConfig, RepositorySecret, RepositoryStatus, Retention, VerifyWork};
 use client::records::{self, Commit};
-use proto::ErrorCode;
+use errors::ErrorCode;
 use proto::text::{count, format_size};
 use repository::cluster::lineage;
 use repository::{PruneOptions, Repository};

@@ -14,7 +14,7 @@ use backup::tiers::{Action, ColdState, ColdVolume, ListedSnapshot, Rule, Tier};
 use backup::{RepositoryConfig, Stored, VolumeStatus, volume_record_name};
 use client::control::{ControlError, Rpc, request_id};
 use client::records::{self, Commit};
-use proto::ErrorCode;
+use errors::ErrorCode;
 use proto::text::format_size;
 use repository::Depth;
 use serde_json::json;

@@ -26,7 +26,7 @@ mod standby;
 use crate::{Daemon, Job, Outcome, Result};
 use backup::tiers::TierWork;
 use client::records::Commit;
-use proto::error::Failure;
+use errors::Failure;
 use std::sync::Arc;
 
 /// Runs a task. It may be stopped at any `await`, and run again.

@@ -10,7 +10,7 @@ use api::v1::{self, EventKind, HoldKind, Marks, Purpose};
 use backup::tiers::{ColdState, ColdVolume, Start, Tier};
 use client::control::{Rpc, request_id};
 use client::records::Commit;
-use proto::ErrorCode;
+use errors::ErrorCode;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 

@@ -3,7 +3,7 @@
 
 use crate::commands::Cli;
 use clap::{Arg, Command, CommandFactory};
-use proto::error::{ErrorCode, Explanation};
+use errors::{ErrorCode, Explanation};
 use std::path::Path;
 
 const NOTICE: &str = "<!-- Generated from crates/blockctl. Do not edit: \
@@ -136,7 +136,7 @@ fn the_error_reference_is_current() {
          `blockctl explain CODE` prints the entry for either kind of code.\n\n\
          ## Exit codes\n\n{EXIT_CODES}\n## Error codes\n{}\n## Health codes\n{}",
         sections(ErrorCode::explanations().collect()),
-        sections(proto::health_codes::EXPLANATIONS.iter().collect())
+        sections(errors::health_codes::EXPLANATIONS.iter().collect())
     );
     assert_page_is_current("errors.md", &page);
 }

@@ -160,7 +160,7 @@ impl SnapshotUsage {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use proto::exit;
+    use errors::exit;
 
     fn measured() -> v1::VolumeSpace {
         let snapshot =

@@ -177,7 +177,7 @@ fn format_result(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use proto::exit;
+    use errors::exit;
 
     fn odd_drive() -> v1::FaultyDrive {
         let node_name = "pve2".into();

@@ -2,8 +2,8 @@
 
 pub mod path;
 
+use errors::{ErrorCode, Failure};
 use platform::Address;
-use proto::error::{ErrorCode, Failure};
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, TcpListener, TcpStream};
 use std::time::Duration;

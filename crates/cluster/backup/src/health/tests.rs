@@ -211,7 +211,7 @@ fn a_cold_volume_counts_only_towards_the_cold_tier() {
 
 #[test]
 fn a_node_that_lacks_a_repository_is_named_while_the_cluster_has_that_repository() {
-    let failure = Some(proto::error::Failure::new(proto::ErrorCode::UNUSABLE_REPOSITORY, "not mounted"));
+    let failure = Some(errors::Failure::new(errors::ErrorCode::UNUSABLE_REPOSITORY, "not mounted"));
     let checks = vec![crate::HostCheck { need: crate::Need::Repository("r".into()), version: 1, failure }];
     let mut cluster = Cluster::default();
     cluster.put("n2", &crate::DaemonStatus { checks, ..Default::default() });

@@ -6,7 +6,7 @@
 use super::{Overdue, Records, TierUsage};
 use crate::tiers::{ColdState, ColdVolume, Standby};
 use crate::{DrillResult, RepositoryStatus, Task, TaskState};
-use proto::health_codes;
+use errors::health_codes;
 use proto::text::{format_date, format_ms, format_size};
 use schedule::calendar::MINUTE;
 

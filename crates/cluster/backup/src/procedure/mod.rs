@@ -15,7 +15,7 @@ mod tests;
 
 pub use step::{Action, Facts, NodeFacts, OldDrive};
 
-use proto::error::Failure;
+use errors::Failure;
 use proto::limits::DRILL_VOLUME_PREFIX;
 use proto::text::{list, text_if};
 use schema::v1;

@@ -1,7 +1,7 @@
 //! The decisions of a procedure.
 
 use super::{Claim, Kind, Procedure, Stage, Target};
-use proto::error::{ErrorCode, Failure};
+use errors::{ErrorCode, Failure};
 use proto::limits::STOP_ORDER_LIFETIME_MS;
 use proto::text::{count, format_duration};
 use schema::v1;

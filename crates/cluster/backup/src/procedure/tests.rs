@@ -1,7 +1,7 @@
 //! Procedures in a model cluster that carries out each action at once.
 
 use super::*;
-use proto::ErrorCode;
+use errors::ErrorCode;
 use std::time::Duration;
 
 struct World {

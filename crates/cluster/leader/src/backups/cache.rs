@@ -3,7 +3,7 @@
 use super::context::{Context, Result};
 use super::plan::Plan;
 use backup::cache::{Secret, Settings};
-use proto::error::{ErrorCode, Failure};
+use errors::{ErrorCode, Failure};
 use schema::v1;
 use schema::v1::EventKind;
 

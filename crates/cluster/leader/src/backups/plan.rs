@@ -2,9 +2,9 @@
 
 use super::context::{Context, Result, invalid};
 use backup::{DaemonStatus, Receipt, Record, RepositoryConfig, Task, TaskId, TaskState, Work};
+use errors::{ErrorCode, Failure};
 use meta::command::Op;
 use meta::records::{Commit, RecordEvent};
-use proto::error::{ErrorCode, Failure};
 
 /// The longest text of an event, in bytes.
 const EVENT_MAX: usize = 1000;

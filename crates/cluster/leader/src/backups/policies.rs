@@ -6,9 +6,9 @@ use backup::{
     BackupWork, DrillResult, DrillWork, Drills, Hooks, Policy, PolicyStatus, Record, RepositoryConfig,
     Schedule, Task, VolumeStatus, Work, volume_record_name,
 };
-use proto::error::{ErrorCode, Failure};
+use errors::{ErrorCode, Failure, exit};
+use proto::VolumeId;
 use proto::text::{count, format_date};
-use proto::{VolumeId, exit};
 use schedule::calendar::{HOUR, MINUTE};
 use schema::v1;
 use schema::v1::EventKind;
@@ -180,7 +180,7 @@ pub fn uncovered(cx: &Context) -> Option<v1::HealthCheck> {
         Vec::from_iter(volumes.into_iter().map(|volume| volume.name).filter(|name| !selected.contains(name)));
     let action = format!("change a policy, or run blockctl backup policy release {}", names.first()?);
     let text = format!("No backup policy selects {} any more", proto::text::abbreviate(&names));
-    Some(v1::HealthCheck::warning(proto::health_codes::BACKUP_UNCOVERED, text, action))
+    Some(v1::HealthCheck::warning(errors::health_codes::BACKUP_UNCOVERED, text, action))
 }
 
 pub fn release_from_backups<'a>(cx: &'a Context, request: v1::NameRequest) -> Result<Plan<'a>> {

@@ -7,8 +7,7 @@ use backup::{
     Catalog, METADATA_PREFIX, MetadataKey, Policy, ProposedAccess, Records, RepositoryConfig,
     RepositorySecret, RepositoryStatus, Task, Work, volume_record_name,
 };
-use proto::error::{ErrorCode, Failure};
-use proto::exit;
+use errors::{ErrorCode, Failure, exit};
 use schema::v1;
 use schema::v1::EventKind;
 

@@ -6,8 +6,9 @@ use crate::lookup::find_volume;
 use backup::guard::Pause;
 use backup::tiers::{Rule, Standby, StandbySource};
 use backup::{Policy, Work};
+use errors::health_codes;
+use proto::VolumeId;
 use proto::text::format_ms;
-use proto::{VolumeId, health_codes};
 use schema::v1::{self, EventKind, HoldKind};
 
 pub fn warning(cx: &Context) -> Option<v1::HealthCheck> {

@@ -5,7 +5,7 @@ use super::plan::Plan;
 use crate::lookup::find_volume;
 use backup::tiers::{Standby, StandbySource, TierWork, is_pattern};
 use backup::{Record, Records, RepositoryConfig, Stored, Task, Work, matches_pattern};
-use proto::error::{ErrorCode, Failure};
+use errors::{ErrorCode, Failure};
 use schema::v1;
 use schema::v1::EventKind;
 use std::collections::{BTreeMap, BTreeSet};

@@ -2,9 +2,10 @@
 
 use crate::ids::ProposalKey;
 use crate::service::Service;
+use errors::health_codes;
 use meta::MetaState;
 use meta::command::Op;
-use proto::{Span, health_codes};
+use proto::Span;
 use schema::v1::{Health, HealthCheck};
 
 /// The largest tolerated difference between the leader's clock and the nodes' median.

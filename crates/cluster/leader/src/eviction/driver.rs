@@ -4,11 +4,12 @@ use crate::eviction::Shortage;
 use crate::ids::ProposalKey;
 use crate::rewind::histories_on;
 use crate::service::Service;
+use errors::health_codes;
 use meta::command::Op;
 use meta::{MetaState, abbreviate};
 use proto::control::{MetaRefusal, MetaResponse};
 use proto::text::count;
-use proto::{BranchId, DriveId, Epoch, LogIndex, Span, VolumeId, health_codes};
+use proto::{BranchId, DriveId, Epoch, LogIndex, Span, VolumeId};
 use schema::v1::{Health, HealthCheck};
 use std::collections::BTreeSet;
 

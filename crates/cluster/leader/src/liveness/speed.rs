@@ -2,11 +2,12 @@
 
 use crate::ids::ProposalKey;
 use crate::service::Service;
+use errors::health_codes;
 use meta::command::Op;
 use meta::pools::PoolOp;
 use meta::{MetaState, abbreviate};
 use proto::text::count;
-use proto::{DriveId, Span, health_codes};
+use proto::{DriveId, Span};
 use schema::v1::{Health, HealthCheck};
 
 const CHECK_INTERVAL: Span = Span::secs(2);

@@ -5,10 +5,11 @@
 use crate::ids::ProposalKey;
 use crate::planner::MixedVersions;
 use crate::service::Service;
+use errors::health_codes;
 use meta::MetaState;
 use meta::command::Op;
+use proto::Span;
 use proto::compat::Build;
-use proto::{Span, health_codes};
 use schema::v1::{self, DaemonKind, Health, HealthCheck};
 use std::collections::BTreeMap;
 

@@ -5,6 +5,7 @@ use crate::ids::ProposalKey;
 use crate::lookup::find_volume;
 use crate::policy::{Binding, delay_ms, due};
 use crate::service::Service;
+use errors::health_codes;
 use meta::MetaState;
 use meta::command::{Op, SnapshotItem};
 use meta::model::{Fill, Phase, Policy, PolicyId};
@@ -13,7 +14,7 @@ use meta::state::apply::policy::{RETAINED_MAX, SCHEDULES_MAX, check_policy, sche
 use meta::state::changelog::Change;
 use meta::state::clock::is_in_future;
 use proto::text::count as counted;
-use proto::{BranchId, DriveId, Span, Time, VolumeId, health_codes};
+use proto::{BranchId, DriveId, Span, Time, VolumeId};
 use schedule::{Retention, Schedule, max_retained};
 use schema::v1::{self, Health, HealthCheck};
 use std::collections::BTreeMap;

@@ -14,9 +14,9 @@ mod status;
 
 use crate::admin::SnapshotName;
 use crate::lookup::{find_snapshot, find_volume};
+use errors::{ErrorCode, Failure};
 use meta::rewind::GROUP_MAX;
 use meta::{AdminRefusal, MetaState};
-use proto::error::{ErrorCode, Failure};
 use proto::text::{abbreviate, format_date, format_minute, parse_date};
 use proto::{BranchId, DriveId, Generation, Incarnation, Time, VolumeId};
 use schedule::calendar::MINUTE;

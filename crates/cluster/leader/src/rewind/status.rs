@@ -2,9 +2,10 @@
 
 use crate::rewind::histories_on;
 use crate::service::Service;
+use errors::health_codes;
 use meta::{MetaState, abbreviate};
+use proto::VolumeId;
 use proto::text::count;
-use proto::{VolumeId, health_codes};
 use schedule::calendar::MINUTE;
 use schema::v1::{self, Health, HealthCheck};
 use std::collections::BTreeSet;

@@ -1,8 +1,8 @@
 //! The health checks on the cluster's total capacity: no drives at all, and heavy overcommitment.
 
+use errors::health_codes;
 use meta::MetaState;
 use meta::model::Branch;
-use proto::health_codes;
 use proto::text::format_size;
 use schema::v1::{Health, HealthCheck};
 

@@ -5,10 +5,10 @@
 
 use crate::liveness::LastHeartbeat;
 use crate::service::Service;
+use errors::health_codes;
 use meta::MetaState;
 use proto::control::health::FileSystemSpace;
 use proto::control::health::{Stall, StallCause};
-use proto::health_codes;
 use proto::text::format_size;
 use proto::{BranchId, DriveId, NodeId};
 use schema::v1::{Health, HealthCheck};

@@ -3,13 +3,14 @@
 use crate::ids::ProposalKey;
 use crate::service::Service;
 use crate::verify::Report;
+use errors::health_codes;
 use meta::command::Op;
 use meta::refusal::AdminRefusal;
 use meta::{AdminResponse, MetaState};
 use proto::control::{DriveStatus, WatchUpdate};
 use proto::text::count as counted;
 use proto::verify::VerifyStatus;
-use proto::{BranchId, Configuration, DriveId, Member, NodeId, RequestId, health_codes};
+use proto::{BranchId, Configuration, DriveId, Member, NodeId, RequestId};
 use schema::v1::{self, Health, HealthCheck};
 use std::collections::{BTreeMap, BTreeSet};
 

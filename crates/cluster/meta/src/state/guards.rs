@@ -5,8 +5,8 @@
 use crate::api::command::Op;
 use crate::state::MetaState;
 use crate::state::catalog::{CatalogOp, Owner, Property, Value, WriteMode, property};
+use errors::{ErrorCode, Failure};
 use proto::VolumeId;
-use proto::error::{ErrorCode, Failure};
 use schema::refusal::AdminRefusal;
 use tenancy::catalog::Layers;
 

@@ -71,7 +71,7 @@ impl fmt::Display for AccessEvent {
     }
 }
 
-proto::refusals! {
+errors::refusals! {
     /// The reason why a change of access was refused. Variants are stored by position, so new ones go at the end.
     pub enum AccessRefusal {
         /// A metad has presented a node-only token.

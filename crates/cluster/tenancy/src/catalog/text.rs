@@ -41,7 +41,7 @@ impl fmt::Display for CatalogEvent {
     }
 }
 
-proto::refusals! {
+errors::refusals! {
     /// A refusal. Variants are stored by position, so new ones go at the end. Sizes are in bytes.
     pub enum CatalogRefusal {
         /// An `owner` has no such property.

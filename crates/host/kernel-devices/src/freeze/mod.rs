@@ -22,7 +22,7 @@ use crate::record::{Device, Options, Phase, Record};
 use anyhow::{Context, Result};
 use api::v1::{self, FreezeState};
 use client::control::{Control, ControlError, Rpc};
-use proto::ErrorCode;
+use errors::ErrorCode;
 use std::io::Read;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};

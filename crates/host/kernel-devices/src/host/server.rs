@@ -10,7 +10,7 @@ use anyhow::{Context, anyhow, ensure};
 use api::v1::blockd_admin_client::BlockdAdminClient;
 use api::v1::{BlockdStatusRequest, ReportHostRequest};
 use client::control::{DEFAULT_TIMEOUT, Rpc};
-use proto::ErrorCode;
+use errors::ErrorCode;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::fs;
@@ -358,7 +358,7 @@ impl From<Problem> for Error {
             Problem::Refused { code, exit_code, fix, .. } => {
                 let kind = match *code {
                     ErrorCode::NOT_FOUND | ErrorCode::NOT_PUBLISHED => ErrorKind::NotPublished,
-                    _ if *exit_code == u32::from(proto::exit::STATE) => ErrorKind::Unavailable,
+                    _ if *exit_code == u32::from(errors::exit::STATE) => ErrorKind::Unavailable,
                     _ => ErrorKind::Other,
                 };
                 Error::new(

@@ -4,7 +4,7 @@ use super::credential::{Metad, Store};
 use crate::record::{Phase, Problem, Published, Record};
 use api::v1::{self, StorageNode};
 use client::control::{ControlError, Rpc, request_id};
-use proto::ErrorCode;
+use errors::ErrorCode;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::time::Duration;
 

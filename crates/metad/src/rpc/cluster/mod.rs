@@ -22,6 +22,7 @@ use crate::rpc::watch::{self, Messages};
 use crate::rpc::{RpcResult, catalog};
 use api::v1::cluster_service_server::ClusterService;
 use api::v1::{self, Done};
+use errors::ErrorCode;
 use leader::AdminRequest;
 use meta::access::AccessOp;
 use meta::access::web::WebOp;
@@ -29,7 +30,6 @@ use meta::catalog::Owner;
 use meta::{AdminRefusal, AdminResponse};
 use platform::wall_ms;
 use proto::JobId;
-use proto::error::ErrorCode;
 use tonic::{Request, Response, Status};
 
 /// Implements each call with the function of the same name in `$module`, because an `impl` of a trait cannot span

@@ -82,7 +82,7 @@ async fn a_leader_that_restarts_at_a_new_address_does_not_lead() {
     add_node(&[&all[0], &all[1]], "b").await;
     assert_eq!(
         code(moved.client().list_nodes(v1::ListNodesRequest {}).await),
-        proto::ErrorCode::NOT_LEADER.number()
+        errors::ErrorCode::NOT_LEADER.number()
     );
     all.push(moved);
     set_addresses(&all, &all[2..]).await;

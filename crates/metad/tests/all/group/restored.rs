@@ -98,7 +98,7 @@ async fn a_copy_of_the_only_voter_offers_a_backup_but_does_not_lead() {
     let m1 = start(dir, 1).await;
     wait_until("Raft to resume its term", async || m1.is_leader()).await;
     let listed = m1.client().list_nodes(v1::ListNodesRequest {}).await;
-    assert_eq!(code(listed), proto::ErrorCode::NOT_LEADER.number());
+    assert_eq!(code(listed), errors::ErrorCode::NOT_LEADER.number());
     let mut parts = m1.local().backup(v1::BackupRequest { allow_stale: true }).await.unwrap().into_inner();
     while parts.message().await.unwrap().is_some() {}
     m1.stop().await;

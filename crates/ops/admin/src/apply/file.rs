@@ -1,7 +1,7 @@
 //! The configuration file. `apply` reads these types and `config export` writes them.
 
 use super::sections::{Cache, Lifecycle, Storage};
-use proto::error::{ErrorCode, Failure};
+use errors::{ErrorCode, Failure};
 use proto::text::parse_size;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_saphyr::{SnippetMode, Spanned, UserMessageFormatter};

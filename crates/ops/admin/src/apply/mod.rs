@@ -16,10 +16,9 @@ pub use file::SCHEMA;
 use crate::Result;
 use api::v1;
 use client::control::{Control, Rpc, dry_run_id, request_id};
+use errors::{ErrorCode, Failure, exit};
 use file::File;
 use plan::{Consent, Request, Step};
-use proto::error::{ErrorCode, Failure};
-use proto::exit;
 use proto::text::count;
 use state::State;
 

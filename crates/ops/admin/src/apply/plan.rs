@@ -4,7 +4,7 @@ use super::file::{File, Keep, Policy, Pool, Problem, Properties, Text, is_same_v
 use super::state::{State, Values, is_named, location_of, pool_of};
 use crate::values;
 use api::v1::{self, ConfigKind as Kind};
-use proto::error::{ErrorCode, Failure};
+use errors::{ErrorCode, Failure};
 use proto::text::{count, parse_duration};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -6,8 +6,7 @@ use api::v1;
 use backup::cache::Settings;
 use backup::tiers::{Rule, Tier};
 use client::control::{Control, Rpc};
-use proto::error::Failure;
-use proto::exit;
+use errors::{Failure, exit};
 use std::collections::{BTreeMap, BTreeSet};
 use tenancy::properties::{Owner, Property};
 

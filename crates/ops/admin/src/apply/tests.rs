@@ -5,7 +5,7 @@ use super::file::File;
 use super::plan::{Consent, Request, Step, plan};
 use super::state::{State, VolumeState};
 use api::v1;
-use proto::error::{ErrorCode, Failure};
+use errors::{ErrorCode, Failure};
 
 fn pairs<T: FromIterator<(String, String)>>(words: &str) -> T {
     words.split(' ').filter_map(|word| word.split_once('=')).map(|(k, v)| (k.into(), v.into())).collect()

@@ -4,7 +4,7 @@ use api::v1::{
     self, ApiToken, BlockdStatus, ClusterSample, Drive, DriveSample, HealthCheck, LinkProbe, MetadInfo, Node,
     NodeExamination, User, Versions, Volume,
 };
-use proto::error::Failure;
+use errors::Failure;
 use std::collections::BTreeMap;
 
 /// The response of one metad about itself.

@@ -7,7 +7,7 @@ use super::evidence::{Evidence, Metad};
 use super::report::{Finding, Grade, Rank, Scope};
 use super::rules;
 use api::v1::{ClusterSample, ClusterStatus, Health, HealthCheck, NodeExamination};
-use proto::health_codes;
+use errors::health_codes;
 use std::collections::BTreeSet;
 
 /// Returns whether the sample shows a fault whose cause the nodes' tests may reveal.

@@ -18,7 +18,7 @@ pub use plan::{Plan, PlannedStep};
 use crate::Result;
 use crate::nodes::{self, Node};
 use decide::{Next, Step};
-use proto::error::{ErrorCode, Failure};
+use errors::{ErrorCode, Failure};
 use serde_json::Value;
 use site::Site;
 use std::thread::sleep;

@@ -4,7 +4,7 @@ use super::site::{Device, Drive, GIB, Guest, Host, Kind, MoveNote, Pool, Site, V
 use super::storages::{Storages, field, unsuitable};
 use crate::Result;
 use crate::nodes::Node;
-use proto::error::{ErrorCode, Failure};
+use errors::{ErrorCode, Failure};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;

@@ -2,7 +2,7 @@
 
 use super::site::{Disk, Kind, Side};
 use crate::Result;
-use proto::error::{ErrorCode, Failure};
+use errors::{ErrorCode, Failure};
 use serde_json::Value;
 
 /// The name of the ordinary logical volume, and the start of that of the device in the pool.

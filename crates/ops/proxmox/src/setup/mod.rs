@@ -12,7 +12,7 @@ mod tests;
 
 use crate::Result;
 use crate::nodes::{self, Node};
-use proto::error::Failure;
+use errors::Failure;
 use site::{Site, refusal};
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Stdio};

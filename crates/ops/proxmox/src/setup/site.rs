@@ -7,7 +7,7 @@ use crate::firewall::Firewall;
 use crate::membership::{Cluster, is_enrolled};
 use crate::network::Network;
 use crate::nodes::{self, Node};
-use proto::error::{ErrorCode, Failure};
+use errors::{ErrorCode, Failure};
 use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::net::IpAddr;

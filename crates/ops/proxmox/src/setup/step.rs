@@ -6,7 +6,7 @@ use crate::Result;
 use crate::doctor::LVM_FILTER;
 use crate::firewall::Additions;
 use crate::nodes::Node;
-use proto::error::{ErrorCode, Failure};
+use errors::{ErrorCode, Failure};
 use proto::text::list;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};

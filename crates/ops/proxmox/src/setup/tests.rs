@@ -7,7 +7,7 @@ use crate::firewall::Firewall;
 use crate::membership::Cluster;
 use crate::network::Network;
 use crate::nodes::Node;
-use proto::error::{ErrorCode, Failure};
+use errors::{ErrorCode, Failure};
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};

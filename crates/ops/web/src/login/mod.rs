@@ -31,7 +31,7 @@ pub fn random_text() -> String {
 /// Fails if the system cannot start a thread.
 pub async fn in_background<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
-) -> Result<T, proto::error::Failure> {
+) -> Result<T, errors::Failure> {
     let (done, result) = tokio::sync::oneshot::channel();
     // A failure drops `done`.
     let _ = std::thread::Builder::new().name("login".into()).spawn(move || {

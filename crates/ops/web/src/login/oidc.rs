@@ -7,7 +7,7 @@ use super::random_text;
 use api::pki::Fingerprint;
 use api::v1::LogInWithOidcRequest;
 use data_encoding::{BASE64, BASE64URL_NOPAD};
-use proto::error::{ErrorCode, Failure};
+use errors::{ErrorCode, Failure};
 use serde::Deserialize;
 use serde_json::Value;
 use std::sync::Arc;

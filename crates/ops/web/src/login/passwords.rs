@@ -6,7 +6,7 @@ use super::throttle::{Throttle, busy};
 use super::{in_background, random, totp};
 use api::v1::LogInRequest;
 use argon2::{Argon2, PasswordHasher, PasswordVerifier};
-use proto::error::{ErrorCode, Failure};
+use errors::{ErrorCode, Failure};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -1,6 +1,6 @@
 //! Limits the rate of login attempts. It uses the monotonic clock, so a wrong date neither lifts nor prolongs a limit.
 
-use proto::error::{ErrorCode, Failure};
+use errors::{ErrorCode, Failure};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
 use std::time::{Duration, Instant};

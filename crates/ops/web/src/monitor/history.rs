@@ -4,7 +4,7 @@
 //! and a query divides by their number. An idle volume is absent from the samples, and therefore costs nothing.
 
 use api::v1::{ClusterSample, IoRates};
-use proto::health_codes;
+use errors::health_codes;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 use std::io;

@@ -5,8 +5,8 @@ use api::v1::{
     ClusterSample, DeviceHealth, Drive, DriveActivity, DriveSample, HealthCheck, IoTotals, Node, NodeReport,
     NodeSample, ReportResponse, SpaceReport, VolumeSample,
 };
+use errors::health_codes;
 use proto::DriveId;
-use proto::health_codes;
 use proto::text::format_date;
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -7,7 +7,7 @@ use crate::monitor::history::{self, Points, Subject};
 use api::v1::{self, ShowVolumeRequest};
 use axum::http::StatusCode;
 use client::control::Rpc;
-use proto::ErrorCode;
+use errors::ErrorCode;
 
 fn period(range: v1::HistoryRange) -> history::Range {
     match range {

@@ -10,7 +10,7 @@ use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response, Sse, sse};
 use client::control::Rpc;
-use proto::ErrorCode;
+use errors::ErrorCode;
 use schema::json;
 use schema::reflect::DynamicMessage;
 use std::sync::Arc;

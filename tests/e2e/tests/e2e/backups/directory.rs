@@ -92,7 +92,7 @@ fn an_operator_backs_up_and_restores_only_the_volumes_of_its_project() -> Result
 
     for id in &foreign {
         run("bob", &format!("backup restore {id} --as lab/stolen"))?
-            .exit_code(proto::exit::NOT_FOUND.into())?;
+            .exit_code(errors::exit::NOT_FOUND.into())?;
     }
     for (user, command) in [
         ("bob", "backup create secret"),
@@ -101,7 +101,7 @@ fn an_operator_backs_up_and_restores_only_the_volumes_of_its_project() -> Result
         ("ann", "backup restore lab/db --as outside"),
         ("ann", "backup restore secret --as lab/stolen"),
     ] {
-        run(user, command)?.exit_code(proto::exit::PERMISSION.into())?;
+        run(user, command)?.exit_code(errors::exit::PERMISSION.into())?;
     }
     cluster.ctl("backup restore secret --as lab/gift")?;
     ensure!(!json("job list")?.to_string().contains("secret"));

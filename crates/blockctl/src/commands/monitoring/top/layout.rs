@@ -203,7 +203,7 @@ pub fn frame(state: &mut State, width: usize, height: usize) -> Vec<Line> {
 mod tests {
     use super::*;
     use api::v1::{DriveSample, IoRates, NodeSample, VolumeSample, VolumeSummary};
-    use proto::error::Failure;
+    use errors::Failure;
 
     /// Returns a cluster with 30 idle volumes, a busy one, and a snapshot whose request is stalled.
     fn state() -> State {

@@ -2,7 +2,7 @@
 
 use super::overview::Overview;
 use clap::ValueEnum;
-use proto::error::Failure;
+use errors::Failure;
 
 /// A table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, ValueEnum)]

@@ -1,8 +1,8 @@
 //! Keeps volumes that ask for fast media off hard disks. Drives of an unknown type count as fast.
 
 use crate::state::MetaState;
+use errors::{ErrorCode, Failure};
 use proto::VolumeId;
-use proto::error::{ErrorCode, Failure};
 use schema::placement::Media;
 use schema::refusal::AdminRefusal;
 use std::collections::BTreeSet;

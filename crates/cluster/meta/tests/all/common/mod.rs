@@ -6,6 +6,7 @@
 
 pub mod fleet;
 
+use errors::ErrorCode;
 use meta::command::{PlaceItem, Plan, PruneItem, SnapshotItem};
 use meta::model::DownCause;
 use meta::refusal::ObjectKind;
@@ -15,8 +16,8 @@ use proto::control::{
     Attached, ChangeCause, ChunkChange, MetaRefusal, MetaResponse, SessionKind, StoredReplica, VolumeRef,
 };
 use proto::{
-    BranchId, ChunkIndex, ClusterId, Configuration, DriveId, Epoch, ErrorCode, Generation, Geometry,
-    Incarnation, LogIndex, MemberState, MountId, NodeId, ProcessNumber, RequestId, VolumeId,
+    BranchId, ChunkIndex, ClusterId, Configuration, DriveId, Epoch, Generation, Geometry, Incarnation,
+    LogIndex, MemberState, MountId, NodeId, ProcessNumber, RequestId, VolumeId,
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;

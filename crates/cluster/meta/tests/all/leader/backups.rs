@@ -2,13 +2,14 @@
 
 use crate::common::fleet::*;
 use backup::{DaemonStatus, Policy, Record, RepositoryConfig, Task, TaskId, Work};
+use errors::ErrorCode;
 use leader::backups::{Call, Inputs, Request};
 use leader::{AdminRequest, Proposal};
 use meta::catalog::{CatalogRequest, Config};
 use meta::command::{Command, Op};
 use meta::records::Commit;
 use meta::{AdminResponse, MetaState};
-use proto::{ErrorCode, JobId, RequestId, Span};
+use proto::{JobId, RequestId, Span};
 use schedule::calendar::DAY;
 use schema::v1;
 

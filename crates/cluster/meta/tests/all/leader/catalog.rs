@@ -1,10 +1,10 @@
 //! Projects, classes, labels, quotas and expiry.
 
 use crate::common::fleet::*;
+use errors::ErrorCode;
 use leader::AdminRequest;
 use meta::catalog::{CatalogRequest, Config, Edits, Owner, WriteMode, property};
 use meta::{AdminResponse, Class, ClassChange};
-use proto::ErrorCode;
 use proto::Span;
 use proto::qos::Limits;
 use schedule::Retention;

@@ -1,10 +1,11 @@
 //! All wall clocks jump together, forwards or backwards, and no timer is misled.
 
 use crate::common::fleet::{Fleet, delete_request, snapshot_request};
+use errors::ErrorCode;
 use leader::AdminRequest;
 use leader::admin::SnapshotName;
 use meta::{AdminRefusal, AdminResponse};
-use proto::{ErrorCode, NodeId, Span};
+use proto::{NodeId, Span};
 
 const MINUTE: u64 = 60_000;
 const YEAR: u64 = 365 * 24 * 60 * MINUTE;

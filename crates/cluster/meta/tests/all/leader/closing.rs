@@ -2,10 +2,11 @@
 
 use crate::common::MIB;
 use crate::common::fleet::{Fleet, Purpose, delete_request, snapshot_request};
+use errors::ErrorCode;
 use leader::admin::{ShrinkOptions, SnapshotName};
 use leader::{AdminRequest, ServiceEvent};
 use proto::control::{MetaRequest, SessionState};
-use proto::{BranchId, ErrorCode, NodeId, Span};
+use proto::{BranchId, NodeId, Span};
 
 /// Returns a cluster with a snapshot `v@s` and a guest on node 1.
 fn with_guest() -> (Fleet, BranchId) {

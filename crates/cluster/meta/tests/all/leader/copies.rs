@@ -1,10 +1,11 @@
 //! Provisioning while a node is down, volumes with two copies, and `volume set`.
 
 use crate::common::fleet::{Fleet, clone_request, create_request, snapshot_request};
+use errors::ErrorCode;
 use leader::AdminRequest;
 use leader::admin::SnapshotName;
 use meta::{AdminRefusal, AdminResponse, Class, ClassChange};
-use proto::{BranchId, Configuration, ErrorCode, NodeId, Span};
+use proto::{BranchId, Configuration, NodeId, Span};
 use schema::v1::{Health, WaitFor};
 
 fn set(fleet: &mut Fleet, name: &str, copies: u8) -> Result<AdminResponse, AdminRefusal> {

@@ -2,11 +2,11 @@
 
 use crate::common::fleet::*;
 use crate::common::*;
+use errors::ErrorCode;
 use leader::AdminRequest;
 use leader::admin::SnapshotName;
 use meta::AdminResponse;
 use meta::model::Quota;
-use proto::ErrorCode;
 
 const PASSED: AdminResult = Ok(AdminResponse::DryRunPassed);
 

@@ -2,12 +2,12 @@
 
 use super::catalog::config;
 use crate::common::fleet::*;
+use errors::ErrorCode;
 use leader::AdminRequest;
 use leader::admin::SnapshotName;
 use meta::catalog::{Config, Owner};
 use meta::keys::KeyOp;
 use meta::{Class, MetaState};
-use proto::ErrorCode;
 use proto::control::MetaRefusal;
 use proto::keys::{DataKeyId, WrappedKey};
 

@@ -1,12 +1,13 @@
 //! Jobs, the trash and the system's snapshots give way to guests and their users.
 
 use crate::common::fleet::{Fleet, Purpose, create_request, delete_request, drive, snapshot_request};
+use errors::ErrorCode;
 use leader::AdminRequest;
 use meta::ClassChange;
 use meta::model::Quota;
 use proto::control::{MetaRequest, MetaResponse};
 use proto::space::{MeasureResult, UsageTotals};
-use proto::{BranchId, ErrorCode, NodeId, Span};
+use proto::{BranchId, NodeId, Span};
 
 const MIB: u64 = 1 << 20;
 /// The usage up to which jobs may fill a fake drive.

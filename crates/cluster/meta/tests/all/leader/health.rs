@@ -1,11 +1,12 @@
 //! The cluster is healthy only if the leader knows that it is, and reports no fault that did not happen.
 
 use crate::common::fleet::{Fleet, Purpose, create_request};
+use errors::ErrorCode;
 use leader::{AdminRequest, ServiceEvent};
 use meta::AdminResponse;
 use proto::control::MetaRequest;
 use proto::control::health::{FileSystemSpace, Stall, StallCause};
-use proto::{ErrorCode, NodeId, ProcessNumber, Span};
+use proto::{NodeId, ProcessNumber, Span};
 use schema::v1::{Health, VolumeState, WaitFor};
 
 const NONE: [&str; 0] = [];

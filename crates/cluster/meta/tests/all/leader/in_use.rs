@@ -4,6 +4,7 @@ use crate::common::MIB;
 use crate::common::fleet::{Fleet, Purpose, clone_request, delete_request, snapshot_request};
 use backup::tiers::TierWork;
 use backup::{Record, Task, TaskId, Work};
+use errors::ErrorCode;
 use leader::admin::{ShrinkOptions, SnapshotName};
 use leader::{AdminRequest, Caller, ServiceEvent, Token};
 use meta::catalog::Owner;
@@ -11,7 +12,7 @@ use meta::records::{Commit, Hold};
 use meta::{ClassChange, MetaState};
 use proto::control::clients::{ClientReport, OpenView};
 use proto::control::{MetaRefusal, MetaRequest};
-use proto::{BranchId, ErrorCode, NodeId, ProcessNumber, Span, VolumeId};
+use proto::{BranchId, NodeId, ProcessNumber, Span, VolumeId};
 use tenancy::roles::{Principal, Rights, Role};
 
 /// Returns a cluster with the snapshot `v@s`.

@@ -2,10 +2,11 @@
 
 use super::maintenance::set_maintenance;
 use crate::common::fleet::{Fleet, Purpose, drive};
+use errors::ErrorCode;
 use leader::AdminRequest;
 use meta::{AdminResponse, Class, ClassChange};
 use proto::control::MetaRequest;
-use proto::{BranchId, ErrorCode, NodeId, Span};
+use proto::{BranchId, NodeId, Span};
 use schema::v1::{self, ImpactKind};
 
 fn ok_to_stop(fleet: &mut Fleet, n: u32) -> v1::StopCheck {

@@ -1,11 +1,12 @@
 //! Pools, failure domains, and the jobs that move replicas between them.
 
 use crate::common::fleet::{Fleet, clone_request, create_request, delete_request, drive, snapshot_request};
+use errors::ErrorCode;
 use leader::AdminRequest;
 use leader::admin::SnapshotName;
 use meta::pools::{FailureDomain, Media, Placement, PoolOp, PoolRequest, Registration};
 use meta::{AdminRefusal, AdminResponse, Class, ClassChange, JobState, MetaState};
-use proto::{BranchId, Configuration, DriveId, ErrorCode, JobId, NodeId, ProcessNumber, Span};
+use proto::{BranchId, Configuration, DriveId, JobId, NodeId, ProcessNumber, Span};
 use std::collections::BTreeSet;
 
 type Outcome = Result<AdminResponse, AdminRefusal>;

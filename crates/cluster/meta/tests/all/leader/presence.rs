@@ -1,10 +1,11 @@
 //! A host of an orchestrator loses its volumes automatically only if nothing shows that it is running.
 
 use crate::common::fleet::{Fleet, Purpose};
+use errors::ErrorCode;
 use leader::AdminRequest;
 use meta::provisioning::Action;
 use proto::control::{MetaRefusal, MetaRequest, MetaResponse, SessionKind, SessionState, VolumeRef};
-use proto::{ErrorCode, NodeId, ProcessNumber, RequestId, Span};
+use proto::{NodeId, ProcessNumber, RequestId, Span};
 
 fn published() -> Fleet {
     let mut fleet = Fleet::new(3);

@@ -3,10 +3,10 @@
 use crate::common::fleet::*;
 use backup::Record;
 use backup::tiers::{ColdState, ColdVolume, ListedSnapshot};
+use errors::ErrorCode;
 use leader::AdminRequest;
 use meta::MetaState;
 use meta::records::{Commit, Hold};
-use proto::ErrorCode;
 use proto::control::{MetaRefusal, VolumeRef};
 
 fn write(fleet: &mut Fleet, key: &str, expected: u64, value: Option<&str>) -> Result<(), ErrorCode> {

@@ -1,13 +1,14 @@
 //! The recording and the expiry of the rewind history, and the requests that use it.
 
 use crate::common::fleet::{Fleet, Purpose, clone_request, delete_request, snapshot_request};
+use errors::ErrorCode;
 use leader::AdminRequest;
 use meta::catalog::Owner;
 use meta::model::Quota;
 use meta::{AdminResponse, MetaState};
 use proto::control::{MetaRequest, SessionState};
 use proto::text::format_minute;
-use proto::{BranchId, ErrorCode, NodeId, RequestId, Span};
+use proto::{BranchId, NodeId, RequestId, Span};
 use schedule::calendar::{DAY, MINUTE};
 
 /// Creates volumes with these properties and with guests on node 1, before the start of minute 1.

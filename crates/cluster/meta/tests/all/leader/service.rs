@@ -1,10 +1,11 @@
 //! The core of the leader service: liveness, watch streams, the planner's repairs, and status reports.
 
 use crate::common::fleet::{Fleet, HEARTBEAT_INTERVAL, Purpose, create_request, drive};
+use errors::ErrorCode;
 use leader::{AdminRequest, Service, ServiceEffect, ServiceEvent, Token};
 use meta::{AdminRefusal, AdminResponse, Setting};
 use proto::control::{MetaRefusal, MetaRequest, MetaResponse, SessionKind, WatchUpdate};
-use proto::{DriveId, Epoch, ErrorCode, NodeId, Span, Time};
+use proto::{DriveId, Epoch, NodeId, Span, Time};
 use schema::v1::{self, Health, WaitFor};
 
 #[test]

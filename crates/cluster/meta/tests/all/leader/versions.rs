@@ -2,12 +2,13 @@
 
 use crate::common::World;
 use crate::common::fleet::Fleet;
+use errors::ErrorCode;
 use leader::AdminRequest;
 use meta::rows::LoadError;
 use meta::{AdminRefusal, AdminResponse, MetaState, Op};
 use proto::compat::{Build, FeatureLevel, Levels};
 use proto::control::WatchUpdate;
-use proto::{ErrorCode, NodeId, Span};
+use proto::{NodeId, Span};
 
 /// Returns the level that the `n`th release introduces, counting from 1.
 fn level(n: u16) -> FeatureLevel {

@@ -6,6 +6,7 @@
 
 use crate::common::fleet::{Fleet, Purpose, snapshot_request};
 use crate::common::*;
+use errors::ErrorCode;
 use leader::admin::SnapshotName;
 use leader::{AdminRequest, ServiceEvent};
 use meta::command::{Plan, SnapshotItem};
@@ -13,7 +14,7 @@ use meta::refusal::ObjectKind;
 use meta::{AdminRefusal, AdminResponse, Class, Op, Phase, Response, SnapshotState};
 use proptest::prelude::*;
 use proto::control::{MetaRefusal, MetaRequest, MetaResponse, SessionKind, VolumeRef};
-use proto::{BranchId, DriveId, Epoch, ErrorCode, Generation, Level, NodeId, ProcessNumber, Span, VolumeId};
+use proto::{BranchId, DriveId, Epoch, Generation, Level, NodeId, ProcessNumber, Span, VolumeId};
 use schema::v1::WaitFor;
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -4,14 +4,13 @@
 //! commands.
 
 use crate::common::*;
+use errors::ErrorCode;
 use meta::command::{Plan, Replacement};
 use meta::refusal::ObjectKind;
 use meta::{AdminRefusal, AdminResponse, Command, DecodeError, Op, Phase, Response, Setting};
 use proto::MemberState::{InSync, Stale};
 use proto::control::{MetaRefusal, MetaResponse, SessionKind};
-use proto::{
-    BranchId, ChunkIndex, ClusterId, ConfigNumber, DriveId, Epoch, ErrorCode, NodeId, ProcessNumber, VolumeId,
-};
+use proto::{BranchId, ChunkIndex, ClusterId, ConfigNumber, DriveId, Epoch, NodeId, ProcessNumber, VolumeId};
 
 #[test]
 fn an_unknown_command_is_an_error_and_never_skipped() {

@@ -4,13 +4,14 @@
 //! commands.
 
 use crate::common::*;
+use errors::ErrorCode;
 use meta::event::EventKind;
 use meta::model::DownCause;
 use meta::refusal::ObjectKind;
 use meta::{AdminRefusal, AdminResponse, Op};
 use proto::MemberState::{InSync, Stale};
 use proto::control::{ChangeCause, MetaRefusal, MetaResponse};
-use proto::{ClusterId, DriveId, ErrorCode, JobId, MountId, NodeId, ProcessNumber};
+use proto::{ClusterId, DriveId, JobId, MountId, NodeId, ProcessNumber};
 
 #[test]
 fn a_node_is_known_by_its_identity() {

@@ -5,13 +5,14 @@
 
 use crate::common::fleet::Fleet;
 use crate::common::*;
+use errors::ErrorCode;
 use leader::AdminRequest;
 use meta::command::SnapshotItem;
 use meta::model::{PolicyId, Quota};
 use meta::refusal::ObjectKind;
 use meta::{AdminRefusal, AdminResponse, Op, Response};
 use proptest::prelude::*;
-use proto::{BranchId, ErrorCode, Generation, Span, VolumeId};
+use proto::{BranchId, Generation, Span, VolumeId};
 use schedule::{Retention, Schedule};
 use std::collections::BTreeSet;
 

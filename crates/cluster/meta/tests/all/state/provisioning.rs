@@ -1,10 +1,11 @@
 //! Publications, tickets, and deleting volumes, snapshots and clones in any order.
 
 use crate::common::*;
+use errors::ErrorCode;
 use meta::provisioning::Action;
 use meta::{AdminResponse, Op};
 use proto::control::{MetaRefusal, MetaResponse, SessionKind, VolumeRef};
-use proto::{BranchId, Epoch, ErrorCode, VolumeId};
+use proto::{BranchId, Epoch, VolumeId};
 
 fn provision(world: &mut World, volume: VolumeId, action: Action) -> Result<(), ErrorCode> {
     let response = world.admin(Op::Provision { volume, action }).map_err(|refusal| refusal.code())?;

@@ -5,11 +5,12 @@
 
 use crate::common::fleet::{Fleet, snapshot_request};
 use crate::common::*;
+use errors::ErrorCode;
 use leader::AdminRequest;
 use leader::admin::ShrinkOptions;
 use meta::{AdminRefusal, AdminResponse, JobState, Op};
 use proto::control::{JobAssignment, JobBlocker, JobWork, MetaRefusal, MetaResponse, SessionKind};
-use proto::{BranchId, Epoch, ErrorCode, Generation, Geometry, JobId, NodeId, Span, VolumeId};
+use proto::{BranchId, Epoch, Generation, Geometry, JobId, NodeId, Span, VolumeId};
 
 const SIZE: u64 = 40 * MIB;
 const SMALLER: u64 = 10 * MIB;

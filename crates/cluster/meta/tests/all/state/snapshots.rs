@@ -4,14 +4,14 @@
 //! its drive acknowledges it. See `docs/internals/consistency.md#snapshots`.
 
 use crate::common::*;
+use errors::ErrorCode;
 use meta::command::SnapshotItem;
 use meta::refusal::ObjectKind;
 use meta::{AdminRefusal, AdminResponse, MetaState, Op, Seal, SnapshotState};
 use proto::MemberState::{InSync, Stale};
 use proto::control::{ChangeCause, MetaRefusal, MetaResponse, SessionKind};
 use proto::{
-    BranchId, ChunkIndex, CommitIndex, DriveId, Epoch, ErrorCode, Generations, LogIndex, RetentionList,
-    VolumeId,
+    BranchId, ChunkIndex, CommitIndex, DriveId, Epoch, Generations, LogIndex, RetentionList, VolumeId,
 };
 use std::collections::{BTreeMap, BTreeSet};
 

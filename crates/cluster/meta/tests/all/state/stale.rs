@@ -2,12 +2,13 @@
 
 use crate::common::fleet::{Fleet, Purpose};
 use crate::common::*;
+use errors::ErrorCode;
 use leader::AdminRequest;
 use meta::event::EventKind;
 use meta::{AdminRefusal, AdminResponse, Op};
 use proto::MemberState::{InSync, Stale};
 use proto::control::{ChangeCause, MetaRefusal, MetaRequest, MetaResponse, SessionKind};
-use proto::{BranchId, ChunkIndex, ErrorCode, MemberState, NodeId, ProcessNumber, Span, VolumeId};
+use proto::{BranchId, ChunkIndex, MemberState, NodeId, ProcessNumber, Span, VolumeId};
 use schema::v1;
 
 fn plan(world: &World, volume: VolumeId) -> v1::StalePlan {

@@ -4,11 +4,12 @@
 
 use crate::common::fleet::{Fleet, clone_request, delete_request};
 use crate::common::*;
+use errors::ErrorCode;
 use leader::AdminRequest;
 use meta::refusal::ObjectKind;
 use meta::{AdminRefusal, AdminResponse, Op, Response, Setting};
 use proto::control::{MetaRefusal, MetaResponse, SessionKind};
-use proto::{ErrorCode, Generation, Span, VolumeId};
+use proto::{Generation, Span, VolumeId};
 use schema::v1::WaitFor;
 
 const SIZE: u64 = 40 * MIB;

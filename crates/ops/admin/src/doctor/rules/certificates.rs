@@ -3,7 +3,7 @@
 use super::nodes::show_log;
 use crate::doctor::evidence::Evidence;
 use crate::doctor::report::{Area, Finding, Grade, Rank, Report, Scope};
-use proto::health_codes;
+use errors::health_codes;
 use proto::text::{approximate_duration, count, format_date, list};
 
 /// How long before its expiry a credential causes a warning.

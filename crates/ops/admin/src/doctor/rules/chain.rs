@@ -3,7 +3,7 @@
 use super::repairs::repair;
 use crate::doctor::evidence::Evidence;
 use crate::doctor::report::{Finding, Grade, Rank, Scope};
-use proto::health_codes;
+use errors::health_codes;
 use proto::text::drive_id;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

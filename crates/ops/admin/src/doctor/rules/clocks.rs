@@ -2,7 +2,7 @@
 
 use crate::doctor::evidence::Evidence;
 use crate::doctor::report::{Area, Finding, Report};
-use proto::health_codes;
+use errors::health_codes;
 use proto::text::{approximate_duration, count, list, text_if};
 use std::collections::BTreeMap;
 

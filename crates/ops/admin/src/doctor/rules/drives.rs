@@ -6,7 +6,7 @@
 use crate::doctor::evidence::{Evidence, rebuild_plan};
 use crate::doctor::report::{Area, Finding, Rank, Report, Scope, milliseconds};
 use api::v1::{self, CapacitySummary, Drive, DriveSample, IoRates};
-use proto::health_codes;
+use errors::health_codes;
 use proto::text::{count, drive_id, format_size};
 
 /// How many times slower than the median of the other drives a slow drive is.

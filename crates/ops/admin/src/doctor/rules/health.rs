@@ -3,7 +3,7 @@
 use crate::doctor::evidence::{Evidence, word_after};
 use crate::doctor::report::{Area, Finding, Grade, Rank, Report, Scope};
 use api::v1::{Health, HealthCheck};
-use proto::health_codes;
+use errors::health_codes;
 use proto::text::{approximate_duration, count, drive_id};
 
 /// The age at which a request counts as stalled, as in `VOLUME_STALLED`.

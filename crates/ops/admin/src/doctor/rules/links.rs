@@ -3,7 +3,7 @@
 use crate::doctor::evidence::{Evidence, host_of};
 use crate::doctor::report::{Area, Finding, Grade, Rank, Report, Scope, milliseconds};
 use api::v1::{LinkProbe, Node};
-use proto::health_codes;
+use errors::health_codes;
 use proto::text::{count, list};
 
 /// The largest IP packet in bytes. The loopback interface has a larger MTU.

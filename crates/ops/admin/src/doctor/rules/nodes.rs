@@ -3,7 +3,7 @@
 use crate::doctor::evidence::{Evidence, host_of, is_refused, rebuild_plan, word_after};
 use crate::doctor::report::{Area, Finding, Rank, Report, Scope};
 use api::v1::Node;
-use proto::health_codes;
+use errors::health_codes;
 use proto::text::format_size;
 
 pub fn check(evidence: &Evidence, report: &mut Report) {

@@ -3,8 +3,7 @@
 use crate::doctor::evidence::{Evidence, host_of, is_refused};
 use crate::doctor::report::{Area, Finding, Rank, Report, Scope};
 use api::v1::{BlockdStatus, MetadMember};
-use proto::error::Failure;
-use proto::health_codes;
+use errors::{Failure, health_codes};
 use proto::text::{count, list};
 use std::collections::BTreeMap;
 

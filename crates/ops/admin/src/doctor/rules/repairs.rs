@@ -3,7 +3,7 @@
 use crate::doctor::evidence::{Evidence, word_after};
 use crate::doctor::report::{Finding, Scope};
 use api::v1::{Repair, RepairKind};
-use proto::health_codes as codes;
+use errors::health_codes as codes;
 use proto::text::drive_id;
 
 pub fn repair(evidence: &Evidence, finding: &Finding) -> Repair {

@@ -3,8 +3,7 @@
 use super::diagnose;
 use crate::doctor::evidence::{Evidence, Metad};
 use api::v1::*;
-use proto::ErrorCode;
-use proto::error::Failure;
+use errors::{ErrorCode, Failure};
 
 const NOW_MS: u64 = 1_800_000_000_000;
 const DAY_MS: u64 = 86_400_000;

@@ -8,7 +8,7 @@ use api::v1::{
     DriveShare, IoRates, Operation, OperationTotals, PathDrive, PathLatency, Stage, StageLatency, Volume,
     VolumePath, VolumeState,
 };
-use proto::health_codes;
+use errors::health_codes;
 use proto::text::drive_id;
 
 /// A volume is slow above this mean latency, if it has had enough requests to tell.

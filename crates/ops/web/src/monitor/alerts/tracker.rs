@@ -4,7 +4,7 @@
 
 use api::v1::{ClusterStatus, Finding, Grade, HealthCheck};
 use backup::alerts::Problem;
-use proto::health_codes;
+use errors::health_codes;
 use proto::text::format_date;
 use std::time::{Duration, Instant};
 

@@ -1,7 +1,6 @@
 //! The codes below 2000: the cluster, nodes, drives, volumes, snapshots and the command line.
 
-use crate::error::{ErrorCode, Explanation};
-use crate::exit;
+use crate::{ErrorCode, Explanation, exit};
 
 error_codes! {
     /// The metad that received the request does not belong to a cluster. Create one with

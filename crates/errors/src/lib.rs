@@ -2,10 +2,14 @@
 //!
 //! A [`Failure`] says what happened to which object, why, and what to do next. Its [`ErrorCode`] comes from the list in
 //! `registry.rs`, which is also the source of `blockctl explain` and of `docs/reference/errors.md`.
+//! [`health_codes`] lists the problems of a cluster in the same way.
+#![forbid(unsafe_code)]
+#![warn(missing_docs)]
 
+pub mod exit;
+pub mod health_codes;
 mod registry;
 
-use crate::exit;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::io::ErrorKind;
@@ -161,10 +165,10 @@ macro_rules! refusals {
         impl $name {
             /// Returns the refusal as an administrator sees it.
             #[allow(unused_variables, reason = "a text need not use every field")]
-            pub fn failure(&self) -> $crate::error::Failure {
+            pub fn failure(&self) -> $crate::Failure {
                 match self {
                     $(Self::$variant $({ $($field),+ })? => {
-                        $crate::error::Failure::new($crate::ErrorCode::$code, $message).cause($cause).fix($fix)
+                        $crate::Failure::new($crate::ErrorCode::$code, $message).cause($cause).fix($fix)
                     })+
                     $($(Self::$nested($inner) => $failure,)+)?
                 }

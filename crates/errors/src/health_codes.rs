@@ -1,6 +1,6 @@
 //! The health codes that `blockctl status` and `blockctl doctor` report, in alphabetical order.
 
-use crate::error::Explanation;
+use crate::Explanation;
 
 macro_rules! health_codes {
     ($($(#[doc = $line:literal])+ $code:ident $title:literal)+) => {
