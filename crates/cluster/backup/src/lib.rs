@@ -1,25 +1,22 @@
-//! The records that describe backups, standbys, tiers, the read cache and alerts.
+//! The records that describe backups, standbys, tiers and the read cache.
 //!
 //! metad keeps them as [`Records`] in its replicated state. [`Object`] lists their kinds. The module `backups` of the
 //! crate `leader` changes the settings and starts the work, and the backup daemons store its progress and its results.
 //!
-//! The leader also stores each [`procedure`] and the [`Hardware`] of each drive as a record.
+//! The same table stores the records of the crate [`operations`].
 //!
 //! Every daemon keeps a copy of the records below [`WATCHED`], so these must stay small.
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
-pub mod alerts;
 pub mod cache;
 pub mod guard;
-mod hardware;
 pub mod health;
 mod jobs;
 mod messages;
 mod needs;
 mod pattern;
 mod policy;
-pub mod procedure;
 mod record;
 mod repository;
 pub mod retention;
@@ -28,7 +25,6 @@ mod status;
 mod task;
 pub mod tiers;
 
-pub use hardware::Hardware;
 pub use pattern::check_pattern;
 pub use policy::{Drills, Hooks, PRESETS, Policy, PolicyStatus, Preset, is_valid_name, matches_pattern};
 pub use record::{Object, Record, Records, Stored};

@@ -1,10 +1,7 @@
 //! The kinds of record, and a typed set of them.
 
-use crate::alerts::{AlertTarget, Announced};
 use crate::cache::{Secret, Settings};
 use crate::guard::{Pause, Timeline};
-use crate::hardware::Hardware;
-use crate::procedure::Procedure;
 use crate::repository::Lineage;
 use crate::tiers::{
     AgeReset, ColdState, ColdVolume, LifecycleStatus, ListedSnapshot, Rule, Standby, StandbySource,
@@ -15,6 +12,9 @@ use crate::{
     RepositorySecret, RepositoryStatus, Task, VolumeStatus,
 };
 use errors::{ErrorCode, Failure};
+use operations::Hardware;
+use operations::alerts::{AlertTarget, Announced};
+use operations::procedure::Procedure;
 use proto::limits::JUMP_HOLD_MS;
 use proto::{DriveId, VolumeId};
 use schema::v1;

@@ -22,8 +22,8 @@ pub mod settings;
 mod space;
 
 use api::v1::{ClusterSample, NodeReport, ReportResponse};
-use backup::alerts::AlertTarget;
 use examinations::Examinations;
+use operations::alerts::AlertTarget;
 use platform::locked;
 use proto::NodeId;
 pub use space::{Space, Usage};

@@ -7,10 +7,10 @@
 use super::alerts::{note, targets};
 use crate::rpc::members::Members;
 use backup::Record;
-use backup::alerts::{AlertTarget, Announced, Problem};
 use leader::AdminRequest;
 use meta::MetaState;
 use meta::records::Commit;
+use operations::alerts::{AlertTarget, Announced, Problem};
 use platform::locked;
 use std::collections::BTreeMap;
 use std::path::PathBuf;

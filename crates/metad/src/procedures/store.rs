@@ -5,11 +5,11 @@ use crate::rpc::internal;
 use api::error::refusal;
 use api::v1::{self, EventKind};
 use backup::Record;
-use backup::procedure::{Kind, Procedure};
 use errors::{ErrorCode, Failure};
 use leader::AdminRequest;
 use meta::records::{Commit, RecordEvent, RecordRefusal};
 use meta::{AdminRefusal, MetaState};
+use operations::procedure::{Kind, Procedure};
 use tonic::Status;
 
 /// The number of ended procedures that `job list` keeps.

@@ -156,7 +156,7 @@ impl MetaState {
         for task in Vec::from_iter(self.backups().pending_tasks().cloned()) {
             self.put_record(&task.id.record_name(), &task.after_restore(at_ms));
         }
-        for mut stored in self.backups().all::<backup::procedure::Procedure>() {
+        for mut stored in self.backups().all::<operations::procedure::Procedure>() {
             stored.value.cancel |= stored.value.is_running();
             self.put_record(&stored.name, &stored.value);
         }

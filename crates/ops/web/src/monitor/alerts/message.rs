@@ -1,7 +1,7 @@
 //! The words of an alert. `docs/reference/formats.md` describes its JSON.
 
 use super::tracker::Change;
-use backup::alerts::Problem;
+use operations::alerts::Problem;
 use proto::text::format_date;
 use serde_json::{Value, json};
 

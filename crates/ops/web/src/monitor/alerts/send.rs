@@ -1,12 +1,12 @@
 //! Checks the settings of a target, and delivers messages over SMTP or HTTP. No error contains a secret.
 
 use super::message::{Message, shorten};
-use backup::alerts::{AlertTarget, Protocol};
 use lettre::message::Mailbox;
 use lettre::message::header::ContentType;
 use lettre::transport::smtp::authentication::Credentials;
 use lettre::transport::smtp::client::{self as smtp, Tls, TlsParameters};
 use lettre::{SmtpTransport, Transport};
+use operations::alerts::{AlertTarget, Protocol};
 use serde_json::json;
 use std::sync::Arc;
 use std::time::Duration;

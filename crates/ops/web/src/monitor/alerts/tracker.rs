@@ -3,8 +3,8 @@
 //! The leader announces all problems but one: each voter announces by itself that it cannot reach a leader.
 
 use api::v1::{ClusterStatus, Finding, Grade, HealthCheck};
-use backup::alerts::Problem;
 use errors::health_codes;
+use operations::alerts::Problem;
 use proto::text::format_date;
 use std::time::{Duration, Instant};
 
