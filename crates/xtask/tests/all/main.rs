@@ -2,4 +2,5 @@
 
 mod doc_links;
 mod generated;
+mod layers;
 mod preflight;

@@ -1,0 +1,43 @@
+//! Dependencies point from the upper layers of the workspace to the lower ones. See `docs/internals/architecture.md`.
+
+use anyhow::{Context, Result, ensure};
+use e2e::binaries::{cargo, workspace_root};
+use e2e::{Json, Run};
+use std::path::Path;
+
+/// The directories of each layer, from the lowest layer to the highest. A crate may use its own layer and lower ones.
+const LAYERS: &[&[&str]] = &[
+    &["crates/proto"],
+    &["crates/engine"],
+    &["crates/errors", "crates/schema", "crates/cluster"],
+    &["crates/api", "crates/client"],
+    &["crates/host"],
+    &["crates/ops", "crates/backup"],
+    &["crates/blockd", "crates/metad", "crates/blockctl", "crates/csi"],
+    // Nothing in this layer ships.
+    &["crates/xtask", "tests"],
+];
+
+fn layer_of(path: &str) -> Result<usize> {
+    let contains = |directory: &&str| Path::new(path).starts_with(workspace_root().join(directory));
+    let layer = LAYERS.iter().position(|directories| directories.iter().any(contains));
+    layer.with_context(|| format!("{path} is in no layer; add its directory to LAYERS"))
+}
+
+#[test]
+fn no_crate_depends_on_a_higher_layer() -> Result<()> {
+    let metadata = cargo("metadata --no-deps --format-version 1").outcome()?.success()?.json()?;
+    for package in metadata.list("packages")? {
+        let manifest = package.string("manifest_path")?;
+        let layer = layer_of(manifest)?;
+        for dependency in package.list("dependencies")? {
+            // Only the workspace's own crates have a path. Tests may use any of them.
+            if let Some(path) = dependency["path"].as_str()
+                && dependency["kind"] != "dev"
+            {
+                ensure!(layer_of(path)? <= layer, "{manifest} depends on {path}, which is in a higher layer");
+            }
+        }
+    }
+    Ok(())
+}
