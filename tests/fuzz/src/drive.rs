@@ -17,7 +17,7 @@ use store::layout::{Layout, Pages};
 use store::view::BlockView;
 
 #[allow(dead_code, reason = "the store's tests use the rest of this shared module")]
-#[path = "../../../crates/engine/store/tests/mount/bench.rs"]
+#[path = "../../../crates/engine/store/tests/all/mount/bench.rs"]
 mod bench;
 
 const DRIVE: DriveId = DriveId(3);

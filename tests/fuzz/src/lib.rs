@@ -6,6 +6,8 @@
 #![allow(clippy::unwrap_used, reason = "a panic is how a fuzz target reports a failure")]
 #![warn(missing_docs)]
 
+#[path = "../../../crates/engine/store/tests/all/common.rs"]
+mod common;
 mod drive;
 mod input;
 mod nbd_peers;

@@ -4,7 +4,7 @@
 //! Run it with `cargo run --release -p store --example write_cost`.
 #![allow(clippy::disallowed_types, reason = "a benchmark needs a clock")]
 
-#[path = "../tests/common/mod.rs"]
+#[path = "../tests/all/common.rs"]
 mod common;
 
 use proto::message::{Request, RequestFrame, Scope};

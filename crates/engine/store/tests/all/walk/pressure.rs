@@ -3,8 +3,8 @@
 //! A walk is too short to fragment the free space or to wrap the table log. This test keeps a simpler model instead:
 //! it flushes after each burst of writes, so it knows the exact contents of every view.
 
+use super::probe::{damage_metadata, mount};
 use crate::common::{self, BRANCH, CHUNK, INCARNATION, SESSION, formatted, mount_params, pages, scope};
-use crate::probe::{damage_metadata, mount};
 use medium::Medium;
 use proto::message::{BlockState, Reply, Request, RequestFrame, Scope, View};
 use proto::*;
@@ -245,8 +245,8 @@ fn run(seed: u64) {
 
 #[test]
 fn a_drive_that_is_short_of_space_or_map_keeps_its_data_and_its_bounds() {
-    let from = crate::env_number("WALK_FROM", 1);
-    (from..from + crate::env_number("WALK_SEEDS", 60) / 10).for_each(run);
+    let from = super::env_number("WALK_FROM", 1);
+    (from..from + super::env_number("WALK_SEEDS", 60) / 10).for_each(run);
 }
 
 #[test]

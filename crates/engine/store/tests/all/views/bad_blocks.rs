@@ -1,6 +1,6 @@
 //! Tests of the detection, reporting and repair of corrupt blocks.
 
-use crate::bench::{BRANCH, Bench, CHUNK, INCARNATION, g, list, page, read, record, refused, set};
+use super::bench::{BRANCH, Bench, CHUNK, INCARNATION, g, list, page, read, record, refused, set};
 use proto::message::{BadBlock, BlockState, Reply, Request, View};
 use proto::{BlockRange, Epoch, Payload, RecordKind, Refusal, RetentionList, Span, Version};
 use store::{Effect, Event};

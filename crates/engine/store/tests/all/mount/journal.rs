@@ -1,8 +1,8 @@
 //! Tests of the journal: how much a mount reads, and how it treats damaged headers and data.
 
-use crate::bench::common::formatted;
-use crate::bench::{Bench, SIZE, params, refusal, scope, write_record};
-use crate::tools::{Damage, block_of, remount, superblock};
+use super::bench::{Bench, SIZE, params, refusal, scope, write_record};
+use super::tools::{Damage, block_of, remount, superblock};
+use crate::common::formatted;
 use medium::Medium;
 use proto::message::{BlockState, Reply, Request};
 use proto::*;

@@ -2,9 +2,7 @@
 //! too.
 
 // Declared here because the fuzz targets include only this file.
-#[path = "../common/mod.rs"]
-pub mod common;
-
+use crate::common;
 pub use common::{BRANCH, scope};
 use medium::Medium;
 use proto::message::{BlockState, Reply, Request, RequestFrame, Scope, View};

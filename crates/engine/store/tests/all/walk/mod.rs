@@ -6,12 +6,10 @@
 //!
 //! `WALK_SEEDS=n` and `WALK_FROM=seed` select the seeds, and `WALK_TRACE=1` prints every event and effect. A
 //! failure names its seed.
-#![allow(clippy::cast_possible_truncation, clippy::unwrap_used, reason = "the test uses only small numbers")]
+#![allow(clippy::cast_possible_truncation, reason = "the test uses only small numbers")]
 #![allow(clippy::disallowed_methods, reason = "the seeds are configurable through the environment")]
 
 mod checks;
-#[path = "../common/mod.rs"]
-mod common;
 mod crash;
 mod model;
 mod pressure;

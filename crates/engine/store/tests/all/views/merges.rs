@@ -1,6 +1,6 @@
 //! Tests of extent merging: snapshots deleted in any order must release every extent that they alone needed.
 
-use crate::bench::{BLOCKS, BRANCH, Bench, CHUNK, EXTENTS, SESSION, extents, g, list, page, record, scope};
+use super::bench::{BLOCKS, BRANCH, Bench, CHUNK, EXTENTS, SESSION, extents, g, list, page, record, scope};
 use proto::message::{Reply, Request, RequestFrame, View};
 use proto::record::Checksum;
 use proto::{BlockRange, Payload, RecordKind, Span};
@@ -114,7 +114,7 @@ impl Model {
             self.head
         );
         let [Reply::Usage(usage)] = &bench.request(Request::Usage)[..] else { panic!() };
-        assert_eq!((usage.total, usage.unreferenced), (crate::expected_usage(bench, &[]).total, 0));
+        assert_eq!((usage.total, usage.unreferenced), (super::expected_usage(bench, &[]).total, 0));
         assert_eq!(bench.store.usage().used_bytes.div_ceil(65536), usage.total);
     }
 }
@@ -260,7 +260,7 @@ fn merging_changes_neither_views_nor_digests() {
     assert_eq!(left, [(0, g(3)), (0, g(4)), (1, g(3))]);
     assert_eq!(merged.store.zero_extents(BRANCH, CHUNK), [(1, g(3))], "the marker moved with the blocks");
     assert_eq!((merged.head(true), merged.at(3, true)), (unmerged.head(true), unmerged.at(3, true)));
-    let views = crate::bench::set(&[3]);
+    let views = super::bench::set(&[3]);
     assert_eq!(merged.digest(&views), unmerged.digest(&views));
     merged.restart(true);
     assert_eq!((merged.head(true), merged.at(3, true)), (unmerged.head(true), unmerged.at(3, true)));
@@ -365,10 +365,10 @@ fn a_resync_stores_only_the_blocks_that_each_view_has_changed() {
     for generation in 2..6 {
         source.write(generation, generation.into(), generation, &[generation.into()]);
     }
-    let views = crate::bench::set(&[1, 2, 3, 4]);
+    let views = super::bench::set(&[1, 2, 3, 4]);
     let mut target = Bench::new(false);
     target.begin_attempt(1, 5, &views);
-    for step in crate::bench::resync_steps(&views, 5) {
+    for step in super::bench::resync_steps(&views, 5) {
         assert!(target.fetch(&mut source, 1, step, 0));
     }
     assert_eq!(target.digest(&views), source.digest(&views));

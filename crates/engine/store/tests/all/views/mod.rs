@@ -1,13 +1,10 @@
 //! Tests of generations and views: resync, retention lists, garbage collection, zero markers and repair.
 //!
 //! This file has the property test for resync, and the random histories that other modules share.
-#![allow(clippy::unwrap_used, reason = "tests may panic")]
 
 mod bad_blocks;
 mod bench;
 mod checksums;
-#[path = "../common/mod.rs"]
-mod common;
 mod device;
 mod markers;
 mod merges;

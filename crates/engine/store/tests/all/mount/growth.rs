@@ -1,8 +1,8 @@
 //! Tests of adding space to a mounted drive.
 
-use crate::bench::common::{formatted, mount_params};
-use crate::bench::{Bench, refusal};
-use crate::tools::{block_of, remount};
+use super::bench::{Bench, refusal};
+use super::tools::{block_of, remount};
+use crate::common::{formatted, mount_params};
 use proto::{Refusal, Span};
 use store::event::Failure;
 use store::layout::LayoutError;

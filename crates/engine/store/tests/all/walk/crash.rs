@@ -1,6 +1,6 @@
 //! Crashes during a walk, and the final phase in which the store must become idle.
 
-use crate::world::{BRANCH, World};
+use super::world::{BRANCH, World};
 use proto::message::View;
 use proto::{ChunkIndex, Span};
 use rand::{Rng, SeedableRng};

@@ -1,7 +1,7 @@
 //! Additions to the fixture that damage sectors, withhold I/O and verify data.
 
-use crate::bench::common::{CHUNK, mount_params, read};
-use crate::bench::{BRANCH, Bench, refusal, scope};
+use super::bench::{BRANCH, Bench, refusal, scope};
+use crate::common::{CHUNK, mount_params, read};
 use medium::Medium;
 use proto::message::{BlockState, Reply, View};
 use proto::{Payload, Span};

@@ -1,12 +1,12 @@
 //! Tests of individual rules for resync and for access to views.
 
-use crate::bench::{BLOCKS, BRANCH, Bench, CHUNK, checksum, g, list, refused, set};
+use super::bench::{BLOCKS, BRANCH, Bench, CHUNK, checksum, g, list, refused, set};
 use proto::message::*;
 
 use proto::*;
 
 fn read(view: View) -> Request {
-    crate::bench::read(view, 0, 4)
+    super::bench::read(view, 0, 4)
 }
 /// Reads the snapshot of `generation` without a session.
 fn read_snapshot(bench: &mut Bench, generation: u32) -> Vec<Reply> {
@@ -150,7 +150,7 @@ fn a_withdrawn_view_is_refused_before_it_is_freed() {
 fn a_reader_without_a_session_gets_only_sealed_retained_complete_views() {
     let mut bench = Bench::new(false);
     bench.write(1, 1, 0, &[1]);
-    let incomplete = vec![(CHUNK, crate::bench::INCARNATION)];
+    let incomplete = vec![(CHUNK, super::bench::INCARNATION)];
     assert_eq!(read_snapshot(&mut bench, 1), refused(Refusal::UnknownView), "no list");
     bench.apply_list(RetentionList { incomplete: incomplete.clone(), ..list(1, 2, 2, &[1]) });
     assert_eq!(read_snapshot(&mut bench, 1), refused(Refusal::UnknownView), "behind");

@@ -1,8 +1,8 @@
 //! The test environment: a store, its simulated drive, and stand-ins for a session and for metad.
 
+use super::model::{ABSENT, Model};
 pub use crate::common::BRANCH;
 use crate::common::{self, DRIVE, formatted, mount_params, pages};
-use crate::model::{ABSENT, Model};
 use medium::Medium;
 use proto::message::{BlockState, Reply, ReplyFrame, Request, RequestFrame, Run, Scope, View};
 use proto::*;

@@ -1,6 +1,6 @@
 //! Tests of zero markers, and of discards and overwrites on a full drive.
 
-use crate::bench::{BRANCH, Bench, CHUNK, EXTENTS, checksum, extents, g, list, set};
+use super::bench::{BRANCH, Bench, CHUNK, EXTENTS, checksum, extents, g, list, set};
 use proto::message::*;
 use proto::record::Checksum;
 use proto::*;

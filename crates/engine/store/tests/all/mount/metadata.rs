@@ -1,8 +1,8 @@
 //! Tests of damage to the metadata that is stored twice: the superblock, the table log and the checksum pages.
 
-use crate::bench::common::read;
-use crate::bench::{Bench, scope};
-use crate::tools::{Damage, remount, superblock};
+use super::bench::{Bench, scope};
+use super::tools::{Damage, remount, superblock};
+use crate::common::read;
 use medium::Medium;
 use proto::Span;
 use proto::message::{Reply, View};

@@ -1,7 +1,7 @@
 //! Crashes on a copy of the drive, so that one walk can crash at each of its writes.
 
+use super::world::World;
 use crate::common::mount_params;
-use crate::world::World;
 use medium::Medium;
 use proto::message::View;
 use proto::{Payload, Time};
@@ -91,7 +91,7 @@ impl World {
         self.check_data_zone()?;
         self.check_views(true)?;
         let content = self.content(View::Head)?;
-        if content.len() != (crate::world::CHUNKS * crate::world::BLOCKS) as usize {
+        if content.len() != (super::world::CHUNKS * super::world::BLOCKS) as usize {
             return Err("a replica was lost".into());
         }
         for (at, value) in content {

@@ -1,6 +1,6 @@
 //! Discards of freed extents, and the I/O timeout.
 
-use crate::bench::*;
+use super::bench::*;
 use proto::{Span, Time};
 use store::event::{DeviceSettings, DiscardPolicy, Failure, Notice};
 use store::layout::{Layout, Page};

@@ -1,7 +1,7 @@
 //! Builders for drives and requests, shared by the tests and the example.
 //!
 //! The values describe one replica in its first session. Callers override fields with struct update syntax.
-#![allow(dead_code, reason = "each test binary uses only some of the builders")]
+#![allow(dead_code, reason = "the example and the fuzzer use only some of the builders")]
 
 use medium::Medium;
 use proto::message::{BranchInfo, ChunkRecord, Request, ResyncAttempt, Run, Scope, View};

@@ -1,7 +1,7 @@
 //! Tests of large writes whose data was lost in a power failure.
 
-use crate::bench::{BRANCH, Bench, params, scope};
-use crate::tools::Damage;
+use super::bench::{BRANCH, Bench, params, scope};
+use super::tools::Damage;
 use proto::message::{Reply, Request, Scope};
 use proto::*;
 

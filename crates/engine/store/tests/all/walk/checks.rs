@@ -1,6 +1,6 @@
 //! Checks that compare the store's state and responses with the model.
 
-use crate::world::{BLOCKS, BRANCH, BlockValue, CHUNKS, PendingRead, World};
+use super::world::{BLOCKS, BRANCH, BlockValue, CHUNKS, PendingRead, World};
 use proto::message::{BlockState, Run, View};
 use proto::{ChunkIndex, Generation, Payload};
 use store::view::BlockView;

@@ -1,6 +1,6 @@
 //! Tests of reads, manifests and fetches whose checksums are not in memory.
 
-use crate::bench::{Bench, checksum, g, list, read, refused, set};
+use super::bench::{Bench, checksum, g, list, read, refused, set};
 use crate::common::pages;
 use proto::message::{ManifestEntry, Reply, Request, View};
 use proto::{Epoch, Refusal, Span, Version};

@@ -1,8 +1,8 @@
 //! Tests of retention lists that arrive late, twice, out of order or never. The store is compared with
 //! metad's true state, and with a model of the views that it should serve.
 
-use crate::bench::{BRANCH, Bench, CHUNK, INCARNATION, g};
-use crate::{History, Op, op, resync};
+use super::bench::{BRANCH, Bench, CHUNK, INCARNATION, g};
+use super::{History, Op, op, resync};
 use proptest::prelude::*;
 use proto::message::View;
 use proto::record::Checksum;
@@ -96,7 +96,7 @@ impl World {
         self.index += 1;
         let retained: Vec<u32> = self.kept.iter().copied().collect();
         let incomplete = if self.in_sync { vec![] } else { vec![(CHUNK, INCARNATION)] };
-        let list = crate::list(self.index, self.open, self.head, &retained);
+        let list = super::list(self.index, self.open, self.head, &retained);
         self.outstanding.push(RetentionList { incomplete, ..list });
     }
     fn step(&mut self, step: &Step) {
@@ -269,13 +269,13 @@ fn a_list_does_not_apply_to_a_replica_placed_after_it() {
     let mut bench = Bench::new(false);
     bench.write(1, 1, 0, &[5]);
     let behind = |list: RetentionList| RetentionList { incomplete: vec![(CHUNK, INCARNATION)], ..list };
-    bench.apply_list(behind(crate::list(4, 2, 2, &[1])));
+    bench.apply_list(behind(super::list(4, 2, 2, &[1])));
     assert!(!bench.store.serves_snapshot(BRANCH, CHUNK, g(1)), "the replica is stale");
     let newer = Incarnation(INCARNATION.0 + 1);
     bench.create(false, newer);
-    bench.apply_list(crate::list(5, 2, 2, &[1]));
+    bench.apply_list(super::list(5, 2, 2, &[1]));
     assert!(!bench.store.serves_snapshot(BRANCH, CHUNK, g(1)), "the list predates this replica");
-    bench.apply_list(RetentionList { last_incarnation: newer, ..crate::list(6, 2, 2, &[1]) });
+    bench.apply_list(RetentionList { last_incarnation: newer, ..super::list(6, 2, 2, &[1]) });
     assert!(bench.store.serves_snapshot(BRANCH, CHUNK, g(1)));
 }
 
@@ -291,15 +291,15 @@ fn a_list_is_confirmed_when_flushed_or_when_its_branch_is_absent() {
             .collect()
     };
     bench
-        .event(Event::Retention(RetentionList { branch: proto::BranchId(77), ..crate::list(3, 2, 2, &[1]) }));
+        .event(Event::Retention(RetentionList { branch: proto::BranchId(77), ..super::list(3, 2, 2, &[1]) }));
     assert_eq!(kept(&mut bench), [3]);
-    bench.store.handle(bench.now, Event::Retention(crate::list(4, 2, 2, &[1])));
-    bench.store.handle(bench.now, Event::Retention(crate::list(4, 2, 2, &[1])));
+    bench.store.handle(bench.now, Event::Retention(super::list(4, 2, 2, &[1])));
+    bench.store.handle(bench.now, Event::Retention(super::list(4, 2, 2, &[1])));
     assert!(bench.store.poll().is_none(), "nothing is durable yet");
     bench.event(Event::IterationEnd);
     bench.advance(Span::secs(2));
     assert_eq!(kept(&mut bench), [4]);
-    bench.apply_list(crate::list(2, 2, 2, &[]));
+    bench.apply_list(super::list(2, 2, 2, &[]));
     assert_eq!(kept(&mut bench), [2], "an older list is confirmed but changes nothing");
     assert!(bench.store.serves_snapshot(BRANCH, CHUNK, g(1)));
 }
@@ -317,12 +317,12 @@ fn a_list_interrupted_by_a_crash_is_applied_when_it_is_resent() {
         let open = 90 * 1536;
         bench.make_durable(2);
         if cut != 1 {
-            bench.apply_list(crate::list(5, open, open, &many));
+            bench.apply_list(super::list(5, open, open, &many));
             bench.advance(Span::secs(2));
         }
         let kept = if cut == 2 { &some } else { &many };
         let list =
-            RetentionList { incomplete: vec![(CHUNK, INCARNATION)], ..crate::list(6, open, open, kept) };
+            RetentionList { incomplete: vec![(CHUNK, INCARNATION)], ..super::list(6, open, open, kept) };
         bench.store.handle(bench.now, Event::Retention(list.clone()));
         bench.store.handle(bench.now, Event::IterationEnd);
         let mut ios = Vec::new();
@@ -356,10 +356,10 @@ fn a_list_interrupted_by_a_crash_is_applied_when_it_is_resent() {
         assert!(
             withdrawn
                 || bench.at(1, false)[0]
-                    == Some(Checksum::of(crate::common::CLUSTER, &crate::bench::page(1))),
+                    == Some(Checksum::of(crate::common::CLUSTER, &super::bench::page(1))),
             "{cut}"
         );
-        assert_eq!(bench.head(false)[0], Some(Checksum::of(crate::common::CLUSTER, &crate::bench::page(2))));
+        assert_eq!(bench.head(false)[0], Some(Checksum::of(crate::common::CLUSTER, &super::bench::page(2))));
         bench.apply_list(list);
         bench.advance(Span::secs(3));
         let (index, _, found) = bench.store.retention(BRANCH).unwrap();

@@ -1,5 +1,4 @@
 //! Tests of mounting, shutdown, drive failures, credits and fencing. Each test checks one rule.
-#![allow(clippy::unwrap_used, reason = "tests may panic")]
 
 mod bench;
 mod cleaning;
@@ -10,7 +9,7 @@ mod large;
 mod metadata;
 mod tools;
 
-use bench::common::{attempt, fetched};
+use crate::common::{attempt, fetched};
 use bench::{BRANCH, Bench, SIZE, medium, params, refusal, scope, write_record};
 use medium::Medium;
 use proto::control::StoredReplica;

@@ -1,7 +1,7 @@
 //! Tests of the ways in which a session's write becomes durable: a flush, FUA, or a drive without a volatile cache.
 
-use crate::bench::common::formatted;
-use crate::bench::{BRANCH, Bench, SIZE, params, scope, write_record};
+use super::bench::{BRANCH, Bench, SIZE, params, scope, write_record};
+use crate::common::formatted;
 use proto::message::{Reply, Request};
 use proto::{Payload, Span};
 use store::event::DeviceSettings;

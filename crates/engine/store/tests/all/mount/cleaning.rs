@@ -1,8 +1,8 @@
 //! Tests of loose blocks: when the cleaner copies them, how it treats bad ones, and how reads pin their pages.
 
-use crate::bench::common::{CHUNK, read};
-use crate::bench::{BRANCH, Bench, scope, write_record};
-use crate::tools::{Damage, block_of, is_read, remount};
+use super::bench::{BRANCH, Bench, scope, write_record};
+use super::tools::{Damage, block_of, is_read, remount};
+use crate::common::{CHUNK, read};
 use proto::message::{Reply, Request, View};
 use proto::{Generation, Span};
 use store::event::Failure;

@@ -1,0 +1,7 @@
+//! The integration tests of this crate, in one program so that their shared code is compiled only once.
+#![allow(clippy::unwrap_used, reason = "tests may panic")]
+
+mod common;
+mod mount;
+mod views;
+mod walk;
