@@ -5,7 +5,7 @@
 
 use crate::package;
 use anyhow::{Context, Result, bail};
-use e2e::binaries::{self, cargo};
+use e2e::binaries;
 use e2e::{Run, prerequisites};
 use serde_json::json;
 use std::fs;
@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 const PROGRAM: &str = "blockd-csi";
+const PROGRAMS: [&str; 2] = [PROGRAM, "blockd-map"];
 /// The options with which cargo selects the programs of the image.
 pub const CRATES: &str = "-p csi -p kernel-devices";
 /// The chart's default. The host name keeps a kubelet that lacks the image from asking a public registry for it.
@@ -78,15 +79,14 @@ fn bin_dir(options: &Options) -> Result<PathBuf> {
     if let Some(dir) = &options.bin_dir {
         return Ok(dir.clone());
     }
-    cargo(&format!("build --quiet --bins --profile release {CRATES}")).run_attached()?;
-    Ok(binaries::target_dir().join("release"))
+    binaries::build_for_installation(&PROGRAMS)
 }
 
 fn stage_driver(bin_dir: &Path, root: &Path) -> Result<()> {
     let (bin, doc) = (root.join("usr/bin"), root.join("usr/share/doc").join(PROGRAM));
     fs::create_dir_all(&bin)?;
     fs::create_dir_all(&doc)?;
-    for program in [PROGRAM, "blockd-map"] {
+    for program in PROGRAMS {
         Command::new("strip")
             .words("--strip-unneeded -o")
             .arg(bin.join(program))

@@ -78,14 +78,25 @@ fn link_programs(names: &[&str], from: &Path, to: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Builds the daemons and `blockctl` for installation and returns their directory.
-///
-/// Only blockd is on the data path, so only blockd gets the slow `dist` profile.
+/// Builds the programs of the Debian package and returns their directory.
 pub fn build_dist() -> Result<PathBuf> {
-    let release = build("release", "-p metad -p blockctl -p kernel-devices -p backupd")?;
-    let dist = build("dist", "-p blockd")?;
-    link_programs(&["metad", "blockctl", "blockd-map", "blockd-backup"], &release, &dist)?;
-    Ok(dist)
+    build_for_installation(&PACKAGED)
+}
+
+/// Builds `programs` in the `dist` profile and returns their directory.
+pub fn build_for_installation(programs: &[&str]) -> Result<PathBuf> {
+    // The selected packages decide the libraries' features. A fixed selection lets all programs share one build of each
+    // library. `--workspace` would also compile the simulator's seeded bugs into the daemons.
+    let mut build =
+        cargo("build --profile dist -p blockd -p metad -p blockctl -p kernel-devices -p backupd -p csi");
+    build.args(programs.iter().map(|name| format!("--bin={name}")));
+    // Only blockd is on the data path, so only blockd gets link-time optimization. That step reads the libraries'
+    // bitcode, while the other programs link their machine code.
+    let flags = std::env::var("RUSTFLAGS").unwrap_or_default();
+    build.env("RUSTFLAGS", format!("{flags} -C embed-bitcode=yes"));
+    build.env("RUSTC_WORKSPACE_WRAPPER", workspace_root().join("tools/rustc-dist"));
+    build.run_attached()?;
+    Ok(target_dir().join("dist"))
 }
 
 /// Builds an optimized simulator and returns a command that runs it.
