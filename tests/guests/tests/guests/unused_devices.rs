@@ -1,7 +1,7 @@
 //! The definition of an unused device, against real LVM, RAID and device mapper.
 
 use anyhow::{Context, Result, ensure};
-use e2e::Json;
+use e2e::{Json, eventually};
 use guests::{Init, Machine};
 use serde_json::Value;
 
@@ -16,7 +16,7 @@ const PREPARE: &str = r#"
     lvconvert --yes --type thin-pool pve/data
     lvcreate -n plain -L 300m pve
     lvcreate -n origin -L 300m pve
-    lvcreate -n snapshot -L 8m --snapshot pve/origin
+    lvcreate -n snap_old -L 8m --snapshot pve/origin
     lvcreate -n pool -L 300m --type thin-pool pve
     for name in blockd-adopt-pool vm-100-disk-0 member inactive stopped path swap mounted; do
         lvcreate -n $name -V 300m --thinpool pve/pool
@@ -28,7 +28,7 @@ const PREPARE: &str = r#"
     echo inactive > /sys/block/md1/md/array_state
     mirror md2 stopped
     mdadm --stop /dev/md2
-    dmsetup create mpatha --table '0 614400 multipath 0 0 1 1 round-robin 0 1 1 /dev/pve/path 1'
+    dmsetup create mpatha --table '0 614400 multipath 2 queue_mode bio 0 1 1 round-robin 0 1 1 /dev/pve/path 1'
     dmsetup create broken --table '0 614400 error'
     mkswap /dev/pve/swap
     swapon /dev/pve/swap
@@ -48,7 +48,7 @@ const DEVICES: [(&str, Formats); 18] = [
     ("mapper/pve-pool", Formats::Never("thin pool")),
     ("mapper/pve-pool-tpool", Formats::Never("thin pool")),
     ("mapper/pve-origin", Formats::Never("snapshot")),
-    ("mapper/pve-snapshot", Formats::Never("snapshot")),
+    ("mapper/pve-snap_old", Formats::Never("snapshot")),
     ("mapper/pve-vm--100--disk--0", Formats::Never("guest")),
     ("mapper/pve-member", Formats::Never("in use by md0")),
     ("mapper/pve-inactive", Formats::Never("in use by md1")),
@@ -72,8 +72,12 @@ fn only_unused_devices_are_offered_and_formatted() -> Result<()> {
     let disk = vm.disk("lvm")?;
     vm.sh(&format!("dpkg-deb --extract {package} /opt; disk={disk}\n{PREPARE}"))?;
 
-    let listed: Value =
-        serde_json::from_str(&vm.sh("/opt/usr/bin/blockctl --format json drive list --available")?)?;
+    let listed: Value = eventually(600, || {
+        let text = vm.sh("/opt/usr/bin/blockctl --format json drive list --available")?;
+        // The reads of an emulated machine can exceed the command's timeout.
+        ensure!(!text.contains("does not respond"), "{text}");
+        Ok(serde_json::from_str(&text)?)
+    })?;
     for (name, formats) in DEVICES {
         let path = format!("/dev/{name}");
         let device = listed.list("devices")?.iter().find(|device| device["path"] == path);
