@@ -328,9 +328,9 @@ mod tests {
     }
 
     #[test]
-    fn each_feature_in_the_readme_names_suites_that_exist() {
-        let readme = include_str!("../../../../README.md");
-        let (_, table) = readme.split_once("| Feature | Checked by | Not tested |\n").unwrap();
+    fn each_documented_feature_names_suites_that_exist() {
+        let page = include_str!("../../../../docs/reference/features.md");
+        let (_, table) = page.split_once("| Feature | Checked by | Not tested |\n").unwrap();
         for row in table.lines().skip(1).take_while(|line| line.starts_with('|')) {
             let names = Vec::from_iter(row.split('|').nth(2).unwrap().split('`').skip(1).step_by(2));
             assert!(!names.is_empty(), "this row names no suite: {row}");
