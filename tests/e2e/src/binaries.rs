@@ -30,11 +30,14 @@ pub const PACKAGED: [&str; 5] = ["blockd", "metad", "blockctl", "blockd-map", "b
 /// The further programs that tests start.
 const TEST_TOOLS: [&str; 3] = ["blockd-csi", "forgetful", "jepsen-like"];
 
+/// The options with which cargo gives the libraries the features that they have in a build of the tests, so that
+/// `cargo xtask verify` reuses the demo's build. Only the tests' compiler of `.proto` files enables the named ones.
+pub const FEATURES_OF_TESTS: &str = "--workspace --features prost-reflect/miette,prost-reflect/text-format";
+
 /// Builds `blockd`, `metad` and `blockctl` in the `dev` profile and returns their directory.
 pub fn minimal() -> Result<PathBuf> {
-    // With `--workspace`, cargo picks the features that the tests use, so that they reuse the libraries.
     prebuilt_or(|| {
-        cargo("build --workspace --bin blockd --bin metad --bin blockctl").run_attached()?;
+        cargo("build --bin blockd --bin metad --bin blockctl").words(FEATURES_OF_TESTS).run_attached()?;
         Ok(target_dir().join("debug"))
     })
 }

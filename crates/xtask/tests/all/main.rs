@@ -4,3 +4,4 @@ mod doc_links;
 mod generated;
 mod layers;
 mod preflight;
+mod shared_build;
