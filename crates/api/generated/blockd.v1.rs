@@ -500,20 +500,6 @@ pub mod cluster_service_client {
         > {
             crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/CheckApiToken", request.into_request()).await
         }
-        /// Sets or removes the URL to which changes of the cluster's health are posted.
-        pub async fn set_webhook(
-            &mut self,
-            request: impl tonic::IntoRequest<super::SetWebhookRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/SetWebhook", request.into_request()).await
-        }
-        /// Describes the webhook, and optionally posts a test message to it.
-        pub async fn show_webhook(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ShowWebhookRequest>,
-        ) -> std::result::Result<tonic::Response<super::Webhook>, tonic::Status> {
-            crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/ShowWebhook", request.into_request()).await
-        }
         /// Adds a target for alerts, or replaces all its settings.
         pub async fn set_alert_target(
             &mut self,
@@ -521,7 +507,7 @@ pub mod cluster_service_client {
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status> {
             crate::unary::call(&mut self.inner, "/blockd.v1.ClusterService/SetAlertTarget", request.into_request()).await
         }
-        /// Lists the targets of alerts. The URL of `SetWebhook` is the target `webhook`.
+        /// Lists the targets of alerts.
         pub async fn list_alert_targets(
             &mut self,
             request: impl tonic::IntoRequest<super::ListRequest>,
@@ -1912,22 +1898,12 @@ pub mod cluster_service_server {
             tonic::Response<super::CheckApiTokenResponse>,
             tonic::Status,
         >;
-        /// Sets or removes the URL to which changes of the cluster's health are posted.
-        async fn set_webhook(
-            &self,
-            request: tonic::Request<super::SetWebhookRequest>,
-        ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
-        /// Describes the webhook, and optionally posts a test message to it.
-        async fn show_webhook(
-            &self,
-            request: tonic::Request<super::ShowWebhookRequest>,
-        ) -> std::result::Result<tonic::Response<super::Webhook>, tonic::Status>;
         /// Adds a target for alerts, or replaces all its settings.
         async fn set_alert_target(
             &self,
             request: tonic::Request<super::SetAlertTargetRequest>,
         ) -> std::result::Result<tonic::Response<super::Done>, tonic::Status>;
-        /// Lists the targets of alerts. The URL of `SetWebhook` is the target `webhook`.
+        /// Lists the targets of alerts.
         async fn list_alert_targets(
             &self,
             request: tonic::Request<super::ListRequest>,
@@ -3232,18 +3208,6 @@ pub mod cluster_service_server {
                     let inner = Arc::clone(&self.inner);
                     let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
                     let handler = |request| async move { <T as ClusterService>::check_api_token(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/SetWebhook" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::set_webhook(&inner, request).await };
-                    crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
-                }
-                "/blockd.v1.ClusterService/ShowWebhook" => {
-                    let inner = Arc::clone(&self.inner);
-                    let limits = (self.max_decoding_message_size, self.max_encoding_message_size);
-                    let handler = |request| async move { <T as ClusterService>::show_webhook(&inner, request).await };
                     crate::unary::serve(req.map(tonic::body::Body::new), limits, handler)
                 }
                 "/blockd.v1.ClusterService/SetAlertTarget" => {

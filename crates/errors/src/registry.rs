@@ -203,14 +203,6 @@ error_codes! {
     /// taint `node.kubernetes.io/out-of-service`.
     HOST_ALIVE = 2509, STATE, "Host may still be running"
 
-    /// The URL of a webhook starts with `http://` or `https://` and a host name.
-    INVALID_WEBHOOK = 2600, USAGE, "Invalid webhook URL"
-
-    /// No webhook is set, or its server did not respond with a 2xx status within four seconds. The leader posts the
-    /// message, so the host of every metad must be able to reach the server. Redirects are not followed, and an
-    /// HTTPS server needs a certificate that those hosts trust.
-    WEBHOOK_FAILED = 2601, FAILURE, "Webhook test failed"
-
     /// A metad serves the dashboard once it belongs to a cluster, unless its `metad.toml` has `web_address = "off"`
     /// or another program uses the port. `blockctl node list --versions` shows metads that are too old to have one.
     NO_DASHBOARD = 2602, PRECONDITION, "Dashboard is not available"

@@ -939,10 +939,6 @@ pub enum EventKind {
     OidcSet = 186,
     /// The dashboard's certificate was installed or removed.
     HttpsCertificateSet = 187,
-    /// "Set the webhook".
-    WebhookSet = 98,
-    /// "Removed the webhook".
-    WebhookRemoved = 99,
     /// A target of alerts was added or changed.
     AlertTargetSet = 318,
     /// A target of alerts was removed.
@@ -1154,8 +1150,6 @@ impl EventKind {
             Self::UserRoleSet => "EVENT_KIND_USER_ROLE_SET",
             Self::OidcSet => "EVENT_KIND_OIDC_SET",
             Self::HttpsCertificateSet => "EVENT_KIND_HTTPS_CERTIFICATE_SET",
-            Self::WebhookSet => "EVENT_KIND_WEBHOOK_SET",
-            Self::WebhookRemoved => "EVENT_KIND_WEBHOOK_REMOVED",
             Self::AlertTargetSet => "EVENT_KIND_ALERT_TARGET_SET",
             Self::AlertTargetRemoved => "EVENT_KIND_ALERT_TARGET_REMOVED",
             Self::ProjectSet => "EVENT_KIND_PROJECT_SET",
@@ -1315,8 +1309,6 @@ impl EventKind {
             "EVENT_KIND_USER_ROLE_SET" => Some(Self::UserRoleSet),
             "EVENT_KIND_OIDC_SET" => Some(Self::OidcSet),
             "EVENT_KIND_HTTPS_CERTIFICATE_SET" => Some(Self::HttpsCertificateSet),
-            "EVENT_KIND_WEBHOOK_SET" => Some(Self::WebhookSet),
-            "EVENT_KIND_WEBHOOK_REMOVED" => Some(Self::WebhookRemoved),
             "EVENT_KIND_ALERT_TARGET_SET" => Some(Self::AlertTargetSet),
             "EVENT_KIND_ALERT_TARGET_REMOVED" => Some(Self::AlertTargetRemoved),
             "EVENT_KIND_PROJECT_SET" => Some(Self::ProjectSet),
@@ -2589,7 +2581,7 @@ pub struct PruneBackupsRequest {
     /// Request id, 16 random bytes. A retry with the same id returns the original response.
     #[prost(bytes = "vec", tag = "4")]
     pub request_id: ::prost::alloc::vec::Vec<u8>,
-    /// Whether to upgrade the repository first to format 2, which has packs. Release 0.1.0 then cannot open it.
+    /// Whether to upgrade the repository first to format 2, which has packs.
     #[prost(bool, tag = "11")]
     pub upgrade_format: bool,
 }
@@ -11181,67 +11173,6 @@ impl ::prost::Name for RevokeApiTokenRequest {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/blockd.v1.RevokeApiTokenRequest".into()
-    }
-}
-/// Request of the `SetWebhook` call.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct SetWebhookRequest {
-    /// An `http` or `https` URL. If empty, the webhook is removed.
-    #[prost(string, tag = "1")]
-    pub url: ::prost::alloc::string::String,
-    /// Request id, 16 random bytes. A retry with the same id returns the original response.
-    #[prost(bytes = "vec", tag = "2")]
-    pub request_id: ::prost::alloc::vec::Vec<u8>,
-}
-impl ::prost::Name for SetWebhookRequest {
-    const NAME: &'static str = "SetWebhookRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.SetWebhookRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.SetWebhookRequest".into()
-    }
-}
-/// Request of the `ShowWebhook` call.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ShowWebhookRequest {
-    /// If true, the leader posts a test message, and the call fails if that does.
-    #[prost(bool, tag = "1")]
-    pub test: bool,
-}
-impl ::prost::Name for ShowWebhookRequest {
-    const NAME: &'static str = "ShowWebhookRequest";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.ShowWebhookRequest".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.ShowWebhookRequest".into()
-    }
-}
-/// The webhook for health changes.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Webhook {
-    /// The scheme, host and port of the URL. The rest is often a secret, so it is never returned. Empty if no
-    /// webhook is set.
-    #[prost(string, tag = "1")]
-    pub origin: ::prost::alloc::string::String,
-    /// The SHA-256 digest of the whole URL in hexadecimal, by which a script can tell whether it has changed.
-    #[prost(string, tag = "2")]
-    pub url_sha256: ::prost::alloc::string::String,
-    /// Why the leader's most recent delivery failed. Empty if it succeeded, or if there was none.
-    #[prost(string, tag = "3")]
-    pub last_error: ::prost::alloc::string::String,
-}
-impl ::prost::Name for Webhook {
-    const NAME: &'static str = "Webhook";
-    const PACKAGE: &'static str = "blockd.v1";
-    fn full_name() -> ::prost::alloc::string::String {
-        "blockd.v1.Webhook".into()
-    }
-    fn type_url() -> ::prost::alloc::string::String {
-        "/blockd.v1.Webhook".into()
     }
 }
 /// The report of `blockctl doctor`.

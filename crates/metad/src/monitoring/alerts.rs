@@ -1,6 +1,4 @@
 //! The calls that manage the targets of alerts. `alerts.proto` documents them.
-//!
-//! Targets are records, except for the one named `webhook`, which is the URL that `SetWebhook` stores.
 
 use crate::access::refuse;
 use crate::rpc::dry_run;
@@ -8,11 +6,9 @@ use crate::rpc::execute::ClusterRpc;
 use crate::rpc::members::Members;
 use api::v1::{self, AlertKind, EventKind};
 use backup::Record;
-use errors::{ErrorCode, Failure, exit, health_codes};
+use errors::{ErrorCode, Failure, health_codes};
 use leader::AdminRequest;
 use meta::MetaState;
-use meta::access::AccessOp;
-use meta::access::web::{WebOp, WebhookUrl};
 use meta::records::{Commit, RecordEvent};
 use operations::alerts::{AlertTarget, Announced, Protocol};
 use platform::locked;
@@ -20,7 +16,6 @@ use std::collections::BTreeMap;
 use tonic::Status;
 use web::monitor::alerts::{self, Change, Message};
 
-const WEBHOOK: &str = "webhook";
 const KINDS: [(AlertKind, Protocol); 4] = [
     (AlertKind::Email, Protocol::Email),
     (AlertKind::Ntfy, Protocol::Ntfy),
@@ -28,15 +23,9 @@ const KINDS: [(AlertKind, Protocol); 4] = [
     (AlertKind::Webhook, Protocol::Webhook),
 ];
 
-fn webhook(url: &str) -> AlertTarget {
-    AlertTarget { url: url.into(), ..AlertTarget::default() }
-}
-
 /// Returns all targets by name.
 pub(super) fn targets(state: &MetaState) -> BTreeMap<String, AlertTarget> {
-    let stored =
-        state.backups().named::<AlertTarget>().map(|(name, target)| (name.to_owned(), target.clone()));
-    stored.chain(state.web().webhook.iter().map(|url| (WEBHOOK.to_owned(), webhook(&url.0)))).collect()
+    state.backups().named::<AlertTarget>().map(|(name, target)| (name.to_owned(), target.clone())).collect()
 }
 
 async fn current_targets(members: &Members) -> Result<BTreeMap<String, AlertTarget>, Status> {
@@ -108,12 +97,6 @@ pub async fn set(rpc: &ClusterRpc, request: v1::SetAlertTargetRequest) -> Result
     };
     let target = AlertTarget { protocol, url, from, to, user, secret, ca_pem };
     alerts::check(&target).map_err(|cause| invalid(&cause))?;
-    if name == WEBHOOK {
-        if target != webhook(&target.url) {
-            return Err(invalid("the name webhook is reserved for a webhook that has only a URL"));
-        }
-        return set_webhook(&rpc.members, v1::SetWebhookRequest { url: target.url, request_id }).await;
-    }
     let commit = Commit {
         writes: [(AlertTarget::key(&name), Some(target.encode()))].into(),
         event: event(EventKind::AlertTargetSet, format!("Set alert target {name} ({kind})")),
@@ -124,9 +107,6 @@ pub async fn set(rpc: &ClusterRpc, request: v1::SetAlertTargetRequest) -> Result
 
 pub async fn remove(rpc: &ClusterRpc, request: v1::NameRequest) -> Result<v1::Done, Status> {
     let v1::NameRequest { name, request_id } = request;
-    if name == WEBHOOK {
-        return set_webhook(&rpc.members, v1::SetWebhookRequest { url: String::new(), request_id }).await;
-    }
     let mut commit = Commit {
         writes: [(AlertTarget::key(&name), None), (Announced::key(&name), None)].into(),
         event: event(EventKind::AlertTargetRemoved, format!("Removed alert target {name}")),
@@ -145,8 +125,8 @@ pub async fn remove(rpc: &ClusterRpc, request: v1::NameRequest) -> Result<v1::Do
     })
 }
 
-/// Sends a test message, and refuses with `code` if that fails.
-pub async fn test(members: &Members, name: &str, code: ErrorCode) -> Result<v1::Done, Status> {
+/// Sends a test message, and refuses if that fails.
+pub async fn test(members: &Members, name: &str) -> Result<v1::Done, Status> {
     let target = current_targets(members).await?.remove(name).ok_or_else(|| unknown(name))?;
     dry_run::stop()?;
     let status = members.observer.sample(members).await?.status.unwrap_or_default();
@@ -159,41 +139,8 @@ pub async fn test(members: &Members, name: &str, code: ErrorCode) -> Result<v1::
         let message =
             format!("The metad on {} cannot send to {}", members.host_name(), alerts::origin(&target));
         refuse(
-            code,
+            ErrorCode::ALERT_TEST_FAILED,
             [&message, &cause, "check the settings, and that every metad's host can reach the server"],
         )
-    })
-}
-
-pub async fn set_webhook(members: &Members, request: v1::SetWebhookRequest) -> Result<v1::Done, Status> {
-    let url = Some(request.url).filter(|url| !url.is_empty());
-    if let Some(Err(cause)) = url.as_deref().map(|url| alerts::check(&webhook(url))) {
-        let fix = "give the whole URL, such as https://chat.example.com/hooks/abc";
-        return Err(refuse(ErrorCode::INVALID_WEBHOOK, ["Invalid webhook URL", &cause, fix]));
-    }
-    let op = WebOp::WebhookSet { url: url.map(WebhookUrl) };
-    members.issuer.apply(&request.request_id, AccessOp::Web(op)).await?;
-    locked(&members.observer.alert_errors).remove(WEBHOOK);
-    Ok(v1::Done {})
-}
-
-pub async fn show_webhook(members: &Members, is_test: bool) -> Result<v1::Webhook, Status> {
-    let Some(target) = current_targets(members).await?.remove(WEBHOOK) else {
-        if !is_test {
-            return Ok(v1::Webhook::default());
-        }
-        let failure =
-            Failure::new(ErrorCode::WEBHOOK_FAILED, "Cannot test the webhook").with_exit(exit::PRECONDITION);
-        return Err(api::error::refusal(
-            failure.cause("no webhook is set").fix("blockctl alert set webhook webhook URL"),
-        ));
-    };
-    if is_test {
-        test(members, WEBHOOK, ErrorCode::WEBHOOK_FAILED).await?;
-    }
-    Ok(v1::Webhook {
-        origin: alerts::origin(&target),
-        url_sha256: api::pki::Fingerprint::of(target.url.as_bytes()).to_string(),
-        last_error: last_error(members, WEBHOOK, &target),
     })
 }

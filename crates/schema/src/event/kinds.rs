@@ -85,8 +85,6 @@ impl From<&WebEvent> for v1::EventKind {
             WebEvent::Login(LoginEvent::RoleSet { .. }) => Self::UserRoleSet,
             WebEvent::Login(LoginEvent::ProviderSet { .. }) => Self::OidcSet,
             WebEvent::Login(LoginEvent::CertificateSet { .. }) => Self::HttpsCertificateSet,
-            WebEvent::WebhookSet => Self::WebhookSet,
-            WebEvent::WebhookRemoved => Self::WebhookRemoved,
         }
     }
 }

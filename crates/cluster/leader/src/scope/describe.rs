@@ -78,7 +78,7 @@ impl AdminRequest {
     }
 
     /// Returns the request's arguments. The less common requests appear in their debug format, so a type that holds a
-    /// secret must hide it there, as `WebhookUrl` does.
+    /// secret must hide it there.
     pub fn audit_detail(&self) -> String {
         match self {
             AdminRequest::Access(op) => access_detail(op),
@@ -174,7 +174,6 @@ fn access_detail(op: &AccessOp) -> String {
         AccessOp::Web(WebOp::TokenCreate { rights, replace, .. }) => {
             words([format!("role={rights}"), flag("replace", *replace)])
         }
-        AccessOp::Web(WebOp::WebhookSet { url }) => flag("remove", url.is_none()),
         AccessOp::Grant { read_only, .. } => flag("read-only", *read_only),
         AccessOp::Web(WebOp::Login(op)) => op.audit_detail(),
         AccessOp::Rotate(step) => format!("{step:?}"),

@@ -112,7 +112,7 @@ tables! {
     Access = 41 by Access,
     /// The publication or retirement of a volume, by volume.
     Usages = 42 by Usage(volume: VolumeId),
-    /// The single row of API tokens and the webhook.
+    /// The single row of API tokens and logins.
     Web = 43 by Web,
     /// The single row of projects and classes.
     Definitions = 44 by Definitions,

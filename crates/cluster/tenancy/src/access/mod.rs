@@ -138,7 +138,7 @@ pub enum AccessOp {
     NodeRevoke { name: String },
     /// Cancels all unused join tokens.
     TokensCancel,
-    /// Changes the API tokens or the webhook.
+    /// Changes the API tokens or the logins.
     Web(web::WebOp),
 }
 

@@ -1,4 +1,4 @@
-//! The tokens for the dashboard and the HTTP API, and the webhook. They are stored as one row.
+//! The tokens for the dashboard and the HTTP API, and the logins. They are stored as one row.
 
 use super::TokenHash;
 use super::login::{LoginEvent, LoginOp, Logins};
@@ -27,23 +27,11 @@ impl ApiToken {
     }
 }
 
-/// The URL of a webhook. Its path is often a secret, so it does not appear in debug output.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WebhookUrl(pub String);
-
-impl fmt::Debug for WebhookUrl {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("WebhookUrl(..)")
-    }
-}
-
-/// The API tokens and the webhook.
+/// The API tokens and the logins.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Web {
     /// The tokens by name. An expired one stays until it is revoked, so that listing it explains why it fails.
     pub tokens: BTreeMap<String, ApiToken>,
-    /// The URL to which health changes are posted.
-    pub webhook: Option<WebhookUrl>,
     /// The users' logins, or `None` until they are first changed.
     pub logins: Option<Logins>,
 }
@@ -51,7 +39,7 @@ pub struct Web {
 impl Web {
     /// Returns whether there is nothing to store.
     pub fn is_empty(&self) -> bool {
-        self.tokens.is_empty() && self.webhook.is_none() && self.logins.is_none()
+        self.tokens.is_empty() && self.logins.is_none()
     }
 
     /// Returns the token with this digest and its name, unless it has expired by `wall_ms`.
@@ -68,8 +56,6 @@ pub enum WebOp {
     TokenCreate { name: String, hash: TokenHash, rights: Rights, ttl_ms: Option<u64>, replace: bool },
     /// Deletes a token.
     TokenRevoke { name: String },
-    /// Sets or removes the webhook.
-    WebhookSet { url: Option<WebhookUrl> },
     /// Changes a login or the settings of logins.
     Login(Box<LoginOp>),
 }
@@ -80,8 +66,6 @@ pub enum WebOp {
 pub enum WebEvent {
     TokenCreated { name: String, rights: Rights },
     TokenRevoked { name: String },
-    WebhookSet,
-    WebhookRemoved,
     Login(LoginEvent),
 }
 
@@ -93,8 +77,6 @@ impl fmt::Display for WebEvent {
             }
             WebEvent::TokenRevoked { name } => write!(f, "Revoked token {name}"),
             WebEvent::Login(event) => event.fmt(f),
-            WebEvent::WebhookSet => f.write_str("Set the webhook"),
-            WebEvent::WebhookRemoved => f.write_str("Removed the webhook"),
         }
     }
 }

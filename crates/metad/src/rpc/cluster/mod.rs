@@ -22,7 +22,6 @@ use crate::rpc::watch::{self, Messages};
 use crate::rpc::{RpcResult, catalog};
 use api::v1::cluster_service_server::ClusterService;
 use api::v1::{self, Done};
-use errors::ErrorCode;
 use leader::AdminRequest;
 use meta::access::AccessOp;
 use meta::access::web::WebOp;
@@ -373,10 +372,6 @@ impl ClusterService for ClusterRpc {
         Ok(Response::new(settings::check_token(&self.driver.roster(), &request.into_inner().hash)))
     }
 
-    async fn set_webhook(&self, request: Request<v1::SetWebhookRequest>) -> RpcResult<Done> {
-        alerts::set_webhook(&self.members, request.into_inner()).await.map(Response::new)
-    }
-
     async fn set_alert_target(&self, request: Request<v1::SetAlertTargetRequest>) -> RpcResult<Done> {
         alerts::set(self, request.into_inner()).await.map(Response::new)
     }
@@ -387,15 +382,11 @@ impl ClusterService for ClusterRpc {
 
     async fn test_alert_target(&self, request: Request<v1::TestAlertTargetRequest>) -> RpcResult<Done> {
         let name = request.into_inner().name;
-        alerts::test(&self.members, &name, ErrorCode::ALERT_TEST_FAILED).await.map(Response::new)
+        alerts::test(&self.members, &name).await.map(Response::new)
     }
 
     async fn remove_alert_target(&self, request: Request<v1::NameRequest>) -> RpcResult<Done> {
         alerts::remove(self, request.into_inner()).await.map(Response::new)
-    }
-
-    async fn show_webhook(&self, request: Request<v1::ShowWebhookRequest>) -> RpcResult<v1::Webhook> {
-        alerts::show_webhook(&self.members, request.into_inner().test).await.map(Response::new)
     }
 
     async fn set_project(&self, request: Request<v1::SetDefinitionRequest>) -> RpcResult<Done> {

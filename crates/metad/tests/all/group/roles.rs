@@ -51,7 +51,7 @@ const PLAIN_CALLS: &[(&str, &str)] = &[
     // A job that does not exist is in no project. The end-to-end test has one that does.
     (CLUSTER_VIEWERS, "ShowJob WatchJob"),
     (CLUSTER_OPERATORS, "CancelJob CreatePolicy DeletePolicy"),
-    (ADMINS, "SetConfig Examine SetWebhook ShowWebhook ListAudit DeleteProject SetClass DeleteClass"),
+    (ADMINS, "SetConfig Examine ListAudit DeleteProject SetClass DeleteClass"),
     (
         ADMINS,
         "AddMetad SetMetadAddresses RemoveMetad AddNode DrainNode RemoveNode ReadmitNode RevokeNode SetMaintenance",
@@ -353,13 +353,15 @@ async fn changes_and_denials_are_recorded_through_any_metad_and_copied_to_a_file
     let (m1, standby) = (start_with_projects(dir.path(), config).await, start(dir.path(), 2).await);
     standby.join(&m1).await;
     let token = create_token(&m1, "admin").await;
-    let mut request = tonic::Request::new(v1::SetWebhookRequest {
-        url: "http://127.0.0.1:1/secret".into(),
-        request_id: vec![],
+    let mut request = tonic::Request::new(v1::SetAlertTargetRequest {
+        name: "chat".into(),
+        kind: v1::AlertKind::Webhook.into(),
+        url: "http://127.0.0.1:1/hidden".into(),
+        ..Default::default()
     });
     request.metadata_mut().insert(CALLER_HEADER, token.parse().unwrap());
     request.metadata_mut().insert(ADDRESS_HEADER, "192.0.2.7".parse().unwrap());
-    standby.local().set_webhook(request).await.unwrap();
+    standby.local().set_alert_target(request).await.unwrap();
     // A user cannot choose the address or the name in its records.
     let mut request =
         tonic::Request::new(v1::DeleteUserRequest { name: "missing".into(), request_id: vec![] });
@@ -387,7 +389,7 @@ async fn changes_and_denials_are_recorded_through_any_metad_and_copied_to_a_file
     let lines = Vec::from_iter(log.records.iter().map(line));
     for expected in [
         "anonymous 127.0.0.1 EnrollmentService/Enroll m2 ok",
-        "token/admin@m2 192.0.2.7 SetWebhook  ok",
+        "token/admin@m2 192.0.2.7 SetAlertTarget secret/alert/chat ok",
         "user/ann 127.0.0.1 DeleteUser user/missing E1007",
         "anonymous 127.0.0.1 Backup  denied",
     ] {
@@ -407,7 +409,7 @@ async fn changes_and_denials_are_recorded_through_any_metad_and_copied_to_a_file
         .try_for_each(|line| verifier.push(&tenancy::audit::Record::from_json(line).unwrap()))
         .unwrap();
     verifier.finish(&list(&m1).await.head.parse().unwrap()).unwrap();
-    assert!(!file().contains("secret"));
+    assert!(!file().contains("hidden"));
     m1.stop().await;
     standby.stop().await;
 }

@@ -234,7 +234,7 @@ fn the_commands_and_the_webhook_follow_a_cluster_through_failures() -> Result<()
     cluster.ctl("alert remove webhook")?;
     top.wait_for(&["NO UPDATES", "HEALTH_"])?;
     status.wait_for(&["E1984", "cluster.status/2"])?;
-    events.wait_for(&["E1984", "WebhookRemoved"])?;
+    events.wait_for(&["E1984", "AlertTargetRemoved"])?;
 
     quit_top(top)?;
     status.interrupt()?;

@@ -79,7 +79,10 @@ fn released_drives_streams_and_backups_are_readable() -> Result<()> {
     for (number, archive) in fixtures::released("drive.tar.gz").iter().enumerate() {
         fixtures::unpack(archive, &cluster.path(""));
         // The exit code says that another in-sync replica was not read.
-        cluster.command(&format!("recovery salvage v {number}.raw --drives drive0")).outcome()?.exit_code(3)?;
+        cluster
+            .command(&format!("recovery salvage v {number}.raw --drives drive0"))
+            .outcome()?
+            .exit_code(3)?;
         let image = cluster.path(&format!("{number}.raw")).display().to_string();
         qemu::io(&image, &commands("read", &[SNAPSHOT, LATER].concat()))?;
     }

@@ -230,7 +230,7 @@ impl MetaState {
 }
 
 impl MetaState {
-    /// Returns the API tokens and the webhook.
+    /// Returns the API tokens and the logins.
     pub fn web(&self) -> &Web {
         &self.web
     }
@@ -261,11 +261,6 @@ impl MetaState {
                 Some(_) => WebEvent::TokenRevoked { name },
                 None => return Err(AccessRefusal::NoApiToken { name }.into()),
             },
-            WebOp::WebhookSet { url } if url == self.web.webhook => return Ok(AdminResponse::Done),
-            WebOp::WebhookSet { url } => {
-                self.web.webhook = url;
-                if self.web.webhook.is_some() { WebEvent::WebhookSet } else { WebEvent::WebhookRemoved }
-            }
         };
         self.web.follow_users(&self.access);
         self.mark_dirty(Key::Web);
