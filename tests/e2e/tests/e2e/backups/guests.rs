@@ -44,7 +44,7 @@ fn a_policy_backs_up_each_guest_at_one_instant() -> Result<()> {
     for (guest, disks) in &guests {
         let mut counters = Vec::new();
         for disk in disks {
-            let image = read_uri(&cluster.ctl(&format!("backup uri {disk}"))?)?;
+            let image = read_uri(&cluster.ctl(&format!("backup show --uri {disk}"))?)?;
             counters.push(u64::from_le_bytes(image[..8].try_into()?));
             assert_eq!(cluster.snapshots(disk)?.len(), 1, "only the base of the next backup remains");
         }

@@ -56,7 +56,7 @@ fn lost_data_is_an_error_until_the_volume_is_recovered() -> Result<()> {
 
     // Alerts announce the problems of the status.
     eventually(60, || {
-        let status = cluster.json("cluster status")?;
+        let status = cluster.json("status")?;
         let problems = status["problems"].to_string();
         ensure!(status["health"] == "HEALTH_ERR" && status.uint("volumes_unhealthy")? == 1, "{status}");
         ensure!(problems.contains("blockctl volume recover payroll"), "{problems}");
@@ -70,7 +70,7 @@ fn lost_data_is_an_error_until_the_volume_is_recovered() -> Result<()> {
     qemu::io(&uri, &["read -P 1 0 64k"])?;
     cluster.wait("payroll", "healthy")?;
     cluster.ctl("snapshot delete payroll@bad --yes")?;
-    wait_until("the error to end", 60, || Ok(cluster.json("cluster status")?["health"] != "HEALTH_ERR"))?;
+    wait_until("the error to end", 60, || Ok(cluster.json("status")?["health"] != "HEALTH_ERR"))?;
     cluster.destroy()
 }
 
