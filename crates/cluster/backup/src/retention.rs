@@ -2,7 +2,7 @@
 
 use schedule::Retention;
 use schema::v1;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Returns those of a volume's snapshots, given oldest first, that were made for `repository` and are not retained.
 /// `keep_local` gives the number that a policy retains, or `None` if the policy was deleted.
@@ -50,9 +50,51 @@ pub fn expired_backups(dates: &[u64], keep: &Retention) -> Vec<usize> {
     (0..dates.len()).filter(|index| !retained.contains(index)).collect()
 }
 
+/// A backup of one volume of a group, for [`expired_in_group`].
+#[derive(Clone, Copy)]
+pub struct GroupBackup<'a> {
+    /// The time of the backup in Unix milliseconds.
+    pub date: u64,
+    /// Identifies the snapshot. The backups that show one instant have the same value.
+    pub instant: &'a str,
+}
+
+/// Like [`expired_backups`], for volumes that are restored together, such as the disks of a guest. Returns the indexes
+/// of the expired backups for each volume.
+///
+/// An instant that one volume retains is retained for all. For example, if one disk has missed the last run of March,
+/// its monthly backup is from the run before. The other disks then keep their backups of that run too.
+pub fn expired_in_group(volumes: &[Vec<GroupBackup>], keep: &Retention) -> Vec<Vec<usize>> {
+    let mut retained = BTreeSet::new();
+    let mut expired = Vec::new();
+    for backups in volumes {
+        let dates = Vec::from_iter(backups.iter().map(|backup| backup.date));
+        let indexes = expired_backups(&dates, keep);
+        for (index, backup) in backups.iter().enumerate() {
+            if indexes.binary_search(&index).is_err() {
+                retained.insert(backup.instant);
+            }
+        }
+        expired.push(indexes);
+    }
+    for (backups, indexes) in volumes.iter().zip(&mut expired) {
+        indexes.retain(|index| !retained.contains(backups[*index].instant));
+    }
+    expired
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_disk_keeps_the_backups_that_match_those_of_a_disk_that_has_missed_runs() {
+        let runs = [(1, "a"), (2, "b"), (3, "c"), (4, "d"), (5, "e")];
+        let all = runs.map(|(date, instant)| GroupBackup { date, instant });
+        let disks = [all.to_vec(), vec![all[0], all[1], all[4]]];
+        let keep = Retention { last: 2, ..Retention::default() };
+        assert_eq!(expired_in_group(&disks, &keep), [vec![0, 2], vec![0]]);
+    }
 
     #[test]
     fn the_order_and_not_the_date_decides_which_backups_are_the_newest() {

@@ -35,7 +35,7 @@ pub async fn run(job: &Job, work: &BackupWork) -> Result<Outcome> {
     for snapshot in &snapshots {
         let volume = volumes::names(snapshot).0;
         if complete.iter().all(|entry| entry.volume != volume) {
-            match back_up(job, &repo, work, snapshot).await {
+            match back_up(job, &repo, work, &names, snapshot).await {
                 Ok(entry) => complete.push(entry),
                 Err(error) if error.is_outage() || error.is_lost() => return Err(error),
                 // The other volumes of a group are still worth a backup, for example if this one has a bad block.
@@ -47,18 +47,29 @@ pub async fn run(job: &Job, work: &BackupWork) -> Result<Outcome> {
             job.remember(COMPLETE, &complete).await?;
         }
         expire_snapshots(daemon, &work.repository, volume).await?;
-        let policy =
-            work.policy.as_deref().and_then(|name| Some((name, daemon.records().value::<Policy>(name)?)));
-        if let Some((name, policy)) = policy.filter(|(_, policy)| policy.repository == work.repository)
-            && daemon.may_expire().await?
-        {
-            apply_retention(daemon, &repo, volume, Some(name), &policy.keep).await?;
-        }
         repo.refresh_catalog(daemon, Some(volume)).await?;
     }
     // A temporary error takes precedence, so that its volume gets another attempt.
-    let error = errors.into_iter().min_by_key(|error| !error.is_temporary());
-    error.map_or_else(|| Ok(outcome(work, &complete)), Err)
+    if let Some(error) = errors.into_iter().min_by_key(|error| !error.is_temporary()) {
+        // No backup expires, because the earlier ones are the only ones that show all volumes at one instant.
+        return Err(error);
+    }
+    expire_backups(daemon, &repo, work, &names).await?;
+    Ok(outcome(work, &complete))
+}
+
+/// Applies the retention of the job's policy, if it has one.
+async fn expire_backups(daemon: &Daemon, repo: &Repo, work: &BackupWork, names: &[String]) -> Result<()> {
+    let Some(name) = work.policy.as_deref() else { return Ok(()) };
+    let Some(policy) = daemon.records().value::<Policy>(name) else { return Ok(()) };
+    if policy.repository == work.repository && daemon.may_expire().await? {
+        let group = Vec::from_iter(names.iter().map(String::as_str));
+        apply_retention(daemon, repo, &group, Some(name), &policy.keep).await?;
+        for volume in group {
+            repo.refresh_catalog(daemon, Some(volume)).await?;
+        }
+    }
+    Ok(())
 }
 
 fn outcome(work: &BackupWork, complete: &[CatalogEntry]) -> Outcome {
@@ -109,14 +120,20 @@ async fn take_snapshots(job: &Job, work: &BackupWork, names: &[String]) -> Resul
     Ok(snapshots)
 }
 
-async fn back_up(job: &Job, repo: &Repo, work: &BackupWork, snapshot: &v1::Snapshot) -> Result<CatalogEntry> {
+async fn back_up(
+    job: &Job,
+    repo: &Repo,
+    work: &BackupWork,
+    members: &[String],
+    snapshot: &v1::Snapshot,
+) -> Result<CatalogEntry> {
     let (daemon, volume, start) = (&*job.daemon, volumes::names(snapshot).0, Instant::now());
     if work.take_over {
         repo.promote(volume, &repo.cluster).await?;
     }
     let options = BackupOptions {
         policy: work.policy.clone(),
-        members: work.volumes.clone(),
+        members: members.to_vec(),
         full: work.full,
         bwlimit: work.bwlimit,
         is_current: work.snapshot.is_none(),

@@ -52,7 +52,7 @@ pub async fn run(job: &Job, repository: &str, only_new_keys: bool) -> Result<Out
             .await?;
     }
     if daemon.may_expire().await? {
-        apply_retention(daemon, &repo, &name, None, &RETENTION).await?;
+        apply_retention(daemon, &repo, &[&name], None, &RETENTION).await?;
     }
     repo.refresh_catalog(daemon, Some(&name)).await?;
     let message = format!("Backed up the cluster's metadata to {repository} as {}", manifest.id);

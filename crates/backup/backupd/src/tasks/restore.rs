@@ -9,7 +9,7 @@ use backup::RestoreWork;
 use backup::tiers::Start;
 use client::records::Commit;
 use errors::{ErrorCode, exit};
-use proto::text::format_size;
+use proto::text::{abbreviate, format_size};
 use repository::{Kind, Manifest};
 use serde_json::json;
 
@@ -129,6 +129,19 @@ pub async fn unpin(job: &Job, repository: &str) {
     }
 }
 
+/// Returns the volumes that were captured together with a backup's volume, but have no backup of that instant.
+async fn unmatched_members(repo: &Repo, manifest: &Manifest) -> Result<Vec<String>> {
+    let mut unmatched = Vec::new();
+    let Some(members) = manifest.properties.get(transfer::GROUP_MEMBERS) else { return Ok(unmatched) };
+    for member in members.split(',') {
+        let backups = repo.list(Some(member)).await?.backups;
+        if !backups.iter().any(|other| other.cluster == manifest.cluster && other.group == manifest.group) {
+            unmatched.push(member.to_owned());
+        }
+    }
+    Ok(unmatched)
+}
+
 pub async fn run(job: &Job, work: &RestoreWork) -> Result<Outcome> {
     if job.task().revived {
         return Err(backup::Task::revival().into());
@@ -154,6 +167,7 @@ pub async fn run(job: &Job, work: &RestoreWork) -> Result<Outcome> {
         kind: v1::HoldKind::Restoring,
         reason: &reason,
     };
+    let unmatched = unmatched_members(&repo, &manifest).await?;
     let volume = volumes::create_held(job, &new).await?;
     mark_incomplete(job, name).await?;
     let applied = transfer::apply(job, &repo, &manifest, &volume, &Start::Zeroes, work.bwlimit).await?;
@@ -171,9 +185,16 @@ pub async fn run(job: &Job, work: &RestoreWork) -> Result<Outcome> {
     if !omitted.is_empty() {
         message += &format!(", without the properties that this cluster refuses: {}", omitted.join(" "));
     }
+    if !unmatched.is_empty() {
+        message += &format!(
+            ". Warning: the same instant has no backup of {}. For disks that match, restore an earlier backup",
+            abbreviate(&unmatched)
+        );
+    }
     let result = json!({
         "backup": manifest.id, "volume": name, "size_bytes": size, "written_bytes": applied.written_bytes,
         "downloaded_bytes": applied.downloaded_bytes, "omitted_properties": omitted,
+        "unmatched_volumes": unmatched,
     });
     let mut commit = Commit::new().release(volume.id).event(EventKind::BackupRestored, &message);
     if let Some(old) = work.replaces {

@@ -2,15 +2,16 @@
 
 use crate::history::History;
 use crate::repositories::{self, Repo};
-use crate::transfer::{ARCHIVED, with_progress};
+use crate::transfer::{ARCHIVED, GROUP_MEMBERS, with_progress};
 use crate::{Daemon, Error, Job, Outcome, Result, volumes};
 use api::v1::EventKind;
+use backup::retention::{GroupBackup, expired_in_group};
 use backup::{PruneWork, RepositoryConfig, RepositorySecret, RepositoryStatus, Retention, VerifyWork};
 use client::records::{self, Commit};
 use errors::ErrorCode;
 use proto::text::{count, format_size};
 use repository::cluster::lineage;
-use repository::{PruneOptions, Repository};
+use repository::{Manifest, PruneOptions, Repository};
 use serde_json::json;
 use std::collections::BTreeSet;
 
@@ -95,18 +96,14 @@ pub async fn verify(job: &Job, work: &VerifyWork) -> Result<Outcome> {
     Ok(Outcome::new(message, json!(found)).with(Commit::new().warning(EventKind::BackupDamaged, &event)))
 }
 
-/// Deletes those backups of a volume that `keep` does not retain, and returns their IDs. With a `policy`, only its
-/// backups count. Pinned backups, archived snapshots and all backups of a held volume are left. If no volume has the
-/// name, `keep` applies separately to each one that has had it.
-pub async fn apply_retention(
+/// Returns the backups of a volume to which a retention rule applies, in one list for each volume that has had the name.
+async fn expirable_backups(
     daemon: &Daemon,
     repo: &Repo,
     volume: &str,
     policy: Option<&str>,
-    keep: &Retention,
-) -> Result<Vec<String>> {
+) -> Result<Vec<Vec<Manifest>>> {
     let mut backups = match volumes::find(daemon, volume).await? {
-        _ if keep.keeps_all() => Vec::new(),
         Some(found) if found.hold.is_none() => History::load(daemon, repo, found.id, volume).await?.backups,
         None if policy.is_none() => repo.list(Some(volume)).await?.backups,
         _ => Vec::new(),
@@ -115,18 +112,46 @@ pub async fn apply_retention(
         (policy.is_none() || backup.policy.as_deref() == policy) && !backup.properties.contains_key(ARCHIVED)
     });
     backups.sort_by_cached_key(lineage);
+    Ok(backups.chunk_by(|a, b| lineage(a) == lineage(b)).map(<[_]>::to_vec).collect())
+}
+
+fn group_backup(backup: &Manifest) -> GroupBackup<'_> {
+    // Only a job for several volumes gives its snapshots a unique name.
+    let group = backup.group.as_ref().filter(|_| backup.properties.contains_key(GROUP_MEMBERS));
+    GroupBackup { date: backup.time.saturating_mul(1000), instant: group.unwrap_or(&backup.id) }
+}
+
+/// Deletes those backups of a group of volumes that `keep` does not retain, and returns their IDs. With a `policy`, only
+/// its backups count. Pinned backups, archived snapshots and all backups of a held volume are left. If no volume has a
+/// name, `keep` applies separately to each one that has had it.
+pub async fn apply_retention(
+    daemon: &Daemon,
+    repo: &Repo,
+    group: &[&str],
+    policy: Option<&str>,
+    keep: &Retention,
+) -> Result<Vec<String>> {
+    if keep.keeps_all() {
+        return Ok(Vec::new());
+    }
+    let mut histories = Vec::new();
+    for volume in group {
+        histories.extend(expirable_backups(daemon, repo, volume, policy).await?);
+    }
+    let dated =
+        Vec::from_iter(histories.iter().map(|backups| Vec::from_iter(backups.iter().map(group_backup))));
     let mut deleted = Vec::new();
     let mut former_names = BTreeSet::new();
-    for backups in backups.chunk_by(|a, b| lineage(a) == lineage(b)) {
-        let dates = Vec::from_iter(backups.iter().map(|backup| backup.time.saturating_mul(1000)));
-        for backup in
-            backup::retention::expired_backups(&dates, keep).into_iter().map(|index| &backups[index])
-        {
+    for (backups, expired) in histories.iter().zip(expired_in_group(&dated, keep)) {
+        for index in expired {
+            let backup = &backups[index];
             match repo.delete(&backup.id).await {
                 Err(repository::Error::Pinned { .. } | repository::Error::NoSuchBackup { .. }) => {}
                 result => result.map(|()| deleted.push(backup.id.clone()))?,
             }
-            former_names.extend(Some(&*backup.volume).filter(|name| *name != volume));
+            if !group.contains(&backup.volume.as_str()) {
+                former_names.insert(backup.volume.as_str());
+            }
         }
     }
     for name in former_names {
@@ -153,7 +178,7 @@ pub async fn prune(job: &Job, work: &PruneWork) -> Result<Outcome> {
             .cause(format!("it is {}", hold.reason))
             .fix("delete single backups with `blockctl backup delete`"));
         }
-        deleted = apply_retention(daemon, &repo, volume, None, &work.keep).await?;
+        deleted = apply_retention(daemon, &repo, &[volume], None, &work.keep).await?;
     }
     repo.refresh_catalog(daemon, None).await?;
     job.step("removing unused data");

@@ -45,14 +45,7 @@ fn lost_data_is_an_error_until_the_volume_is_recovered() -> Result<()> {
         qemu::io(&uri, &[&format!("write -P {pattern} 0 64k"), "flush"])?;
         eventually(60, || cluster.ctl(&format!("snapshot create payroll@{snapshot}")))?;
     }
-    let drive = DriveFile::open(&cluster, "n1")?;
-    // The cleaner may move a block just before its old place is corrupted.
-    wait_until("a read to fail", 60, || {
-        for (position, _) in drive.scan(drive.data_start..256 * MIB, &[b'Z'; 64])? {
-            drive.flip_bit(position)?;
-        }
-        Ok(qemu::io(&uri, &["read 0 64k"]).is_err())
-    })?;
+    corrupt_pattern(&cluster, &uri)?;
 
     // Alerts announce the problems of the status.
     eventually(60, || {
@@ -72,6 +65,40 @@ fn lost_data_is_an_error_until_the_volume_is_recovered() -> Result<()> {
     cluster.ctl("snapshot delete payroll@bad --yes")?;
     wait_until("the error to end", 60, || Ok(cluster.json("status")?["health"] != "HEALTH_ERR"))?;
     cluster.destroy()
+}
+
+#[test]
+fn a_guest_keeps_its_last_complete_backup_while_one_disk_is_unreadable() -> Result<()> {
+    let cluster = Host::shared()?.cluster(1).drive_size("256MiB").start()?;
+    cluster.ctl("dev up --backup")?;
+    cluster.ctl(&format!("repository add r {}", cluster.path("repo").display()))?;
+    cluster.create_volume("vm-1-disk-0", "1MiB")?;
+    cluster.create_volume("vm-1-disk-1", "1MiB")?;
+    cluster.ctl("backup policy create p --volumes vm-* --keep-last 1 --schedule yearly")?;
+    cluster.ctl("backup create --policy p")?;
+
+    let uri = cluster.uri("n1", "vm-1-disk-0");
+    qemu::io(&uri, &[&format!("write -P {} 0 64k", b'Z'), "flush"])?;
+    corrupt_pattern(&cluster, &uri)?;
+    cluster.ctl("backup create --policy p --no-wait")?;
+    wait_until("the sound disk to have its old and its new backup", 120, || {
+        Ok(cluster.json("backup list vm-1-disk-1")?.list("backups")?.len() == 2)
+    })?;
+    let restored = cluster.ctl("backup restore vm-1-disk-1 --as copy")?;
+    ensure!(restored.contains("the same instant has no backup of vm-1-disk-0"), "{restored}");
+    cluster.destroy()
+}
+
+/// Corrupts the blocks on n1 that are filled with `Z`, until the first 64 KiB at `uri` cannot be read.
+fn corrupt_pattern(cluster: &Cluster, uri: &str) -> Result<()> {
+    let drive = DriveFile::open(cluster, "n1")?;
+    // The cleaner may move a block just before its old place is corrupted.
+    wait_until("a read to fail", 60, || {
+        for (position, _) in drive.scan(drive.data_start..256 * MIB, &[b'Z'; 64])? {
+            drive.flip_bit(position)?;
+        }
+        Ok(qemu::io(uri, &["read 0 64k"]).is_err())
+    })
 }
 
 /// On the drive of n2, corrupts `count` blocks of an idle volume and a quarter as many of one under load.
