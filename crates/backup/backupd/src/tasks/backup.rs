@@ -40,7 +40,10 @@ pub async fn run(job: &Job, work: &BackupWork) -> Result<Outcome> {
                 Err(error) if error.is_outage() || error.is_lost() => return Err(error),
                 // The other volumes of a group are still worth a backup, for example if this one has a bad block.
                 Err(error) => {
-                    errors.push(error);
+                    // A policy does not need the backup of a volume that has been deleted meanwhile.
+                    if work.policy.is_none() || volumes::find(daemon, volume).await?.is_some() {
+                        errors.push(error);
+                    }
                     continue;
                 }
             }
