@@ -19,8 +19,9 @@ use std::collections::BTreeSet;
 /// A seal that is not confirmed within this time is aborted.
 const SEAL_TIMEOUT: Span = Span::secs(5);
 
-/// The timeout for a group. It is shorter because the group's sessions pause I/O meanwhile.
-const GROUP_SEAL_TIMEOUT: Span = Span::secs(1);
+/// The timeout for a group's rewind point. It is shorter because the group's sessions pause writes meanwhile, and a
+/// point is due every minute.
+const GROUP_POINT_TIMEOUT: Span = Span::secs(1);
 
 /// The delay before an abort that had no effect is proposed again.
 const ABORT_RETRY: Span = Span::secs(1);
@@ -171,7 +172,8 @@ impl Service {
         self.seals.in_flight.retain(|b, (g, _)| seal(b).is_some_and(|s| s.generation == *g));
         for branch in &state.index().sealing {
             let seal = seal(branch).expect("indexed as being sealed");
-            let limit = if seal.group.is_some() { GROUP_SEAL_TIMEOUT } else { SEAL_TIMEOUT };
+            let is_point = state.is_rewind_point((*branch, seal.generation));
+            let limit = if is_point && seal.group.is_some() { GROUP_POINT_TIMEOUT } else { SEAL_TIMEOUT };
             self.seals.in_flight.entry(*branch).or_insert((seal.generation, now + limit));
         }
     }

@@ -98,6 +98,16 @@ fn a_missing_minute_is_refused_and_a_long_gap_is_reported() {
 }
 
 #[test]
+fn the_point_of_a_slow_group_is_given_up_after_a_second() {
+    let (mut fleet, [first, _]) = with_guests(["vm-1-disk-0", "vm-1-disk-1"], "rewind=1h");
+    run_to(&mut fleet, 1);
+    fleet.seals_stalled = true;
+    fleet.until("sealing", 60, |fleet| fleet.state.branches()[&first].sealing.is_some());
+    let took = fleet.until("aborted", 7, |fleet| fleet.state.branches()[&first].sealing.is_none());
+    assert!(took <= Span::millis(1_200), "{took:?}");
+}
+
+#[test]
 fn a_group_is_rewound_as_a_whole_and_keeps_what_it_replaces() {
     let disks = ["vm-1-disk-0", "vm-1-disk-1"];
     let (mut fleet, [first, second, other]) = with_guests([disks[0], disks[1], "vm-2-disk-0"], "rewind=1h");

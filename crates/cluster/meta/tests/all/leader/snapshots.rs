@@ -172,7 +172,7 @@ fn concurrent_snapshots_of_a_volume_are_sealed_in_turn() {
 }
 
 #[test]
-fn a_group_is_sealed_together_or_aborted_after_a_second() {
+fn a_group_is_sealed_together_or_aborted_after_five_seconds() {
     let mut fleet = Fleet::new(4);
     let x = fleet.ready("x", 20);
     fleet.ready("y", 20);
@@ -193,8 +193,8 @@ fn a_group_is_sealed_together_or_aborted_after_a_second() {
     fleet.seals_stalled = true;
     let token = order(&mut fleet, 901, "b");
     let took =
-        fleet.until("aborted", 3, |fleet| fleet.state.branches().values().all(|b| b.sealing.is_none()));
-    assert!(took <= ms(1_200), "{took:?}");
+        fleet.until("aborted", 7, |fleet| fleet.state.branches().values().all(|b| b.sealing.is_none()));
+    assert!((ms(4_800)..=ms(5_200)).contains(&took), "{took:?}");
     let names = vec!["x".into(), "y".into(), "z".into()];
     assert_eq!(take_response(&mut fleet, token), Some(Err(AdminRefusal::SealAborted { names })));
     assert_eq!(fleet.log.iter().filter(|o| matches!(o, Op::SealAbort { .. })).count(), 1);
