@@ -18,7 +18,8 @@ pub fn of_cluster(volume: &str, credential_dir: &Path) -> Option<String> {
     let control = credential::load(credential_dir).ok()?.with_timeout(METAD_TIMEOUT);
     let request = api::v1::ShowVolumeRequest { name: volume.into(), ..Default::default() };
     let shown = Handle::current().block_on(control.call(request, Rpc::show_volume)).ok()?.volume?;
-    let do_writes_wait = shown.state() == VolumeState::Degraded && shown.lowest_in_sync < shown.min_in_force;
+    let may_lack_replicas = matches!(shown.state(), VolumeState::Degraded | VolumeState::Damaged);
+    let do_writes_wait = may_lack_replicas && shown.lowest_in_sync < shown.min_in_force;
     condition::of_cluster(volume, if do_writes_wait { VolumeState::Unavailable } else { shown.state() })
 }
 
