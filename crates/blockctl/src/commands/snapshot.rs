@@ -380,7 +380,8 @@ async fn list_snapshots(context: &Context, volume: Option<String>, options: &Spa
         if options.space {
             row.extend(usage.get(snapshot).map(space::snapshot_cells).unwrap_or_default());
         }
-        row.push(if snapshot.sealed { ago(snapshot.created_ms) } else { "in progress".into() });
+        let age = if snapshot.sealed { ago(snapshot.created_ms) } else { "in progress".into() };
+        row.push(age + &text_if(snapshot.damaged, " (damaged)"));
         row.extend([group_text(snapshot), protection_text(snapshot), labels_text(&snapshot.labels)]);
         row
     });

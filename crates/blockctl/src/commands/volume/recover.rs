@@ -102,6 +102,9 @@ fn diagnose(volume: &v1::Volume) -> Vec<String> {
     if volume.rewind.as_ref().is_some_and(|history| !history.ranges.is_empty()) && !is_unreadable(volume) {
         findings
             .push(format!("It can also return to a recent minute: blockctl volume rewind {name} --to TIME"));
+        if is_damaged {
+            findings.push("Only a minute before the bad blocks were written avoids them".into());
+        }
     }
     findings.extend(
         guest_node(volume)
