@@ -54,6 +54,7 @@ fn released_rows_are_unchanged() {
     check_row::<meta::records::Hold>("row-hold");
     check_row::<meta::records::Activity>("row-activity");
     check_row::<proto::control::clients::ClientReport>("row-clients");
+    check_row::<meta::state::damage::Damage>("row-damage");
 }
 
 /// The response cache stores the results of commands. The views that reads return are never stored, and may change.
