@@ -5,7 +5,7 @@
 use super::drive_file::{DriveFile, sole_replica, wait_until_idle};
 use crate::{MIB, REPLICAS};
 use anyhow::{Result, bail, ensure};
-use e2e::{Cluster, Host, Json, eventually, load, qemu, wait_until};
+use e2e::{Cluster, Host, Json, eventually, load, prerequisites, qemu, wait_until};
 
 /// The guest rewrites only this many bytes at the start of the volume `busy`.
 const GUEST_SPAN: u64 = 24 * MIB;
@@ -38,6 +38,9 @@ fn a_sole_replica_survives_the_loss_of_either_copy_of_its_metadata() -> Result<(
 
 #[test]
 fn lost_data_is_an_error_until_the_volume_is_recovered() -> Result<()> {
+    if !prerequisites::available(&["qemu-io"])? {
+        return Ok(());
+    }
     let cluster = Host::shared()?.cluster(1).drive_size("256MiB").start()?;
     cluster.create_volume("payroll", "16MiB")?;
     let uri = cluster.uri("n1", "payroll");
@@ -69,6 +72,9 @@ fn lost_data_is_an_error_until_the_volume_is_recovered() -> Result<()> {
 
 #[test]
 fn a_guest_keeps_its_last_complete_backup_while_one_disk_is_unreadable() -> Result<()> {
+    if !prerequisites::available(&["qemu-io"])? {
+        return Ok(());
+    }
     let cluster = Host::shared()?.cluster(1).drive_size("256MiB").start()?;
     cluster.ctl("dev up --backup")?;
     cluster.ctl(&format!("repository add r {}", cluster.path("repo").display()))?;
