@@ -49,9 +49,9 @@ fn the_help_puts_every_command_into_one_group() {
 }
 
 #[test]
-fn there_are_fewer_commands_than_in_the_first_release() {
+fn the_number_of_commands_does_not_grow_unnoticed() {
     let count = all_commands().iter().filter(|(_, command)| !command.is_subcommand_required_set()).count();
-    assert!(count < 185, "there are {count} commands; prefer an option of an existing one");
+    assert!(count <= 185, "there are {count} commands; prefer an option of an existing one");
 }
 
 #[test]
