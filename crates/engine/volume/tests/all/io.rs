@@ -260,7 +260,8 @@ fn a_write_without_space_fails_before_it_is_sent() {
     world.run_rounds(20);
     assert_eq!(result_of(&world, old), Some(Ok(vec![])), "overwriting an allocated block needs no space");
     let far = write(&mut world, host, 4000, 1);
-    world.run_rounds(20);
+    // The session asks metad whether space can be freed, and probes again at its next tick.
+    world.run_rounds(60);
     assert_eq!(result_of(&world, far), Some(Err(GuestError::NoSpace)));
     assert!(world.nodes.values().all(|n| !n.drives[0].current.contains_key(&(0, 4000))));
     let ticket = submit(&mut world, host, GuestOp::Discard { offset: 5 * 4096, len: 4096, fua: false });

@@ -497,7 +497,7 @@ fn zeroing_over_a_snapshot_probes_for_space_and_a_discard_without_space_is_skipp
         let probed = world.hosts[0].links[&NodeId(2)].to_replica.iter().any(|f| {
             matches!(f.request, Request::Credit { probe: Some(message::SpaceProbe { zero: true, .. }), .. })
         });
-        world.run_rounds(20);
+        world.run_rounds(60);
         (world.history.ops[&ticket].result.clone(), probed)
     };
     let discard = || GuestOp::Discard { offset: 4096, len: 4096, fua: false };
@@ -521,8 +521,9 @@ fn zeroing_over_a_snapshot_probes_for_space_and_a_discard_without_space_is_skipp
 #[test]
 fn a_write_retries_for_a_limited_time_while_space_is_freed_unless_another_drive_is_full() {
     let refused = Err(GuestError::NoSpace);
+    // Before a write fails, it probes once more after metad has said that no space can be freed.
     for (freeing, other_full, result, probes_left, value) in
-        [(19, false, Ok(vec![]), 0, 11), (25, false, refused.clone(), 5, 0), (25, true, refused, 24, 0)]
+        [(19, false, Ok(vec![]), 0, 11), (25, false, refused.clone(), 4, 0), (25, true, refused, 23, 0)]
     {
         let mut world = serving_world();
         world.drive(DriveId(20)).freeing = freeing;
@@ -558,7 +559,7 @@ fn recovery_after_a_total_power_loss_resumes_when_a_full_member_has_space() {
 
 #[test]
 fn the_wait_for_space_is_shared_by_writes_and_ends_on_cancel_or_close() {
-    for (end, probes) in [("none", 21), ("client", 2), ("session", 2)] {
+    for (end, probes) in [("none", 22), ("client", 2), ("session", 2)] {
         let mut world = serving_world();
         world.drive(DriveId(20)).freeing = 100;
         let tickets = [write(&mut world, 0, 1, 11), write(&mut world, 0, 1, 12)];

@@ -641,7 +641,7 @@ fn header_offsets_match_the_specification() {
         offsets,
         [
             (8, 17),
-            (10, 1),
+            (10, 5),
             (24, 2),
             (25, 1),
             (32, 0x11),

@@ -186,7 +186,7 @@ fn migratable_volume_admits_two_hosts_and_lost_writes_fence_both() {
 }
 
 #[test]
-fn lost_writes_and_rollbacks_end_the_claim() {
+fn lost_writes_end_the_claim_and_a_rollback_is_refused() {
     let (mut world, volume, branch) = claimed();
     let epoch = open(&mut world, "v:1", 1).expect("the ticket is current");
     assert_eq!(world.node(Op::UnflushedLost { branch, epoch }), MetaResponse::Ok);
@@ -194,8 +194,9 @@ fn lost_writes_and_rollbacks_end_the_claim() {
 
     let (mut world, volume, branch) = claimed();
     world.snapshot(volume, "s").expect("sealed at once");
-    world.admin(rollback_op(volume, branch, branch, 1)).expect("the volume is detached");
-    assert_eq!(provision(&mut world, volume, claim("a", 7, 2, true)), Err(ErrorCode::CLAIM_LOST));
+    let refusal = world.admin(rollback_op(volume, branch, branch, 1)).expect_err("the volume is published");
+    assert_eq!(refusal.failure().code, ErrorCode::PUBLISHED);
+    assert_eq!(provision(&mut world, volume, claim("a", 7, 2, true)), Ok(()));
 }
 
 #[test]
