@@ -22,9 +22,9 @@ pub const OTHER_TEMP_DIR: &str = "set TMPDIR to another directory, such as /var/
 /// A requirement that this machine does not meet.
 #[derive(Debug)]
 pub struct Unmet {
-    /// What is missing.
+    /// The requirement that the machine does not meet.
     pub problem: String,
-    /// What the user can do about it.
+    /// The steps with which the user can meet it.
     pub remedy: String,
 }
 
