@@ -16,6 +16,7 @@
 //! - [`keys`] defines the keys of encrypted volumes.
 //! - [`compat`] lets the formats of both planes grow from release to release.
 //! - [`bugs`] declares the seeded bugs, with which the tests prove that they detect a broken rule.
+//! - [`work`] counts the work of the state machines, for the tests that bound it.
 //! - [`payload`], [`pooled`], [`depot`], [`time`], [`collections`] and [`text`] are utilities.
 //!
 //! `docs/internals/protocol.md` specifies the encodings, and `docs/reference/glossary.md` defines the terms.
@@ -41,6 +42,7 @@ pub mod text;
 pub mod time;
 pub mod units;
 pub mod wire;
+pub mod work;
 
 pub use control::{access, inventory, space, verify};
 pub use replication::{checksum, configuration, generations, record, views, watermarks};
