@@ -5,6 +5,7 @@
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
+mod coalesce;
 pub mod codec;
 pub mod dry_run;
 pub mod enroll;

@@ -1,5 +1,6 @@
 //! Connections to metad over TLS.
 
+use crate::coalesce::Coalescing;
 use crate::pki::rustls::ClientConfig;
 use crate::pki::{Fingerprint, Subject, Tls};
 use hyper_util::rt::TokioIo;
@@ -60,7 +61,7 @@ pub fn channel(
     let address = address.to_owned();
     Ok(endpoint.connect_with_connector_lazy(tower::service_fn(move |_: Uri| {
         let (address, security) = (address.clone(), security.clone());
-        async move { connect(&address, &security).await.map(TokioIo::new) }
+        async move { connect(&address, &security).await.map(Coalescing::new).map(TokioIo::new) }
     })))
 }
 
