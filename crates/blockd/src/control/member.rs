@@ -42,11 +42,9 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// A shutdown is reported only if metad has responded within this time.
 const METAD_ALIVE_WITHIN: Duration = Duration::from_secs(2);
 
-/// How often blockd checks whether a client that it expects to reconnect has exited.
-const CLIENT_CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// The number of checks after which an unchanged report is repeated. metad may have been restored from a backup, or
-/// have given up this node's clients while it was unreachable.
-const CHECKS_PER_REPORT: u64 = 8;
+/// The number of checks after which an unchanged report of the clients is repeated. metad may have been restored from
+/// a backup, or have given up this node's clients while it was unreachable.
+const CHECKS_PER_REPORT: u64 = 4;
 /// How long a query waits for the shard.
 pub const SHARD_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -115,7 +113,7 @@ pub struct Member {
     /// Wakes the registration task.
     registration_needed: Notify,
     /// Wakes the task that reports the clients.
-    clients_changed: Notify,
+    check_clients: Notify,
     /// The value of the addition counter at the last successful registration, or `None` if a registration is
     /// needed.
     registered: watch::Sender<Option<u64>>,
@@ -151,7 +149,7 @@ impl Member {
             members: watch::Sender::default(),
             drives: Mutex::default(),
             registration_needed: Notify::new(),
-            clients_changed: Notify::new(),
+            check_clients: Notify::new(),
             registered: watch::Sender::new(None),
             snapshot: Mutex::default(),
         }
@@ -289,7 +287,7 @@ impl Member {
         self.wait_until_registered().await;
         let mut accepted = None;
         for number in 0..u64::MAX {
-            let _ = tokio::time::timeout(CLIENT_CHECK_INTERVAL, self.clients_changed.notified()).await;
+            self.check_clients.notified().await;
             let views = clients.open_views();
             let is_due = accepted.as_ref() != Some(&views) || number.is_multiple_of(CHECKS_PER_REPORT);
             if is_due {
@@ -394,6 +392,8 @@ impl Member {
                     drives.iter_mut().for_each(|status| status.grown_by = self.mounts.grown_by(status.drive));
                     *state_dir = platform::files::space(self.state.dir.path())
                         .map(|(free, total)| FileSystemSpace { free, total });
+                    // No event tells that a disconnected client has exited. Checking now needs no timer of its own.
+                    self.check_clients.notify_one();
                 }
                 let response = self.call(&request).await;
                 for (shard, token) in waiters {
@@ -420,7 +420,7 @@ impl Member {
             }
             ToControl::Audit(record) => self.metad.report_access(&record).await,
             ToControl::SaveClients { text } => {
-                self.clients_changed.notify_one();
+                self.check_clients.notify_one();
                 let save = move |state: &StateDir| state.dir.write(shard::clients::FILE, &text);
                 let result = self.update_state_dir(save).await.map_err(|error| error.to_string());
                 if let Err(error) = &result {
