@@ -39,6 +39,6 @@ pub async fn run(members: Members) {
         }
         // One more survey follows a raise.
         idle = if could_rise { 0 } else { (idle + 1) % IDLE_INTERVALS };
-        tokio::time::sleep(INTERVAL).await;
+        tokio::time::sleep(platform::until_tick(INTERVAL)).await;
     }
 }

@@ -53,7 +53,7 @@ fn next_change(metads: &[Candidate], leader: MetadId) -> Option<Change> {
 /// Keeps the voters right whenever this metad is the leader. Never returns.
 pub async fn run(members: Members, driver: Driver) {
     loop {
-        tokio::time::sleep(INTERVAL).await;
+        tokio::time::sleep(platform::until_tick(INTERVAL)).await;
         if members.leadership.check().is_err() {
             continue;
         }

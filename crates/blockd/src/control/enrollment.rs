@@ -124,7 +124,7 @@ pub async fn keep_renewed(member: Arc<Member>, hosts: Hosts) {
             tracing::error!(problem, "cannot renew this node's certificate");
         }
         logged = problem;
-        tokio::time::sleep(RENEW_INTERVAL).await;
+        tokio::time::sleep(platform::until_tick(RENEW_INTERVAL)).await;
     }
 }
 

@@ -35,7 +35,7 @@ async fn feed_watchdog(member: Arc<Member>) {
 /// Notices devices that have been enlarged, for the next heartbeat.
 async fn measure_drives(member: Arc<Member>) {
     loop {
-        tokio::time::sleep(INTERVAL).await;
+        tokio::time::sleep(platform::until_tick(INTERVAL)).await;
         super::growth::measure(&member).await;
     }
 }
@@ -44,7 +44,7 @@ async fn measure_drives(member: Arc<Member>) {
 /// this process has mounted.
 async fn forget_removed_drives(member: Arc<Member>) {
     loop {
-        tokio::time::sleep(INTERVAL).await;
+        tokio::time::sleep(platform::until_tick(INTERVAL)).await;
         let mut missing = member.mounts.missing();
         missing.retain(|missing| missing.drive.0 != 0);
         if missing.is_empty() {
@@ -66,7 +66,7 @@ async fn forget_removed_drives(member: Arc<Member>) {
 async fn store_metad_addresses(member: Arc<Member>) {
     let mut stored = Vec::new();
     loop {
-        tokio::time::sleep(INTERVAL).await;
+        tokio::time::sleep(platform::until_tick(INTERVAL)).await;
         let current = member.metad.members();
         if current != stored {
             stored.clone_from(&current);
@@ -89,7 +89,7 @@ async fn store_name(member: Arc<Member>) {
                 Err(error) => tracing::warn!(%error, "cannot record the node's name in state_dir"),
             }
         }
-        tokio::time::sleep(INTERVAL).await;
+        tokio::time::sleep(platform::until_tick(INTERVAL)).await;
     }
 }
 
@@ -131,6 +131,6 @@ async fn plan_shards(member: Arc<Member>, policy: Policy) {
             Ok(_) | Err(_) => {}
         }
         has_failed = planned.is_err();
-        tokio::time::sleep(INTERVAL).await;
+        tokio::time::sleep(platform::until_tick(INTERVAL)).await;
     }
 }

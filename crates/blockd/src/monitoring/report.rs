@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use tokio::time::MissedTickBehavior;
+use tokio::time::{Instant, MissedTickBehavior};
 
 /// The space is counted at least this often, because equal usage can be divided differently among the branches.
 const SPACE_INTERVAL_MAX: Span = Span::secs(60);
@@ -37,7 +37,9 @@ pub async fn run(
     nbd_port: Arc<NbdPort>,
 ) {
     member.wait_until_registered().await;
-    let mut ticks = tokio::time::interval(REPORT_INTERVAL);
+    // The first tick is in the past, so that the first report is sent at once.
+    let first_tick = Instant::now() + platform::until_tick(REPORT_INTERVAL) - REPORT_INTERVAL;
+    let mut ticks = tokio::time::interval_at(first_tick, REPORT_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     let (mut previous, mut space, mut cache_settings) = (None, Space::default(), None);
     loop {
@@ -175,6 +177,6 @@ pub async fn follow_drive_health(member: Arc<Member>, file: PathBuf) {
         }
         logged = problem;
         member.set_drive_health(health.unwrap_or_default());
-        tokio::time::sleep(DRIVE_HEALTH_INTERVAL).await;
+        tokio::time::sleep(platform::until_tick(DRIVE_HEALTH_INTERVAL)).await;
     }
 }

@@ -29,8 +29,10 @@ pub mod process;
 pub mod reserve;
 pub mod state_dir;
 pub mod state_format;
+mod tick;
 
 pub use address::{Address, OptionalPort, Resolver};
+pub use tick::until_tick;
 
 use sd_notify::NotifyState;
 use serde::{Deserialize, Serialize};

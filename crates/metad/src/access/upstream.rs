@@ -250,7 +250,7 @@ impl Upstream {
                 tracing::error!(problem, "cannot renew this metad's certificate");
             }
             logged = problem;
-            tokio::time::sleep(RENEW_INTERVAL).await;
+            tokio::time::sleep(platform::until_tick(RENEW_INTERVAL)).await;
         }
     }
 

@@ -49,7 +49,7 @@ impl Mirror {
         let mut copied: u64 = text.and_then(|text| text.trim().parse().ok()).unwrap_or(0);
         let mut has_failed = false;
         loop {
-            tokio::time::sleep(INTERVAL).await;
+            tokio::time::sleep(platform::until_tick(INTERVAL)).await;
             let read = driver.read(move |state| {
                 let newer = state.audit_log().records.range(copied.saturating_add(1)..);
                 Vec::from_iter(newer.take(BATCH).map(|(_, record)| record.clone()))

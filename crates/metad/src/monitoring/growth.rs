@@ -71,7 +71,7 @@ pub async fn run(members: Members) {
     // The time, size and usage at each candidate's last measurement.
     let mut measured: BTreeMap<VolumeId, (Instant, u64, u64)> = BTreeMap::new();
     loop {
-        tokio::time::sleep(INTERVAL).await;
+        tokio::time::sleep(platform::until_tick(INTERVAL)).await;
         let (is_leader, space) = (members.leadership.check().is_ok(), members.observer.space());
         let read =
             members.driver.read(move |state| if is_leader { candidates(state, &space) } else { Vec::new() });

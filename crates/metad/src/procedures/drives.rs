@@ -104,7 +104,7 @@ pub async fn replace(rpc: &ClusterRpc, request: v1::ReplaceDriveRequest) -> Resu
 pub async fn follow_hardware(rpc: ClusterRpc) {
     let mut asked = BTreeMap::new();
     loop {
-        tokio::time::sleep(HARDWARE_INTERVAL).await;
+        tokio::time::sleep(platform::until_tick(HARDWARE_INTERVAL)).await;
         if rpc.leadership.check().is_err() || record_hardware(&rpc, &mut asked).await.is_err() {
             asked.clear();
         }

@@ -40,7 +40,7 @@ impl Default for Attempt {
 pub async fn run(rpc: ClusterRpc) {
     let mut attempts: BTreeMap<u64, Attempt> = BTreeMap::new();
     loop {
-        tokio::time::sleep(INTERVAL).await;
+        tokio::time::sleep(platform::until_tick(INTERVAL)).await;
         let mut running = Vec::new();
         if rpc.leadership.check().is_ok() {
             let Ok(all) = rpc.driver.read(|state| state.backups().all::<Procedure>()).await else { return };
