@@ -147,7 +147,8 @@ impl Holder {
         }
         let request = |(shard, epochs)| LeaseRequest { shard, token: new_token(), sent_at: now, epochs };
         let requests: Vec<_> = by_shard.into_iter().map(request).collect();
-        peer.renew_at = now + LEASE_RENEW_INTERVAL;
+        // All peers are due at the same instants, so an idle node wakes once for all of them.
+        peer.renew_at = Time((now.0 + 1).next_multiple_of(LEASE_RENEW_INTERVAL.0));
         // A reply to an older request could grant nothing. This bounds the requests to a shard that hangs.
         peer.pending.retain(|request| now < request.sent_at + LEASE_HOLDER_VALIDITY);
         peer.pending.extend(requests.iter().cloned());
@@ -283,6 +284,15 @@ mod tests {
         assert_eq!(shards(&mut holder), [1]);
         assert!(holder.track(NOW, other, BRANCH, EPOCH));
         assert_eq!(shards(&mut holder), [0, 1]);
+    }
+
+    #[test]
+    fn renewals_are_due_together_whenever_the_first_request_was_sent() {
+        for delay in [0, 1, 999] {
+            let mut holder = tracking_holder();
+            request(&mut holder, NOW + Span::millis(delay), 1);
+            assert_eq!(holder.next_wake(), NOW + LEASE_RENEW_INTERVAL);
+        }
     }
 
     #[test]
