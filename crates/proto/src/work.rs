@@ -6,6 +6,9 @@
 //! The counters exist only with the cargo feature `bugs`. They belong to the calling thread, like the switches of the
 //! [seeded bugs](crate::bugs).
 
+use std::collections::{BTreeMap, btree_map};
+use std::ops::{Deref, DerefMut, RangeBounds};
+
 /// A kind of item that a state machine visits, copies or creates.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Unit {
@@ -38,6 +41,100 @@ impl Unit {
             let counter = &counters[self as usize];
             counter.set(counter.get() + items as u64);
         });
+    }
+}
+
+/// Calls `check` without counting its work. This is only for checks of invariants that installed programs do not run.
+pub fn uncounted<T>(check: impl FnOnce() -> T) -> T {
+    #[cfg(feature = "bugs")]
+    let before = Work::so_far();
+    let result = check();
+    #[cfg(feature = "bugs")]
+    COUNTERS.with(|counters| counters.iter().zip(before.0).for_each(|(counter, value)| counter.set(value)));
+    result
+}
+
+/// A map with an entry for each view.
+pub type ViewMap<K, V> = CountedMap<K, V, { Unit::View as usize }>;
+/// A map whose entries are neither chunks nor views.
+pub type ItemMap<K, V> = CountedMap<K, V, { Unit::Item as usize }>;
+
+/// A [`BTreeMap`] whose iterators count the entries that they visit. `UNIT` is an index into [`Unit::ALL`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct CountedMap<K, V, const UNIT: usize>(BTreeMap<K, V>);
+
+impl<K: Ord, V, const UNIT: usize> CountedMap<K, V, UNIT> {
+    /// Iterates over the entries whose keys are in `range`.
+    pub fn range(&self, range: impl RangeBounds<K>) -> Entries<'_, K, V> {
+        Entries { unit: Unit::ALL[UNIT], range: self.0.range(range) }
+    }
+
+    /// Iterates over all entries, in the order of their keys.
+    pub fn iter(&self) -> Entries<'_, K, V> {
+        self.range(..)
+    }
+
+    /// Iterates over all keys, in order.
+    pub fn keys(&self) -> impl DoubleEndedIterator<Item = &K> {
+        self.iter().map(|(key, _)| key)
+    }
+
+    /// Iterates over all values, in the order of their keys.
+    pub fn values(&self) -> impl DoubleEndedIterator<Item = &V> {
+        self.iter().map(|(_, value)| value)
+    }
+
+    /// Removes the entries for which `keep` returns false.
+    pub fn retain(&mut self, keep: impl FnMut(&K, &mut V) -> bool) {
+        Unit::ALL[UNIT].count(self.0.len());
+        self.0.retain(keep);
+    }
+}
+
+impl<K, V, const UNIT: usize> Default for CountedMap<K, V, UNIT> {
+    fn default() -> Self {
+        CountedMap(BTreeMap::new())
+    }
+}
+
+impl<K, V, const UNIT: usize> Deref for CountedMap<K, V, UNIT> {
+    type Target = BTreeMap<K, V>;
+    fn deref(&self) -> &BTreeMap<K, V> {
+        &self.0
+    }
+}
+
+impl<K, V, const UNIT: usize> DerefMut for CountedMap<K, V, UNIT> {
+    fn deref_mut(&mut self) -> &mut BTreeMap<K, V> {
+        &mut self.0
+    }
+}
+
+impl<'a, K: Ord, V, const UNIT: usize> IntoIterator for &'a CountedMap<K, V, UNIT> {
+    type Item = (&'a K, &'a V);
+    type IntoIter = Entries<'a, K, V>;
+    fn into_iter(self) -> Entries<'a, K, V> {
+        self.iter()
+    }
+}
+
+/// An iterator over a [`CountedMap`].
+#[derive(Clone, Debug)]
+pub struct Entries<'a, K, V> {
+    unit: Unit,
+    range: btree_map::Range<'a, K, V>,
+}
+
+impl<'a, K, V> Iterator for Entries<'a, K, V> {
+    type Item = (&'a K, &'a V);
+    fn next(&mut self) -> Option<Self::Item> {
+        self.range.next().inspect(|_| self.unit.count(1))
+    }
+}
+
+impl<K, V> DoubleEndedIterator for Entries<'_, K, V> {
+    fn next_back(&mut self) -> Option<Self::Item> {
+        self.range.next_back().inspect(|_| self.unit.count(1))
     }
 }
 
@@ -91,5 +188,17 @@ mod tests {
         assert_eq!(inner.total(), 3);
         assert_eq!(outer.of(Unit::Layer), 2);
         assert_eq!(outer.total(), 5);
+    }
+
+    #[test]
+    fn a_map_counts_the_entries_that_are_visited_outside_of_checks() {
+        let mut views = ViewMap::default();
+        views.extend((0..100).map(|view| (view, ())));
+        let (found, work) = Work::measure(|| {
+            assert_eq!(uncounted(|| views.iter().count()), 100);
+            views.range(10..).any(|(view, ())| *view == 12)
+        });
+        assert!(found);
+        assert_eq!(work.of(Unit::View), 3);
     }
 }

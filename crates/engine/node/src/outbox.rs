@@ -13,6 +13,7 @@ use crate::ids::AttachmentId;
 use crate::mail::{Mail, Message};
 use crate::replica::DriveIndex;
 use proto::message::ReplyFrame;
+use proto::work::Unit;
 use proto::{BranchId, List, NodeId};
 use std::collections::VecDeque;
 use store::Source;
@@ -50,6 +51,7 @@ pub(crate) struct Outbox {
 
 impl Outbox {
     pub fn emit(&mut self, effect: Effect) {
+        Unit::Item.count(1);
         self.effects.push_back(effect);
     }
 
@@ -86,6 +88,7 @@ matches!(task, Task::Session(id, instance, event) if (*id, *instance) == session
     }
 
     pub fn defer(&mut self, task: Task) {
+        Unit::Item.count(1);
         self.tasks.push_back(task);
     }
 }

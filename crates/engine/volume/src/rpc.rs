@@ -10,6 +10,7 @@
 use crate::clone::presence::SectionId;
 use crate::index::{DriveIx, FetchId, OpId, Slot, SlotSet};
 use proto::limits::BLOCKS_PER_EXTENT;
+use proto::work::Unit;
 use proto::{BlockRange, ChunkIndex, Generation, JobId, Span, Time};
 use std::collections::{BTreeMap, VecDeque};
 
@@ -155,7 +156,7 @@ impl Rpc {
 
     /// Iterates over the outstanding requests to drives, oldest first.
     pub fn calls(&self) -> impl Iterator<Item = (Token, &Call)> {
-        self.drives.iter().map(|(token, call)| (*token, call))
+        self.drives.iter().map(|(token, call)| (*token, call)).inspect(|_| Unit::Item.count(1))
     }
 
     pub fn tokens(&self, matches: impl Fn(&Call) -> bool) -> Vec<Token> {
@@ -168,6 +169,7 @@ impl Rpc {
 
     /// Forgets the matching calls, so that their responses are ignored.
     pub fn cancel(&mut self, matches: impl Fn(&Call) -> bool) {
+        Unit::Item.count(self.drives.len());
         self.drives.retain(|(_, call)| !matches(call));
     }
 

@@ -4,6 +4,7 @@
 //! enforces this, so equal sets have equal encodings.
 
 use crate::ids::Generation;
+use crate::work::Unit;
 use serde::{Deserialize, Deserializer, Serialize};
 use std::fmt;
 
@@ -21,7 +22,7 @@ pub const COUNT_MAX: u64 = 1 << 16;
 /// assert_eq!(set.ranges().len(), 2);
 /// assert_eq!(set.at_or_above(Generation(4)), Some(Generation(7)));
 /// ```
-#[derive(Clone, PartialEq, Eq, Hash, Default, Serialize)]
+#[derive(PartialEq, Eq, Hash, Default, Serialize)]
 pub struct Generations(Vec<(Generation, Generation)>);
 
 impl Generations {
@@ -46,6 +47,7 @@ impl Generations {
     }
     /// Returns the number of generations.
     pub fn count(&self) -> u64 {
+        Unit::View.count(self.0.len());
         self.0.iter().map(|(a, b)| u64::from(b.0 - a.0) + 1).sum()
     }
     /// Returns whether the set contains `g`.
@@ -86,7 +88,7 @@ impl Generations {
     }
     /// Iterates over the generations in ascending order.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = Generation> + '_ {
-        self.0.iter().flat_map(|(a, b)| (a.0..=b.0).map(Generation))
+        self.0.iter().flat_map(|(a, b)| (a.0..=b.0).map(Generation)).inspect(|_| Unit::View.count(1))
     }
     /// Returns the smallest generation that is at least `g`. This is the first view that can see a block
     /// written in `g`.
@@ -107,10 +109,17 @@ impl Generations {
     /// Returns the subset of generations below `g`.
     #[must_use]
     pub fn below(&self, g: Generation) -> Generations {
-        let lower = self.0.iter().take_while(|(first, _)| *first < g);
+        let lower = self.0.iter().take_while(|(first, _)| *first < g).inspect(|_| Unit::View.count(1));
         Generations(
             lower.map(|(first, last)| (*first, (*last).min(Generation(g.0.saturating_sub(1))))).collect(),
         )
+    }
+}
+
+impl Clone for Generations {
+    fn clone(&self) -> Generations {
+        Unit::View.count(self.0.len());
+        Generations(self.0.clone())
     }
 }
 

@@ -17,6 +17,7 @@
 use crate::state::layouts::LayoutRuns;
 use crate::state::model::DriveLocation;
 use arrayvec::ArrayVec;
+use proto::work::Unit;
 use proto::{
     ChunkIndex, ConfigNumber, Configuration, DriveId, Incarnation, Member, MemberState, NodeId,
     ReplicaLocation,
@@ -218,6 +219,7 @@ impl Chunks {
 }
 
 fn encode(configs: &[Configuration]) -> Vec<u8> {
+    Unit::Chunk.count(configs.len());
     let mut drives: Vec<DriveLocation> = Vec::new();
     let mut min_incarnation = u64::MAX;
     for member in configs.iter().flat_map(|config| &config.members) {
@@ -279,6 +281,7 @@ struct PageReader<'a> {
 
 impl<'a> PageReader<'a> {
     fn new(bytes: &'a [u8]) -> Option<PageReader<'a>> {
+        Unit::Item.count(1);
         let (&format, mut rest) = bytes.split_first()?;
         if format != PAGE_FORMAT {
             return None;
@@ -317,6 +320,7 @@ impl Iterator for PageReader<'_> {
     type Item = Configuration;
     fn next(&mut self) -> Option<Configuration> {
         self.left = self.left.checked_sub(1)?;
+        Unit::Chunk.count(1);
         let number = ConfigNumber(take_varint(&mut self.rest)?);
         let (&n, rest) = self.rest.split_first()?;
         self.rest = rest;

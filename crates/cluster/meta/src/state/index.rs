@@ -5,6 +5,7 @@
 
 use crate::state::layouts::Layouts;
 use crate::state::model::Snapshot;
+use proto::work::ViewMap;
 use proto::{BranchId, Configuration, DriveId, Generation, JobId, Map, NodeId, RequestId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,7 +30,7 @@ pub struct Index {
     /// The branches that have a session on each node.
     pub sessions: BTreeMap<NodeId, BTreeSet<BranchId>>,
     /// Snapshots by volume and name.
-    pub snapshots: BTreeMap<(VolumeId, String), (BranchId, Generation)>,
+    pub snapshots: ViewMap<(VolumeId, String), (BranchId, Generation)>,
     /// For each generation of a branch, the branches that have it as their parent.
     pub forks: BTreeMap<(BranchId, Generation), BTreeSet<BranchId>>,
     /// Branches with a seal in progress.

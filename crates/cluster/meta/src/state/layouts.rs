@@ -6,6 +6,7 @@
 
 use arrayvec::ArrayVec;
 use proto::limits::MEMBERS_MAX;
+use proto::work::Unit;
 use proto::{
     BranchId, ConfigNumber, Configuration, DriveId, Incarnation, Member, MemberState, NodeId, ReplicaLocation,
 };
@@ -71,7 +72,8 @@ pub struct Layouts(BTreeMap<Layout, Vec<(BranchId, u32)>>);
 impl Layouts {
     /// Returns each layout with the branches that use it, and their numbers of such chunks.
     pub fn iter(&self) -> impl Iterator<Item = (&Layout, &[(BranchId, u32)])> {
-        self.0.iter().map(|(layout, branches)| (layout, branches.as_slice()))
+        let layouts = self.0.iter().inspect(|(_, branches)| Unit::Item.count(branches.len()));
+        layouts.map(|(layout, branches)| (layout, branches.as_slice()))
     }
 
     pub(crate) fn add(&mut self, branch: BranchId, runs: LayoutRuns) {

@@ -55,6 +55,7 @@ use crate::state::recovery::Recovery;
 use crate::state::rows::{Key, KeyChange};
 use crate::state::settings::Settings;
 use proto::inventory::BranchInventory;
+use proto::work::{ItemMap, Unit, ViewMap};
 use proto::{
     BranchId, ChunkIndex, CommitIndex, Configuration, DriveId, Generation, JobId, LogIndex, NodeId,
     RequestId, VolumeId,
@@ -80,13 +81,13 @@ pub struct MetaState {
     /// Since when each stale replica has been stale, by branch and page of chunks.
     staleness: BTreeMap<(BranchId, u32), StalenessPage>,
     /// Replicas that drives still have to erase.
-    pub(crate) garbage: BTreeMap<GarbageKey, GarbagePage>,
+    pub(crate) garbage: ItemMap<GarbageKey, GarbagePage>,
     /// Cached responses, for deduplicating requests.
     pub(crate) responses: BTreeMap<RequestId, CachedResponse>,
     pub(crate) events: BTreeMap<u64, EventRecord>,
-    pub(crate) snapshots: BTreeMap<(BranchId, Generation), Snapshot>,
+    pub(crate) snapshots: ViewMap<(BranchId, Generation), Snapshot>,
     /// Retention lists that drives have not acknowledged, with the index at which each list last changed.
-    pub(crate) pending_lists: BTreeMap<(DriveId, BranchId), CommitIndex>,
+    pub(crate) pending_lists: ItemMap<(DriveId, BranchId), CommitIndex>,
     pub(crate) jobs: BTreeMap<JobId, Job>,
     /// Set once the metadata has been restored.
     pub(crate) recovery: Option<Recovery>,
@@ -168,6 +169,7 @@ impl MetaState {
     fn take_changes(&mut self) -> Vec<KeyChange> {
         self.dirty.insert(Key::Head);
         let dirty = std::mem::take(&mut self.dirty);
+        Unit::Item.count(dirty.len());
         dirty
             .into_iter()
             .map(|k| KeyChange { table: k.table(), key: k.bytes(), value: self.row(k) })
@@ -193,7 +195,7 @@ impl MetaState {
     }
 
     /// Returns the retention lists that drives have not acknowledged, with the index at which each last changed.
-    pub fn pending_lists(&self) -> &BTreeMap<(DriveId, BranchId), CommitIndex> {
+    pub fn pending_lists(&self) -> &ItemMap<(DriveId, BranchId), CommitIndex> {
         &self.pending_lists
     }
 

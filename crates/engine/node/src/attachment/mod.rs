@@ -279,7 +279,7 @@ impl Attachments {
     pub fn next_wake(&self, metad_has_leader: bool, verifications: &Verifications) -> Time {
         let scan = || self.scan_timers(metad_has_leader, verifications);
         let earliest = self.earliest.get(scan).min(self.touched_timers(metad_has_leader, verifications));
-        debug_assert!(earliest <= scan(), "an attachment's timer would be missed");
+        debug_assert!(earliest <= proto::work::uncounted(scan), "an attachment's timer would be missed");
         if self.all.len() < COALESCE_TIMERS_FROM {
             return earliest;
         }

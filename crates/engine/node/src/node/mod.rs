@@ -246,7 +246,8 @@ impl Node {
         #[cfg(debug_assertions)]
         if let Some(deadline) = self.cached_deadline {
             assert!(self.outbox.tasks.is_empty(), "tasks are left after an event");
-            assert!(deadline == self.next_deadline(), "the cached deadline is out of date");
+            let current = proto::work::uncounted(|| self.next_deadline());
+            assert!(deadline == current, "the cached deadline is out of date");
             self.attachments.check(&self.endpoints);
         }
     }

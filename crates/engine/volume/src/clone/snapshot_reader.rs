@@ -210,7 +210,7 @@ impl SnapshotReader {
         }
         self.process_chain_output(now);
         #[cfg(debug_assertions)]
-        self.check();
+        proto::work::uncounted(|| self.check());
     }
 
     /// Handles metad's response on whether the snapshot still exists.

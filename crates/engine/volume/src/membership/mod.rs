@@ -23,6 +23,7 @@ use chunk::{Chunk, Proposal, Replica};
 use peers::Peers;
 use proto::bugs::Bug;
 use proto::control::{ChangeCause, ChunkChange};
+use proto::work::Unit;
 use proto::{
     ChunkIndex, ConfigNumber, Configuration, ConnectionNumber, DriveId, Member, MemberState, Span, Time,
 };
@@ -73,12 +74,14 @@ pub(crate) struct Membership {
 impl Index<ChunkIndex> for Membership {
     type Output = Chunk;
     fn index(&self, chunk: ChunkIndex) -> &Chunk {
+        Unit::Chunk.count(1);
         &self.chunks[chunk.get()]
     }
 }
 
 impl Membership {
     pub fn get(&self, chunk: ChunkIndex) -> Option<&Chunk> {
+        Unit::Chunk.count(1);
         self.chunks.get(chunk.get())
     }
 
@@ -88,7 +91,17 @@ impl Membership {
     }
 
     pub fn iter(&self) -> impl Iterator<Item = (ChunkIndex, &Chunk)> {
-        (0..).map(ChunkIndex).zip(&self.chunks)
+        (0..).map(ChunkIndex).zip(&self.chunks).inspect(|_| Unit::Chunk.count(1))
+    }
+
+    /// The chunks whose invariants are checked at `now`: all chunks of a small volume, and a changing sample of a large
+    /// one. Checking them all after each event would make a debug build unusable with large volumes.
+    pub fn sample(&self, now: Time) -> impl Iterator<Item = (ChunkIndex, &Chunk)> {
+        const SAMPLE: u32 = 16;
+        let end = self.end().0;
+        let step = end.div_ceil(SAMPLE).max(1);
+        let first = u32::try_from(now.0 % u64::from(step)).expect("below the step");
+        (first..end).step_by(step as usize).map(ChunkIndex).map(|index| (index, &self.chunks[index.get()]))
     }
 
     pub fn degraded(&self) -> &BTreeSet<ChunkIndex> {
@@ -147,6 +160,7 @@ impl Membership {
     ///
     /// Returns the slots that are now vacant or hold a new replica.
     pub fn adopt(&mut self, peers: &mut Peers, now: Time, index: ChunkIndex, new: &Configuration) -> SlotSet {
+        Unit::Chunk.count(1);
         if index == self.end() {
             self.chunks.push(Chunk::default());
         }
@@ -292,6 +306,7 @@ impl Membership {
 
     /// Treats every configuration as unsent, because the numbers of earlier connections may recur.
     pub fn forget_sent_configurations(&mut self) {
+        Unit::Chunk.count(self.chunks.len());
         for replica in self.chunks.iter_mut().flat_map(|chunk| &mut chunk.slots) {
             replica.announced = (ConfigNumber(0), ConnectionNumber(0));
         }
@@ -324,6 +339,7 @@ impl Membership {
     /// without them and the refused writes will be sent again. The witnesses against them may be in doubt by
     /// now.
     pub fn forgive_out_of_space(&mut self) {
+        Unit::Chunk.count(self.chunks.len());
         for chunk in &mut self.chunks {
             for slot in chunk.intersection.iter() {
                 chunk[slot].deficient &= !chunk[slot].only_out_of_space;
@@ -365,10 +381,10 @@ impl Membership {
         drives
     }
 
-    /// Asserts the relations between the sets of each chunk.
-    pub fn check(&self) {
+    /// Asserts the relations between the sets of each chunk in the [sample](Self::sample).
+    pub fn check(&self, now: Time) {
         let seeded = Bug::ForgetStale.is_enabled() || Bug::TakeErrorAsUnchanged.is_enabled();
-        for (index, Chunk { in_sync, required, intersection, fanout, .. }) in self.iter() {
+        for (index, Chunk { in_sync, required, intersection, fanout, .. }) in self.sample(now) {
             assert!(seeded || required.is_superset(*in_sync), "{index}: an in-sync replica is not required");
             assert!(in_sync.is_superset(*intersection), "{index}: the intersection exceeds the in-sync set");
             assert!(fanout.is_superset(*required), "{index}: a required replica is not sent writes");

@@ -157,7 +157,7 @@ impl Session {
         if is_open {
             self.run(leases, may_tick);
             #[cfg(debug_assertions)]
-            self.check();
+            proto::work::uncounted(|| self.check());
         }
     }
 

@@ -262,7 +262,7 @@ impl Session {
     pub fn check(&self) {
         let cx = &self.cx;
         self.window.check(cx);
-        cx.members.check();
+        cx.members.check(cx.now);
         self.seal.check(cx, &self.window);
         if let Some(parents) = &self.parents {
             parents.check(&self.reads, &self.requests);
@@ -270,7 +270,7 @@ impl Session {
         assert!(cx.phase != Phase::Closed || self.requests.all_completed(), "a request outlived the session");
         // A session that ended during creation may be left with uncreated chunks.
         for (index, chunk) in
-            cx.members.iter().filter(|_| (Phase::Fencing..Phase::Closed).contains(&cx.phase))
+            cx.members.sample(cx.now).filter(|_| (Phase::Fencing..Phase::Closed).contains(&cx.phase))
         {
             let has_members = !chunk.in_sync.is_empty();
             assert_eq!(has_members, chunk.is_created(), "{index}: only created chunks have in-sync replicas");

@@ -139,7 +139,8 @@ impl MetaState {
             // branch is unfrozen.
             return;
         }
-        self.pending_lists.insert((drive, branch), self.list_index());
+        let index = self.list_index();
+        self.pending_lists.insert((drive, branch), index);
         self.mark_dirty(Key::PendingList(drive, branch));
         self.record_change(Change::RetentionList(drive, branch));
     }

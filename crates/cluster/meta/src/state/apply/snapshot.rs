@@ -12,6 +12,7 @@ use crate::state::in_use::Part;
 use crate::state::model::{Snapshot, SnapshotState};
 use crate::state::rows::Key;
 use proto::control::{MetaRefusal, MetaResponse, SnapshotInfo};
+use proto::work::ViewMap;
 use proto::{BranchId, Generation, Geometry, Level, VolumeId};
 use schema::event::EventKind;
 use schema::refusal::{AdminRefusal, ObjectKind};
@@ -214,7 +215,7 @@ impl MetaState {
     // Read-only accessors.
 
     /// Returns all snapshots, including hidden ones and those being sealed.
-    pub fn snapshots(&self) -> &BTreeMap<(BranchId, Generation), Snapshot> {
+    pub fn snapshots(&self) -> &ViewMap<(BranchId, Generation), Snapshot> {
         &self.snapshots
     }
 
