@@ -16,6 +16,7 @@ use crate::raft::types::{EncodedCommand, Raft, Reply};
 use crate::rollback::Verdict;
 use leader::{AdminRequest, Proposal, Service, ServiceEffect, ServiceEvent, Token};
 use meta::{AdminRefusal, AdminResponse, Command, KeyChange, MetaState, Response, Table};
+use platform::clock::raw_monotonic;
 use proto::control::{MetaRequest, MetaResponse, SessionKind, WatchUpdate};
 use proto::{LogIndex, NodeId, ProcessNumber, RequestId, Time};
 use std::collections::BTreeMap;
@@ -83,7 +84,7 @@ impl Driver {
             state,
             raft,
             cluster,
-            started: Instant::now(),
+            started: raw_monotonic(),
             calls: calls.clone(),
             next: 0,
             nodes: BTreeMap::new(),
@@ -246,7 +247,8 @@ struct Task {
     records_changed: watch::Sender<()>,
     raft: Arc<OnceLock<Raft>>,
     cluster: ClusterCell,
-    started: Instant,
+    /// The origin of the service's time. That time also counts the cluster's uptime, which must never run fast.
+    started: Duration,
     calls: mpsc::UnboundedSender<Call>,
     /// The last number assigned to a request or a stream.
     next: u64,
@@ -282,11 +284,12 @@ impl Task {
     }
 
     fn now(&self) -> Time {
-        Time(u64::try_from(self.started.elapsed().as_nanos()).expect("a process lives less than 500 years"))
+        let elapsed = raw_monotonic().saturating_sub(self.started);
+        Time(u64::try_from(elapsed.as_nanos()).expect("a process lives less than 500 years"))
     }
 
     fn instant(&self, time: Time) -> Instant {
-        self.started + Duration::from_nanos(time.0)
+        Instant::now() + Duration::from_nanos(time.0.saturating_sub(self.now().0))
     }
 
     fn event(&mut self, event: ServiceEvent) {

@@ -1,6 +1,7 @@
 //! The services of the host that all programs use. The crate knows nothing about replication or clusters.
 //!
 //! - [`Address`] is a configured IP address or host name with a port, and [`Resolver`] resolves those of peers.
+//! - [`clock`] measures durations independently of time servers.
 //! - [`config`] loads a TOML file and reports errors with the offending key.
 //! - [`devices`] lists, examines and measures block devices.
 //! - [`files`] locks and durably replaces the files of a state directory.
@@ -16,6 +17,7 @@
 #![warn(missing_docs)]
 
 mod address;
+pub mod clock;
 pub mod config;
 pub mod devices;
 pub mod files;
