@@ -32,6 +32,9 @@ const FREEZE_INTERVAL: Span = Span::millis(20);
 /// The time between checks while a group waits for the session of a member.
 const GROUP_INTERVAL: Span = Span::secs(1);
 
+/// The time between checks while the clock is not trusted. After an election or a pause, the next heartbeat ends that.
+const CLOCK_INTERVAL: Span = Span::millis(100);
+
 /// A run that is overdue by this long raises a health warning.
 const LATE_MS: u64 = 10 * 60_000;
 
@@ -53,7 +56,7 @@ impl Service {
         }
         self.runs.not_before = now + Span::millis((state.policy_bindings().len() / BINDINGS_PER_MS) as u64);
         if !self.clock_is_trusted(state) {
-            self.runs.next = now + Span::secs(5);
+            self.runs.next = now + CLOCK_INTERVAL;
             return;
         }
         self.runs.next =
