@@ -73,6 +73,14 @@ pub fn process_memory(pid: u32, field: &str) -> Result<u64> {
     Ok(value.trim().trim_end_matches(" kB").parse::<u64>()? << 10)
 }
 
+/// Returns a counter of `/proc/PID/io`.
+pub fn io_counter(pid: u32, name: &str) -> Result<u64> {
+    let path = format!("/proc/{pid}/io");
+    let counters = std::fs::read_to_string(&path).with_context(|| format!("cannot read {path}"))?;
+    let value = counters.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": ")?.parse().ok());
+    value.with_context(|| format!("{path} lacks {name}"))
+}
+
 /// A background process that is killed when dropped.
 ///
 /// Its output is not read before [`Process::wait`], so the process blocks if it prints more than a pipe

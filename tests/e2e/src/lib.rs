@@ -61,7 +61,7 @@ mod wait;
 pub mod webdriver;
 
 pub use cluster::{Cluster, ClusterBuilder};
-pub use command::{Outcome, Process, Run, process_memory, send_signal};
+pub use command::{Outcome, Process, Run, io_counter, process_memory, send_signal};
 pub use host::Host;
 pub use json::Json;
 pub use wait::{eventually, settled, wait_until};

@@ -2,12 +2,12 @@
 //!
 //! The guest must keep most of its speed, and all surviving nodes must share the work.
 
-use super::lab::{FILL, io_counter};
+use super::lab::FILL;
 use super::results::median;
 use super::scenario::Job;
 use anyhow::{Context, Result, ensure};
 use e2e::fio::Stats;
-use e2e::{Cluster, Host, Json, prerequisites, wait_until};
+use e2e::{Cluster, Host, Json, io_counter, prerequisites, wait_until};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 

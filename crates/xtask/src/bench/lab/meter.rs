@@ -4,6 +4,7 @@ use super::profile::Profile;
 use crate::bench::results::{Sample, sample};
 use anyhow::{Context, Result};
 use e2e::fio::Stats;
+use e2e::io_counter;
 use std::fs;
 use std::path::PathBuf;
 use std::time::Instant;
@@ -104,14 +105,6 @@ impl Meter {
     pub fn written_bytes(&self) -> Result<u64> {
         self.daemons.iter().map(|pid| io_counter(*pid, "write_bytes")).sum()
     }
-}
-
-/// Returns a counter of `/proc/PID/io`.
-pub fn io_counter(pid: u32, name: &str) -> Result<u64> {
-    let path = format!("/proc/{pid}/io");
-    let counters = fs::read_to_string(&path).with_context(|| format!("cannot read {path}"))?;
-    let value = counters.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": ")?.parse().ok());
-    value.with_context(|| format!("{path} lacks {name}"))
 }
 
 /// One process's CPU times in microseconds.

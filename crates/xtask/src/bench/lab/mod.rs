@@ -14,7 +14,6 @@ mod store;
 mod subject;
 
 pub use ceph::Ceph;
-pub use meter::io_counter;
 pub use subject::FILL;
 
 use super::results::Sample;
