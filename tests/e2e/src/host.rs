@@ -37,6 +37,8 @@ impl Drop for Reservation {
 #[derive(Clone)]
 pub struct Host {
     bin_dir: PathBuf,
+    /// Environment variables for the workspace's programs.
+    pub(crate) variables: Vec<(&'static str, PathBuf)>,
     _reservation: Arc<Reservation>,
 }
 
@@ -66,7 +68,7 @@ impl Host {
 
     fn new(slots: usize, build: fn() -> Result<PathBuf>) -> Result<Host> {
         let reservation = Arc::new(Reservation::acquire(slots));
-        Ok(Host { bin_dir: build()?, _reservation: reservation })
+        Ok(Host { bin_dir: build()?, variables: Vec::new(), _reservation: reservation })
     }
 
     /// Returns a host that shares this one's turn, but uses the binaries in `bin_dir`.
@@ -83,7 +85,7 @@ impl Host {
     /// Returns a command that runs one of the workspace's programs, such as `blockctl`.
     pub fn command(&self, program: &str) -> Command {
         let mut command = Command::new(self.bin_dir.join(program));
-        command.stdin(Stdio::null());
+        command.stdin(Stdio::null()).envs(self.variables.clone());
         command
     }
 

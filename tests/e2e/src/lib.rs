@@ -18,7 +18,7 @@
 //! ```
 //!
 //! Start reading at [`Host`] and [`Cluster`]. [`load`], [`fio`] and [`qemu`] wrap the NBD clients, and
-//! [`failover`] and [`restart`] hold the scenarios that both a test and a benchmark run.
+//! [`failover`], [`restart`] and [`site`] hold the scenarios that both a test and a benchmark run.
 //!
 //! # Errors
 //!
@@ -41,6 +41,7 @@
 #![warn(missing_docs)]
 
 pub mod binaries;
+pub mod clock;
 mod cluster;
 mod command;
 pub mod cost;
@@ -56,6 +57,7 @@ mod network;
 pub mod prerequisites;
 pub mod qemu;
 pub mod restart;
+pub mod site;
 pub mod vhost_user;
 mod wait;
 pub mod webdriver;

@@ -248,6 +248,14 @@ pub const SUITES: &[Suite] = &[
         work: Work::Tests(&["guests::adoption::"]),
     },
     Suite {
+        name: "site",
+        description: "Seven drives of 1.9 TiB and 48 disks, aged by a month, through every operation and failure",
+        needs_root: false,
+        needs: &[Need::Programs],
+        queue: Queue::Exclusive,
+        work: Work::Tests(&["e2e::site::"]),
+    },
+    Suite {
         name: "soak",
         description: "Seven booted hosts with guests, backups and an upgrade, under a fault every minute",
         needs_root: true,

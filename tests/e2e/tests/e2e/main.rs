@@ -22,6 +22,7 @@ mod monitoring;
 mod operations;
 mod proxmox;
 mod safety;
+mod site;
 mod upgrade;
 mod volumes;
 

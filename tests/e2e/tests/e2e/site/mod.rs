@@ -1,0 +1,145 @@
+//! The reference site at its real size and age. `docs/internals/testing.md` describes the test and its output.
+//!
+//! [`ageing`] gives the site its history, and [`operations`] has everything that then happens to it. One guest runs
+//! throughout, in the [`observer`]. The others write when a step tells them to, so that the amount of data does not
+//! depend on the machine's speed.
+
+mod ageing;
+mod guest;
+mod observer;
+mod operations;
+
+use ageing::{Age, Calendar};
+use anyhow::{Result, ensure};
+use e2e::clock::Clock;
+use e2e::site::{self, Disk};
+use e2e::{Cluster, Host};
+use guest::{Capture, Guest, Layout, Record};
+use observer::{Budget, Observer};
+use oracle::VolumeNumber;
+use proto::text::format_minute;
+
+/// The first disks are busy like databases, and the rest are nearly idle.
+const DATABASES: usize = 3;
+/// The pages that a database changes between two captures.
+const PAGES_PER_COMMIT: u32 = 16;
+const BUSY_REGION_PAGES: u64 = 512;
+const IDLE_REGION_PAGES: u64 = 8;
+
+// The site has 47,000 chunks, and each drive 20,000 replicas. Work for each of them exceeds these budgets.
+const CREATION: Budget = Budget { raft_entries: 1000, metad_mib: 100 };
+const HOUR: Budget = Budget { raft_entries: 100, metad_mib: 5 };
+const MINUTE: Budget = Budget { raft_entries: 60, metad_mib: 4 };
+const OPERATION: Budget = Budget { raft_entries: 500, metad_mib: 25 };
+const RETURN: Budget = Budget { raft_entries: 1000, metad_mib: 25 };
+const EVACUATION: Budget = Budget { raft_entries: 10_000, metad_mib: 500 };
+
+struct Site<'a, 'o> {
+    cluster: &'a Cluster,
+    record: &'a Record,
+    observer: &'o Observer<'a>,
+    /// The guests of the 48 disks.
+    guests: Vec<Guest<'a>>,
+    /// The disk of the verifying guest.
+    verified: Layout,
+}
+
+impl Site<'_, '_> {
+    /// Returns all disks, beginning with those that are busy.
+    fn layouts(&self) -> impl Iterator<Item = &Layout> {
+        std::iter::once(&self.verified).chain(self.guests.iter().map(|guest| &guest.layout))
+    }
+
+    /// Lets the databases write, except for any on the node `down`.
+    fn commit(&mut self, down: Option<&str>) -> Result<()> {
+        let databases = self.guests[..DATABASES].iter_mut();
+        databases
+            .filter(|guest| Some(guest.layout.disk.node.as_str()) != down)
+            .try_for_each(|guest| guest.commit(PAGES_PER_COMMIT))
+    }
+
+    /// Reads a past minute of a disk through `node`, for the oracle.
+    fn sample_minute(&self, layout: &Layout, minute_ms: u64, capture: Capture, node: &str) -> Result<()> {
+        self.cluster.ctl(&format!(
+            "volume rewind {} --to {} --as past",
+            layout.disk.name,
+            format_minute(minute_ms)
+        ))?;
+        self.record.sample(capture, layout, &self.cluster.uri(node, "past"))?;
+        self.erase("past")
+    }
+
+    fn erase(&self, volume: &str) -> Result<()> {
+        self.cluster.wait(volume, "detached")?;
+        self.cluster.ctl(&format!("volume delete {volume} --now --with-snapshots --yes"))?;
+        self.cluster.wait(volume, "deleted")
+    }
+}
+
+#[test]
+#[ignore = "ages a cluster of seven nodes by a month"]
+fn the_aged_site_serves_its_guests_through_every_operation_and_failure() -> Result<()> {
+    let age = Age::from_environment()?;
+    let mut host = Host::optimized()?;
+    let clock = Clock::install(&mut host)?;
+    let cluster = site::start(&host)?;
+    let record = Record::default();
+
+    // This disk is a 49th, because its guest must already run while the others are created.
+    let disk = Disk { name: "verified".into(), gib: 1024, node: "n1".into() };
+    cluster.create_disks(std::slice::from_ref(&disk))?;
+    let verified = Layout { disk, number: VolumeNumber(0), region_pages: BUSY_REGION_PAGES };
+    let mut guest = Guest::new(verified.clone(), &cluster, &record);
+    guest.commit(1)?;
+    let observer = Observer::new(&cluster, guest);
+    std::thread::scope(|scope| {
+        let observer = &observer;
+        let (running, stop) = std::sync::mpsc::channel();
+        let guest = scope.spawn(move || observer.run_guest(&stop));
+        let mut site = Site { cluster: &cluster, record: &record, observer, guests: Vec::new(), verified };
+        let result = run_steps(&mut site, &mut Calendar::new(&cluster, &clock, age)?);
+        drop(running);
+        // A failed step can leave the guest's node stopped, so each error may be the cause of the other.
+        let served =
+            guest.join().expect("the guest does not panic").inspect_err(|error| println!("{error:#}"));
+        result.and(served)
+    })?;
+    let findings = observer.finish()?;
+    let counts = record.check()?;
+    println!(
+        "{} blocks of reads and {} blocks of past states were right.",
+        counts.linearizable, counts.snapshot_values
+    );
+    ensure!(findings.is_empty(), "{findings:#?}");
+    cluster.destroy()
+}
+
+fn run_steps(site: &mut Site, calendar: &mut Calendar) -> Result<()> {
+    let observer = site.observer;
+    let age = calendar.age;
+    observer.step("create 48 disks at once", None, CREATION, || site.cluster.create_disks(&site::disks()))?;
+    observer.step("attach", None, OPERATION, || operations::attach(site))?;
+    observer.step("age by hours", None, HOUR.times(age.hours()), || calendar.pass_hours(site))?;
+    observer.step("age by minutes", None, MINUTE.times(age.minutes()), || calendar.pass_minutes(site))?;
+
+    observer.step("read", None, OPERATION, || site.guests.iter_mut().try_for_each(Guest::read_all))?;
+    observer.step("create", None, OPERATION, || site.cluster.create_volume("new", "1536GiB"))?;
+    observer.step("clone", None, OPERATION, || operations::clone(site))?;
+    observer.step("grow", None, OPERATION, || operations::grow(site))?;
+    observer.step("back up and restore", None, OPERATION, || operations::back_up(site))?;
+    observer.step("scrub", None, OPERATION, || operations::scrub(site))?;
+
+    for node in site.cluster.nodes() {
+        let restart = || operations::interrupt(site, calendar, &node, "TERM");
+        observer.step(&format!("restart {node}"), Some(&node), RETURN, restart)?;
+    }
+    observer.step("crash n2", Some("n2"), RETURN, || operations::interrupt(site, calendar, "n2", "KILL"))?;
+    observer.step("crash the metad leader", None, OPERATION, || operations::crash_leader(site))?;
+    observer.step("rebuild n7", Some("n7"), EVACUATION, || operations::rebuild(site, "n7"))?;
+    observer.step("drain n6", None, EVACUATION, || operations::drain(site, "n6"))?;
+
+    observer.step("sample the history", None, OPERATION.times(ageing::SAMPLES), || calendar.sample(site))?;
+    observer.step("compare the replicas", None, OPERATION, || operations::compare(site))?;
+    observer.step("rewind", None, OPERATION, || operations::rewind(site, calendar))?;
+    observer.step("delete", None, OPERATION, || operations::delete(site))
+}
