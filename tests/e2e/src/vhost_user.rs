@@ -138,6 +138,24 @@ impl Client {
         self.call(|queue| Client::transfer(address, queue, true, offset, 0, data.len()))
     }
 
+    /// Writes the same `data` at each of the byte `offsets`, with many requests in flight.
+    pub fn write_each(&mut self, offsets: &[u64], data: &[u8]) -> Result<()> {
+        self.buffer.write_all_at(data, 0)?;
+        // A request takes three descriptors.
+        for batch in offsets.chunks(usize::from(QUEUE_SIZE / 3)) {
+            for offset in batch {
+                Client::transfer(self.address, &mut self.queues[0], true, *offset, 0, data.len())?;
+            }
+            let mut in_flight = batch.len();
+            while in_flight > 0 {
+                let mut completed = Vec::new();
+                self.wait(0, &mut completed)?;
+                in_flight -= completed.len();
+            }
+        }
+        Ok(())
+    }
+
     /// Keeps `depth` random requests of 4 KiB in flight on one queue for `duration`, within the first `span` bytes. The
     /// result has no latencies.
     pub fn random_io(&mut self, write: bool, depth: usize, span: u64, duration: Duration) -> Result<Stats> {

@@ -22,8 +22,8 @@ impl Limits {
         self.missed += u32::from(measured > limit);
     }
 
-    /// Records a target that depends on timing, but is not a duration itself.
-    fn require(&mut self, name: &str, is_met: bool) {
+    /// Records a target that is not a duration.
+    pub fn require(&mut self, name: &str, is_met: bool) {
         println!("{name:<73}{}", if is_met { "met" } else { "MISSED" });
         self.missed += u32::from(!is_met);
     }

@@ -15,6 +15,7 @@ mod results;
 mod revision;
 mod runner;
 mod scenario;
+mod site;
 
 use anyhow::Result;
 use runner::Options;
@@ -77,6 +78,15 @@ pub enum Benchmark {
     Store(Options),
     /// Scattered overwrites on drives that are 85 % full, while snapshots come and go (30 minutes, 13 GB of disk)
     Churn(Options),
+    /// Resyncs, creation, mounts, rewind and backups with large volumes and long histories
+    Site {
+        /// Measure only these rows
+        #[arg(long, value_name = "ROW", value_delimiter = ',')]
+        rows: Vec<site::Row>,
+        /// Length of the long history in the row `resync`
+        #[arg(long, value_name = "N", default_value_t = 1440)]
+        points: u32,
+    },
 }
 
 impl Benchmark {
@@ -104,6 +114,7 @@ impl Benchmark {
             Benchmark::Backups => backups::run(),
             Benchmark::Store(options) => run("store", options),
             Benchmark::Churn(options) => run("churn", options),
+            Benchmark::Site { rows, points } => site::run(&rows, points),
         }
     }
 }
