@@ -84,6 +84,7 @@ counted! {
         Same = "SAME",
         One = "ONE",
         Wal = "WAL",
+        Store = "STORE",
         Aba = "ABA",
         Live = "LIVE",
         Invariant = "INVARIANT",

@@ -17,8 +17,7 @@ impl Store {
     /// Asserts every invariant that can be verified from memory. Does nothing unless the drive is mounted.
     ///
     /// The check scans the whole table, so [`Store::handle`] never runs it, even with debug
-    /// assertions. Only this crate's integration tests call it: the model test after every step, the others
-    /// at selected points. The simulator and the daemon do not call it.
+    /// assertions. Only tests and the simulator call it.
     ///
     /// # Panics
     ///

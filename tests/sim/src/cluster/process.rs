@@ -122,6 +122,7 @@ impl World {
         let d = &mut self.hosts[host].disks[disk];
         d.failed = false;
         self.check_wal(host, drive);
+        self.check_stores(host);
         self.check_growth_is_durable(host, disk);
     }
 

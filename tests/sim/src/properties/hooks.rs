@@ -65,6 +65,7 @@ impl World {
         self.complete_images();
         self.check_some_views();
         self.check_caches();
+        self.check_stores_if_due();
         self.follow_step();
         self.low_latency_step();
         match self.phase {

@@ -121,6 +121,7 @@ impl World {
             .map(crate::workload::guest::Client::pending_count)
             .sum();
         if left == 0 {
+            self.check_all_stores();
             self.phase = Phase::Done;
         } else if self.now > until {
             self.fail("LIVE", format!("{left} of the final requests have not completed"));

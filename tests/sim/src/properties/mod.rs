@@ -21,6 +21,7 @@ mod one;
 mod placed;
 mod same;
 mod space;
+mod stores;
 mod tickets;
 mod views;
 mod wal;
@@ -49,6 +50,7 @@ pub struct PropertyState {
     times: BTreeMap<(usize, Ticket), (Time, Option<Time>)>,
     /// When the first write with each ticket of a published volume was acknowledged.
     first_writes: BTreeMap<(usize, u64), Time>,
+    stores_checked_at: Time,
     pub one: one::One,
     pub evidence: evidence::Evidence,
     pub ackset: ackset::AckSet,

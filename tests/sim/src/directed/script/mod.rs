@@ -144,6 +144,11 @@ impl Script {
         self.bug.is_some()
     }
 
+    /// Returns whether this is a directed scenario whose bug is on.
+    pub fn is_bug_enabled(&self) -> bool {
+        self.bug.is_some_and(Bug::is_enabled)
+    }
+
     pub fn is_running(&self) -> bool {
         self.is_running
     }
