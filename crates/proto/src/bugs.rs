@@ -104,6 +104,7 @@ bugs! {
         FullReplicaStaysInSync = "keep a replica in-sync after it refused a write for lack of space",
         DetachUnderSnapshot = "detach a clone from its parent while one of its snapshots needs the parent",
         GrowBeforeSizeRecorded = "use a larger size before the drives of existing chunks have recorded it",
+        RescanPerChunk = "search all chunks for degraded ones whenever one chunk's configuration changes",
         CountProposed = "count min_in_sync on a proposed configuration that is still undecided",
         DoubtRaisesWatermark = "let a member in doubt raise the durable watermark",
         CloseUnflushed = "hand a volume over without flushing it",

@@ -19,6 +19,10 @@ pub const FAULTS_MIN: u64 = 20;
 pub const GIGABIT: u64 = 125_000_000;
 /// The bandwidth of the scenarios that begin with a surge. The guests' small regions suffice to saturate it.
 pub const SURGE_BANDWIDTH: u64 = GIGABIT / 40;
+/// The usual value of `rewind`. It counts uptime, so it covers a few of the simulator's short minutes.
+const REWIND_WINDOW: Span = Span::secs(8);
+/// One ordinary seed in this many has a large volume. Such a seed costs as much as several others.
+const LARGE_EVERY: u64 = 47;
 
 /// The parameters of one run.
 #[derive(Clone, Debug)]
@@ -29,6 +33,10 @@ pub struct Scenario {
     pub nodes: usize,
     pub volumes: Vec<(Layout, RequestMix)>,
     pub sizing: VolumeSizing,
+    /// The number of rewind points that the first volume gets before the faults begin.
+    pub points: u32,
+    /// The value of `rewind` for the volumes that keep a history.
+    pub rewind_window: Span,
     pub operations: u64,
     /// The period over which requests and faults are spread.
     pub duration: Span,
@@ -130,6 +138,8 @@ impl Redundancy {
 pub struct VolumeSizing {
     /// The size of each volume in chunks, unless `ends_early` is set.
     pub chunks: u64,
+    /// The size of the first volume in chunks, if it is larger than the others.
+    pub large: Option<u64>,
     /// Each volume ends where its guest's region ends.
     pub ends_early: bool,
     /// A volume whose region crosses the end of the first chunk is created with one chunk and grows later.
@@ -216,6 +226,8 @@ pub enum Focus {
     Pools,
     /// The volumes are published to Kubernetes hosts. There are no clones, shrinks or metadata restores.
     Publications,
+    /// The first volume has thousands of chunks and, unless the metadata can be lost, hundreds of rewind points.
+    Large,
 }
 
 impl Focus {
@@ -234,7 +246,7 @@ impl Focus {
             Focus::Any | Focus::Restores | Focus::Full | Focus::Pools | Focus::Publications => {
                 (snapshots, clones)
             }
-            Focus::Snapshots | Focus::Clones => (snapshots.max(4), clones),
+            Focus::Snapshots | Focus::Clones | Focus::Large => (snapshots.max(4), clones),
         }
     }
 }
@@ -242,6 +254,8 @@ impl Focus {
 impl Scenario {
     /// Draws a random scenario. With `shards`, its processes always have several shards.
     pub fn draw(seed: u64, nodes: Option<usize>, focus: Focus, shards: bool) -> Scenario {
+        let is_ordinary = focus == Focus::Any;
+        let focus = if is_ordinary && seed.is_multiple_of(LARGE_EVERY) { Focus::Large } else { focus };
         let bandwidths =
             [None, None, None, Some(GIGABIT), Some(GIGABIT), Some(GIGABIT / 10), Some(SURGE_BANDWIDTH)];
         let bandwidth = Rng::new(seed ^ 0xba2d).pick(&bandwidths);
@@ -260,6 +274,13 @@ impl Scenario {
         scenario.add_drive_growths();
         if focus == Focus::Publications {
             scenario.add_publications();
+        }
+        if focus == Focus::Large {
+            if is_ordinary {
+                scenario.add_size_and_age(&[1024, 2048], &[200, 400]);
+            } else {
+                scenario.add_size_and_age(&[1024, 2048, 6144], &[200, 720, 1440]);
+            }
         }
         scenario
     }
@@ -289,7 +310,9 @@ impl Scenario {
             metad_restarts: false,
             nodes: 3,
             volumes: vec![(Layout { family: 1, first: 0, blocks: 64, sub_block: 2 }, mix)],
-            sizing: VolumeSizing { chunks: 1, ends_early: false, grows: false },
+            sizing: VolumeSizing { chunks: 1, large: None, ends_early: false, grows: false },
+            points: 0,
+            rewind_window: REWIND_WINDOW,
             operations: 40,
             duration: Span::secs(1),
             faults: vec![],
@@ -378,6 +401,28 @@ impl Scenario {
         self.faults.retain(|(fault, _)| *fault != Fault::MetadRestored);
     }
 
+    /// Makes the first volume large and old, with one of the given numbers of chunks and of rewind points.
+    fn add_size_and_age(&mut self, chunks: &[u64], points: &[u32]) {
+        let mut rng = Rng::new(self.seed ^ 0x01da6e);
+        self.sizing.large = Some(rng.pick(chunks));
+        // LIVE allows a fixed time, in which the slowest hardware could not repair thousands of chunks.
+        self.bandwidth = self.bandwidth.map(|rate| rate.max(GIGABIT));
+        self.meta_delay = self.meta_delay.min(Span::millis(1));
+        self.latency.net_jitter = self.latency.net_jitter.min(Span::micros(300));
+        self.latency.disk_write = self.latency.disk_write.min(Span::micros(200));
+        self.latency.disk_flush = self.latency.disk_flush.min(Span::micros(500));
+        self.latency.stalls = 0;
+
+        // After a restore of the metadata, the history would wait for a review.
+        if self.faults.iter().any(|(fault, _)| *fault == Fault::MetadRestored) {
+            return;
+        }
+        self.points = rng.pick(points);
+        // The points expire either gradually during the faults, or all at once after them.
+        let gradual = Span::millis(10 * u64::from(self.points) + self.duration.as_millis() / 4);
+        self.rewind_window = rng.pick(&[gradual, Span::secs(86_400)]);
+    }
+
     /// Makes some volumes of some scenarios encrypted.
     fn add_encryption(&mut self) {
         let mut rng = Rng::new(self.seed ^ 0xae5);
@@ -428,7 +473,7 @@ impl Scenario {
         let snapshots = feature_rng.pick(&[0, 4, 12, 12, 40]);
         let (groups, snapshots_max) = (feature_rng.pick(&[0, 200, 500]), feature_rng.pick(&[2, 4, 8]));
         let clones = feature_rng.pick(&[0, 0, 200, 400, 700]);
-        let small_drives = rng.permille(200) || focus == Focus::Full;
+        let small_drives = (rng.permille(200) && focus != Focus::Large) || focus == Focus::Full;
         // Half of the seeds with metadata loss have no snapshots, so that their volumes can grow.
         let restores = Rng::new(seed ^ 0xbac4).permille(250) || focus == Focus::Restores;
         let snapshots = if restores && seed.is_multiple_of(2) { 0 } else { snapshots };
@@ -456,7 +501,9 @@ impl Scenario {
             nodes,
             redundancy: Redundancy::draw(seed, volumes.len(), drive_loss),
             volumes,
-            sizing: VolumeSizing { chunks, ends_early, grows },
+            sizing: VolumeSizing { chunks, large: None, ends_early, grows },
+            points: 0,
+            rewind_window: REWIND_WINDOW,
             operations: OPERATIONS_MIN + rng.below(100),
             duration: Span::secs(rng.within(10, 36)),
             faults: common_fault_weights(&mut rng)
@@ -516,7 +563,8 @@ impl Scenario {
     /// Returns the size in bytes of each of a node's drives.
     pub fn drive(&self, node: usize) -> u64 {
         if !self.small_drives {
-            return 128 << 20;
+            // A drive has a record for each 128 KiB, so a large volume and seven of its clones fit on one.
+            return (128 + self.sizing.large.unwrap_or(0)) << 20;
         }
         // Guests cannot use the store's emergency reserve, which is two extents on a drive of this size.
         let usable = self.extents[node] + 2;
@@ -536,7 +584,9 @@ impl Scenario {
     }
     /// Returns the size in bytes of the volume for this region after it has grown.
     pub fn bytes_of(&self, layout: &Layout) -> u64 {
-        let blocks = if self.sizing.ends_early {
+        let blocks = if let Some(chunks) = self.sizing.large.filter(|_| layout.family == 1) {
+            chunks * CHUNK_BLOCKS
+        } else if self.sizing.ends_early {
             layout.first + layout.blocks
         } else {
             self.sizing.chunks * CHUNK_BLOCKS

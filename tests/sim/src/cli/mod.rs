@@ -92,6 +92,9 @@ pub struct Cli {
     /// Publish the volumes to Kubernetes hosts, which fail over, migrate and freeze, in every scenario
     #[arg(long, group = "focus")]
     publications: bool,
+    /// Give one volume thousands of chunks in every scenario, and up to 1,440 rewind points in most
+    #[arg(long, group = "focus")]
+    large: bool,
     /// Run several shards per node in every scenario
     #[arg(long)]
     shards: bool,
@@ -134,6 +137,7 @@ impl Cli {
             (self.full, Focus::Full),
             (self.pools, Focus::Pools),
             (self.publications, Focus::Publications),
+            (self.large, Focus::Large),
         ];
         flags.into_iter().find_map(|(set, focus)| set.then_some(focus)).unwrap_or_default()
     }
@@ -162,6 +166,7 @@ impl Cli {
             Focus::Full => " --full",
             Focus::Pools => " --pools",
             Focus::Publications => " --publications",
+            Focus::Large => " --large",
         };
         let shards = if options.shards { " --shards" } else { "" };
         format!("{command} --seed {seed}{nodes}{focus}{shards}{scenario}{bug} --steps")
@@ -283,6 +288,7 @@ impl Cli {
     fn check_coverage(&self, counts: &Counts, done: u64) -> bool {
         let mut zeroes = counts.zeroes();
         zeroes.retain(|z| PUBLICATION_COUNTERS.contains(z) == self.publications);
+        zeroes.retain(|z| (*z == Operator::Aged.name()) == self.large);
         // These scenarios exclude clones, so require only the event that they focus on.
         match self.focus() {
             Focus::Restores => zeroes.retain(|z| *z == Fault::MetadRestored.name()),

@@ -231,6 +231,9 @@ impl Plan {
                 cold(&[Shards, Calm]).then(&[Inject(Fault::CleanMove), WARM_UP]).rounds(2)
             }
 
+            // The budget of work.
+            Bug::RescanPerChunk => cold(&[Chunks(1024), FastDrives, Calm]),
+
             // The read cache.
             Bug::CacheIgnoresGeneration => remote_reader(&[RemoteGuest, Cache], &[]),
             Bug::SharedNameWithoutGeneration => remote_reader(&[RemoteGuest, SharedCache], &[]),

@@ -30,6 +30,8 @@ pub enum Feature {
     NoFlushes,
     /// The guest uses this many extents, instead of four.
     Extents(u64),
+    /// The volume has this many chunks, instead of one.
+    Chunks(u64),
     /// The guest's region crosses the end of the volume, until a `Grow` step extends the volume.
     Growth,
     /// The volume has one copy, on the node where the guest starts.
@@ -77,6 +79,7 @@ impl Feature {
             Feature::Flushes => (mix.flush, mix.fua) = (15, 300),
             Feature::NoFlushes => mix.flush = 0,
             Feature::Extents(count) => layout.blocks = count * u64::from(BLOCKS_PER_EXTENT),
+            Feature::Chunks(count) => scenario.sizing.large = Some(count),
             Feature::Growth => {
                 layout.first = CHUNK_BLOCKS - u64::from(BLOCKS_PER_EXTENT);
                 (scenario.sizing.chunks, scenario.sizing.grows) = (2, true);

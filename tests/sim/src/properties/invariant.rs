@@ -12,7 +12,7 @@ impl World {
         for branch in branches {
             let Some((epoch, _)) = self.metad.session_of(branch) else { continue };
             let Some(host) = self.serving_host(branch, epoch) else { continue };
-            for (chunk, config) in self.metad.configurations(branch) {
+            for (chunk, config) in self.metad.sampled_configurations(branch) {
                 // Chunks added by a resize exist before the session learns of them. Guests cannot reach them
                 // until then.
                 if config.number.0 == 0 || !self.is_served(host, branch, chunk) {

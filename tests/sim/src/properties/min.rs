@@ -28,10 +28,14 @@ impl World {
     /// Returns the number of nodes that a write to the branch needs now.
     fn promised_minimum(&self, branch: BranchId) -> usize {
         let row = &self.metad.state_for(branch).branches()[&branch];
-        let lacks_second = |(_, c): &(_, Configuration)| c.number.0 == 0 || in_sync_nodes(c) < 2;
+        let lacks_second = |(_, c): (_, Configuration)| c.number.0 == 0 || in_sync_nodes(&c) < 2;
         let filling = row.settings_revision > 0
             && row.min_in_force == 1
-            && self.metad.configurations(branch).iter().any(lacks_second);
+            && self
+                .metad
+                .state_for(branch)
+                .chunks(branch)
+                .is_some_and(|chunks| chunks.iter().any(lacks_second));
         if row.class.copies > 2 && !filling { 2 } else { 1 }
     }
 

@@ -8,6 +8,7 @@
 mod aba;
 mod ackset;
 mod alarm;
+pub mod budget;
 pub mod cut;
 mod evidence;
 mod flatten;
@@ -51,6 +52,7 @@ pub struct PropertyState {
     /// When the first write with each ticket of a published volume was acknowledged.
     first_writes: BTreeMap<(usize, u64), Time>,
     stores_checked_at: Time,
+    pub spent: budget::Spent,
     pub one: one::One,
     pub evidence: evidence::Evidence,
     pub ackset: ackset::AckSet,

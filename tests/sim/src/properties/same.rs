@@ -26,7 +26,7 @@ impl World {
         for volume in 0..self.volumes.len() {
             let Some((branch, epoch, _)) = self.session_of(volume) else { continue };
             let Some(host) = self.serving_host(branch, epoch) else { continue };
-            for (chunk, config) in self.metad.configurations(branch) {
+            for (chunk, config) in self.metad.used_configurations(branch) {
                 if config.number.0 > 0 && !self.damage.loss_permitted(branch, chunk) {
                     self.check_same_chunk(volume, host, branch, chunk, &config);
                 }

@@ -46,7 +46,7 @@ impl World {
         // Include replicas that are no longer members, because a reader may still use an old configuration.
         let stores: Vec<_> = (0..self.hosts.len()).flat_map(|h| self.stores(h)).collect();
         let mut checked = 0;
-        for (chunk, _) in self.metad.configurations(branch) {
+        for (chunk, _) in self.metad.used_configurations(branch) {
             for (d, store) in &stores {
                 if !store.serves_snapshot(branch, chunk, generation) {
                     continue;
@@ -106,6 +106,9 @@ impl World {
         if let Some(branch) = state.branches().keys().find(|b| state.due_consolidation(**b).is_some()) {
             return Some(format!("{branch} has a hidden layer, but no consolidation has started"));
         }
+        if let Some((view, _)) = state.snapshots().iter().find(|(view, _)| !self.is_checked_view(**view)) {
+            return Some(format!("the rewind point {view:?} remains"));
+        }
         let branches: Vec<BranchId> = self.metad.state.branches().keys().copied().collect();
         branches.into_iter().find_map(|b| self.pending_branch_work(b)).or_else(|| self.pending_garbage())
     }
@@ -119,13 +122,19 @@ impl World {
         if row.phase != meta::Phase::Ready {
             return Some(format!("{branch} is not ready"));
         }
-        for (chunk, config) in self.metad.configurations(branch) {
+        let all = (Generation::FIRST.0..=head.0).map(Generation);
+        let generations =
+            Vec::from_iter(all.filter(|generation| self.is_checked_view((branch, *generation))));
+        let configurations = self.metad.configurations(branch);
+        for (chunk, config) in &configurations {
             let in_sync = config.in_sync_count();
             if in_sync != copies || config.members.iter().any(|m| !m.in_sync()) {
                 return Some(format!("{branch} {chunk}: {in_sync} in-sync of {:?}", config.members));
             }
+        }
+        for (chunk, config) in configurations {
             for m in config.in_sync() {
-                for g in (Generation::FIRST.0..=head.0).map(Generation) {
+                for &g in &generations {
                     self.counts.checked(Property::Retention, 1);
                     let serves_view = self.serves_view(m.location, branch, chunk, g);
                     if serves_view != kept.contains(g) {

@@ -30,7 +30,7 @@ impl World {
 
     /// Returns whether the guests have issued as many requests as the scenario requires.
     pub fn all_issued(&self) -> bool {
-        self.operations >= self.scenario.operations
+        self.operations - self.ageing.writes >= self.scenario.operations
     }
 
     /// Issues a burst of requests on each open client of a volume, and schedules the next burst.

@@ -5,6 +5,7 @@
 //! `lineage` follows the resulting clones and rollbacks, and `readers` reads snapshots. `publications` and `freeze` play
 //! Kubernetes and its hosts.
 
+pub mod ageing;
 pub mod cipher;
 mod drive_growth;
 pub mod driver;

@@ -8,18 +8,19 @@ use crate::counts::{Fault, Operator};
 use crate::workload::operator::SnapshotRow;
 use crate::world::World;
 use leader::AdminRequest;
+use leader::service::ServiceEvent;
 use meta::catalog::{CatalogRequest, Config, Property, Value};
 use proto::text::format_minute;
+use proto::{BranchId, Generation};
+use schedule::calendar::MINUTE;
 
 /// How long a minute lasts. A run is shorter than a real one.
 const SHORT_MINUTE_MS: u64 = 4000;
-/// The value of `rewind`. It counts uptime, so it covers a few short minutes.
-const WINDOW_MS: u64 = 8000;
 
 impl World {
     /// Returns whether this run has histories. After a metadata restore, they would wait for a review.
     fn has_rewind(&self) -> bool {
-        self.scenario.seed % 7 == 3
+        (self.scenario.seed % 7 == 3 || self.scenario.points > 0)
             && self.scenario.operator.snapshots > 0
             && !self.script.is_directed()
             && !self.scenario.faults.iter().any(|(fault, _)| matches!(fault, Fault::MetadRestored))
@@ -28,7 +29,15 @@ impl World {
     /// Returns the wall clock of all hosts. In a run with histories, it skips most of each minute.
     pub fn wall_clock_ms(&self) -> u64 {
         let minutes = if self.has_rewind() { self.now.0 / 1_000_000 / SHORT_MINUTE_MS } else { 0 };
-        wall_ms(self.now) + minutes * (60_000 - SHORT_MINUTE_MS)
+        wall_ms(self.now) + minutes * (MINUTE - SHORT_MINUTE_MS) + self.ageing.skipped_ms
+    }
+
+    /// Advances the wall clock of all hosts into the first seconds of the next minute.
+    pub fn skip_to_next_minute(&mut self) {
+        // Short minutes consist of their first seconds, and must keep doing so.
+        let elapsed_ms = if self.has_rewind() { 0 } else { self.wall_clock_ms() % MINUTE };
+        self.ageing.skipped_ms += MINUTE - elapsed_ms;
+        self.serve(ServiceEvent::Wake);
     }
 
     /// Returns the names of the volumes whose history is on, or else of those whose history is off.
@@ -40,23 +49,28 @@ impl World {
 
     /// Switches the history of all volumes on or off. They form one group if the scenario has group snapshots.
     pub fn switch_history(&mut self, is_on: bool) {
+        for name in self.volumes_with_history(!is_on) {
+            self.switch_history_of(name, is_on);
+        }
+    }
+
+    pub fn switch_history_of(&mut self, name: String, is_on: bool) {
         let group = (self.scenario.operator.groups > 0).then(|| Value::Name("all".into()));
-        let window = is_on.then_some(Value::Number(WINDOW_MS));
+        let window = is_on.then_some(Value::Number(self.scenario.rewind_window.as_millis()));
         let config = Config {
             properties: [(Property::Rewind, window), (Property::RewindGroup, group)].into(),
             ..Config::default()
         };
-        for name in self.volumes_with_history(!is_on) {
-            let request =
-                CatalogRequest::Configure { name, change: Default::default(), config: config.clone() };
-            self.submit_admin(AdminRequest::Catalog(request));
-        }
+        let request = CatalogRequest::Configure { name, change: Default::default(), config };
+        self.submit_admin(AdminRequest::Catalog(request));
     }
 
     /// Tells the checker of the points that the newest command has begun. Their ID is its log index.
-    pub fn points_begun(&mut self, volumes: usize) {
+    pub fn points_begun(&mut self, heads: &[(BranchId, Generation)]) {
         self.counts.operator(Operator::Minute);
-        self.record_snapshot_request(format!("~{}", self.metad.state.applied().0), volumes);
+        if heads.iter().all(|head| self.is_checked_view(*head)) {
+            self.record_snapshot_request(format!("~{}", self.metad.state.applied().0), heads.len());
+        }
     }
 
     /// Keeps the histories on, and sometimes clones or rewinds a minute of a random volume.
@@ -71,7 +85,8 @@ impl World {
         let volume = self.random_volume();
         let name = self.volumes[volume].name.clone();
         let Some((id, _)) = self.metad.state.volume_named(&name) else { return };
-        let points = Vec::from_iter(self.metad.state.history(id));
+        let points =
+            Vec::from_iter(self.metad.state.history(id).filter(|(view, _)| self.is_checked_view(*view)));
         if points.is_empty() {
             return;
         }

@@ -5,7 +5,37 @@ use proto::control::MetaRequest;
 use proto::deframer::{Deframer, Message};
 use proto::frame::PROTOCOL_VERSION;
 use proto::message::Scope;
+use std::fmt::{self, Debug, Write};
 use store::IoOp;
+
+/// The start of a value's debug output. It is cheap enough to take of every event, before a state machine consumes it.
+pub struct Headline(String);
+
+impl Headline {
+    const BYTES: usize = 96;
+
+    pub fn of(value: &impl Debug) -> Headline {
+        let mut headline = Headline(String::with_capacity(Headline::BYTES));
+        // The error only ends the output once the headline is full.
+        _ = write!(headline, "{value:?}");
+        headline
+    }
+}
+
+impl Write for Headline {
+    fn write_str(&mut self, text: &str) -> fmt::Result {
+        if self.0.len() + text.len() > Headline::BYTES {
+            return Err(fmt::Error);
+        }
+        self.0.write_str(text)
+    }
+}
+
+impl fmt::Display for Headline {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
 
 pub fn event(e: &Event) -> String {
     match e {

@@ -24,16 +24,19 @@ use crate::faults::damage::DamageTracker;
 use crate::properties::PropertyState;
 use crate::rng::Rng;
 use crate::scenario::Scenario;
+use crate::workload::ageing::Ageing;
 use crate::workload::guest::Volume;
 use crate::workload::operator::Snapshots;
 use crate::workload::publications::Device;
 use crate::workload::readers::Readers;
+use crate::world::describe::Headline;
 use crate::world::queue::Queue;
 use crate::world::trace::Trace;
 use medium::Medium;
 use node::{Event, LinkId};
 use oracle::{Checker, Entry, VolumeNumber};
 use proto::limits::BLOCKS_PER_EXTENT;
+use proto::work::Work;
 use proto::{BranchId, DriveId, Span, Time};
 use std::collections::{BTreeMap, VecDeque};
 use store::IoId;
@@ -95,6 +98,8 @@ pub enum Scheduled {
         client: u32,
     },
     Metad(MetadEvent),
+    /// The first volume continues to age.
+    Ageing,
     /// The operator issues the next command.
     Operator,
     /// The next step of an admin operation that requires a detached volume.
@@ -189,6 +194,7 @@ pub struct World {
     pub damage: DamageTracker,
     pub properties: PropertyState,
     pub snapshots: Snapshots,
+    pub ageing: Ageing,
     pub readers: Readers,
     /// Every block device that a Kubernetes host has had in this run.
     pub devices: Vec<Device>,
@@ -247,6 +253,7 @@ impl World {
             damage: DamageTracker::default(),
             properties: PropertyState::default(),
             snapshots: Snapshots::default(),
+            ageing: Ageing::default(),
             readers: Readers::default(),
             devices: vec![],
             late_requests: vec![],
@@ -351,6 +358,7 @@ impl World {
             Scheduled::Attach { volume, host, force } => self.guest_attach(volume, host, force),
             Scheduled::CloseDisplaced { volume, client } => self.close_displaced_client(volume, client),
             Scheduled::Metad(event) => self.handle_metad_event(event),
+            Scheduled::Ageing => self.ageing_step(),
             Scheduled::Operator => self.operator_step(),
             Scheduled::OfflineOp { volume } => self.offline_op_step(volume),
             Scheduled::Migration { volume } => self.migration_step(volume),
@@ -397,12 +405,20 @@ impl World {
         let turn = matches!(input, Input::Event(Event::IterationEnd));
         let mut sent = None;
         match input {
-            Input::Event(e) => node.handle(local, e),
+            Input::Event(e) => {
+                let headline = Headline::of(&e);
+                let ((), work) = Work::measure(|| node.handle(local, e));
+                self.check_budget(work, || format!("n{} <- {headline}", host + 1));
+            }
             Input::Bytes { link, bytes, from } => {
-                node.receive(local, link, &bytes);
+                let ((), work) = Work::measure(|| node.receive(local, link, &bytes));
+                self.check_budget(work, || {
+                    format!("n{} <- frames{:.200}", host + 1, describe::frames(&bytes))
+                });
                 sent = Some((from, bytes));
             }
         }
+        let machine = &mut self.hosts[host];
         if !turn && !machine.iteration_pending {
             machine.iteration_pending = true;
             let after = Span(machine.rng.below(self.scenario.iteration_max.0 + 1));
@@ -479,7 +495,10 @@ impl World {
                 return;
             }
             let Some(node) = machine.node.as_mut() else { return };
-            let Some(effect) = node.poll(machine.clock.local(self.now)) else { break };
+            let (effect, work) = Work::measure(|| node.poll(machine.clock.local(self.now)));
+            self.check_budget(work, || format!("n{} <- an event from one shard to another", host + 1));
+            let Some(effect) = effect else { break };
+            let machine = &mut self.hosts[host];
             machine.idle_wakes.1 = 0;
             let pending_failure = machine.pending_failure.as_mut().map(|(left, end)| {
                 *left = left.saturating_sub(1);
@@ -515,12 +534,14 @@ impl World {
             return; // As in blockd, the iteration ends before the timer is set.
         }
         let Some(node) = machine.node.as_ref() else { return };
-        let at = machine.clock.global(node.next_wake()).max(self.now);
+        let (wake, work) = Work::measure(|| node.next_wake());
+        let at = machine.clock.global(wake).max(self.now);
         if at < machine.wake {
             machine.wake = at;
             let run_id = machine.run_id;
             self.queue.push(at, Scheduled::Wake { host, run_id, at });
         }
+        self.check_budget(work, || format!("the search for the next timer of n{}", host + 1));
     }
 
     fn wake(&mut self, host: HostIndex, run_id: u64, at: Time) {

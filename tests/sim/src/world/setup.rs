@@ -10,7 +10,7 @@ use proto::limits::LEASE_EXPIRY_WAIT;
 use proto::{Span, Time};
 use store::FormatParams;
 
-/// The volumes must be ready by this time.
+/// The volumes must be ready and aged by this time.
 const SETUP_DEADLINE: Time = Time(START.0 + Span::secs(60).0);
 
 impl World {
@@ -83,7 +83,9 @@ impl World {
             Phase::Setup => self.create_volumes(),
             Phase::Faults if self.script.is_running() => {}
             Phase::Faults if self.all_issued() && self.faults_left == 0 => self.end_all_faults(),
-            Phase::Faults if self.now.0 > self.scenario.duration.0 * 3 => self.end_all_faults(),
+            Phase::Faults if self.now.0 > self.ageing.duration.0 + self.scenario.duration.0 * 3 => {
+                self.end_all_faults()
+            }
             _ => {}
         }
     }
@@ -106,7 +108,7 @@ impl World {
     }
 
     /// Returns the host on which a volume's guest must start, if the scenario cares.
-    fn first_host(&self, volume: usize) -> Option<HostIndex> {
+    pub fn first_host(&self, volume: usize) -> Option<HostIndex> {
         let wanted = self.scenario.guest_has_replica?;
         let holders = self.replica_hosts(volume);
         (0..self.hosts.len()).find(|host| holders.contains(host) == wanted)
@@ -132,7 +134,8 @@ impl World {
         // A node announces a mounted drive by closing its links, and LOAD is about the effects of load alone.
         let surge = self.scenario.surge();
         let all_mounted = self.metad.state.drives().values().all(|drive| !drive.mounts.is_empty());
-        if (all_mounted || surge == Span(0)) && self.volumes.iter().all(|v| self.metad.ready(&v.name)) {
+        let are_ready = self.volumes.iter().all(|v| self.metad.ready(&v.name));
+        if (all_mounted || surge == Span(0)) && are_ready && self.age() {
             self.trace.note(self.now, || "the volumes are ready".into());
             self.phase = Phase::Faults;
             self.surge_until = self.now + surge;

@@ -78,7 +78,8 @@ impl Chunks {
     pub fn bytes(&self) -> usize {
         self.pages.iter().map(|p| p.bytes.len()).sum()
     }
-    pub(crate) fn row(&self, page: u32) -> Option<Arc<[u8]>> {
+    /// Returns the encoded page, or `None` if it does not exist.
+    pub fn row(&self, page: u32) -> Option<Arc<[u8]>> {
         self.pages.get(page as usize).map(|p| p.bytes.clone())
     }
 

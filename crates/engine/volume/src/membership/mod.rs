@@ -185,6 +185,12 @@ impl Membership {
         } else {
             self.degraded.remove(&index);
         }
+        if Bug::RescanPerChunk.fires() {
+            let degraded = self
+                .iter()
+                .filter(|(_, chunk)| chunk.has(MemberState::Stale) || chunk.has(MemberState::Leaving));
+            self.degraded = degraded.map(|(index, _)| index).collect();
+        }
         replaced
     }
 

@@ -5,6 +5,7 @@ use crate::cluster::metad::{HostCall, MetadEvent, Requester, Stream};
 use crate::cluster::net::{HostIndex, index_of, node_of};
 use crate::counts::{Fault, Operator};
 use crate::faults::FaultStep;
+use crate::world::describe::Headline;
 use crate::world::{Scheduled, World};
 use leader::service::{Service, ServiceEffect, ServiceEvent};
 use leader::{Proposal, Token};
@@ -12,6 +13,7 @@ use meta::{Command, MetaState, Op, Response};
 use node::Event;
 use prost::Message;
 use proto::control::{MetaRequest, MetaResponse, WatchUpdate};
+use proto::work::Work;
 use proto::{LogIndex, NodeId, ProcessNumber, RequestId, Span, Time};
 use std::collections::BTreeSet;
 
@@ -107,7 +109,7 @@ impl World {
     }
 
     /// Passes an event to the leader's state machine and performs the resulting effects.
-    fn serve(&mut self, event: ServiceEvent) {
+    pub fn serve(&mut self, event: ServiceEvent) {
         let now = self.now;
         let quiet =
             matches!(&event, ServiceEvent::Wake | ServiceEvent::StateChanged | ServiceEvent::Clock { .. })
@@ -117,7 +119,9 @@ impl World {
         }
         let wall_ms = self.wall_clock_ms();
         let metad = &mut self.metad;
-        metad.service.handle(now, wall_ms, &metad.state, event);
+        let headline = Headline::of(&event);
+        let ((), work) = Work::measure(|| metad.service.handle(now, wall_ms, &metad.state, event));
+        self.check_budget(work, || format!("the leader <- {headline}"));
         while let Some(effect) = self.metad.service.poll() {
             self.metad_effect(effect);
         }
@@ -191,7 +195,6 @@ impl World {
         command: &Command,
         duplicate: bool,
     ) {
-        let now = self.now;
         if term < self.metad.first_term {
             return;
         }
@@ -220,11 +223,7 @@ impl World {
         let before = tied(&metad.state);
         // A mount report that was refused because the drive was not registered yet may succeed when repeated.
         let first = matches!(&command.op, Op::DriveMounted { drive, .. } if metad.state.drives().get(drive).is_some_and(|d| d.mounts.is_empty()));
-        let outcome = metad.state.apply(index, command);
-        self.trace.step(now, 8, index.0, || {
-            let suffix = if duplicate { " again" } else { "" };
-            format!("metad {index}: applies{suffix} {:?} => {:?}", command.op, outcome.response)
-        });
+        let outcome = self.apply(command, duplicate);
         // A duplicate counts as the first application if the original was lost with its leader.
         let twice = !self.metad.applied_proposals.insert(proposal_id) && duplicate;
         // A repeated assignment is exempt, because it is only cancelled again and decides nothing.
@@ -259,6 +258,18 @@ impl World {
         self.serve(ServiceEvent::StateChanged);
     }
 
+    /// Applies the command with the newest log index.
+    fn apply(&mut self, command: &Command, duplicate: bool) -> meta::Outcome {
+        let index = self.metad.index;
+        let (outcome, work) = Work::measure(|| self.metad.state.apply(index, command));
+        self.trace.step(self.now, 8, index.0, || {
+            let suffix = if duplicate { " again" } else { "" };
+            format!("metad {index}: applies{suffix} {:?} => {:?}", command.op, outcome.response)
+        });
+        self.check_budget(work, || format!("the command {}", Headline::of(&command.op)));
+        outcome
+    }
+
     /// Counts the operator's commands that took effect, and checks a finished move.
     fn note_outcome(&mut self, op: &Op, outcome: &meta::Outcome) {
         match op {
@@ -267,7 +278,7 @@ impl World {
                 self.counts.operator(Operator::Evicted)
             }
             Op::HistoryRecord { heads, .. } if outcome.response == Response::Internal(true) => {
-                self.points_begun(heads.len())
+                self.points_begun(heads)
             }
             Op::Place { branch, items, .. } if outcome.response == Response::Internal(true) => {
                 self.replicas_placed(*branch, items)
@@ -291,7 +302,7 @@ impl World {
     fn configurations_changed(&mut self) {
         for v in 0..self.volumes.len() {
             let Some(branch) = self.branch_of(v) else { continue };
-            for (chunk, c) in self.metad.configurations(branch) {
+            for (chunk, c) in self.metad.take_changed_pages(branch) {
                 let old = self.metad.seen.get(&(branch, chunk)).cloned();
                 let old = old.as_ref();
                 if old.is_some_and(|o| o.number == c.number) {

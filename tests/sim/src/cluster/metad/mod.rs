@@ -15,6 +15,7 @@ use meta::{Command, MetaState, Op, Response};
 use proto::control::{MetaRequest, MetaResponse, WatchUpdate};
 use proto::{BranchId, ChunkIndex, ClusterId, Configuration, Epoch, LogIndex, Span, Time};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 /// A scheduled event at metad, or a message in transit to or from it.
 #[derive(Debug)]
@@ -127,7 +128,9 @@ pub struct Metad {
     applied_proposals: BTreeSet<u64>,
     /// The chunk configurations as last reported to the damage tracker.
     seen: BTreeMap<(BranchId, ChunkIndex), Configuration>,
-    check_calls: u64,
+    /// The encoded pages of those configurations.
+    seen_pages: BTreeMap<(BranchId, u32), Arc<[u8]>>,
+    check_calls: u32,
     checked: LogIndex,
 }
 
@@ -177,6 +180,7 @@ impl Metad {
             last_proposal_id: 0,
             applied_proposals: BTreeSet::new(),
             seen: BTreeMap::new(),
+            seen_pages: BTreeMap::new(),
             check_calls: 0,
             checked: LogIndex(0),
         }
@@ -201,6 +205,28 @@ impl Metad {
     }
     pub fn configurations(&self, branch: BranchId) -> Vec<(ChunkIndex, Configuration)> {
         self.state_for(branch).chunks(branch).map(|c| c.iter().collect()).unwrap_or_default()
+    }
+    /// Returns the first page of configurations, which includes all chunks that a guest uses.
+    pub fn used_configurations(&self, branch: BranchId) -> Vec<(ChunkIndex, Configuration)> {
+        self.state_for(branch).chunks(branch).map(|chunks| chunks.page(0)).unwrap_or_default()
+    }
+    /// Returns the first page of configurations, and of a large volume another page for each periodic check.
+    pub fn sampled_configurations(&self, branch: BranchId) -> Vec<(ChunkIndex, Configuration)> {
+        let Some(chunks) = self.state_for(branch).chunks(branch) else { return Vec::new() };
+        let other = self.check_calls % chunks.pages().max(1);
+        BTreeSet::from([0, other]).into_iter().flat_map(|page| chunks.page(page)).collect()
+    }
+    /// Returns the configurations in the pages that have changed since the previous call.
+    fn take_changed_pages(&mut self, branch: BranchId) -> Vec<(ChunkIndex, Configuration)> {
+        let Some(chunks) = self.state_for(branch).chunks(branch).cloned() else { return Vec::new() };
+        let mut changed = Vec::new();
+        for page in 0..chunks.pages() {
+            let row = chunks.row(page).expect("the page exists");
+            if self.seen_pages.insert((branch, page), row.clone()) != Some(row) {
+                changed.extend(chunks.page(page));
+            }
+        }
+        changed
     }
     pub fn configuration(&self, branch: BranchId, chunk: ChunkIndex) -> Option<Configuration> {
         self.state_for(branch).configuration(branch, chunk)

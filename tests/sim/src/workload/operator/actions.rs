@@ -21,7 +21,7 @@ const VOLUMES_MAX: usize = 5;
 const VOLUMES_MIN: usize = 2;
 
 impl World {
-    /// Returns metad's snapshots of the guests' volumes.
+    /// Returns metad's snapshots of the guests' volumes, as far as the checks know them.
     pub fn snapshot_rows(&self) -> Vec<SnapshotRow> {
         let row = |((branch, generation), s): (&(BranchId, Generation), &meta::Snapshot)| {
             Some(SnapshotRow {
@@ -38,7 +38,8 @@ impl World {
             let all = (*b, Generation(0))..=(*b, Generation(u32::MAX));
             self.metad.state_for(*b).snapshots().range(all)
         };
-        self.metad.state.branches().keys().flat_map(of).filter_map(row).collect()
+        let all = self.metad.state.branches().keys().flat_map(of);
+        all.filter(|(view, _)| self.is_checked_view(**view)).filter_map(row).collect()
     }
     /// Returns the snapshots that an operator can see.
     pub fn visible_rows(&self) -> Vec<SnapshotRow> {
