@@ -14,6 +14,7 @@
 //! | `faults` | fault injection, and the record of which data losses the faults excuse |
 //! | `properties` | the checks, one file per property |
 //! | `directed` | a small scenario for each seeded bug, which proves that the checks detect a broken rule |
+//! | `costs` | counts what each operation costs, by size, data, history and number of volumes |
 //! | `schedules` | a second world without data, which runs policies and lifecycle rules for days |
 //!
 //! Adding, removing or reordering an RNG draw changes the run of every seed. `sim --fingerprints` shows whether a
@@ -22,6 +23,7 @@
 #![warn(missing_docs)]
 
 mod cluster;
+pub mod costs;
 pub mod counts;
 mod directed;
 mod faults;

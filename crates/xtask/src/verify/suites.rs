@@ -325,6 +325,8 @@ fn simulate() -> Result<()> {
         println!("cargo xtask sim {args}");
         binaries::simulator(false)?.words(&args).run_attached()?;
     }
+    println!("cargo xtask sim --costs");
+    binaries::simulator(false)?.words("--costs").run_attached()?;
     Ok(())
 }
 

@@ -1,6 +1,7 @@
 //! The command line and its modes: a batch of seeds, a single seed, fingerprints, and the seeded bugs.
 
 mod bugs;
+mod costs;
 mod schedules;
 
 use clap::{Parser, ValueEnum};
@@ -101,6 +102,9 @@ pub struct Cli {
     /// Run days of schedules, retention and lifecycle rules instead, with wrong clocks and metadata restores
     #[arg(long, conflicts_with_all = ["fingerprints", "bugs_mode", "bug", "scenario", "nodes", "focus", "shards", "watch"])]
     schedules: bool,
+    /// Print the cost of each operation instead, and check how it grows. --seed selects one of the 12 clusters
+    #[arg(long, conflicts_with_all = ["schedules", "seeds", "from", "fingerprints", "bugs_mode", "bug", "scenario", "nodes", "focus", "shards", "watch"])]
+    costs: bool,
     /// Print every step
     #[arg(long)]
     steps: bool,
@@ -120,6 +124,7 @@ impl Cli {
     pub fn run(&self) -> ExitCode {
         sim::run::catch_assertions();
         let passed = match (self.bugs_mode, self.seed) {
+            _ if self.costs => self.run_costs(),
             _ if self.schedules => self.run_schedules(),
             (None, Some(seed)) => self.run_one(seed),
             (None, None) if self.fingerprints => self.fingerprints(),

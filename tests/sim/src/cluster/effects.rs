@@ -23,6 +23,7 @@ impl World {
             self.select_write_fault(host, *handle as usize, *io, op);
         }
         self.check_load(host, &effect);
+        self.count_effect(&effect);
         let now = self.now;
         let machine = &mut self.hosts[host];
         let run_id = machine.run_id;

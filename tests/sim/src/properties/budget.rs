@@ -5,7 +5,8 @@
 //! reaches all of them.
 
 use crate::counts::Property;
-use crate::world::World;
+use crate::world::{Phase, World, describe};
+use node::Effect;
 use proto::work::{Unit, Work};
 
 /// The most units in one step. An optimized program needs a few milliseconds for them.
@@ -14,7 +15,12 @@ pub const BUDGET: u64 = 50_000;
 /// The work of the state machines, without that of the simulator's checks.
 #[derive(Debug, Default)]
 pub struct Spent {
+    /// The units of all steps.
     pub total: u64,
+    /// The frames between nodes and the requests to metad, in [`Phase::Measuring`].
+    pub messages: u64,
+    /// The reads, writes, flushes and discards of all drives, in [`Phase::Measuring`].
+    pub drive_ios: u64,
     /// The units of the most expensive step.
     pub peak: u64,
     /// The description of that step.
@@ -22,6 +28,21 @@ pub struct Spent {
 }
 
 impl World {
+    /// Counts the messages or the I/O of a node's effect.
+    pub fn count_effect(&mut self, effect: &Effect) {
+        let spent = &mut self.properties.spent;
+        match effect {
+            // Decoding every frame twice would slow down ordinary seeds.
+            _ if self.phase != Phase::Measuring => {}
+            Effect::Send { bytes, .. } => {
+                spent.messages += describe::messages(&bytes.clone().into_vec()).count() as u64
+            }
+            Effect::Meta { .. } => spent.messages += 1,
+            Effect::Io { .. } => spent.drive_ios += 1,
+            _ => {}
+        }
+    }
+
     /// Checks the work of one step, which `describe` names.
     pub fn check_budget(&mut self, work: Work, describe: impl FnOnce() -> String) {
         self.counts.checked(Property::Budget, 1);

@@ -54,6 +54,9 @@ impl World {
 
     /// Runs the periodic checks, advances the phase and schedules the next round.
     pub fn periodic_check(&mut self) {
+        if self.phase == Phase::Measuring {
+            return;
+        }
         for volume in 0..self.volumes.len() {
             self.observe_new_session(volume);
             self.check_older_leases(volume);
@@ -75,7 +78,7 @@ impl World {
             }
             Phase::FinalRead { until } => self.check_final_read(until),
             Phase::Setup | Phase::Faults => self.next_phase(),
-            Phase::Done => {}
+            Phase::Done | Phase::Measuring => {}
         }
         self.schedule(CHECK_INTERVAL, Scheduled::PeriodicCheck);
     }

@@ -57,14 +57,19 @@ pub fn event(e: &Event) -> String {
     }
 }
 
-/// Describes the complete frames in `bytes`, up to the first partial one.
-pub fn frames(mut bytes: &[u8]) -> String {
-    /// The maximum number of characters shown per frame.
-    const CHARS_MAX: usize = 400;
+/// Decodes the complete frames in `bytes`, up to the first partial one.
+pub fn messages(mut bytes: &[u8]) -> impl Iterator<Item = Message> {
     let mut deframer = Deframer::new();
     deframer.end_handshake(PROTOCOL_VERSION, crate::cluster::metad::CLUSTER);
+    std::iter::from_fn(move || deframer.next(&mut bytes).ok()?)
+}
+
+/// Describes the [`messages`] in `bytes`.
+pub fn frames(bytes: &[u8]) -> String {
+    /// The maximum number of characters shown per frame.
+    const CHARS_MAX: usize = 400;
     let mut all = String::new();
-    while let Ok(Some(message)) = deframer.next(&mut bytes) {
+    for message in messages(bytes) {
         let text = match message {
             Message::Request(f) => {
                 let Scope { drive, branch, chunk, .. } = f.scope;

@@ -164,6 +164,8 @@ pub enum Phase {
         until: Time,
     },
     Done,
+    /// Follows the setup if `costs` drives the cluster. There are no random requests, faults or periodic checks.
+    Measuring,
 }
 
 /// The property violation that ended a run.
@@ -278,22 +280,26 @@ impl World {
     /// Handles events until the run is complete or a property is violated.
     pub fn run(&mut self) {
         while self.phase != Phase::Done && self.failure.is_none() {
-            let Some((at, event)) = self.queue.pop() else {
-                return self.fail("LIVE", "the event queue ran empty".into());
-            };
-            debug_assert!(at >= self.now, "virtual time must not go backwards");
-            self.events_this_instant = if at == self.now { self.events_this_instant + 1 } else { 0 };
-            if self.events_this_instant > EVENTS_PER_INSTANT_MAX {
-                return self.fail("LIVE", format!("livelock: virtual time does not advance at {event:?}"));
-            }
-            self.now = at;
-            self.dispatch(event);
-            self.observe_switch();
+            self.handle_next_event();
         }
         self.counts.checked(Property::Lin, self.checker.counts.linearizable);
         self.counts.checked(Property::Eio, self.checker.counts.errors_forbidden);
         self.counts.checked(Property::Clones, self.checker.counts.initial_values);
         self.counts.checked(Property::Flush, self.checker.counts.flush + self.checker.counts.flushes);
+    }
+
+    pub fn handle_next_event(&mut self) {
+        let Some((at, event)) = self.queue.pop() else {
+            return self.fail("LIVE", "the event queue ran empty".into());
+        };
+        debug_assert!(at >= self.now, "virtual time must not go backwards");
+        self.events_this_instant = if at == self.now { self.events_this_instant + 1 } else { 0 };
+        if self.events_this_instant > EVENTS_PER_INSTANT_MAX {
+            return self.fail("LIVE", format!("livelock: virtual time does not advance at {event:?}"));
+        }
+        self.now = at;
+        self.dispatch(event);
+        self.observe_switch();
     }
 
     /// Records a property violation. Only the first one is kept.
