@@ -234,7 +234,6 @@ pub(crate) fn drives_to_flush(cx: &Context, chunks: Option<&[ChunkIndex]>) -> im
 /// writes it lost.
 pub(crate) fn flushes_are_ignored(cx: &Context, drive: DriveIx) -> bool {
     cx.is_serving()
-        && cx.peers[drive].in_doubt
-        && cx.members.in_sync_on(drive).any(|(_, replica)| cx.peers.is_in_doubt(replica))
+        && cx.members.census().has_in_doubt(&cx.peers, drive)
         && !Bug::DoubtRaisesWatermark.fires()
 }

@@ -184,7 +184,9 @@ impl WriteWindow {
 
     /// Whether a chunk has writes in flight but fewer than `min_in_sync` replicas.
     pub fn waits_for_replicas(&self, cx: &Context) -> bool {
-        cx.members.degraded().iter().any(|&chunk| self.has_live(chunk) && cx.is_below_minimum(chunk))
+        let degraded = cx.members.degraded();
+        let waits = |chunk: ChunkIndex| cx.is_below_minimum(chunk) && degraded.contains(&chunk);
+        !degraded.is_empty() && self.iter().any(|(_, write)| write.live && waits(write.chunk()))
     }
 
     pub fn has_live(&self, chunk: ChunkIndex) -> bool {

@@ -147,10 +147,13 @@ impl Chunk {
         self.select(slots, is_first_on_node).len()
     }
 
-    /// Whether `copies` nodes hold an in-sync replica that is not leaving.
+    /// The number of nodes that hold an in-sync replica that is not leaving.
+    pub fn staying_copies(&self) -> u32 {
+        self.node_count(self.in_state(MemberState::InSync).map(|replica| replica.slot).collect())
+    }
+
     pub fn is_fully_replicated(&self, copies: u8) -> bool {
-        let staying = self.in_state(MemberState::InSync).map(|replica| replica.slot).collect();
-        self.node_count(staying) >= u32::from(copies)
+        self.staying_copies() >= u32::from(copies)
     }
 
     /// The stale replicas that would add a copy if resynced: their node has no in-sync replica that stays.

@@ -370,7 +370,7 @@ impl FailureDetector {
     pub fn is_suspect(&self, cx: &Context, drive: DriveIx) -> bool {
         cx.members.is_required(drive)
             && (self.drive_cause(cx, drive).is_some()
-                || cx.peers[drive].in_doubt
+                || cx.members.census().has_in_doubt(&cx.peers, drive)
                 || self.skips_grace(cx, drive))
     }
 
@@ -508,11 +508,7 @@ fn others_suffice(cx: &Context, recovery: &Recovery, chunk: &Chunk, slot: Slot) 
 
 /// Whether each chunk on the drive has `min_in_sync` replicas elsewhere. If not, an early drop only prolongs the pause.
 fn can_spare(cx: &Context, drive: DriveIx) -> bool {
-    cx.members.chunks_on(drive).iter().all(|&index| {
-        let chunk = &cx.members[index];
-        let others = chunk.select(chunk.intersection, |replica| replica.drive != drive);
-        chunk.node_count(others) >= u32::from(cx.attached.settings.min_in_sync)
-    })
+    cx.members.census().has_copies_elsewhere(drive, cx.attached.settings.min_in_sync)
 }
 
 /// An overdue replica is no witness, because the session itself may be the one that is cut off.

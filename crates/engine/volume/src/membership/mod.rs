@@ -13,12 +13,14 @@
 //!
 //! [`peers`] tracks connections and drive states, and [`failure_detector`] decides when to drop a replica.
 
+mod census;
 pub(crate) mod chunk;
 pub(crate) mod failure_detector;
 pub(crate) mod peers;
 
 use crate::index::{DriveIx, Key, Slot, SlotSet, Table};
 use crate::rpc::{Token, backoff};
+use census::Census;
 use chunk::{Chunk, Proposal, Replica};
 use peers::Peers;
 use proto::bugs::Bug;
@@ -58,6 +60,7 @@ struct DriveReplicas {
 pub(crate) struct Membership {
     chunks: Vec<Chunk>,
     drives: Table<DriveIx, DriveReplicas>,
+    census: Census,
     /// Chunks with a stale or leaving member.
     degraded: BTreeSet<ChunkIndex>,
     /// The same chunks, by their number of in-sync copies. No set is empty.
@@ -112,8 +115,8 @@ impl Membership {
         &self.degraded_by_copies
     }
 
-    pub fn with_stale_replica(&self) -> impl Iterator<Item = ChunkIndex> {
-        self.degraded.iter().copied().filter(|&chunk| self[chunk].has(MemberState::Stale))
+    pub fn census(&self) -> &Census {
+        &self.census
     }
 
     pub fn undecided(&self) -> &BTreeSet<ChunkIndex> {
@@ -146,13 +149,7 @@ impl Membership {
     /// Whether a degraded chunk has a leaving replica to remove, or a replica to resync on an `available`
     /// drive.
     pub fn can_heal(&self, copies: u8, available: impl Fn(DriveIx) -> bool) -> bool {
-        self.degraded.iter().map(|&chunk| &self[chunk]).any(|chunk| {
-            if chunk.is_fully_replicated(copies) {
-                chunk.has(MemberState::Leaving)
-            } else {
-                chunk.resync_candidates().any(|replica| available(replica.drive))
-            }
-        })
+        self.census.has_surplus(copies) || self.census.can_resync(copies, available)
     }
 
     /// Installs a configuration that metad has committed, which decides the chunk's proposal. `index` may be
@@ -169,7 +166,9 @@ impl Membership {
             self.drives[replica.drive].chunks.remove(&index);
             self.drives[replica.drive].required -= u32::from(chunk.required.contains(replica.slot));
         }
+        self.census.remove(chunk);
         let replaced = chunk.adopt(new, peers, now);
+        self.census.add(chunk);
         (chunk.required, chunk.proposal) = (SlotSet::EMPTY, None);
         for replica in chunk.members() {
             self.drives[replica.drive].chunks.insert(index);
@@ -204,7 +203,12 @@ impl Membership {
             Some(&latest) if Bug::ForgetStale.fires_if(|| !latest.is_superset(chunk.in_sync)) => latest,
             _ => proposed.iter().fold(chunk.in_sync, |all, &set| all | set),
         };
-        chunk.intersection = proposed.iter().fold(chunk.in_sync, |all, &set| all & set);
+        let intersection = proposed.iter().fold(chunk.in_sync, |all, &set| all & set);
+        if intersection != chunk.intersection {
+            self.census.remove(chunk);
+            chunk.intersection = intersection;
+            self.census.add(chunk);
+        }
         let before = std::mem::replace(&mut chunk.required, union | also_required);
         chunk.fanout = chunk.required | also_sent;
         for added in chunk.replicas(chunk.required - before) {
@@ -356,8 +360,10 @@ impl Membership {
     /// Clears a replica's marks after its promotion. `episode` is the episode of doubt in which its resync
     /// began.
     pub fn mark_resynced(&mut self, chunk: ChunkIndex, slot: Slot, episode: u64) {
+        self.census.remove(&self.chunks[chunk.get()]);
         let replica = &mut self.chunks[chunk.get()][slot];
         (replica.deficient, replica.lost_durable, replica.resynced_episode) = (false, false, episode);
+        self.census.add(&self.chunks[chunk.get()]);
     }
 
     /// Records that a comparison found the replica to be current.

@@ -274,7 +274,10 @@ fn clear_marks(cx: &mut Context) {
         let is_compared = |&chunk: &ChunkIndex| {
             cx.members[chunk].in_sync_on(drive).is_some_and(|replica| !cx.peers.is_uncompared(replica))
         };
-        let due = cx.peers[drive].uncompared && !chunks.is_empty() && chunks.iter().all(is_compared);
+        let due = cx.peers[drive].uncompared
+            && !chunks.is_empty()
+            && !cx.members.census().has_stale(drive)
+            && chunks.iter().all(is_compared);
         let sent = || cx.rpc.is_pending(drive, |purpose| matches!(purpose, Purpose::MarkCompared));
         if due && cx.peers.is_reachable(drive) && !sent() {
             cx.call_drive(drive, Purpose::MarkCompared, Request::MarkCompared);

@@ -579,9 +579,8 @@ impl Resync {
     pub fn bytes_left(&self, cx: &Context) -> u64 {
         let chunk_bytes = cx.geometry.chunk_bytes().min(cx.geometry.size);
         let waiting =
-            cx.members.with_stale_replica().filter(|chunk| !self.attempts.contains_key(chunk)).count();
-        waiting as u64 * chunk_bytes
-            + self.attempts().map(|a| a.bytes_left.unwrap_or(chunk_bytes)).sum::<u64>()
+            u64::from(cx.members.census().chunks_with_stale()).saturating_sub(self.attempts.len() as u64);
+        waiting * chunk_bytes + self.attempts().map(|a| a.bytes_left.unwrap_or(chunk_bytes)).sum::<u64>()
     }
 }
 
@@ -593,11 +592,9 @@ fn is_starved(cx: &Context, window: &WriteWindow, chunk: ChunkIndex, drive: Driv
 /// Clears a drive's in-doubt flag once all its replicas have been resynced. A chunk that is still being created has no
 /// writes to lose, and needs no resync.
 pub(crate) fn end_doubt_if_resynced(cx: &mut Context, drive: DriveIx) {
-    let resynced = |&chunk: &ChunkIndex| {
-        let chunk = &cx.members[chunk];
-        !chunk.is_created() || chunk.in_sync_on(drive).is_some_and(|r| !cx.peers.is_in_doubt(r))
-    };
-    if cx.peers[drive].in_doubt && cx.is_serving() && cx.members.chunks_on(drive).iter().all(resynced) {
+    let census = cx.members.census();
+    let all_resynced = !census.has_stale(drive) && !census.has_in_doubt(&cx.peers, drive);
+    if cx.peers[drive].in_doubt && cx.is_serving() && all_resynced {
         cx.call_drive(drive, Purpose::EndDoubt, Request::ClearDoubt);
     }
 }

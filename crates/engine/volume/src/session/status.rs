@@ -93,7 +93,7 @@ impl Session {
             resync_left: self.resync.bytes_left(cx),
             resync_moved: self.resync.bytes_moved(),
             resync_rate: self.resync.rate(),
-            degraded_chunks: u32::try_from(cx.members.with_stale_replica().count()).unwrap_or(u32::MAX),
+            degraded_chunks: cx.members.census().chunks_with_stale(),
             waiting: self.wait_reasons().next().map(|reason| reason.code().to_string()),
             job: self.jobs.status(cx, self.parents.as_ref()),
             size: cx.geometry.size,

@@ -1,0 +1,127 @@
+//! Counts of the chunks' replica sets, which answer questions about a whole volume without a scan.
+//!
+//! The session asks these questions on every event or tick, and a volume has up to a million chunks.
+//! [`Membership`](super::Membership) removes a chunk from the census before it changes the chunk, and adds it again
+//! afterwards.
+
+use super::chunk::Chunk;
+use super::peers::Peers;
+use crate::index::{DriveIx, SlotSet, Table};
+use proto::MemberState;
+use proto::limits::MEMBERS_MAX;
+use std::collections::BTreeMap;
+
+/// Numbers of chunks, indexed by a number of copies.
+#[derive(Clone, PartialEq, Debug, Default)]
+struct ByCopies([i32; MEMBERS_MAX + 1]);
+
+impl ByCopies {
+    fn any_below(&self, copies: u8) -> bool {
+        self.0.iter().take(copies.into()).any(|&chunks| chunks > 0)
+    }
+
+    fn any_at_least(&self, copies: u8) -> bool {
+        self.0.iter().skip(copies.into()).any(|&chunks| chunks > 0)
+    }
+}
+
+#[derive(Clone, PartialEq, Debug, Default)]
+struct DriveCensus {
+    stale: i32,
+    /// The replicas that a resync would turn into another copy, by their chunk's staying copies.
+    candidates: ByCopies,
+    /// All replicas, by the copies that their chunk certainly has on other drives.
+    elsewhere: ByCopies,
+    /// The in-sync replicas, by the episode of doubt that their last resync resolved. No count is zero.
+    in_sync: BTreeMap<u64, i32>,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Census {
+    drives: Table<DriveIx, DriveCensus>,
+    with_stale: i32,
+    /// The chunks with a leaving replica, by their staying copies.
+    with_leaving: ByCopies,
+}
+
+impl Census {
+    pub(super) fn add(&mut self, chunk: &Chunk) {
+        self.count(chunk, 1);
+    }
+
+    pub(super) fn remove(&mut self, chunk: &Chunk) {
+        self.count(chunk, -1);
+    }
+
+    fn count(&mut self, chunk: &Chunk, change: i32) {
+        let staying = chunk.staying_copies() as usize;
+        if chunk.has(MemberState::Stale) {
+            self.with_stale += change;
+        }
+        if chunk.has(MemberState::Leaving) {
+            self.with_leaving.0[staying] += change;
+        }
+        for replica in chunk.resync_candidates() {
+            self.drives[replica.drive].candidates.0[staying] += change;
+        }
+        for replica in chunk.members() {
+            let drive = &mut self.drives[replica.drive];
+            let elsewhere = chunk.node_count(chunk.intersection - SlotSet::of(replica.slot));
+            drive.elsewhere.0[elsewhere as usize] += change;
+            if chunk.in_sync.contains(replica.slot) {
+                let replicas = drive.in_sync.entry(replica.resynced_episode).or_default();
+                *replicas += change;
+                if *replicas == 0 {
+                    drive.in_sync.remove(&replica.resynced_episode);
+                }
+            } else if chunk.is_created() {
+                drive.stale += change;
+            }
+        }
+    }
+
+    /// The number of chunks that have a stale replica.
+    pub fn chunks_with_stale(&self) -> u32 {
+        self.with_stale.unsigned_abs()
+    }
+
+    pub fn has_stale(&self, drive: DriveIx) -> bool {
+        self.drives[drive].stale > 0
+    }
+
+    /// Whether the drive has an in-sync replica that is in doubt.
+    pub fn has_in_doubt(&self, peers: &Peers, drive: DriveIx) -> bool {
+        peers[drive].in_doubt
+            && self.drives[drive].in_sync.keys().any(|&episode| episode != peers[drive].doubt_episode)
+    }
+
+    /// Whether each chunk on the drive certainly has `copies` copies on other drives.
+    pub fn has_copies_elsewhere(&self, drive: DriveIx, copies: u8) -> bool {
+        !self.drives[drive].elsewhere.any_below(copies)
+    }
+
+    /// Whether a chunk with fewer than `copies` copies has a replica to resync on an `available` drive.
+    pub fn can_resync(&self, copies: u8, available: impl Fn(DriveIx) -> bool) -> bool {
+        self.with_stale > 0
+            && self
+                .drives
+                .keys()
+                .any(|drive| self.drives[drive].candidates.any_below(copies) && available(drive))
+    }
+
+    /// Whether a chunk has a leaving replica besides `copies` copies that stay.
+    pub fn has_surplus(&self, copies: u8) -> bool {
+        self.with_leaving.any_at_least(copies)
+    }
+
+    /// Asserts that the counts describe `chunks`.
+    pub(super) fn check(&self, chunks: &[Chunk]) {
+        let mut expected = Census::default();
+        chunks.iter().for_each(|chunk| expected.add(chunk));
+        assert_eq!(self.with_stale, expected.with_stale);
+        assert_eq!(self.with_leaving, expected.with_leaving);
+        for drive in self.drives.keys() {
+            assert_eq!(self.drives[drive], expected.drives[drive]);
+        }
+    }
+}
