@@ -329,6 +329,13 @@ impl Context {
         }
     }
 
+    /// Announces the next batch of the configurations that the session has inherited.
+    pub fn announce_inherited(&mut self) {
+        for chunk in self.members.take_announcements() {
+            self.announce_configuration(chunk);
+        }
+    }
+
     /// Sends the chunk's configuration to a replica, unless it was already sent on the current connection.
     pub fn send_configuration(&mut self, chunk: ChunkIndex, slot: Slot) {
         let connection = self.peers.node_of(self.members[chunk][slot].drive).connection;

@@ -13,8 +13,8 @@
 //! extended by the delay of the link. If the links report that a node is *gone*, a session with work to do skips the
 //! timeouts, but needs the same evidence.
 
-use super::Change;
 use super::chunk::{Chunk, Replica};
+use super::{Change, METAD_BATCH};
 use crate::context::{Context, Phase};
 use crate::index::{DriveIx, NodeIx, Slot, SlotSet, Table};
 use crate::io::window::WriteWindow;
@@ -26,7 +26,7 @@ use proto::control::ChangeCause;
 use proto::limits::{LEASE_EXPIRY_WAIT, RECONNECT_GRACE, RESPONSE_TIMEOUT, TIE_BREAK_AFTER};
 use proto::message::Request;
 use proto::{ChunkIndex, DriveId, List, MemberState, NodeId, Span, Time};
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 /// How long a node may be disconnected during recovery, when connections are still being established.
 const RECOVERY_GRACE: Span = Span::secs(1);
@@ -86,6 +86,17 @@ pub(crate) struct Timeouts {
     pub calls: Vec<Token>,
 }
 
+/// A pass over the chunks that have a suspect replica. In a large volume, it takes several rounds of suspicion.
+#[derive(Clone, Debug, Default)]
+struct Sweep {
+    /// Where the next round continues, or `None` if the pass is complete.
+    next: Option<ChunkIndex>,
+    /// There was a cause to drop a replica, but no evidence.
+    lacks_evidence: bool,
+    /// All reachable replicas of some chunk were in doubt.
+    all_in_doubt: bool,
+}
+
 #[derive(Clone, Debug, Default)]
 pub(crate) struct FailureDetector {
     drives: Table<DriveIx, DriveHealth>,
@@ -94,7 +105,8 @@ pub(crate) struct FailureDetector {
     /// When the session last resumed after its process or machine was suspended.
     resumed_at: Time,
     sampled_at: Time,
-    /// The last round of suspicion found a cause to drop a replica, but no evidence.
+    sweep: Sweep,
+    /// The last complete sweep found a cause to drop a replica, but no evidence.
     lacks_evidence: bool,
     /// Nothing was waiting for any drive in the last round of suspicion.
     is_idle: bool,
@@ -358,7 +370,6 @@ impl FailureDetector {
         // Right after a suspension it is not yet known which connections have survived.
         let settled = cx.now.since(self.resumed_at) >= RECONNECT_GRACE;
         let may_drop = settled && (Phase::Fencing..Phase::Detaching).contains(&cx.phase);
-        self.lacks_evidence &= !may_drop;
         for drive in cx.peers.drives() {
             let since = &mut self.drives[drive].silent_since;
             *since = (!cx.peers.is_responsive(drive)).then(|| since.unwrap_or(cx.now));
@@ -374,6 +385,23 @@ impl FailureDetector {
                 || self.skips_grace(cx, drive))
     }
 
+    /// Returns the next batch of the chunks that have a deficient replica, or a replica on one of the `suspects`.
+    pub fn continue_sweep(&mut self, cx: &Context, suspects: &[DriveIx]) -> BTreeSet<ChunkIndex> {
+        let from = self.sweep.next.unwrap_or_default();
+        let sets = suspects.iter().map(|&drive| cx.members.chunks_on(drive)).chain([cx.members.deficient()]);
+        let mut batch: BTreeSet<ChunkIndex> =
+            sets.flat_map(|chunks| chunks.range(from..).take(METAD_BATCH + 1)).copied().collect();
+        self.sweep.next = batch.iter().nth(METAD_BATCH).copied();
+        batch.retain(|&chunk| self.sweep.next.is_none_or(|next| chunk < next));
+        self.sweep.all_in_doubt |= batch.iter().any(|&chunk| has_only_doubt(cx, &cx.members[chunk]));
+        batch
+    }
+
+    /// Whether the sweep has chunks left for another round.
+    pub fn is_sweeping(&self) -> bool {
+        self.sweep.next.is_some()
+    }
+
     /// Returns the change that drops the drive's replica of the chunk, if there is both cause and evidence.
     pub fn evaluate(
         &mut self,
@@ -385,7 +413,7 @@ impl FailureDetector {
         let slot = cx.members[chunk].in_sync_on(drive).filter(|_| cx.members[chunk].proposal.is_none())?.slot;
         let cause = self.cause(cx, recovery, chunk, slot)?;
         let Some(only_if_down) = self.evidence(cx, recovery, &cx.members[chunk], slot, cause) else {
-            self.lacks_evidence = true;
+            self.sweep.lacks_evidence = true;
             // The response includes metad's list of down drives, which may supply the evidence.
             if cx.now >= cx.members.look_up_after {
                 cx.members.queue_lookup([chunk]);
@@ -435,11 +463,12 @@ impl FailureDetector {
         evidence(cx, recovery, chunk, slot, cause, long_silent)
     }
 
-    /// Returns true once some chunk has had only replicas in doubt reachable for `ALL_IN_DOUBT_TIMEOUT`.
-    pub fn all_in_doubt_timed_out(&mut self, cx: &Context) -> bool {
-        let sound = |r: &Replica| cx.peers.is_reachable(r.drive) && !r.deficient && !cx.peers.is_in_doubt(r);
-        let none_sound = |chunk: &Chunk| !chunk.replicas(chunk.in_sync).any(sound);
-        let all_in_doubt = cx.is_serving() && chunks_in_doubt(cx).any(none_sound);
+    /// Adopts the findings of a complete sweep. Returns true once some chunk has had only replicas in doubt reachable
+    /// for `ALL_IN_DOUBT_TIMEOUT`.
+    pub fn end_sweep(&mut self, cx: &Context) -> bool {
+        let sweep = std::mem::take(&mut self.sweep);
+        self.lacks_evidence = sweep.lacks_evidence;
+        let all_in_doubt = cx.is_serving() && sweep.all_in_doubt;
         self.all_in_doubt_since = all_in_doubt.then(|| self.all_in_doubt_since.unwrap_or(cx.now));
         self.all_in_doubt_since.is_some_and(|since| cx.now.since(since) >= ALL_IN_DOUBT_TIMEOUT)
     }
@@ -456,7 +485,7 @@ impl FailureDetector {
     pub fn has_symptoms(&self, cx: &Context) -> bool {
         let slow = |drive: DriveIx| self.drives[drive].slow_since.is_some();
         let symptom = |drive| !cx.peers.is_responsive(drive) || cx.peers[drive].in_doubt || slow(drive);
-        !cx.members.deficient().is_empty() || cx.members.required_drives().any(symptom)
+        self.is_sweeping() || !cx.members.deficient().is_empty() || cx.members.required_drives().any(symptom)
     }
 
     /// Pings the drives that do not serve although their node is connected, to learn when they serve again.
@@ -479,6 +508,13 @@ pub(crate) fn chunks_in_doubt(cx: &Context) -> impl Iterator<Item = &Chunk> {
     let drives = cx.members.required_drives().filter(|&drive| cx.peers[drive].in_doubt);
     let chunks = drives.flat_map(|drive| cx.members.chunks_on(drive)).map(|&index| &cx.members[index]);
     chunks.filter(|chunk| chunk.replicas(chunk.in_sync).any(|replica| cx.peers.is_in_doubt(replica)))
+}
+
+/// Whether the chunk has an in-sync replica in doubt, and none that can be read.
+fn has_only_doubt(cx: &Context, chunk: &Chunk) -> bool {
+    let sound = |r: &Replica| cx.peers.is_reachable(r.drive) && !r.deficient && !cx.peers.is_in_doubt(r);
+    chunk.replicas(chunk.in_sync).any(|replica| cx.peers.is_in_doubt(replica))
+        && !chunk.replicas(chunk.in_sync).any(sound)
 }
 
 fn unavailable_for(cx: &Context, drive: DriveIx) -> Span {

@@ -18,6 +18,7 @@ pub(crate) mod chunk;
 pub(crate) mod failure_detector;
 pub(crate) mod peers;
 
+use crate::context::TICK;
 use crate::index::{DriveIx, Key, Slot, SlotSet, Table};
 use crate::rpc::{Token, backoff};
 use census::Census;
@@ -32,9 +33,12 @@ use proto::{
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Index;
 
-/// The most chunks in one request to metad.
-pub(crate) const METAD_BATCH: usize = 4096;
-/// The minimum interval between two configuration lookups.
+/// The most chunks in one request to metad, and so in one Raft command. It also bounds the chunks whose membership
+/// one event examines or changes.
+pub(crate) const METAD_BATCH: usize = 512;
+/// No further replica is dropped while this many changes are undecided.
+pub(crate) const MAX_UNDECIDED: usize = 4 * METAD_BATCH;
+/// The minimum interval between two configuration lookups, unless the first one left chunks in the queue.
 const LOOKUP_INTERVAL: Span = Span::millis(200);
 
 /// A membership change to propose.
@@ -72,6 +76,8 @@ pub(crate) struct Membership {
     /// Chunks whose configuration is to be requested from metad, and the earliest time for that.
     to_look_up: BTreeSet<ChunkIndex>,
     look_up_after: Time,
+    /// The first degraded chunk whose configuration a new session has yet to announce.
+    announce_from: Option<ChunkIndex>,
 }
 
 impl Index<ChunkIndex> for Membership {
@@ -297,8 +303,27 @@ impl Membership {
         if self.to_look_up.is_empty() || now < self.look_up_after {
             return None;
         }
-        self.look_up_after = now + LOOKUP_INTERVAL;
+        let interval = if self.to_look_up.len() > METAD_BATCH { TICK } else { LOOKUP_INTERVAL };
+        self.look_up_after = now + interval;
         Some(std::iter::from_fn(|| self.to_look_up.pop_first()).take(METAD_BATCH).collect())
+    }
+
+    /// Queues the degraded chunks for [`take_announcements`](Self::take_announcements).
+    pub fn announce_degraded(&mut self) {
+        self.announce_from = self.degraded.first().copied();
+    }
+
+    pub fn has_announcements(&self) -> bool {
+        self.announce_from.is_some()
+    }
+
+    /// Takes the next batch of chunks whose configurations their replicas may not know.
+    pub fn take_announcements(&mut self) -> Vec<ChunkIndex> {
+        let Some(from) = self.announce_from else { return Vec::new() };
+        let mut chunks = self.degraded.range(from..).copied();
+        let batch = chunks.by_ref().take(METAD_BATCH).collect();
+        self.announce_from = chunks.next();
+        batch
     }
 
     /// Returns the chunk's configuration if the replica has not been sent it on this connection, and records
@@ -376,19 +401,13 @@ impl Membership {
         self.chunks[chunk.get()][slot].resync_after = until;
     }
 
-    /// Takes the set of chunks that may have a deficient replica, for
-    /// [`deficient_drives`](Self::deficient_drives).
-    pub fn take_deficient(&mut self) -> BTreeSet<ChunkIndex> {
-        std::mem::take(&mut self.deficient)
-    }
-
     /// Returns the drives of the chunk's deficient in-sync replicas, and keeps the chunk listed if there are
     /// any.
     pub fn deficient_drives(&mut self, index: ChunkIndex) -> Vec<DriveIx> {
         let chunk = &self[index];
         let drives: Vec<_> = chunk.replicas(chunk.in_sync).filter(|r| r.deficient).map(|r| r.drive).collect();
-        if !drives.is_empty() {
-            self.deficient.insert(index);
+        if drives.is_empty() {
+            self.deficient.remove(&index);
         }
         drives
     }

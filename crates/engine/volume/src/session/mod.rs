@@ -292,6 +292,7 @@ impl Session {
         if tick {
             self.handle_timeouts();
             self.cx.send_changed_watermarks();
+            self.cx.announce_inherited();
             self.detector.ping_drives(&mut self.cx);
         }
         self.advance_phase();
@@ -325,6 +326,7 @@ impl Session {
         !self.requests.is_idle()
             || !self.cx.members.undecided().is_empty()
             || self.cx.members.has_queued_lookups()
+            || self.cx.members.has_announcements()
             || self.cx.rpc.metad_calls().next().is_some()
             || self.resync.is_active()
             || self.comparer.has_work()

@@ -73,9 +73,8 @@ impl Session {
         }
         cx.enter(Phase::Serving);
         // The previous session may have ended before it announced a membership change.
-        for chunk in cx.members.degraded().clone() {
-            cx.announce_configuration(chunk);
-        }
+        cx.members.announce_degraded();
+        cx.announce_inherited();
         self.window.begin_serving(cx);
         cx.emit(Effect::Opened { geometry: cx.geometry });
     }

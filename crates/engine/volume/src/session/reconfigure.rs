@@ -9,13 +9,16 @@ use crate::event::{CloseReason, Leases, Notice};
 use crate::index::DriveIx;
 use crate::membership::chunk::Chunk;
 use crate::membership::failure_detector::abandon_call;
-use crate::membership::{Change, METAD_BATCH};
+use crate::membership::{Change, MAX_UNDECIDED, METAD_BATCH};
 use crate::recovery::resync::{Action, Attempt, Step, end_doubt_if_resynced};
 use crate::rpc::{AttemptId, MetaPurpose, Token};
 use proto::bugs::Bug;
 use proto::control::{ChangeCause, MetaRequest, MetaResponse, SessionSettings};
-use proto::{ChunkIndex, Configuration, Refusal};
+use proto::{ChunkIndex, Configuration, Refusal, Span};
 use std::collections::{BTreeMap, BTreeSet};
+
+/// The pause between two rounds of one sweep. The guest waits for the sweep, and other guests need the thread.
+const SWEEP_PAUSE: Span = Span::millis(1);
 
 /// The number of replicas dropped in one round, by drive and by the rank of the cause.
 type Dropped = BTreeMap<(DriveIx, Option<usize>), (u32, ChangeCause)>;
@@ -90,15 +93,13 @@ impl Session {
             self.metad_responded(token, MetaResponse::Unavailable);
         }
         let mut changes = vec![];
-        for chunk in self.cx.members.undecided().clone() {
-            if changes.len() >= METAD_BATCH {
-                self.cx.dirty = true;
-                break;
-            }
-            if !self.cx.members[chunk].proposal.as_ref().is_some_and(|proposal| proposal.is_due(self.cx.now))
-            {
-                continue;
-            }
+        let members = &self.cx.members;
+        let is_due =
+            |&chunk: &ChunkIndex| members[chunk].proposal.as_ref().is_some_and(|p| p.is_due(self.cx.now));
+        // Further proposals follow with the response, or at the next tick.
+        let due: Vec<ChunkIndex> =
+            members.undecided().iter().copied().filter(is_due).take(METAD_BATCH).collect();
+        for chunk in due {
             if !self.detector.revalidate(&mut self.cx, &self.recovery, chunk) {
                 self.cx.members.withdraw(chunk);
                 self.recompute(chunk);
@@ -116,6 +117,9 @@ impl Session {
 
     /// Schedules a retry for each proposal that this request has left undecided.
     pub(super) fn proposal_request_ended(&mut self, chunks: Vec<ChunkIndex>, token: Token) {
+        if self.detector.is_sweeping() {
+            self.next_tick = self.next_tick.min(self.cx.now + SWEEP_PAUSE);
+        }
         for chunk in chunks {
             if self.cx.members.retry_proposal(self.cx.now, chunk, token) && Bug::TakeErrorAsUnchanged.fires()
             {
@@ -152,21 +156,20 @@ impl Session {
         self.detector.find_slow_drives(&self.cx, &self.window);
     }
 
-    /// Proposes to drop every replica against which there is cause and evidence.
+    /// Proposes to drop the replicas against which there is cause and evidence, in the next batch of chunks.
     pub(super) fn drop_failed_replicas(&mut self) {
         let is_idle = self.cx.phase == Phase::Serving && !self.has_work();
-        if !self.detector.begin_round(&self.cx, is_idle) {
+        if !self.detector.begin_round(&self.cx, is_idle) || self.cx.members.undecided().len() >= MAX_UNDECIDED
+        {
             return;
         }
         let mut dropped = Dropped::new();
-        for drive in self.cx.peers.drives() {
-            if self.detector.is_suspect(&self.cx, drive) {
-                for chunk in self.cx.members.chunks_on(drive).clone() {
-                    self.drop_if_failed(chunk, drive, &mut dropped);
-                }
+        let suspects: Vec<DriveIx> =
+            self.cx.peers.drives().filter(|&drive| self.detector.is_suspect(&self.cx, drive)).collect();
+        for chunk in self.detector.continue_sweep(&self.cx, &suspects) {
+            for &drive in &suspects {
+                self.drop_if_failed(chunk, drive, &mut dropped);
             }
-        }
-        for chunk in self.cx.members.take_deficient() {
             for drive in self.cx.members.deficient_drives(chunk) {
                 self.drop_if_failed(chunk, drive, &mut dropped);
             }
@@ -174,7 +177,9 @@ impl Session {
         for ((drive, _), (chunks, cause)) in dropped {
             self.cx.notice(Notice::Dropping { drive: self.cx.peers[drive].id, chunks, cause });
         }
-        if self.detector.all_in_doubt_timed_out(&self.cx) {
+        if self.detector.is_sweeping() {
+            self.next_tick = self.cx.now + SWEEP_PAUSE;
+        } else if self.detector.end_sweep(&self.cx) {
             // The next session's recovery determines whether anything is lost. More replicas may be back by
             // then.
             self.end(CloseReason::Aborted);
