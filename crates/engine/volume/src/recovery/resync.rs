@@ -22,9 +22,9 @@ use crate::index::{DriveIx, Slot, SlotSet};
 use crate::io::flush::{BegunFlush, Flusher};
 use crate::io::window::WriteWindow;
 use crate::lifecycle::provision::Provisioner;
-use crate::membership::Change;
 use crate::membership::chunk::Replica;
 use crate::membership::failure_detector::FailureDetector;
+use crate::membership::{Change, METAD_BATCH};
 use crate::rpc::{AttemptId, Purpose, Token};
 use proto::bugs::Bug;
 use proto::control::ChangeCause;
@@ -33,8 +33,12 @@ use proto::message::{self, ChunkRecord, Request};
 use proto::{ChunkIndex, ConfigNumber, MemberState, ProcessNumber, Refusal, ReplicaLocation, Span, Time};
 use std::collections::BTreeMap;
 
-/// The most attempts at once. Their targets pace the copying, so guest requests do not lower this.
-const MAX_ATTEMPTS: usize = 8;
+/// The most attempts that compare or copy at once. Their targets pace the copying, so guest requests do not lower this.
+const MAX_COPYING: usize = 8;
+/// Finished attempts wait this long for others, so that one Raft command promotes them all.
+const GATHER_FOR: Span = Span::millis(250);
+/// This many attempts do not wait for further ones, and no more begin until they are promoted.
+const GATHER_MAX: usize = METAD_BATCH / 2;
 /// The most degraded chunks with the same number of copies that are examined per round.
 const SCAN_LIMIT: usize = 256;
 /// The delays before the next attempt on a target: after an abort, after a failure, and after running out of
@@ -158,6 +162,11 @@ pub(crate) struct Resync {
     old_leases_end: Time,
     attempts: BTreeMap<ChunkIndex, Attempt>,
     last_number: u64,
+    /// Whether finished attempts are promoted in this round, and when their wait for others ends.
+    is_promoting: bool,
+    gather_until: Option<Time>,
+    /// The current scan may begin attempts until there are this many.
+    attempt_limit: usize,
     /// For each number of in-sync copies, where the round-robin scan of the degraded chunks continues.
     scan_from: BTreeMap<u32, ChunkIndex>,
     /// The number of consecutive attempts per chunk that failed on a bad block.
@@ -194,6 +203,27 @@ impl Resync {
         (required, from(Step::Ready))
     }
 
+    /// Whether so many attempts await their promotion that no more may begin.
+    pub fn is_full(&self) -> bool {
+        self.attempts.len() >= GATHER_MAX
+    }
+
+    fn copying(&self) -> usize {
+        self.attempts().filter(|attempt| attempt.step < Step::Copied).count()
+    }
+
+    /// Decides whether the following calls of [`advance`](Self::advance) propose promotions.
+    pub fn begin_round(&mut self, now: Time) {
+        let is_flushing = self.attempts().any(|a| a.step == Step::Copied || a.awaits_flush())
+            && !Bug::FlushMissesTarget.is_enabled();
+        let others_follow = is_flushing || (self.copying() > 0 && !self.is_full());
+        let until = self.gather_until.unwrap_or(now + GATHER_FOR);
+        self.is_promoting = !others_follow || now >= until;
+        let is_gathering =
+            !self.is_promoting && self.attempts().any(|attempt| attempt.step == Step::Flushing);
+        self.gather_until = is_gathering.then_some(until);
+    }
+
     /// Takes the chunk's attempt to its next step, if the conditions for that are met.
     pub fn advance(
         &mut self,
@@ -227,7 +257,9 @@ impl Resync {
                 false
             }
             Step::Flushing => {
-                cx.peers.is_reachable(drive)
+                // A guest may be waiting for a chunk that is below its minimum.
+                (self.is_promoting || cx.is_below_minimum(chunk))
+                    && cx.peers.is_reachable(drive)
                     && (!attempt.awaits_flush() || Bug::FlushMissesTarget.fires())
                     && attempt.others_have_flushed(cx, window, flusher)
                     && cx.holds_lease(drive, leases)
@@ -244,9 +276,12 @@ impl Resync {
     }
 
     /// The degraded chunks to examine in this round with their numbers of in-sync copies, the fewest first.
-    pub fn plan_scan(&self, cx: &Context) -> Vec<(u32, ChunkIndex)> {
+    pub fn plan_scan(&mut self, cx: &Context) -> Vec<(u32, ChunkIndex)> {
         let mut plan = Vec::new();
-        if self.attempts.len() < MAX_ATTEMPTS {
+        self.attempt_limit = GATHER_MAX.min(self.attempts.len() + MAX_COPYING.saturating_sub(self.copying()));
+        let has_room = self.attempts.len() < self.attempt_limit && cx.members.undecided().len() < METAD_BATCH;
+        if has_room && cx.members.can_heal(cx.attached.settings.copies, |drive| cx.peers.is_reachable(drive))
+        {
             for (&copies, chunks) in cx.members.degraded_by_copies() {
                 let from = self.scan_from.get(&copies).copied().unwrap_or_default();
                 let chunks = chunks.range(from..).chain(chunks.range(..from));
@@ -259,7 +294,7 @@ impl Resync {
     /// Moves the scan past a chunk of the plan. Returns false if the scan must stop before it, because no further
     /// attempt may begin.
     pub fn scan_to(&mut self, copies: u32, chunk: ChunkIndex) -> bool {
-        let has_room = self.attempts.len() < MAX_ATTEMPTS;
+        let has_room = self.attempts.len() < self.attempt_limit;
         if has_room {
             self.scan_from.insert(copies, ChunkIndex(chunk.0.wrapping_add(1)));
         }

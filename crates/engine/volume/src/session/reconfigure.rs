@@ -221,6 +221,7 @@ impl Session {
         if self.cx.phase != Phase::Serving {
             return;
         }
+        self.resync.begin_round(self.cx.now);
         for AttemptId { chunk, .. } in self.resync.select(|_| true) {
             let Session { cx, resync, window, flusher, provisioner, .. } = self;
             match resync.advance(cx, chunk, window, flusher, provisioner, leases) {
