@@ -90,6 +90,8 @@ bugs! {
         DropWithoutEvidence = "drop a silent member although the session itself may be partitioned",
         BlameDriveForNetwork = "count the time in the network as a drive's latency",
         ListEarly = "list the resync source before older writes are acknowledged",
+        SurveyIgnoresSource = "promote an empty replica although its source has data",
+        SurveyIgnoresWrites = "promote an empty replica although its chunk was written during the survey",
         FlushMissesTarget = "omit the replica being promoted from a flush",
         ReconcileLowest = "reconcile to the lowest version instead of the highest",
         ServeBeforeFlush = "start serving before reconciled blocks are flushed",

@@ -244,6 +244,13 @@ pub enum Notice {
         /// The drive that receives the copy.
         target: DriveId,
     },
+    /// Stale replicas are about to join the in-sync set, because their chunks are empty. They get no further notice.
+    PromotingEmpty {
+        /// The drive that holds the replicas.
+        target: DriveId,
+        /// The number of replicas.
+        chunks: u32,
+    },
     /// A resynced replica has joined the in-sync set.
     Promoted {
         /// The chunk that was resynced.

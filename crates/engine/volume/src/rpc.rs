@@ -50,6 +50,10 @@ pub(crate) enum Purpose {
     Compare(RoundId, Slot),
     /// Clear the drive's mark that its replicas of this branch are uncompared.
     MarkCompared,
+    /// Find the empty replicas in a batch, and record this volume size, in bytes.
+    Survey(u64),
+    /// Create the replica records that a survey has found to be missing.
+    CreateTargets,
     /// Begin a resync attempt on its target.
     BeginResync(AttemptId),
     /// Create the missing replica record on a resync target.

@@ -88,6 +88,9 @@ fn log_volume(volume: &str, branch: BranchId, notice: &VolumeNotice) {
         VolumeNotice::ResyncStarted { chunk, target } => {
             info!(volume, %branch, %chunk, drive = %target, "resync started");
         }
+        VolumeNotice::PromotingEmpty { target, chunks } => {
+            info!(volume, %branch, drive = %target, chunks, "empty replicas need no resync");
+        }
         VolumeNotice::Promoted { chunk, target, bytes_moved } => {
             info!(volume, %branch, %chunk, drive = %target, bytes_moved, "replica is in sync");
         }

@@ -275,6 +275,11 @@ fn request(
             require(header, info.geometry.is_valid())?;
             Request::Create { info, chunks }
         }
+        Kind::Survey => {
+            let (size, replicas) = decode_body(header, body)?;
+            require(header, size <= VOLUME_SIZE_MAX)?;
+            Request::Survey { size, replicas }
+        }
         Kind::ResyncBegin => {
             let attempt: ResyncAttempt = decode_body(header, body)?;
             let below = attempt.views.last().is_none_or(|g| g < attempt.generation);
@@ -440,6 +445,7 @@ fn reply(cluster: ClusterId, header: &Header, body: &[u8], payload: Payload) -> 
             Reply::Digest { hash, extents }
         }
         Kind::FingerprintDone => Reply::Fingerprint(decode_body(header, body)?),
+        Kind::Surveyed => Reply::Surveyed(decode_body(header, body)?),
         Kind::CreditGranted => {
             let (granted, allocated) = decode_body(header, body)?;
             Reply::Credit { granted, allocated }

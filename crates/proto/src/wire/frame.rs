@@ -96,13 +96,13 @@ kinds! {
     ResyncBegin = 22; ResyncFetch = 23; ResyncEnd = 24; ClearDoubt = 25; Read = 26; Manifest = 27;
     Digest = 28; Repair = 29; Credit = 30; Map = 31; Verify = 32; Lease = 33; LeaseReturn = 34; Ping = 35;
     Changes = 36; FindAbsent = 37; Usage = 38; GuestRead = 39; HandOver = 40; HandOverWhenIdle = 41;
-    Fingerprint = 44; MarkCompared = 45;
+    Fingerprint = 44; MarkCompared = 45; Survey = 46;
     // Replies. See `Reply`. `FlushBegun` and `FlushDone` announce each flush of a drive, whatever caused it,
     // whereas `Flushed` completes one `Flush` request.
     Acks = 64; Refused = 65; FlushBegun = 66; FlushDone = 67; Flushed = 68; FenceReport = 69; Done = 70;
     ResyncProgress = 71; ResyncFetched = 72; ResyncFailed = 73; ReadDone = 74; ManifestPage = 75; DigestDone = 76;
     CreditGranted = 77; MapDone = 78; Verified = 79; Leased = 80; Revoke = 81; DriveState = 82;
-    AbsenceDone = 83; UsageDone = 84; BadBlocks = 85; Busy = 86; Queued = 87; FingerprintDone = 89;
+    AbsenceDone = 83; UsageDone = 84; BadBlocks = 85; Busy = 86; Queued = 87; FingerprintDone = 89; Surveyed = 90;
 }
 impl Kind {
     /// Returns the feature level that introduced the kind.
@@ -528,6 +528,7 @@ pub(super) fn encode_request_head(out: &mut Vec<u8>, frame: &RequestFrame) {
         Request::Fence { number, holder, size } => builder.postcard(Kind::Fence, (number, holder, size)),
         Request::Create { info, chunks } => builder.postcard(Kind::Create, (info, chunks)),
         // In the resync requests and their replies, `number` identifies the resync attempt.
+        Request::Survey { size, replicas } => builder.postcard(Kind::Survey, (size, replicas)),
         Request::ResyncBegin { attempt } => builder.postcard(Kind::ResyncBegin, attempt),
         Request::ResyncFetch { number } => builder.postcard(Kind::ResyncFetch, number),
         Request::ResyncEnd { number } => builder.postcard(Kind::ResyncEnd, number),
@@ -624,6 +625,7 @@ pub(super) fn encode_reply_head(out: &mut Vec<u8>, frame: &ReplyFrame) {
         Reply::Manifest { entries, next } => builder.postcard(Kind::ManifestPage, (entries, next)),
         Reply::Digest { hash, extents } => builder.postcard(Kind::DigestDone, (hash, extents)),
         Reply::Fingerprint(fingerprint) => builder.postcard(Kind::FingerprintDone, fingerprint),
+        Reply::Surveyed(findings) => builder.postcard(Kind::Surveyed, findings),
         Reply::Credit { granted, allocated } => builder.postcard(Kind::CreditGranted, (granted, allocated)),
         Reply::Absence { any } => builder.postcard(Kind::AbsenceDone, any),
         Reply::Usage(usage) => builder.postcard(Kind::UsageDone, usage),

@@ -117,6 +117,17 @@ pub struct ResyncAttempt {
     pub size: u64,
 }
 
+/// The finding of a [`Request::Survey`] for one replica.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Occupancy {
+    /// The drive has no record of this incarnation.
+    Missing,
+    /// Every block is absent, in every generation.
+    Empty,
+    /// The replica may have data or zeroes.
+    Occupied,
+}
+
 /// Asks whether specific blocks need new space, before the session sends the write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct SpaceProbe {
@@ -175,6 +186,14 @@ pub enum Request {
         /// The replicas to create. If it is empty, the request only updates the metadata of an existing
         /// branch, most importantly its size.
         chunks: Vec<ChunkRecord>,
+    },
+    /// Asks which of many replicas are empty (`docs/internals/consistency.md#empty-chunks`). The drive first flushes
+    /// the epoch, and cancels the replicas' writes that have not reached the journal. The reply is [`Reply::Surveyed`].
+    Survey {
+        /// The volume's size in bytes, as in [`Request::Fence`].
+        size: u64,
+        /// The replicas to examine.
+        replicas: Vec<(ChunkIndex, Incarnation)>,
     },
     /// Starts a resync on the target, which flushes the epoch and watermarks and begins to track new writes
     /// in a bitmap. The reply is [`Reply::Done`].
@@ -566,6 +585,8 @@ pub enum Reply {
         /// The number of extents that the hash covers.
         extents: u64,
     },
+    /// The reply to [`Request::Survey`], in the order of its replicas.
+    Surveyed(Vec<Occupancy>),
     /// The reply to [`Request::Fingerprint`].
     Fingerprint(Fingerprint),
     /// The reply to [`Request::Credit`].

@@ -146,6 +146,14 @@ impl Plan {
             Bug::EqualVersions => resync(&[RemoteGuest, Extents(16)])
                 .then(&[Mute(Peer, Others, 600), Wait(500, 500)])
                 .then(&[Kill(Peer, 50), Until(ResyncStarted), SETTLE]),
+            // The volume is first written while the replica is away, which the next session does not know.
+            Bug::SurveyIgnoresSource => warm(&[OnlyReads])
+                .then(&[Kill(Peer, 2500), StartWriting, Wait(1200, 1500), PauseGuest])
+                .then(&[Wait(200, 200), RenewSession, Until(SwitchReached), SETTLE]),
+            // The first writes complete between the responses of the source and the target.
+            Bug::SurveyIgnoresWrites => warm(&[OnlyReads])
+                .then(&[Kill(Peer, 1500), Until(SwitchReached), StallFlushes(Peer, 700)])
+                .then(&[Wait(100, 200), StartWriting, Wait(200, 300), PauseGuest, SETTLE, SETTLE]),
             Bug::KeepAbsent => resync(&[Discards, LargeRequests]).then(&[SETTLE]),
             // More extents differ than the target fetches at once, and the snapshot aborts the attempt.
             Bug::KeepAttempt => {

@@ -598,7 +598,8 @@ impl Attachments {
         frame.token = token;
         match self.all.get(&id).map(|attachment| &attachment.phase) {
             Some(Phase::Session(local)) => {
-                if local.branch == frame.branch && matches!(frame.reply, Reply::FenceReport(_) | Reply::Done)
+                if local.branch == frame.branch
+                    && matches!(frame.reply, Reply::FenceReport(_) | Reply::Surveyed(_) | Reply::Done)
                 {
                     // The replica has accepted the session's epoch, so its node can grant a lease.
                     if let Runner::Borrowed(_, owner) = &local.runner {

@@ -56,7 +56,9 @@ impl Node {
                 self.resyncs.begin(source, scope.branch, attempt.clone());
                 self.submit_with_holder(now, source, node, frame);
             }
-            Request::Create { .. } => self.submit_with_holder(now, source, node, frame),
+            Request::Create { .. } | Request::Survey { .. } => {
+                self.submit_with_holder(now, source, node, frame)
+            }
             Request::ResyncFetch { number } => {
                 self.resyncs.compare(source, scope.branch, scope.drive, *number, token)
             }
@@ -105,7 +107,10 @@ impl Node {
         match self.drives.admit(&frame) {
             Ok(drive) => {
                 // Like a fence, these requests store the session's epoch, which entitles it to a lease.
-                if matches!(frame.request, Request::ResyncBegin { .. } | Request::Create { .. }) {
+                if matches!(
+                    frame.request,
+                    Request::ResyncBegin { .. } | Request::Create { .. } | Request::Survey { .. }
+                ) {
                     self.leases.record_epoch(frame.scope.branch, frame.scope.epoch);
                 }
                 drive.submit(&mut self.outbox, source, frame);

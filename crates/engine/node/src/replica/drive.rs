@@ -236,6 +236,7 @@ impl Drive {
         let resized = |size| self.store.branch(branch).is_none_or(|stored| stored.size != size);
         match &frame.request {
             Request::ResyncBegin { attempt } => resized(attempt.size).then_some(Refusal::ResyncAborted),
+            Request::Survey { size, .. } => resized(*size).then_some(Refusal::ResyncAborted),
             Request::Create { info, chunks } => {
                 let adds_replica = chunks.iter().any(|new| self.store.replica(branch, new.chunk).is_none());
                 (adds_replica || resized(info.geometry.size)).then_some(Refusal::UnknownReplica)
@@ -265,6 +266,7 @@ impl Drive {
         let Scope { drive, branch, epoch, .. } = frame.scope;
         let size = match (&frame.request, self.stored_epoch(branch)) {
             (Request::ResyncBegin { attempt }, Some((stored, _))) if stored < epoch => attempt.size,
+            (Request::Survey { size, .. }, Some((stored, _))) if stored < epoch => *size,
             (Request::Create { info, .. }, None) => info.geometry.size,
             _ => return None,
         };

@@ -19,9 +19,11 @@ use proto::bugs::Bug;
 use proto::control::StoredReplica;
 use proto::limits::{CHUNK_SHIFT_MAX, CHUNK_SHIFT_MIN, NAME_MAX, REPORT_RUNS_MAX};
 use proto::message::{
-    BranchInfo, ChunkRecord, FenceReport, Reply, ReportedRun, Request, ResyncAttempt, Scope,
+    BranchInfo, ChunkRecord, FenceReport, Occupancy, Reply, ReportedRun, Request, ResyncAttempt, Scope,
 };
-use proto::{BranchId, Configuration, Generation, Incarnation, LogIndex, NodeId, Refusal, Relink, Version};
+use proto::{
+    BranchId, ChunkIndex, Configuration, Generation, Incarnation, LogIndex, NodeId, Refusal, Relink, Version,
+};
 use std::collections::BTreeSet;
 
 /// Maximum deleted incarnations remembered.
@@ -81,6 +83,10 @@ impl Store {
             Request::ResyncBegin { attempt } => {
                 self.begin_attempt(to.source, scope, &attempt)?;
                 Deferred::Done(to)
+            }
+            Request::Survey { size, replicas } => {
+                self.begin_survey(scope, size, &replicas)?;
+                Deferred::Surveyed { to, replicas }
             }
             Request::ClearDoubt => {
                 end_doubt(&mut self.cx, scope)?;
@@ -233,6 +239,26 @@ impl Store {
         Ok(())
     }
 
+    /// Prepares replicas for a promotion without an attempt. A write that an earlier attempt has left behind must
+    /// not land after the replica was reported as empty.
+    fn begin_survey(
+        &mut self,
+        scope: &Scope,
+        size: u64,
+        replicas: &[(ChunkIndex, Incarnation)],
+    ) -> Result<(), Refusal> {
+        self.adopt_epoch(scope)?;
+        branch_mut(&mut self.cx, scope.branch)?.record.geometry.size = size;
+        let records = &self.cx.disk().records;
+        let present: BTreeSet<ReplicaIndex> = replicas
+            .iter()
+            .filter_map(|&(chunk, incarnation)| records.find_replica(scope.branch, chunk, incarnation))
+            .collect();
+        self.cx.intake.cancel_large(|large| present.contains(&large.op.replica));
+        self.cx.cancel_blocked(|blocked| present.contains(&blocked.range.replica));
+        Ok(())
+    }
+
     /// Carries out metad's order to delete exactly these incarnations.
     pub(crate) fn on_delete(&mut self, replicas: Vec<StoredReplica>, index: LogIndex) {
         if self.cx.phase != Phase::Running || !self.tombstones.record(&replicas, index) {
@@ -373,6 +399,11 @@ pub(crate) fn respond(cx: &mut Context, response: Deferred) {
             }
             cx.emit(Effect::RetentionApplied { branch, index });
         }
+        Deferred::Surveyed { to, replicas } => {
+            let findings =
+                replicas.into_iter().map(|replica| occupancy(cx.disk(), to.branch, replica)).collect();
+            cx.reply(to, Reply::Surveyed(findings));
+        }
         Deferred::DoubtEnded(to) => {
             if let Ok(branch) = branch_mut(cx, to.branch) {
                 branch.in_doubt = false;
@@ -386,6 +417,15 @@ pub(crate) fn respond(cx: &mut Context, response: Deferred) {
             None => cx.refuse(to, Refusal::UnknownReplica, Version::ZERO),
         },
     }
+}
+
+fn occupancy(disk: &Disk, branch: BranchId, (chunk, incarnation): (ChunkIndex, Incarnation)) -> Occupancy {
+    let Some(index) = disk.records.find_replica(branch, chunk, incarnation) else {
+        return Occupancy::Missing;
+    };
+    let replica = disk.records.replica(index);
+    let is_empty = replica.index.range(0, u32::MAX).next().is_none() && replica.markers.is_empty();
+    if is_empty { Occupancy::Empty } else { Occupancy::Occupied }
 }
 
 /// Builds the response to a fence. It lists the extents changed above the durable watermark, which are the
@@ -446,7 +486,6 @@ fn split_report(mut report: FenceReport, limit: usize) -> Vec<FenceReport> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use proto::ChunkIndex;
 
     #[test]
     fn a_large_report_is_split_into_frames() {

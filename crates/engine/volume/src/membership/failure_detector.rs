@@ -33,7 +33,7 @@ const RECOVERY_GRACE: Span = Span::secs(1);
 /// How long the recovery of a guest's session waits for a drive to be mounted, if the other replicas suffice. A quick
 /// mount thus needs no resync. The restart of blockd, this wait and the drop together must fit in half a second.
 const MOUNT_GRACE: Span = Span::millis(150);
-/// The timeout for verifying a range and for beginning a resync.
+/// The timeout for verifying a range, for a survey, and for beginning a resync.
 const LONG_TIMEOUT: Span = Span::secs(10);
 /// The timeout for a fingerprint, for which a drive may have to read many checksums while it serves other requests.
 const FINGERPRINT_TIMEOUT: Span = Span::secs(30);
@@ -167,7 +167,8 @@ impl FailureDetector {
             let silent = cx.rpc.calls().any(|(_, call)| {
                 use Purpose::{Abandoned, BeginResync, Compare, Copy, CreateTarget, Ping, Verify};
                 let may_take_long = matches!(call.purpose, Verify(..) | Copy(_) | Ping | Abandoned)
-                    || matches!(call.purpose, BeginResync(_) | CreateTarget(_) | Compare(..));
+                    || matches!(call.purpose, BeginResync(_) | CreateTarget(_) | Compare(..))
+                    || matches!(call.purpose, Purpose::Survey(_) | Purpose::CreateTargets);
                 call.drive == drive && !may_take_long && timed_out(call.since)
             });
             let health = &mut self.drives[drive];
@@ -213,6 +214,7 @@ impl FailureDetector {
                 // The replica first waits for the previous session's lease to expire.
                 Purpose::Fence => Span(LEASE_EXPIRY_WAIT.0 + RESPONSE_TIMEOUT.0),
                 Purpose::Verify(..) | Purpose::BeginResync(_) | Purpose::CreateTarget(_) => LONG_TIMEOUT,
+                Purpose::Survey(_) | Purpose::CreateTargets => LONG_TIMEOUT,
                 Purpose::Compare(..) => FINGERPRINT_TIMEOUT,
                 Purpose::Copy(_) | Purpose::Ping => continue,
                 Purpose::Fetch(..) if gone.contains(&call.drive) => Span(0),
@@ -505,7 +507,8 @@ impl FailureDetector {
 
 /// The chunks that have an in-sync replica in doubt. A chunk may appear more than once.
 pub(crate) fn chunks_in_doubt(cx: &Context) -> impl Iterator<Item = &Chunk> {
-    let drives = cx.members.required_drives().filter(|&drive| cx.peers[drive].in_doubt);
+    let drives =
+        cx.members.required_drives().filter(|&drive| cx.members.census().has_in_doubt(&cx.peers, drive));
     let chunks = drives.flat_map(|drive| cx.members.chunks_on(drive)).map(|&index| &cx.members[index]);
     chunks.filter(|chunk| chunk.replicas(chunk.in_sync).any(|replica| cx.peers.is_in_doubt(replica)))
 }

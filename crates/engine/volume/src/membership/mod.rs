@@ -375,7 +375,8 @@ impl Membership {
     /// now.
     pub fn forgive_out_of_space(&mut self) {
         Unit::Chunk.count(self.chunks.len());
-        for chunk in &mut self.chunks {
+        for index in &self.deficient {
+            let chunk = &mut self.chunks[index.get()];
             for slot in chunk.intersection.iter() {
                 chunk[slot].deficient &= !chunk[slot].only_out_of_space;
             }
@@ -414,6 +415,10 @@ impl Membership {
 
     /// Asserts the relations between the sets of each chunk in the [sample](Self::sample).
     pub fn check(&self, now: Time) {
+        // Debug builds check after every event, so the recount is limited to small volumes.
+        if self.sample(now).count() == self.chunks.len() {
+            self.census.check(&self.chunks);
+        }
         let seeded = Bug::ForgetStale.is_enabled() || Bug::TakeErrorAsUnchanged.is_enabled();
         for (index, Chunk { in_sync, required, intersection, fanout, .. }) in self.sample(now) {
             assert!(seeded || required.is_superset(*in_sync), "{index}: an in-sync replica is not required");

@@ -16,6 +16,7 @@
 //!   remains evidence of what the drive has.
 //! - A drive's mark is cleared only when all its replicas are in-sync and compared.
 
+use super::survey::Surveyor;
 use crate::context::{Context, Phase};
 use crate::event::Notice;
 use crate::index::{DriveIx, OpId, Slot, SlotSet};
@@ -61,6 +62,10 @@ pub(crate) struct Comparer {
 impl Comparer {
     pub fn has_work(&self) -> bool {
         !self.pending.is_empty() || self.has_paused() || self.marks_due
+    }
+
+    pub fn pending(&self) -> &BTreeSet<ChunkIndex> {
+        &self.pending
     }
 
     /// Queues the chunks on a drive that has become available, if it is uncompared.
@@ -161,6 +166,7 @@ impl Comparer {
         &mut self,
         cx: &mut Context,
         window: &WriteWindow,
+        surveyor: &Surveyor,
         awaited: impl Iterator<Item = ChunkIndex>,
         tick: bool,
     ) {
@@ -177,7 +183,10 @@ impl Comparer {
             let next = self.pending.range(self.scan_from..).next().or(self.pending.first()).copied();
             let may_begin = self.rounds.is_empty() && self.hashed < EXTENTS_PER_TICK;
             let Some(chunk) = next.filter(|_| may_begin) else { break };
-            self.examine(cx, window, chunk);
+            // A survey compares empty chunks far more cheaply.
+            if surveyor.is_excluded(chunk) || !cx.awaits_comparison(chunk) {
+                self.examine(cx, window, chunk);
+            }
             // The scan returns to a chunk after its round, to remove it.
             self.scan_from = ChunkIndex(chunk.0 + u32::from(self.rounds.is_empty()));
         }

@@ -4,6 +4,7 @@
 //!   and resolve the writes that it left unfinished.
 //! - [`compare`] finds replicas whose drive has lost flushed writes, after an unclean mount.
 //! - [`resync`] brings a stale or new replica up to date while the session serves.
+//! - [`survey`] finds the empty chunks, for which both of these have nothing to do.
 //! - [`repair`] replaces single corrupt blocks.
 
 pub(crate) mod compare;
@@ -11,3 +12,4 @@ pub(crate) mod fence;
 pub(crate) mod reconcile;
 pub(crate) mod repair;
 pub(crate) mod resync;
+pub(crate) mod survey;

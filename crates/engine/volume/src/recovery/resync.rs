@@ -78,6 +78,8 @@ pub(crate) struct Attempt {
     pub step: Step,
     pub target: Slot,
     pub source: Slot,
+    /// A survey has found both replicas empty. The attempt began at [`Step::Copied`], and its target does not know of it.
+    is_empty: bool,
     /// When the target began to receive writes.
     pub ready_at: Time,
     /// The state that the attempt began with.
@@ -307,53 +309,52 @@ impl Resync {
         self.old_leases_end = now + LEASE_HOLDER_VALIDITY;
     }
 
-    /// Begins an attempt if the chunk needs another copy. If it has enough, returns the change that removes a
-    /// leaving replica.
+    /// Whether the chunk has an attempt or an undecided change.
+    pub fn is_changing(&self, cx: &Context, chunk: ChunkIndex) -> bool {
+        cx.members[chunk].proposal.is_some() || self.attempts.contains_key(&chunk)
+    }
+
+    /// Returns the change that removes a leaving replica of a fully replicated chunk, if that is safe.
+    pub fn remove_leaving(&self, cx: &Context, chunk: ChunkIndex, leases: &dyn Leases) -> Option<Change> {
+        let slot = cx.members[chunk].in_state(MemberState::Leaving).next()?.slot;
+        let removal = Change { slot, state: None, cause: ChangeCause::Removed, only_if_down: vec![] };
+        let is_alive = |drive| cx.lease_until(drive, leases) > cx.now.max(self.old_leases_end);
+        cx.can_remove_leaving(chunk, is_alive).then_some(removal)
+    }
+
+    /// Begins an attempt for a chunk that needs another copy, unless it `awaits_survey`.
     pub fn heal(
         &mut self,
         cx: &mut Context,
         chunk: ChunkIndex,
+        awaits_survey: bool,
         window: &WriteWindow,
         detector: &FailureDetector,
         provisioner: &Provisioner,
-        leases: &dyn Leases,
-    ) -> Option<Change> {
+    ) {
+        if let Some(target) = choose_target(cx, chunk, detector) {
+            if !awaits_survey && let Some(source) = self.choose_source(cx, window, chunk) {
+                let id = self.begin(cx, chunk, target, source).id;
+                self.send_begin(cx, id, provisioner);
+                cx.notice(Notice::ResyncStarted { chunk, target: target.location.drive });
+            }
+            return;
+        }
         let members = &cx.members[chunk];
-        if members.proposal.is_some() || self.attempts.contains_key(&chunk) {
-            return None;
-        }
-        if members.is_fully_replicated(cx.attached.settings.copies) {
-            let slot = members.in_state(MemberState::Leaving).next()?.slot;
-            let removal = Change { slot, state: None, cause: ChangeCause::Removed, only_if_down: vec![] };
-            return cx
-                .can_remove_leaving(chunk, |drive| {
-                    cx.lease_until(drive, leases) > cx.now.max(self.old_leases_end)
-                })
-                .then_some(removal);
-        }
-        // A drive that is down, overdue or recently slow may fail again. It is used only if writes wait for
-        // it.
-        let urgent = !cx.meets_minimum(chunk, members.in_sync);
-        let stable = |drive: DriveIx| {
-            !cx.peers[drive].overdue && detector.holdoff_until(drive) <= cx.now && !cx.peers.is_down(drive)
-        };
-        let available = |r: &Replica| cx.peers.is_reachable(r.drive) && r.resync_after <= cx.now;
-        let target =
-            members.resync_candidates().copied().find(|r| available(r) && (urgent || stable(r.drive)));
-        if let Some(target) = target {
-            let source = self.choose_source(cx, window, chunk)?;
-            let id = self.begin(cx, chunk, target, source);
-            self.send_begin(cx, id, provisioner);
-            cx.notice(Notice::ResyncStarted { chunk, target: target.location.drive });
-            return None;
-        }
         // A response from metad can be older than a notification that overtook it. If it wrongly lists a
         // reachable drive as down, nothing but a new request corrects that.
         let reachable_but_down = |r: &Replica| cx.peers.is_reachable(r.drive) && cx.peers.is_down(r.drive);
         if members.in_state(MemberState::Stale).any(reachable_but_down) && cx.peers.expire_down_list(cx.now) {
             cx.members.queue_lookup([chunk]);
         }
-        None
+    }
+
+    /// Begins an attempt that has nothing to copy, so that its target is required at once.
+    pub fn begin_empty(&mut self, cx: &Context, chunk: ChunkIndex, target: Replica, source: Replica) {
+        let attempt = self.begin(cx, chunk, target, source);
+        attempt.is_empty = true;
+        attempt.step = Step::Copied;
+        attempt.bytes_left = Some(0);
     }
 
     /// Chooses a source. The choice varies between attempts, to spread the load and because the target may be
@@ -369,7 +370,7 @@ impl Resync {
         members.replicas(usable).nth(usize::try_from(spread.checked_rem(usable.len().into())?).ok()?).copied()
     }
 
-    fn begin(&mut self, cx: &mut Context, chunk: ChunkIndex, target: Replica, source: Replica) -> AttemptId {
+    fn begin(&mut self, cx: &Context, chunk: ChunkIndex, target: Replica, source: Replica) -> &mut Attempt {
         let source_process = cx.peers.node_of(source.drive).process.expect("the source is connected");
         self.last_number += 1;
         let id = AttemptId { chunk, number: self.last_number };
@@ -378,6 +379,7 @@ impl Resync {
             step: Step::Begun,
             target: target.slot,
             source: source.slot,
+            is_empty: false,
             ready_at: cx.now,
             location: target.location,
             source_process,
@@ -394,8 +396,7 @@ impl Resync {
             last_message: cx.now,
             confirm_after: None,
         };
-        self.attempts.insert(chunk, attempt);
-        id
+        self.attempts.entry(chunk).or_insert(attempt)
     }
 
     /// Sends the attempt's parameters to the target. This is repeated if its replica record had to be
@@ -469,10 +470,8 @@ impl Resync {
             return;
         }
         attempt.last_message = cx.now;
-        let Replica { state, drive, location, .. } = cx.members[chunk][attempt.target];
-        assert!(state == MemberState::Stale, "an empty record must never be created for an in-sync replica");
-        let (incarnation, configuration) = (location.incarnation, cx.members[chunk].configuration());
-        let record = ChunkRecord { chunk, incarnation, configuration };
+        let drive = attempt.target_drive(cx);
+        let record = empty_record(cx, chunk, attempt.target);
         let request = Request::Create { info: provisioner.branch_info(cx), chunks: vec![record] };
         cx.call_drive(drive, Purpose::CreateTarget(attempt.id), request);
     }
@@ -556,7 +555,7 @@ impl Resync {
         let attempt = self.attempts.remove(&chunk)?;
         self.bytes_moved += attempt.bytes_moved;
         let replica = &cx.members[chunk][attempt.target];
-        if !replica.vacant && replica.location == attempt.location {
+        if !attempt.is_empty && !replica.vacant && replica.location == attempt.location {
             cx.send_to_replica(chunk, attempt.target, Request::ResyncEnd { number: attempt.id.number });
         }
         Some(attempt)
@@ -577,7 +576,13 @@ impl Resync {
             if attempt.uncompared_episode == Some(cx.peers[drive].uncompared_episode) {
                 cx.members.mark_compared(&cx.peers, chunk, attempt.target);
             }
-            cx.notice(Notice::Promoted { chunk, target: location.drive, bytes_moved: attempt.bytes_moved });
+            if !attempt.is_empty {
+                cx.notice(Notice::Promoted {
+                    chunk,
+                    target: location.drive,
+                    bytes_moved: attempt.bytes_moved,
+                });
+            }
             end_doubt_if_resynced(cx, drive);
         } else {
             cx.members.defer_resync(chunk, attempt.target, cx.now + RETRY_ABORTED);
@@ -619,6 +624,18 @@ impl Resync {
     }
 }
 
+/// Chooses the stale replica to resync next.
+pub(super) fn choose_target(cx: &Context, chunk: ChunkIndex, detector: &FailureDetector) -> Option<Replica> {
+    let members = &cx.members[chunk];
+    // A drive that is down, overdue or recently slow may fail again. It is used only if writes wait for it.
+    let urgent = !cx.meets_minimum(chunk, members.in_sync);
+    let stable = |drive: DriveIx| {
+        !cx.peers[drive].overdue && detector.holdoff_until(drive) <= cx.now && !cx.peers.is_down(drive)
+    };
+    let available = |r: &Replica| cx.peers.is_reachable(r.drive) && r.resync_after <= cx.now;
+    members.resync_candidates().copied().find(|r| available(r) && (urgent || stable(r.drive)))
+}
+
 /// Whether the drive lacks a write of the chunk because it is full. It cannot be a source then.
 fn is_starved(cx: &Context, window: &WriteWindow, chunk: ChunkIndex, drive: DriveIx) -> bool {
     window.starved_chunks(cx, drive).any(|starved| starved == chunk)
@@ -631,5 +648,19 @@ pub(crate) fn end_doubt_if_resynced(cx: &mut Context, drive: DriveIx) {
     let all_resynced = !census.has_stale(drive) && !census.has_in_doubt(&cx.peers, drive);
     if cx.peers[drive].in_doubt && cx.is_serving() && all_resynced {
         cx.call_drive(drive, Purpose::EndDoubt, Request::ClearDoubt);
+    }
+}
+
+/// Returns the record that creates a missing stale replica.
+pub(super) fn empty_record(cx: &Context, chunk: ChunkIndex, slot: Slot) -> ChunkRecord {
+    let members = &cx.members[chunk];
+    assert!(
+        members[slot].state == MemberState::Stale,
+        "an empty record must never be created for an in-sync replica"
+    );
+    ChunkRecord {
+        chunk,
+        incarnation: members[slot].location.incarnation,
+        configuration: members.configuration(),
     }
 }

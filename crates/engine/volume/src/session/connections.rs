@@ -86,6 +86,7 @@ impl Session {
         self.flusher.forget_in_flight(drive);
         self.credits.refill_lost(drive);
         self.cx.forget_sent_watermarks(drive);
+        self.surveyor.drive_lost(self.cx.now, drive);
         self.abort_attempts(|cx, attempt| attempt.target_drive(cx) == drive);
         self.fail_calls(|call| call.drive == drive);
     }
@@ -124,6 +125,7 @@ impl Session {
 
     pub(super) fn drive_fell_into_doubt(&mut self, drive: DriveIx) {
         self.cx.peers.begin_doubt(drive);
+        self.surveyor.drive_lost(self.cx.now, drive);
         self.flusher.forget_begun(drive);
         let report_outdated = self.cx.members.is_required(drive) && self.recovery.reported_sound(drive);
         if report_outdated && self.cx.is_recovering() {

@@ -42,6 +42,7 @@ use crate::recovery::fence::Recovery;
 use crate::recovery::reconcile::Reconciler;
 use crate::recovery::repair::Repairs;
 use crate::recovery::resync::Resync;
+use crate::recovery::survey::Surveyor;
 use crate::request::GuestError;
 use crate::rpc::Token;
 use proto::control::Attached;
@@ -72,6 +73,7 @@ pub struct Session {
     reconciler: Reconciler,
     comparer: Comparer,
     resync: Resync,
+    surveyor: Surveyor,
     repairs: Repairs,
     provisioner: Provisioner,
     seal: Seal,
@@ -104,6 +106,7 @@ impl Session {
             reconciler: Reconciler::default(),
             comparer: Comparer::default(),
             resync: Resync::default(),
+            surveyor: Surveyor::default(),
             repairs: Repairs::default(),
             provisioner: Provisioner::new(&mut cx, &configurations),
             seal: Seal::default(),
@@ -329,6 +332,7 @@ impl Session {
             || self.cx.members.has_announcements()
             || self.cx.rpc.metad_calls().next().is_some()
             || self.resync.is_active()
+            || self.surveyor.is_active()
             || self.comparer.has_work()
             || self.seal.has_work(&self.cx)
             || self.jobs.has_job()

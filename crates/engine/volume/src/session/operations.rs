@@ -123,6 +123,7 @@ impl Session {
         }
         let write = NewWrite { chunk, range, generation: self.cx.generation, payload };
         self.comparer.write_sent(chunk);
+        self.surveyor.write_sent(chunk, write.payload.is_some());
         self.window.send(&mut self.cx, Some(id), write, credited);
         if let Some(chunks) = self.requests.write_sent(id) {
             self.flusher.request_early(&mut self.cx, &self.window, chunks);

@@ -124,7 +124,10 @@ impl Session {
 
     fn follow_closer(&mut self, action: Option<CloseAction>) {
         match action {
-            Some(CloseAction::AbortResyncs) => self.abort_attempts(|_, _| true),
+            Some(CloseAction::AbortResyncs) => {
+                self.surveyor.abandon(self.cx.now);
+                self.abort_attempts(|_, _| true);
+            }
             Some(CloseAction::GiveUp) => self.end(CloseReason::Aborted),
             None => {}
         }

@@ -64,6 +64,7 @@ impl Session {
         }
         self.resync.configuration_changed(cx, chunk);
         self.comparer.configuration_changed(cx, chunk);
+        self.surveyor.configuration_changed(cx, chunk);
         cx.announce_configuration(chunk);
         self.recompute(chunk);
         for drive in in_doubt {
@@ -213,7 +214,7 @@ impl Session {
             self.send_op(id);
         }
         let awaited = self.reads.stalled_chunks().chain(self.requests.stalled_chunks());
-        self.comparer.advance(&mut self.cx, &self.window, awaited, tick);
+        self.comparer.advance(&mut self.cx, &self.window, &self.surveyor, awaited, tick);
     }
 
     /// Advances the running attempts, begins new ones, and removes leaving replicas that have been replaced.
@@ -233,6 +234,7 @@ impl Session {
         }
         if !self.seal.blocks_resync() || Bug::SealLeavesAttempt.is_enabled() {
             self.heal_degraded_chunks(leases);
+            self.advance_survey();
         }
         self.resync.measure_rate(self.cx.now);
     }
@@ -242,12 +244,28 @@ impl Session {
             if !self.resync.scan_to(copies, chunk) {
                 return;
             }
-            if let Some(change) =
-                self.resync.heal(&mut self.cx, chunk, &self.window, &self.detector, &self.provisioner, leases)
-            {
+            let Session { cx, resync, window, detector, provisioner, .. } = self;
+            if resync.is_changing(cx, chunk) {
+                continue;
+            }
+            if !cx.members[chunk].is_fully_replicated(cx.attached.settings.copies) {
+                // Writes that lack replicas must not also wait for the drives of other chunks.
+                let is_awaited =
+                    cx.is_below_minimum(chunk) && (self.requests.has_parked() || window.has_live(chunk));
+                let awaits_survey = !self.surveyor.is_excluded(chunk) && !is_awaited;
+                resync.heal(cx, chunk, awaits_survey, window, detector, provisioner);
+            } else if let Some(change) = resync.remove_leaving(cx, chunk, leases) {
                 self.propose(chunk, change);
             }
         }
+    }
+
+    fn advance_survey(&mut self) {
+        for chunk in self.surveyor.advance(&mut self.cx, &mut self.resync) {
+            self.recompute(chunk);
+        }
+        let Session { cx, comparer, window, detector, resync, provisioner, .. } = self;
+        self.surveyor.begin(cx, comparer.pending(), window, detector, resync, provisioner);
     }
 
     pub(super) fn target_ready(&mut self, attempt: AttemptId) {

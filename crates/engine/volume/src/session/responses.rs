@@ -148,6 +148,11 @@ impl Session {
                 self.comparer.received(cx, round, slot, fingerprint)
             }
             (Purpose::MarkCompared, Reply::Done) => cx.peers.set_uncompared(drive, false),
+            (Purpose::Survey(size), Reply::Surveyed(findings)) => {
+                cx.peers.record_size(drive, size);
+                self.surveyor.received(cx, token, findings.into_iter());
+            }
+            (Purpose::CreateTargets, Reply::Done) => self.surveyor.created(cx, token),
             (Purpose::BeginResync(attempt), Reply::Done) => self.target_ready(attempt),
             (Purpose::CreateTarget(attempt), Reply::Done) => {
                 self.resync.send_begin(cx, attempt, &self.provisioner)
@@ -192,6 +197,10 @@ impl Session {
             Purpose::Create => self.provisioner.batch_failed(drive, true),
             Purpose::BeginResync(attempt) | Purpose::CreateTarget(attempt) | Purpose::Copy(attempt) => {
                 self.attempt_refused(attempt, refusal);
+            }
+            Purpose::Survey(_) | Purpose::CreateTargets if is_unavailable(refusal) => self.call_lost(call),
+            Purpose::Survey(_) | Purpose::CreateTargets => {
+                self.surveyor.refused(cx, token, call.purpose, refusal)
             }
             Purpose::Reconcile(key, slot) => self.reconciler.read_refused(cx, key, slot),
             Purpose::Probe(op) => self.probe_responded(op, drive, ProbeResponse::Refused(refusal)),
@@ -283,6 +292,7 @@ impl Session {
             Purpose::CheckAbsence(round) => self.absence_checked(round, None),
             Purpose::Verify(op, ..) => self.hashes_received(op, None),
             Purpose::Compare(round, _) => self.comparer.round_failed(round),
+            Purpose::Survey(_) | Purpose::CreateTargets => self.surveyor.drive_lost(self.cx.now, call.drive),
             Purpose::MarkCompared => self.comparer.mark_failed(),
             Purpose::Repair(op, ..) => self.repair_ended(op, false),
             Purpose::Reconcile(key, _) => self.reconciler.requeue(self.cx.now, key),
@@ -358,6 +368,7 @@ impl Session {
             }
             _ => {}
         }
+        self.surveyor.lookup_ended(&mut self.cx, token, has_configurations, &self.provisioner);
         match purpose {
             MetaPurpose::Proposal(chunks) => self.proposal_request_ended(chunks, token),
             // metad announces each change only once, so a failed lookup must be repeated.

@@ -185,7 +185,12 @@ fn chunks_with_the_fewest_copies_are_resynced_first() {
         let in_sync = if index % 3 == 2 { 1 } else { 2 };
         chunk.members.iter_mut().skip(in_sync).for_each(|member| member.state = Stale);
     }
-    let mut world = serving_world_with(metad, 3);
+    let mut world = World::new(1, 3, metad);
+    // Empty chunks would need no attempts.
+    for node in 1..=3 {
+        world.drive_of(node).current.extend((0..36).map(|chunk| ((chunk, 0), Default::default())));
+    }
+    world.start_guest(1);
     world.run_rounds(1000);
     assert!(world.metad.chunks.iter().all(|chunk| chunk.in_sync_count() == 3));
     let started = world.hosts[0].notices.iter().filter_map(|notice| match notice {

@@ -21,4 +21,5 @@ mod seals;
 mod shrink;
 mod snapshot_reader;
 mod spreading;
+mod surveys;
 mod world;

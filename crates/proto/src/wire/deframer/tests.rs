@@ -169,6 +169,10 @@ fn request_of() -> impl Strategy<Value = Request> {
         n.prop_map(|number| Request::ResyncEnd { number }),
         Just(Request::ClearDoubt),
         Just(Request::MarkCompared),
+        any::<(u32, u32, u64)>().prop_map(|(size, chunk, incarnation)| Request::Survey {
+            size: size.into(),
+            replicas: vec![(ChunkIndex(chunk), Incarnation(incarnation))],
+        }),
         (generations(), any::<bool>(), any::<u32>()).prop_map(|(views, include_head, first)| {
             Request::Fingerprint { views, include_head, first_unsealed: Generation(first) }
         }),
@@ -323,6 +327,7 @@ fn reply_of() -> impl Strategy<Value = Reply> {
             Reply::Fingerprint(crate::message::Fingerprint { hash, extents, flushed, newest })
         }),
         (any::<u32>(), any::<bool>()).prop_map(|(granted, allocated)| Reply::Credit { granted, allocated }),
+        Just(Reply::Surveyed(vec![crate::message::Occupancy::Missing, crate::message::Occupancy::Occupied])),
         runs().prop_map(|runs| Reply::Map { runs }),
         any::<bool>().prop_map(|any| Reply::Absence { any }),
         usage().prop_map(Reply::Usage),

@@ -81,6 +81,8 @@ pub enum Step {
     RenewSession,
     /// Starts a live migration to `Peer`.
     OpenStandby,
+    /// Lets a guest write that has only read so far.
+    StartWriting,
     /// Stops the guest's requests, as a hypervisor does at the end of a migration.
     PauseGuest,
     /// Lets the guest continue on the target of its migration, unless it has requests in flight.

@@ -264,6 +264,7 @@ impl Drive {
             Request::Fence { .. }
                 | Request::Create { .. }
                 | Request::ResyncBegin { .. }
+                | Request::Survey { .. }
                 | Request::Credit { .. }
         );
         if scope.epoch > self.epoch && !may_raise_epoch {
@@ -301,6 +302,20 @@ impl Drive {
                 self.size = info.geometry.size;
                 self.records.extend(chunks.iter().map(|c| (c.chunk.0, c.incarnation)));
                 vec![frame(Reply::Done)]
+            }
+            Request::Survey { size, replicas } => {
+                self.epoch = scope.epoch;
+                self.size = size;
+                let examine = |(chunk, incarnation): (ChunkIndex, Incarnation)| {
+                    if !self.records.contains(&(chunk.0, incarnation)) {
+                        Occupancy::Missing
+                    } else if self.blocks(chunk.0).next().is_none() {
+                        Occupancy::Empty
+                    } else {
+                        Occupancy::Occupied
+                    }
+                };
+                vec![frame(Reply::Surveyed(replicas.into_iter().map(examine).collect()))]
             }
             Request::ResyncBegin { attempt } => {
                 self.epoch = scope.epoch;
