@@ -15,6 +15,7 @@ mod harness;
 mod health;
 mod lending;
 mod lost_writes;
+mod membership_costs;
 mod migration;
 mod pauses;
 mod published;

@@ -145,13 +145,22 @@ impl Host {
 impl Cluster {
     /// Starts the nodes `1..=nodes`.
     pub fn new(nodes: u32) -> Cluster {
-        let mut cluster = Cluster::with_unregistered_drives(nodes);
+        Cluster::with_drive_size(nodes, DRIVE_SIZE)
+    }
+
+    /// Starts the nodes `1..=nodes` with drives of `size` bytes. A drive holds one replica per 128 KiB.
+    pub fn with_drive_size(nodes: u32, size: u64) -> Cluster {
+        let mut cluster = Cluster::boot(nodes, size);
         (1..=nodes).for_each(|node| cluster.metad.add_drive(node));
         cluster
     }
 
     /// Starts the nodes `1..=nodes` without registering their drives with metad.
     pub fn with_unregistered_drives(nodes: u32) -> Cluster {
+        Cluster::boot(nodes, DRIVE_SIZE)
+    }
+
+    fn boot(nodes: u32, size: u64) -> Cluster {
         let now = Time(1_000_000_000);
         let mut cluster = Cluster {
             now,
@@ -171,11 +180,9 @@ impl Cluster {
             seen: Observations::default(),
         };
         for number in 1..=nodes {
-            let (node, drive, mut medium) = (NodeId(number), drive_of(number), Medium::new(DRIVE_SIZE, true));
+            let (node, drive, mut medium) = (NodeId(number), drive_of(number), Medium::new(size, true));
             let journal = Some(8 << 20);
-            medium
-                .format(&FormatParams { size: DRIVE_SIZE, cluster: CLUSTER, node, drive, journal })
-                .unwrap();
+            medium.format(&FormatParams { size, cluster: CLUSTER, node, drive, journal }).unwrap();
             cluster.hosts.insert(node, Host { boot_count: 1, media: vec![medium], ..Host::default() });
             cluster.start(number);
         }
