@@ -225,11 +225,11 @@ impl Service {
     /// Adds a health warning if scheduled snapshots are dated in the future, because retention ignores those.
     pub(crate) fn future_snapshot_check(&self, state: &MetaState, checks: &mut Vec<HealthCheck>) {
         let wall_ms = self.stamp_ms();
-        let mut future = state.snapshots().iter().filter(|(_, snapshot)| {
-            snapshot.policy.is_some_and(|run| is_in_future(run.slot_ms, wall_ms))
-                && state.volumes().contains_key(&snapshot.volume)
-        });
-        let Some(((branch, generation), _)) = future.next() else { return };
+        let latest_first = state.index().scheduled.iter().rev();
+        let mut future = latest_first
+            .take_while(|(slot_ms, ..)| is_in_future(*slot_ms, wall_ms))
+            .filter(|(_, branch, _)| state.volumes().contains_key(&state.branches()[branch].volume));
+        let Some((_, branch, generation)) = future.next() else { return };
         let (count, example) =
             (counted(1 + future.count(), "scheduled snapshot"), state.snapshot_name(*branch, *generation));
         checks.push(HealthCheck {

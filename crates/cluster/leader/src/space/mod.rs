@@ -248,8 +248,7 @@ impl Measurement {
 /// Returns the views that would remain without the rewind history. The nodes then report the history's space as
 /// unreferenced, and a measurement does not restart every minute.
 fn counted_views(state: &MetaState, branch: BranchId) -> Generations {
-    let stays = |view| !state.is_rewind_point(view) || state.index().forks.contains_key(&view);
-    state.retained(branch).iter().filter(|generation| stays((branch, *generation))).collect()
+    state.retained_without_history(branch)
 }
 
 /// Returns the number of chunks in a full batch.

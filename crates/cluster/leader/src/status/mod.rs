@@ -30,6 +30,7 @@ use proto::control::{JobBlocker, RemoteSession, SessionKind, SessionState, Sessi
 use proto::{BranchId, DriveId, Generation, JobId, NodeId, Span, VolumeId};
 use schema::marks;
 use schema::v1::{self, DriveState, VolumeState, WaitFor};
+use std::collections::BTreeSet;
 
 impl Service {
     /// Answers a request that changes nothing.
@@ -518,7 +519,8 @@ fn cold_snapshot_views(state: &MetaState, only: Option<VolumeId>) -> Vec<v1::Sna
     for (id, volume) in state.volumes().iter().filter(|(id, _)| only.is_none_or(|only| only == **id)) {
         let listed = state.backups().cold_snapshots(*id).unwrap_or_default();
         // A snapshot is in both places while its volume is being freed or recalled.
-        let is_local = |wanted: &[u8]| state.snapshots_of(*id).any(|(_, row)| wanted == row.id.to_be_bytes());
+        let local = BTreeSet::from_iter(state.snapshots_of(*id).map(|(_, row)| row.id.to_be_bytes()));
+        let is_local = |wanted: &[u8]| local.contains(wanted);
         views.extend(listed.iter().filter(|cold| !is_local(&cold.id)).map(|cold| v1::Snapshot {
             full_name: format!("{}@{}", volume.name, cold.name),
             name: Some(v1::SnapshotName::new(&volume.name, &cold.name)),

@@ -6,8 +6,20 @@
 use crate::state::layouts::Layouts;
 use crate::state::model::Snapshot;
 use proto::work::ViewMap;
-use proto::{BranchId, Configuration, DriveId, Generation, JobId, Map, NodeId, RequestId, VolumeId};
+use proto::{
+    BranchId, Configuration, DriveId, Generation, Generations, JobId, Map, NodeId, RequestId, VolumeId,
+};
 use std::collections::{BTreeMap, BTreeSet};
+
+/// The snapshots of one branch by kind, so that a lookup of one kind does not visit thousands of another.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(crate) struct BranchSnapshots {
+    pub(crate) all: Generations,
+    /// The rewind points, including one that is being sealed.
+    pub(crate) points: BTreeSet<Generation>,
+    /// The snapshots that administrators see.
+    pub(crate) visible: BTreeSet<Generation>,
+}
 
 /// The lookup tables of a [`MetaState`](crate::MetaState).
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -31,6 +43,10 @@ pub struct Index {
     pub sessions: BTreeMap<NodeId, BTreeSet<BranchId>>,
     /// Snapshots by volume and name.
     pub snapshots: ViewMap<(VolumeId, String), (BranchId, Generation)>,
+    /// The snapshots of each branch that has any.
+    pub(crate) by_branch: BTreeMap<BranchId, BranchSnapshots>,
+    /// The snapshots that policies have created, by their slot in Unix milliseconds.
+    pub scheduled: BTreeSet<(u64, BranchId, Generation)>,
     /// For each generation of a branch, the branches that have it as their parent.
     pub forks: BTreeMap<(BranchId, Generation), BTreeSet<BranchId>>,
     /// Branches with a seal in progress.
@@ -49,16 +65,41 @@ pub struct Index {
 }
 
 impl Index {
-    /// Indexes a snapshot, and returns false if its name was taken. Rewind points are left out, so that listings and
-    /// quotas need not skip thousands of them.
+    /// Indexes a snapshot, and returns false if its name was taken. The names of rewind points are not indexed.
     pub(crate) fn add_snapshot(&mut self, key: (BranchId, Generation), row: &Snapshot) -> bool {
+        let (branch, generation) = key;
+        let of_branch = self.by_branch.entry(branch).or_default();
+        of_branch.all.insert(generation);
         if row.rewind.is_some() {
+            of_branch.points.insert(generation);
             return true;
         }
         if row.hidden {
             self.hidden.insert(key);
+        } else {
+            of_branch.visible.insert(generation);
+        }
+        if let Some(run) = row.policy {
+            self.scheduled.insert((run.slot_ms, branch, generation));
         }
         self.snapshots.insert((row.volume, row.name.clone()), key).is_none()
+    }
+
+    /// Reverses `add_snapshot`.
+    pub(crate) fn remove_snapshot(&mut self, key: (BranchId, Generation), row: Snapshot) {
+        let (branch, generation) = key;
+        let of_branch = self.by_branch.get_mut(&branch).expect("the snapshot was indexed");
+        of_branch.all.remove(generation);
+        of_branch.points.remove(&generation);
+        of_branch.visible.remove(&generation);
+        if of_branch.all.is_empty() {
+            self.by_branch.remove(&branch);
+        }
+        if let Some(run) = row.policy {
+            self.scheduled.remove(&(run.slot_ms, branch, generation));
+        }
+        self.hidden.remove(&key);
+        self.snapshots.remove(&(row.volume, row.name));
     }
 
     /// Counts the replicas of one chunk.

@@ -13,6 +13,7 @@ use crate::state::MetaState;
 use crate::state::changelog::Change;
 use crate::state::rows::Key;
 use proto::control::{MetaRefusal, MetaResponse};
+use proto::work::Unit;
 use proto::{
     BranchId, BranchViews, ChunkIndex, CommitIndex, DriveId, Generation, Generations, Incarnation,
     RetentionList, Sealing, VolumeLabel,
@@ -31,10 +32,22 @@ impl MetaState {
     /// Returns the retained generations below the head: snapshots, including those being sealed, and fork
     /// points.
     pub fn retained(&self, branch: BranchId) -> Generations {
-        let range = (branch, Generation(0))..=(branch, LAST);
-        let snapshots = self.snapshots.range(range.clone()).map(|((_, g), _)| *g);
-        let forks = self.index.forks.range(range).map(|((_, g), _)| *g);
-        snapshots.chain(forks).collect()
+        let mut retained = self.index.by_branch.get(&branch).map(|sets| sets.all.clone()).unwrap_or_default();
+        self.forked_generations(branch).for_each(|generation| retained.insert(generation));
+        retained
+    }
+
+    /// Returns the generations that would be retained without the rewind history.
+    pub fn retained_without_history(&self, branch: BranchId) -> Generations {
+        let visible = self.index.by_branch.get(&branch).into_iter().flat_map(|sets| &sets.visible);
+        let hidden = self.index.hidden.range((branch, Generation(0))..=(branch, LAST));
+        let snapshots = visible.chain(hidden.map(|(_, generation)| generation));
+        snapshots.copied().inspect(|_| Unit::View.count(1)).chain(self.forked_generations(branch)).collect()
+    }
+
+    fn forked_generations(&self, branch: BranchId) -> impl Iterator<Item = Generation> + '_ {
+        let forks = self.index.forks.range((branch, Generation(0))..=(branch, LAST));
+        forks.inspect(|_| Unit::View.count(1)).map(|((_, generation), _)| *generation)
     }
 
     /// Returns the current generations of the branch, as its session needs them.

@@ -18,6 +18,7 @@ use crate::state::model::{RewindPoint, SnapshotState};
 use crate::state::rows::Key;
 use proto::names::project_of;
 use proto::text::format_minute;
+use proto::work::Unit;
 use proto::{BranchId, DriveId, Generation, VolumeId};
 use schedule::calendar::MINUTE;
 use schema::event::EventKind;
@@ -58,9 +59,13 @@ impl MetaState {
 
     /// Returns the sealed points of a branch, oldest first.
     pub fn points_of(&self, branch: BranchId) -> impl DoubleEndedIterator<Item = (View, RewindPoint)> + '_ {
-        let rows = self.snapshots.range((branch, Generation(0))..=(branch, Generation(u32::MAX)));
-        rows.filter(|(_, row)| row.state == SnapshotState::Sealed)
-            .filter_map(|(key, row)| Some((*key, row.rewind?)))
+        let generations = self.index.by_branch.get(&branch).into_iter().flat_map(|sets| &sets.points);
+        generations.filter_map(move |generation| {
+            Unit::View.count(1);
+            let view = (branch, *generation);
+            let row = self.snapshots.get(&view).filter(|row| row.state == SnapshotState::Sealed)?;
+            Some((view, row.rewind?))
+        })
     }
 
     /// Returns the sealed points of a volume, including those from before a rollback, oldest first.

@@ -151,7 +151,7 @@ impl MetaState {
         }
         self.check_not_shrinking(item.branch)?;
         self.check_not_frozen(item.branch)?;
-        let many = self.snapshots_of(item.volume).count() >= SNAPSHOTS_MAX;
+        let many = self.snapshot_count(item.volume) >= SNAPSHOTS_MAX;
         if many || row.generation.0 == u32::MAX {
             return Err(AdminRefusal::TooManySnapshots { name: name(), max: SNAPSHOTS_MAX as u64 });
         }

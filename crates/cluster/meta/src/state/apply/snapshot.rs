@@ -12,7 +12,7 @@ use crate::state::in_use::Part;
 use crate::state::model::{Snapshot, SnapshotState};
 use crate::state::rows::Key;
 use proto::control::{MetaRefusal, MetaResponse, SnapshotInfo};
-use proto::work::ViewMap;
+use proto::work::{Unit, ViewMap};
 use proto::{BranchId, Generation, Geometry, Level, VolumeId};
 use schema::event::EventKind;
 use schema::refusal::{AdminRefusal, ObjectKind};
@@ -194,8 +194,7 @@ impl MetaState {
 
     pub(crate) fn remove_snapshot(&mut self, branch: BranchId, generation: Generation) {
         if let Some(s) = self.snapshots.remove(&(branch, generation)) {
-            self.index.snapshots.remove(&(s.volume, s.name));
-            self.index.hidden.remove(&(branch, generation));
+            self.index.remove_snapshot((branch, generation), s);
             self.mark_dirty(Key::Snapshot(branch, generation));
         }
     }
@@ -221,10 +220,17 @@ impl MetaState {
 
     /// Returns the visible snapshots of a volume, oldest first.
     pub fn snapshots_of(&self, volume: VolumeId) -> impl Iterator<Item = (SnapshotKey, &Snapshot)> {
-        let first = (volume, String::new());
-        let named = self.index.snapshots.range(first..).take_while(move |((v, _), _)| *v == volume);
-        let keys: BTreeSet<SnapshotKey> = named.map(|(_, key)| *key).collect();
-        keys.into_iter().map(|key| (key, &self.snapshots[&key])).filter(|(_, s)| !s.hidden)
+        let keys = self.branches_of(volume).flat_map(|branch| {
+            let visible = self.index.by_branch.get(&branch).into_iter().flat_map(|sets| &sets.visible);
+            visible.map(move |generation| (branch, *generation))
+        });
+        keys.inspect(|_| Unit::View.count(1)).map(|key| (key, &self.snapshots[&key]))
+    }
+
+    /// Returns the number of visible snapshots of a volume.
+    pub(crate) fn snapshot_count(&self, volume: VolumeId) -> usize {
+        let sets = self.branches_of(volume).filter_map(|branch| self.index.by_branch.get(&branch));
+        sets.map(|sets| sets.visible.len()).sum()
     }
 
     /// Looks up a snapshot of a volume by name. Hidden snapshots are found too.

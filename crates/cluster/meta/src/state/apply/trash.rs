@@ -219,7 +219,7 @@ impl MetaState {
     pub fn trash_views(&self) -> Vec<v1::TrashedVolume> {
         let view = |(id, t): (&VolumeId, &Trashed)| {
             let row = &self.branches[&t.volume.branch];
-            let snapshots = self.snapshots_of(*id).count();
+            let snapshots = self.snapshot_count(*id);
             v1::TrashedVolume {
                 id: id.0,
                 name: t.volume.name.clone(),

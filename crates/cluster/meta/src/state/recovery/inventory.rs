@@ -321,7 +321,7 @@ impl MetaState {
             let id = u128::from(at) << 80 | u128::from(branch.0) << 32 | u128::from(generation.0);
             let snapshot = Snapshot {
                 volume,
-                name: name.clone(),
+                name,
                 id,
                 size: found.view_size,
                 state: SnapshotState::Sealed,
@@ -335,8 +335,8 @@ impl MetaState {
                 sealed_in: Epoch::default(),
                 rewind: None,
             };
+            self.index.add_snapshot(key, &snapshot);
             self.snapshots.insert(key, snapshot);
-            self.index.snapshots.insert((volume, name), key);
             self.mark_dirty(Key::Snapshot(branch, generation));
         }
     }
