@@ -165,6 +165,20 @@ impl MetaState {
         Err(AdminRefusal::Changed { name: self.live_name(volume)? })
     }
 
+    /// Checks the placement of the branch that replaces `old`, and returns its geometry. `point` must exist.
+    pub(super) fn check_rollback_plan(
+        &self,
+        old: BranchId,
+        point: Point,
+        plan: &Plan,
+    ) -> Result<Geometry, AdminRefusal> {
+        let row = &self.branches[&old];
+        let geometry = Geometry { size: self.snapshots[&point].size, chunk_shift: row.geometry.chunk_shift };
+        self.check_plan(plan, geometry.chunks(), row.class.copies)?;
+        self.check_plan_in(plan, &self.placement(row.volume))?;
+        Ok(geometry)
+    }
+
     pub(crate) fn apply_rollback(
         &mut self,
         at: u64,
@@ -174,12 +188,9 @@ impl MetaState {
         plan: &Plan,
     ) -> Decision {
         self.check_rollback(volume, old, point)?;
-        let row = &self.branches[&old];
-        let (class, size) = (row.class, self.snapshots[&point].size);
-        let geometry = Geometry { size, chunk_shift: row.geometry.chunk_shift };
-        self.check_plan(plan, geometry.chunks(), class.copies)?;
-        self.check_plan_in(plan, &self.placement(volume))?;
-        let level = Level { branch: point.0, generation: point.1, size };
+        let geometry = self.check_rollback_plan(old, point, plan)?;
+        let class = self.branches[&old].class;
+        let level = Level { branch: point.0, generation: point.1, size: geometry.size };
         let (key, new) =
             (self.key_of_volume(volume), self.add_branch(at, volume, geometry, class, Some(level), plan));
         self.bind_key(new, key);

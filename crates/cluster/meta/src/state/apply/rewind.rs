@@ -9,8 +9,8 @@
 
 pub use super::seal::GROUP_MAX;
 
-use crate::api::answer::{AdminResponse, Response};
-use crate::api::command::{Op, RewindItem, SnapshotItem};
+use crate::api::answer::AdminResponse;
+use crate::api::command::{RewindItem, SnapshotItem};
 use crate::state::MetaState;
 use crate::state::apply::Decision;
 use crate::state::apply::seal::SnapshotOwner;
@@ -19,9 +19,10 @@ use crate::state::rows::Key;
 use proto::names::project_of;
 use proto::text::format_minute;
 use proto::work::Unit;
-use proto::{BranchId, DriveId, Generation, VolumeId};
+use proto::{BranchId, DriveId, Generation, Geometry, VolumeId};
 use schedule::calendar::MINUTE;
 use schema::event::EventKind;
+use schema::refusal::AdminRefusal;
 use schema::selector::{PVE_GUEST, PVE_OWNER};
 use std::collections::{BTreeMap, BTreeSet};
 use tenancy::properties::Property;
@@ -188,28 +189,37 @@ impl MetaState {
     }
 
     pub(crate) fn apply_rewind(&mut self, at: u64, items: &[RewindItem]) -> Decision {
-        // Checking each volume first would not suffice: one rollback can use up the quota that the next one needs.
-        if items.len() > 1 {
-            self.clone().roll_back_each(at, items)?;
-        }
-        self.roll_back_each(at, items)
-    }
-
-    fn roll_back_each(&mut self, at: u64, items: &[RewindItem]) -> Decision {
-        for RewindItem { volume, safety, point: (branch, generation), plan } in items.iter().cloned() {
-            self.check_not_held(volume)?;
-            let op = Op::Rollback {
-                volume,
-                current_branch: safety.0,
-                branch,
-                generation,
-                plan,
-                safety: Some(safety.1),
-            };
-            if let Response::Admin(Err(refusal)) = self.dispatch_op(at, &op) {
-                return Err(refusal);
+        // One rollback can use up the quota that the next one needs. Each volume therefore has its new size while the
+        // later ones are checked.
+        let mut geometries = BTreeMap::new();
+        let checked = items.iter().try_for_each(|item| {
+            let branch = item.safety.0;
+            if geometries.contains_key(&branch) {
+                return Err(AdminRefusal::BadGroup { max: GROUP_MAX as u64 });
             }
+            let new = self.check_rewind(item)?;
+            let row = self.branches.get_mut(&branch).expect("checked above");
+            geometries.insert(branch, std::mem::replace(&mut row.geometry, new));
+            Ok(())
+        });
+        for (branch, old) in geometries {
+            self.branches.get_mut(&branch).expect("checked above").geometry = old;
+        }
+        checked?;
+        for item in items {
+            self.apply_rollback(at, item.volume, item.safety.0, item.point, &item.plan)?;
         }
         Ok(AdminResponse::Done)
+    }
+
+    /// Makes all checks of a rollback, and returns the volume's new geometry.
+    fn check_rewind(&self, item: &RewindItem) -> Result<Geometry, AdminRefusal> {
+        let (branch, safety) = item.safety;
+        self.check_not_held(item.volume)?;
+        self.check_safety(item.volume, branch, Some(safety))?;
+        self.check_rollback(item.volume, branch, item.point)?;
+        let geometry = self.check_rollback_plan(branch, item.point, &item.plan)?;
+        self.check_growth(item.volume, geometry.size)?;
+        Ok(geometry)
     }
 }

@@ -55,16 +55,10 @@ impl MetaState {
         let size = |volume: &VolumeId| self.size_of(*volume);
         let project = |volume: &VolumeId| self.any_volume(*volume).and_then(|row| project_of(&row.name));
         match op {
-            Op::VolumeResize { volume, to, .. } if *to > size(volume) => {
-                self.check_change(*volume, None, *to)
-            }
+            Op::VolumeResize { volume, to, .. } => self.check_growth(*volume, *to),
             Op::Rollback { volume, branch, generation, .. } => {
-                match self.snapshots.get(&(*branch, *generation)) {
-                    Some(snapshot) if snapshot.size > size(volume) => {
-                        self.check_change(*volume, None, snapshot.size)
-                    }
-                    _ => Ok(()),
-                }
+                let snapshot = self.snapshots.get(&(*branch, *generation));
+                snapshot.map_or(Ok(()), |snapshot| self.check_growth(*volume, snapshot.size))
             }
             Op::VolumeRename { volume, to: name, .. } if project_of(name) != project(volume) => {
                 self.check_new_name(name)?;
@@ -90,6 +84,11 @@ impl MetaState {
             }
             _ => Ok(()),
         }
+    }
+
+    /// Checks the quotas if `size` would make the volume larger.
+    pub(crate) fn check_growth(&self, volume: VolumeId, size: u64) -> Result<(), AdminRefusal> {
+        if size > self.size_of(volume) { self.check_change(volume, None, size) } else { Ok(()) }
     }
 
     /// Checks the quotas for an existing volume that gets `size`, and optionally another name.
