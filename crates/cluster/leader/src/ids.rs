@@ -30,6 +30,8 @@ pub(crate) enum ProposalKey {
     Drive(proto::DriveId),
     Branch(proto::BranchId),
     Seal(proto::BranchId),
+    /// The drives' acknowledgements of retention lists.
+    ListsAcked,
     /// A change of the lost blocks.
     Damage(proto::BranchId),
     /// The mark of a snapshot whose file systems were frozen.

@@ -153,14 +153,13 @@ impl Service {
                 };
                 self.propose_for_node(token, None, op);
             }
-            // An acknowledgement that clears nothing needs no command. If a list is still pending, it is sent
-            // again.
-            MetaRequest::RetentionStored { drive, branch, index }
-                if state.acks_pending_list(drive, branch, index) =>
-            {
-                self.propose_for_node(token, None, Op::RetentionListAcked { drive, branch, index });
+            MetaRequest::RetentionStored { drive, branch, index } => {
+                // An acknowledgement that clears nothing needs no command.
+                if state.acks_pending_list(drive, branch, index) {
+                    self.watch.list_stored(self.now, drive, branch, index);
+                }
+                self.respond_to_node(token, MetaResponse::Ok);
             }
-            MetaRequest::RetentionStored { .. } => self.respond_to_node(token, MetaResponse::Ok),
             MetaRequest::Detach { .. }
             | MetaRequest::HandOver { .. }
             | MetaRequest::WritesLost { .. }

@@ -1,9 +1,10 @@
 //! Sends each node the changes that concern it.
 
+use crate::ids::ProposalKey;
 use crate::service::Service;
-use crate::watch::{DeleteSchedule, summaries};
-use meta::MetaState;
+use crate::watch::{ACK_DELAY, DeleteSchedule, summaries};
 use meta::state::changelog::Change;
+use meta::{MetaState, Op};
 use proto::control::WatchUpdate;
 use proto::{BranchId, ChunkIndex, DriveId, Epoch, Generation, LogIndex, NodeId, RetentionList, Span, Time};
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,6 +23,9 @@ const LIST_BATCH: usize = 64;
 
 /// The maximum number of incomplete replicas listed in one update, unless a single list has more.
 const BEHIND_BATCH: usize = 1 << 16;
+
+/// The maximum number of acknowledgements of retention lists in one command.
+const ACK_BATCH: usize = 2048;
 
 /// The delay before an unacknowledged retention list is sent again.
 const LIST_RETRY: Span = Span::secs(10);
@@ -61,6 +65,19 @@ impl Service {
         }
         self.send_deletes(state);
         self.send_retention_lists(state);
+        self.propose_list_acks();
+    }
+
+    fn propose_list_acks(&mut self) {
+        if self.watch.acks_due.is_none_or(|due| self.now < due) {
+            return;
+        }
+        if !self.is_in_flight(ProposalKey::ListsAcked) {
+            let acks = std::iter::from_fn(|| self.watch.acks.pop_first()).take(ACK_BATCH);
+            let lists = acks.map(|((drive, branch), index)| (drive, branch, index)).collect();
+            self.propose_internal(ProposalKey::ListsAcked, Op::RetentionListsAcked { lists });
+        }
+        self.watch.acks_due = (!self.watch.acks.is_empty()).then_some(self.now + ACK_DELAY);
     }
 
     fn send_changes(&mut self, state: &MetaState, changed: &ChangeSet) {

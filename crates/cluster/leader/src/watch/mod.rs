@@ -13,8 +13,11 @@ use crate::limits::SentLimits;
 use meta::MetaState;
 use proto::access::AccessList;
 use proto::control::NodeSummary;
-use proto::{BranchId, DriveId, LogIndex, NodeId, ProcessNumber, Time};
+use proto::{BranchId, CommitIndex, DriveId, LogIndex, NodeId, ProcessNumber, Span, Time};
 use std::collections::{BTreeMap, BTreeSet};
+
+/// How long an acknowledgement of a retention list waits for others, with which it shares a command.
+const ACK_DELAY: Span = Span::millis(100);
 
 /// The open watch streams, and what has been sent on them.
 #[derive(Debug, Default)]
@@ -34,6 +37,10 @@ pub(crate) struct Watch {
     /// The drives that have replicas to erase.
     deletes: BTreeMap<DriveId, DeleteSchedule>,
     lists: ListSchedule,
+    /// The acknowledgements of lists that are not proposed yet. If they are lost, the lists are sent again.
+    acks: BTreeMap<(DriveId, BranchId), CommitIndex>,
+    /// When `acks` are proposed. `None` while there are none.
+    acks_due: Option<Time>,
 }
 
 /// The send times of unacknowledged retention lists, indexed both by key and by time.
@@ -88,6 +95,11 @@ impl Watch {
     pub(crate) fn watcher(&self, node: NodeId) -> Option<ProcessNumber> {
         self.watchers.get(&node).copied()
     }
+    /// Notes that a drive has stored the retention list with this index.
+    pub(crate) fn list_stored(&mut self, now: Time, drive: DriveId, branch: BranchId, index: CommitIndex) {
+        self.acks.insert((drive, branch), index);
+        self.acks_due.get_or_insert(now + ACK_DELAY);
+    }
     /// Starts over with the full state, after a leader change or when the change log has overflowed.
     pub(crate) fn reset(&mut self, state: &MetaState) {
         self.needs_full_state = self.watchers.keys().copied().collect();
@@ -103,8 +115,8 @@ impl Watch {
         }
     }
     pub(crate) fn next_wake(&self) -> Time {
-        let keep = self.lists.queue.first().map_or(Time::NEVER, |(due, ..)| *due);
-        self.deletes.values().map(|t| t.due).min().unwrap_or(Time::NEVER).min(keep)
+        let list = self.lists.queue.first().map(|(due, ..)| *due);
+        self.deletes.values().map(|t| t.due).chain(list).chain(self.acks_due).min().unwrap_or(Time::NEVER)
     }
 }
 

@@ -275,8 +275,8 @@ pub enum Op {
         set: BTreeMap<String, String>,
         remove: BTreeSet<String>,
     },
-    /// Reports that a drive has durably stored the branch's retention list with this index.
-    RetentionListAcked { drive: DriveId, branch: BranchId, index: CommitIndex },
+    /// Reports that each of these drives has durably stored the branch's retention list with the given index.
+    RetentionListsAcked { lists: Vec<(DriveId, BranchId, CommitIndex)> },
 
     // Clones.
     /// Takes the snapshot that a clone or rollback needs first. Without a name, the snapshot is hidden.

@@ -315,10 +315,8 @@ impl CommandBuilder<'_> {
             _ => {
                 let all: Vec<_> = self.state.pending_retention_lists().collect();
                 let (drive, branch, index) = *all.get(self.n[1] as usize % all.len().max(1))?;
-                Op::RetentionListAcked {
-                    drive,
-                    branch,
-                    index: CommitIndex(index.0 - u64::from(self.late.min(1))),
+                Op::RetentionListsAcked {
+                    lists: vec![(drive, branch, CommitIndex(index.0 - u64::from(self.late.min(1))))],
                 }
             }
         })

@@ -201,9 +201,7 @@ impl MetaState {
                 Internal(self.apply_history_drop(at, volumes, *before_uptime_ms, *for_drive))
             }
             Op::Rewind { items } => Admin(self.apply_rewind(at, items)),
-            Op::RetentionListAcked { drive, branch, index } => {
-                Internal(self.apply_list_acked(*drive, *branch, *index))
-            }
+            Op::RetentionListsAcked { lists } => Internal(self.apply_lists_acked(lists)),
 
             Op::Flatten { volume, branch } => Admin(self.apply_flatten(at, *volume, *branch)),
             Op::Consolidate { branch } => Internal(self.apply_consolidate(at, *branch)),

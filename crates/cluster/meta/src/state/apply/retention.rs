@@ -191,14 +191,14 @@ impl MetaState {
             || self.index.forks.range(sealed).next().is_some()
     }
 
-    /// Handles a drive's acknowledgement of a list. Returns whether it cleared the pending entry.
-    pub(crate) fn apply_list_acked(&mut self, drive: DriveId, branch: BranchId, index: CommitIndex) -> bool {
-        let acked = self.acks_pending_list(drive, branch, index);
-        if acked {
-            self.pending_lists.remove(&(drive, branch));
-            self.mark_dirty(Key::PendingList(drive, branch));
-        }
-        acked
+    /// Handles the drives' acknowledgements of lists. Returns whether any cleared a pending entry.
+    pub(crate) fn apply_lists_acked(&mut self, lists: &[(DriveId, BranchId, CommitIndex)]) -> bool {
+        let current =
+            lists.iter().filter(|(drive, branch, index)| self.acks_pending_list(*drive, *branch, *index));
+        let keys = Vec::from_iter(current.map(|(drive, branch, _)| (*drive, *branch)));
+        let has_cleared = !keys.is_empty();
+        self.drop_pending_lists(keys);
+        has_cleared
     }
 
     /// Returns whether a list is pending and `index` is recent enough to acknowledge it.

@@ -120,7 +120,7 @@ impl MetaState {
             | Op::SnapshotCreate { .. }
             | Op::Sealed { .. }
             | Op::SealAbort { .. }
-            | Op::RetentionListAcked { .. }
+            | Op::RetentionListsAcked { .. }
             | Op::ForkPointDrop { .. }
             | Op::CloneCreate { .. }
             | Op::Consolidate { .. }

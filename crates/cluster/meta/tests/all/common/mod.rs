@@ -247,7 +247,7 @@ impl World {
     pub fn ack_lists(&mut self) {
         for (drive, branch) in self.pending_lists() {
             let index = self.state.retention_list(branch, drive).expect("the branch exists").index;
-            let ack = Op::RetentionListAcked { drive, branch, index };
+            let ack = Op::RetentionListsAcked { lists: vec![(drive, branch, index)] };
             assert!(self.internal(ack.clone()));
             assert!(!self.internal(ack), "a duplicate changes nothing");
         }

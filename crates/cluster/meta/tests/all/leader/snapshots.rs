@@ -58,7 +58,8 @@ fn a_volume_without_snapshots_causes_no_snapshot_traffic() {
     fleet.start(3);
     fleet.run(Span::secs(30));
     assert!(fleet.nodes.values().all(|n| n.lists == 0 && n.views == 0));
-    let new = |o: &&Op| matches!(o, Op::RetentionListAcked { .. } | Op::Sealed { .. } | Op::SealAbort { .. });
+    let new =
+        |o: &&Op| matches!(o, Op::RetentionListsAcked { .. } | Op::Sealed { .. } | Op::SealAbort { .. });
     assert_eq!(fleet.log.iter().filter(new).count(), 0);
 }
 

@@ -327,7 +327,7 @@ fn a_volume_can_be_deleted_during_a_seal() {
     let late = world.node(Op::Sealed { branch, epoch, generation: g(1) });
     assert_eq!(late, MetaResponse::Refused(MetaRefusal::NoSuchVolume));
     assert!(!world.internal(Op::SealAbort { branch, generation: g(1) }));
-    let ack = Op::RetentionListAcked { drive: drive_of(1), branch, index: CommitIndex(u64::MAX) };
+    let ack = Op::RetentionListsAcked { lists: vec![(drive_of(1), branch, CommitIndex(u64::MAX))] };
     assert!(!world.internal(ack));
 }
 
@@ -392,12 +392,12 @@ fn an_older_acknowledgement_does_not_clear_a_pending_list() {
     let first = world.state.retention_list(branch, d).unwrap();
     world.snapshot(volume, "b").unwrap();
     assert!(
-        !world.internal(Op::RetentionListAcked { drive: d, branch, index: first.index }),
+        !world.internal(Op::RetentionListsAcked { lists: vec![(d, branch, first.index)] }),
         "an older list"
     );
     let second = world.state.retention_list(branch, d).unwrap();
     assert!(second.index > first.index && second.is_valid() && first.is_valid());
-    assert!(world.internal(Op::RetentionListAcked { drive: d, branch, index: second.index }));
+    assert!(world.internal(Op::RetentionListsAcked { lists: vec![(d, branch, second.index)] }));
     assert_eq!(world.pending_lists(), [2, 3].map(|n| (drive_of(n), branch)));
     // Pending lists survive a reload of the state.
     let loaded = MetaState::load(world.state.rows()).unwrap();
@@ -513,7 +513,7 @@ mod random {
                 let list = world.state.retention_list(*b, *d).expect("the branch exists");
                 let index = list.index;
                 drives.0.insert((*d, *b), list);
-                world.internal(Op::RetentionListAcked { drive: *d, branch: *b, index });
+                world.internal(Op::RetentionListsAcked { lists: vec![(*d, *b, index)] });
             }
         }
     }
