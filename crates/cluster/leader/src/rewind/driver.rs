@@ -6,9 +6,9 @@ use crate::service::Service;
 use meta::model::Fill;
 use meta::rewind::{GROUP_MAX, SEALED_WITHIN_MS};
 use meta::{MetaState, Op};
-use proto::{BranchId, DriveId, Incarnation, Span, VolumeId};
+use proto::{BranchId, DriveId, Span, VolumeId};
 use schedule::calendar::{HOUR, MINUTE};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 /// No seal begins later in its minute than this, so that it can end in time.
 const BEGIN_WITHIN_MS: u64 = SEALED_WITHIN_MS / 2;
@@ -23,16 +23,6 @@ const EXPIRY_DELAY_MAX_MS: u64 = 10 * MINUTE;
 const FIRST_CUT_DIVISOR: u64 = 32;
 /// Younger points give way only to a write that would otherwise fail.
 const SPARED_MS: u64 = HOUR;
-
-/// Returns the replicas of the branch that a resync can work on.
-fn resync_targets(state: &MetaState, branch: BranchId) -> BTreeSet<Incarnation> {
-    let chunks = state.chunks(branch).into_iter().flat_map(|chunks| chunks.iter_unhealthy());
-    chunks
-        .flat_map(|(_, configuration)| configuration.members)
-        .filter(|member| !member.in_sync() && !state.drive_down(member.location.drive))
-        .map(|member| member.location.incarnation)
-        .collect()
-}
 
 /// Returns the age in milliseconds at which the volume's points expire.
 fn lifetime_ms(state: &MetaState, volume: VolumeId) -> u64 {
@@ -78,17 +68,13 @@ impl Service {
     fn plan_minute(&mut self, state: &MetaState, minute_ms: u64) {
         let mut known = std::mem::take(&mut self.recorder.volumes);
         let mut groups = BTreeMap::<_, Vec<VolumeId>>::new();
-        for (&volume, row) in state.volumes() {
+        for &volume in state.volumes().keys() {
             if state.rewind_window_ms(volume) == 0 || state.hold(volume).is_some() {
                 continue;
             }
             let mut recording = known.remove(&volume).unwrap_or_default();
             let is_current = state.last_minute(volume).is_some_and(|last| last.abs_diff(minute_ms) <= MINUTE);
             recording.missed = if is_current { 0 } else { recording.missed + 1 };
-            let session = self.session_status(row.branch, &state.branches()[&row.branch]);
-            recording
-                .resync
-                .observe(resync_targets(state, row.branch), session.map_or(0, |status| status.resync_moved));
             self.recorder.volumes.insert(volume, recording);
             groups.entry(state.rewind_group(volume).ok_or(volume)).or_default().push(volume);
         }
@@ -131,18 +117,12 @@ impl Service {
         } else if state.is_paused() || state.has_frozen(volume) {
             // New points could neither expire nor give way.
             "the metadata was restored; see blockctl recovery review"
-        } else if self.spares_resync(volume) {
-            "a resync needs longer than a minute without interruption"
         } else if self.session_status(branch, row).is_some_and(|status| status.waiting.is_some()) {
             "the volume's I/O is blocked"
         } else {
             return crate::policy::driver::obstacle(state, branch);
         };
         Some(reason.into())
-    }
-
-    fn spares_resync(&self, volume: VolumeId) -> bool {
-        self.recorder.volumes.get(&volume).is_some_and(|recording| !recording.resync.allows_restart())
     }
 
     /// Returns whether a point of the branch is proposed or being sealed. Any other seal would be refused meanwhile.
@@ -162,8 +142,7 @@ impl Service {
             // With the margin, "24 hours ago" exists throughout the current minute.
             let age = lifetime + (lifetime / 2).min(MINUTE / 2);
             let is_due = oldest.uptime_ms + age + (lifetime / 10).min(EXPIRY_DELAY_MAX_MS) < uptime_ms;
-            // A resync also restarts when it finds a view withdrawn.
-            if is_due && !self.spares_resync(volume) {
+            if is_due {
                 by_age.entry(age).or_default().push(volume);
             }
         }

@@ -7,7 +7,7 @@
 //!
 //! - Points are named by the wall clock, but expire by the uptime, so a wrong clock drops none.
 //! - A group begins at most one seal per minute, because a seal that fails pauses its guests.
-//! - Recording never takes a volume from a guest, and never keeps a resync from finishing.
+//! - Recording never takes a volume from a guest.
 
 mod driver;
 mod status;
@@ -18,12 +18,9 @@ use errors::{ErrorCode, Failure};
 use meta::rewind::GROUP_MAX;
 use meta::{AdminRefusal, MetaState};
 use proto::text::{abbreviate, format_date, format_minute, parse_date};
-use proto::{BranchId, DriveId, Generation, Incarnation, Time, VolumeId};
+use proto::{BranchId, DriveId, Generation, Time, VolumeId};
 use schedule::calendar::MINUTE;
 use std::collections::{BTreeMap, BTreeSet};
-
-/// For how many minutes a resync that copies data may finish no chunk, before the history pauses for it.
-const COPYING_MINUTES_MAX: u32 = 32;
 
 type View = (BranchId, Generation);
 
@@ -56,37 +53,6 @@ struct Recording {
     proposed_with: Option<VolumeId>,
     /// The number of consecutive minutes that have begun without a point of the minute before.
     missed: u32,
-    resync: ResyncWatch,
-}
-
-/// Keeps the history from starving a resync.
-///
-/// Each seal restarts the resync attempts of its branch. They keep what they have copied, but compare all views again,
-/// which can take more than a minute. While no replica is finished, the interval between seals therefore doubles. A
-/// resync of any length then finishes, and one that is stuck for another reason does not end the history altogether.
-#[derive(Debug, Default)]
-struct ResyncWatch {
-    /// The stale replicas on drives that are up.
-    targets: BTreeSet<Incarnation>,
-    /// The number of minutes in which none of them was finished.
-    minutes: u32,
-    bytes_moved: u64,
-    is_copying: bool,
-}
-
-impl ResyncWatch {
-    /// Takes the sample of a new minute.
-    fn observe(&mut self, targets: BTreeSet<Incarnation>, bytes_moved: u64) {
-        let is_unfinished = !self.targets.is_empty() && self.targets.is_subset(&targets);
-        let minutes = if is_unfinished { self.minutes + 1 } else { 0 };
-        *self = ResyncWatch { targets, minutes, bytes_moved, is_copying: bytes_moved > self.bytes_moved };
-    }
-
-    fn allows_restart(&self) -> bool {
-        self.minutes == 0
-            || self.minutes.is_power_of_two()
-            || (self.is_copying && self.minutes < COPYING_MINUTES_MAX)
-    }
 }
 
 /// Returns the volumes whose history uses the drive and may be dropped, each with the uptime of its oldest point.
@@ -155,34 +121,4 @@ fn find_point(state: &MetaState, name: &str, minute_ms: u64) -> Result<(VolumeId
         .cause(cause)
         .fix(format!("choose a minute or a snapshot from: blockctl volume show {name}"))
         .into())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Returns the minutes with a seal during a resync that finishes no replica.
-    fn sealed_minutes(bytes_per_minute: u64) -> Vec<u64> {
-        let mut watch = ResyncWatch::default();
-        let is_sealed = |minute: &u64| {
-            watch.observe([Incarnation(1)].into(), minute * bytes_per_minute);
-            watch.allows_restart()
-        };
-        (0..100).filter(is_sealed).collect()
-    }
-
-    #[test]
-    fn an_unfinished_resync_gets_ever_longer_intervals() {
-        assert_eq!(sealed_minutes(0), [0, 1, 2, 4, 8, 16, 32, 64]);
-        assert_eq!(sealed_minutes(1), Vec::from_iter((0..=32_u64).chain([64])));
-    }
-
-    #[test]
-    fn a_resync_that_finishes_replicas_costs_no_minute() {
-        let mut watch = ResyncWatch::default();
-        for minute in 0..10 {
-            watch.observe((minute..20).map(Incarnation).collect(), 0);
-            assert!(watch.allows_restart());
-        }
-    }
 }

@@ -159,7 +159,7 @@ fn a_policy_and_the_history_both_get_every_minute() {
 }
 
 #[test]
-fn the_history_continues_while_a_node_is_down_and_yields_to_a_slow_resync() {
+fn the_history_continues_while_a_node_is_down_and_during_a_slow_resync() {
     let (mut fleet, _) = with_guests(["v"], "rewind=1h");
     fleet.kill(3);
     run_to(&mut fleet, 4);
@@ -168,7 +168,7 @@ fn the_history_continues_while_a_node_is_down_and_yields_to_a_slow_resync() {
     run_to(&mut fleet, 11);
     fleet.resync_stalled = false;
     run_to(&mut fleet, 12);
-    assert_eq!(minutes(&mut fleet, "v"), [1, 2, 3, 4, 5, 6, 7, 9, 12]);
+    assert_eq!(minutes(&mut fleet, "v"), Vec::from_iter(1..=12_u64));
 }
 
 #[test]
