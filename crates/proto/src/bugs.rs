@@ -99,6 +99,8 @@ bugs! {
         NoRangeLock = "send overlapping writes concurrently",
         NoLeaseCheck = "complete reads without checking leases",
         SealMissesWrite = "seal a snapshot that misses an acknowledged write",
+        IdleMissesDiscard = "report a volume as idle although its guest has discarded data",
+        IdleForgetsPredecessor = "report a volume as idle although the previous session may have written",
         ReconcileIntoNew = "reconcile an earlier session's writes into the new generation",
         SealLeavesAttempt = "keep a resync attempt running across a seal",
         ParentHead = "read a clone's absent blocks from the parent's head instead of its snapshot",
@@ -132,6 +134,7 @@ bugs! {
     Meta {
         ApplyOldConfiguration = "apply a proposal that is based on an old configuration",
         ApplyOldEpoch = "apply a command from a superseded session",
+        SilenceIsIdle = "extend a rewind point although the session has not answered",
         DetachOldEpoch = "accept a clean detach from a superseded session",
     }
 }

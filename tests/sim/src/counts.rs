@@ -94,6 +94,7 @@ counted! {
         Load = "LOAD",
         Budget = "BUDGET",
         Cut = "CUT",
+        IdleMinute = "CUT, idle minutes",
         Views = "VIEWS",
         Readers = "VIEWS, snapshot readers",
         Status = "VIEWS, block status and changes",

@@ -54,6 +54,8 @@ pub(crate) enum ProposalKey {
     PolicyRun(proto::VolumeId, PolicyId),
     /// The rewind points of this volume and the rest of its group.
     HistoryRecord(proto::VolumeId),
+    /// The extension of the rewind points of idle volumes.
+    HistoryExtension,
     /// The expiry of the rewind points that are older than this many milliseconds.
     HistoryExpiry(u64),
     /// The early end of rewind points whose space the drive needs.

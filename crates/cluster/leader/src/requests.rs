@@ -169,6 +169,10 @@ impl Service {
                 let response = self.need_space(state, branch, epoch, &drives);
                 self.respond_to_node(token, response);
             }
+            MetaRequest::IdleReport { branch, epoch, minute_ms, point, is_unchanged } => {
+                self.recorder.answered(self.now, minute_ms, (branch, point), is_unchanged.then_some(epoch));
+                self.respond_to_node(token, MetaResponse::Ok);
+            }
             MetaRequest::ReserveSpace { branch, job, bytes } => {
                 let response = self.reserve_space(state, branch, job, bytes);
                 self.respond_to_node(token, response);

@@ -104,6 +104,13 @@ pub enum Event {
         /// The new state. Only its log index is used.
         views: BranchViews,
     },
+    /// metad asks whether the volume still equals a rewind point.
+    IdleQuery {
+        /// Repeated in the answer.
+        minute_ms: u64,
+        /// The point's generation, which is sealed.
+        point: Generation,
+    },
     /// metad announces the volume's size.
     Resized {
         /// The metad log index as of which this holds. Outdated announcements are ignored.

@@ -107,6 +107,8 @@ pub(crate) enum MetaPurpose {
     NeedSpace(Vec<proto::DriveId>),
     /// Detach a flattened clone from its parent, which completes this job.
     DetachParent(JobId),
+    /// Report whether the volume still equals a rewind point.
+    IdleReport,
     /// Report the outcome of a shrink.
     Shrunk,
     /// Report that unflushed writes may have been lost.

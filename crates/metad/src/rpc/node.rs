@@ -61,6 +61,7 @@ fn claim(request: &MetaRequest) -> Claim {
         | MetaRequest::Propose { branch, epoch, .. }
         | MetaRequest::Created { branch, epoch, .. }
         | MetaRequest::Sealed { branch, epoch, .. }
+        | MetaRequest::IdleReport { branch, epoch, .. }
         | MetaRequest::NeedSpace { branch, epoch, .. }
         | MetaRequest::Flattened { branch, epoch, .. }
         | MetaRequest::Shrunk { branch, epoch, .. }

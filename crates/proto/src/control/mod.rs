@@ -588,6 +588,19 @@ pub enum MetaRequest {
         /// The full drives. The write needs space on all of them.
         drives: Vec<DriveId>,
     },
+    /// Answers a [`WatchUpdate::IdleQuery`]. The session sends it once. The response is [`MetaResponse::Ok`].
+    IdleReport {
+        /// The branch that the message concerns.
+        branch: BranchId,
+        /// The epoch of the sender's session.
+        epoch: Epoch,
+        /// The minute from the query.
+        minute_ms: u64,
+        /// The rewind point from the query.
+        point: Generation,
+        /// Whether the session knows that no write has been sent in a later generation.
+        is_unchanged: bool,
+    },
 }
 
 impl MetaRequest {

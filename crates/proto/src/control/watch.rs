@@ -4,7 +4,7 @@
 use super::MetaRequest;
 use super::{Attached, JobAssignment, NodeSummary, StoredReplica, access, damage, rebuild};
 use crate::compat::FeatureLevel;
-use crate::ids::{BranchId, ChunkIndex, DriveId, Epoch, LogIndex, RequestId};
+use crate::ids::{BranchId, ChunkIndex, DriveId, Epoch, Generation, LogIndex, RequestId};
 use crate::space::MeasureRequest;
 use crate::time::Span;
 use crate::units::Geometry;
@@ -142,5 +142,13 @@ pub enum WatchUpdate {
         drive: DriveId,
         /// The blocks.
         query: damage::DamageQuery,
+    },
+    /// Asks sessions whether their volumes still equal their newest rewind points. Each answers with a
+    /// [`MetaRequest::IdleReport`].
+    IdleQuery {
+        /// The start of the minute that has just begun, in Unix milliseconds.
+        minute_ms: u64,
+        /// The branch and the newest point of each volume.
+        points: Vec<(BranchId, Generation)>,
     },
 }

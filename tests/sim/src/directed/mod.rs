@@ -47,8 +47,10 @@ impl Plan {
     pub fn scenario(&self, seed: u64) -> Scenario {
         let mut scenario = Scenario::quiet(seed);
         self.workload.iter().for_each(|feature| feature.apply(&mut scenario));
-        scenario.scripted_snapshots =
-            self.steps.iter().any(|step| matches!(step, Step::Snapshot | Step::CloneVolume));
+        scenario.scripted_snapshots = self
+            .steps
+            .iter()
+            .any(|step| matches!(step, Step::Snapshot | Step::CloneVolume | Step::History(_)));
         scenario
     }
 }

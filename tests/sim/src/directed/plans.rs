@@ -15,6 +15,8 @@ use proto::bugs::Bug;
 const WARM_UP: Step = Wait(300, 800);
 /// Lets the cluster act on a fault, and the periodic checks see the result.
 const SETTLE: Step = Wait(600, 900);
+const NO_CHANGES: Step = Changes { write: 0, discard: 0 };
+const WRITES: Step = Changes { write: 60, discard: 0 };
 
 impl Plan {
     /// Returns the scenario of `bug`.
@@ -228,6 +230,13 @@ impl Plan {
                 warm(&[]).then(&[CloneVolume, Wait(200, 300), Snapshot, Wait(200, 300), Flatten, SETTLE])
             }
 
+            // Idle minutes.
+            Bug::IdleMissesDiscard => within_a_minute(&[Changes { write: 0, discard: 40 }]),
+            Bug::IdleForgetsPredecessor => {
+                within_a_minute(&[WRITES, WARM_UP, NO_CHANGES, SETTLE, RenewSession])
+            }
+            Bug::SilenceIsIdle => within_a_minute(&[WRITES, Wait(2500, 3000), CutOffMetad(Guest, 3500)]),
+
             // Metadata loss.
             Bug::GrowBeforeSizeRecorded => warm(&[Growth])
                 .then(&[BackUpMetadata, Grow, Until(SwitchReached), Wait(100, 300)])
@@ -304,6 +313,14 @@ fn interrupted_writes(last: &[Step]) -> Plan {
         .then(last)
         .then(&[Kill(Guest, 50), Kill(Peer, 50), SETTLE])
         .rounds(2)
+}
+
+/// An idle volume gets a rewind point, and `steps` follow before the next minute.
+fn within_a_minute(steps: &[Step]) -> Plan {
+    warm(&[])
+        .then(&[History(true), NO_CHANGES, Wait(300, 300), Until(MinuteBegun), Wait(400, 400)])
+        .then(steps)
+        .then(&[Until(MinuteBegun), Wait(2500, 2500), History(false)])
 }
 
 /// The guest's host reads a series of snapshots, each after `first`.

@@ -66,6 +66,7 @@ impl World {
         self.check_invariant();
         self.check_same();
         self.complete_images();
+        self.observe_minute();
         self.check_some_views();
         self.check_caches();
         self.check_stores_if_due();

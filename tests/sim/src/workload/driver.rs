@@ -47,6 +47,7 @@ impl World {
         {
             return;
         }
+        self.volumes[volume].is_idle = self.is_idle_burst(self.think_time(depth));
         for i in 0..self.volumes[volume].clients.len() {
             let burst = self.rng.within(1, depth as u64);
             for _ in 0..burst {

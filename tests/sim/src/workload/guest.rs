@@ -105,6 +105,8 @@ pub struct Volume {
     pub keep_detached: bool,
     /// The guest issues no requests because it is about to migrate.
     pub frozen: bool,
+    /// The guest only reads.
+    pub is_idle: bool,
     pub freezer: Freezer,
     pub clients: Vec<Client>,
     /// The number of the newest client that was served.
@@ -143,6 +145,7 @@ impl Volume {
             trashed: false,
             keep_detached: false,
             frozen: false,
+            is_idle: false,
             freezer: Freezer::default(),
             clients: vec![],
             served: 0,
@@ -277,7 +280,7 @@ impl Volume {
         self.tickets += 1;
         let ticket = Ticket(self.tickets);
         let writing = self.clients[index].pending.values().filter(|p| p.changes).count();
-        let may_change = writing < self.mix.writers && !self.clients[index].standby;
+        let may_change = writing < self.mix.writers && !self.is_idle && !self.clients[index].standby;
         let blocks = self.layout.blocks.min(self.clients[index].size - self.layout.first);
         let mut drawn = self.draw(op, (may_change, blocks), rng, counts);
         if let (GuestOp::Map { offset, len }, Some(since)) = (&drawn.op, since) {

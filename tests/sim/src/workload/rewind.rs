@@ -1,7 +1,7 @@
 //! Gives the volumes a rewind history during the faults, and clones and rewinds its minutes.
 //!
 //! A point is checked like any snapshot. After the faults, the history is switched off, so RETENTION also checks that
-//! all points and their data disappear.
+//! all points and their data disappear. The guests have idle phases, in which the points are extended.
 
 use crate::cluster::metad::wall_ms;
 use crate::counts::{Fault, Operator};
@@ -16,13 +16,18 @@ use schedule::calendar::MINUTE;
 
 /// How long a minute lasts. A run is shorter than a real one.
 const SHORT_MINUTE_MS: u64 = 4000;
+/// The guests are idle in this part of each cycle. It contains the starts of three short minutes.
+const IDLE_MS: std::ops::Range<u64> = 3000..13_000;
+const CYCLE_MS: u64 = 5 * SHORT_MINUTE_MS;
 
 impl World {
     /// Returns whether this run has histories. After a metadata restore, they would wait for a review.
-    fn has_rewind(&self) -> bool {
+    pub fn has_rewind(&self) -> bool {
+        if self.script.is_directed() {
+            return self.script.has_history();
+        }
         (self.scenario.seed % 7 == 3 || self.scenario.points > 0)
             && self.scenario.operator.snapshots > 0
-            && !self.script.is_directed()
             && !self.scenario.faults.iter().any(|(fault, _)| matches!(fault, Fault::MetadRestored))
     }
 
@@ -38,6 +43,16 @@ impl World {
         let elapsed_ms = if self.has_rewind() { 0 } else { self.wall_clock_ms() % MINUTE };
         self.ageing.skipped_ms += MINUTE - elapsed_ms;
         self.serve(ServiceEvent::Wake);
+    }
+
+    /// Returns whether a guest's next burst only reads. `think_time` is the mean time between bursts in nanoseconds.
+    ///
+    /// About one burst per cycle disturbs the idle phase, so that a minute may contain only a single change.
+    pub fn is_idle_burst(&mut self, think_time: u64) -> bool {
+        self.has_rewind()
+            && !self.script.is_directed()
+            && IDLE_MS.contains(&(self.now.0 / 1_000_000 % CYCLE_MS))
+            && self.rng.below(CYCLE_MS * 1_000_000) >= think_time
     }
 
     /// Returns the names of the volumes whose history is on, or else of those whose history is off.

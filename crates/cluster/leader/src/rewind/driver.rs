@@ -2,9 +2,10 @@
 
 use crate::ids::ProposalKey;
 use crate::rewind::histories_on;
+use crate::rewind::idle::Verdict;
 use crate::service::Service;
 use meta::model::Fill;
-use meta::rewind::{GROUP_MAX, SEALED_WITHIN_MS};
+use meta::rewind::{GROUP_MAX, POINTS_PER_COMMAND, SEALED_WITHIN_MS};
 use meta::{MetaState, Op};
 use proto::{BranchId, DriveId, Span, VolumeId};
 use schedule::calendar::{HOUR, MINUTE};
@@ -54,11 +55,7 @@ impl Service {
                 .retain(|id| state.volumes().contains_key(id) && state.last_minute(*id) != Some(minute_ms));
             elapsed_ms < BEGIN_WITHIN_MS && !members.is_empty()
         });
-        for (first, members) in &due {
-            if self.internal.len() < IN_FLIGHT_MAX && !self.is_in_flight(ProposalKey::HistoryRecord(*first)) {
-                self.record_group(state, *first, members, minute_ms);
-            }
-        }
+        self.record_due(state, &due, minute_ms);
         let wait = if due.is_empty() { Span::millis(MINUTE - elapsed_ms) } else { RETRY_INTERVAL };
         self.recorder.next = (!self.recorder.volumes.is_empty()).then_some(self.now + wait);
         self.recorder.due = due;
@@ -80,9 +77,39 @@ impl Service {
         }
         let groups = groups.values().flat_map(|members| members.chunks(GROUP_MAX));
         self.recorder.due = groups.map(|members| (members[0], members.to_vec())).collect();
+        for (node, query) in self.recorder.poll.ask(state, self.now, minute_ms, self.recorder.due.values()) {
+            self.notify(node, query);
+        }
     }
 
-    fn record_group(&mut self, state: &MetaState, first: VolumeId, members: &[VolumeId], minute_ms: u64) {
+    /// Extends the points of the idle groups with one command, and seals the other groups.
+    fn record_due(&mut self, state: &MetaState, due: &BTreeMap<VolumeId, Vec<VolumeId>>, minute_ms: u64) {
+        let mut groups = Vec::new();
+        let mut room = POINTS_PER_COMMAND;
+        for (&first, members) in due {
+            if self.is_in_flight(ProposalKey::HistoryRecord(first)) {
+                continue;
+            }
+            let is_interrupted = members.iter().any(|volume| self.interruption(state, *volume).is_some());
+            match self.recorder.poll.verdict(state, self.now, members) {
+                Verdict::Extend(points) if !is_interrupted => {
+                    if points.len() <= room {
+                        room -= points.len();
+                        groups.push(points);
+                    }
+                }
+                // A leader that has begun late in the minute needs the remaining time for the seal.
+                Verdict::AwaitAnswers if self.wall_ms < minute_ms + GROUP_WAIT_MS => {}
+                _ if self.internal.len() < IN_FLIGHT_MAX => self.seal_group(state, first, members, minute_ms),
+                _ => {}
+            }
+        }
+        if !groups.is_empty() && !self.recorder.poll.is_gathering(self.now) {
+            self.propose_internal(ProposalKey::HistoryExtension, Op::HistoryExtend { groups, minute_ms });
+        }
+    }
+
+    fn seal_group(&mut self, state: &MetaState, first: VolumeId, members: &[VolumeId], minute_ms: u64) {
         let mut heads = Vec::new();
         for &volume in members {
             let branch = state.volumes()[&volume].branch;
@@ -106,8 +133,14 @@ impl Service {
         self.propose_internal(ProposalKey::HistoryRecord(first), Op::HistoryRecord { heads, minute_ms });
     }
 
-    /// Returns the reason why a volume outside the trash must not get a point now.
+    /// Returns the reason why a volume outside the trash must not get a new point now.
     pub(super) fn history_obstacle(&self, state: &MetaState, volume: VolumeId) -> Option<String> {
+        let branch = state.volumes()[&volume].branch;
+        self.interruption(state, volume).or_else(|| crate::policy::driver::obstacle(state, branch))
+    }
+
+    /// Returns the reason why such a volume gets no minute even if it is idle.
+    fn interruption(&self, state: &MetaState, volume: VolumeId) -> Option<String> {
         let branch = state.volumes()[&volume].branch;
         let row = &state.branches()[&branch];
         let reason = if let Some(hold) = state.hold(volume) {
@@ -120,7 +153,7 @@ impl Service {
         } else if self.session_status(branch, row).is_some_and(|status| status.waiting.is_some()) {
             "the volume's I/O is blocked"
         } else {
-            return crate::policy::driver::obstacle(state, branch);
+            return None;
         };
         Some(reason.into())
     }

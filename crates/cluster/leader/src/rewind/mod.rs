@@ -7,18 +7,21 @@
 //!
 //! - Points are named by the wall clock, but expire by the uptime, so a wrong clock drops none.
 //! - A group begins at most one seal per minute, because a seal that fails pauses its guests.
+//! - A session's silence never extends a point. The group is sealed instead, or misses the minute.
 //! - Recording never takes a volume from a guest.
 
 mod driver;
+mod idle;
 mod status;
 
 use crate::admin::SnapshotName;
 use crate::lookup::{find_snapshot, find_volume};
 use errors::{ErrorCode, Failure};
+use idle::IdlePoll;
 use meta::rewind::GROUP_MAX;
 use meta::{AdminRefusal, MetaState};
 use proto::text::{abbreviate, format_date, format_minute, parse_date};
-use proto::{BranchId, DriveId, Generation, Time, VolumeId};
+use proto::{BranchId, DriveId, Epoch, Generation, Time, VolumeId};
 use schedule::calendar::MINUTE;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,15 +33,23 @@ pub(crate) struct Recorder {
     minute_ms: Option<u64>,
     /// `None` while no volume keeps a history.
     next: Option<Time>,
-    /// The groups that have yet to begin their seal, by their first member. A lone volume is a group of one.
+    /// The groups that are neither extended nor being sealed, by their first member. A lone volume is a group of one.
     due: BTreeMap<VolumeId, Vec<VolumeId>>,
     /// The volumes that are meant to get points.
     volumes: BTreeMap<VolumeId, Recording>,
+    poll: IdlePoll,
 }
 
 impl Recorder {
     pub(crate) fn next_wake(&self) -> Time {
         self.next.unwrap_or(Time::NEVER)
+    }
+
+    /// Takes a session's answer about a point. `confirmed_in` is its epoch if the volume is unchanged.
+    pub(crate) fn answered(&mut self, now: Time, minute_ms: u64, point: View, confirmed_in: Option<Epoch>) {
+        if self.poll.answered(minute_ms, point, confirmed_in) {
+            self.next = Some(now);
+        }
     }
 
     /// Notes that the group with this first member has begun its seal.

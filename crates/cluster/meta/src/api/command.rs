@@ -95,6 +95,15 @@ pub struct SnapshotItem {
     pub id: u128,
 }
 
+/// A rewind point whose volume has not changed since.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct IdlePoint {
+    /// The point.
+    pub view: (BranchId, Generation),
+    /// The epoch of the session that has confirmed this in the current minute, or `None` if the volume is detached.
+    pub confirmed_in: Option<Epoch>,
+}
+
 /// One volume to rewind.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct RewindItem {
@@ -485,6 +494,8 @@ pub enum Op {
     /// Records the state of these branches, at one instant, as that of the minute. It has no effect unless each branch
     /// still has the given head generation.
     HistoryRecord { heads: Vec<(BranchId, Generation)>, minute_ms: u64 },
+    /// Lets the points of the previous minute stand for this one too. Each group is extended as a whole or not at all.
+    HistoryExtend { groups: Vec<Vec<IdlePoint>>, minute_ms: u64 },
     /// Drops the rewind points that were recorded before the given uptime. If that is early, `for_drive` is the drive
     /// that needs their space.
     HistoryDrop { volumes: Vec<VolumeId>, before_uptime_ms: u64, for_drive: Option<DriveId> },

@@ -549,7 +549,7 @@ pub struct Snapshot {
 pub struct RewindPoint {
     /// The start of the first minute.
     pub first_ms: u64,
-    /// The start of the last minute. It advances for as long as the volume stays detached.
+    /// The start of the last minute. It advances for as long as no volume of the group changes.
     pub last_ms: u64,
     /// When the last minute was recorded. The point's age counts from this time.
     pub uptime_ms: u64,

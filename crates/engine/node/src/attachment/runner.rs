@@ -115,7 +115,7 @@ impl Runner {
 pub(super) fn comes_from_owner(event: &Event) -> bool {
     use Event::*;
     match event {
-        Guest(_) | Cancel { .. } | Close | Revoked { .. } | Meta { .. } => true,
+        Guest(_) | Cancel { .. } | Close | Revoked { .. } | Meta { .. } | IdleQuery { .. } => true,
         ChunksChanged { .. } | DrivesDown { .. } | ViewsChanged { .. } | Resized { .. } | Job { .. } => true,
         Connected { .. } | Disconnected { .. } | NodeGone { .. } | NodeBack { .. } => false,
         LinkDelayed { .. } | Reply { .. } | SendWrite | LeaseGained { .. } | Wake => false,

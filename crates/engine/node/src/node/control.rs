@@ -114,6 +114,11 @@ impl Node {
             WatchUpdate::Views { branch, views } => {
                 attachments.on_metad_update(outbox, Some(branch), volume::Event::ViewsChanged { views });
             }
+            WatchUpdate::IdleQuery { minute_ms, points } => {
+                for (branch, point) in points {
+                    attachments.send_to_branch(outbox, branch, volume::Event::IdleQuery { minute_ms, point });
+                }
+            }
             WatchUpdate::Job { branch, index, job } => {
                 attachments.on_metad_update(outbox, Some(branch), volume::Event::Job { index, job });
             }

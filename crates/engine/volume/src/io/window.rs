@@ -11,6 +11,7 @@
 use crate::context::{Context, Phase};
 use crate::index::{DriveIx, OpId, Slot, SlotSet, Table};
 use crate::membership::chunk::Replica;
+use proto::bugs::Bug;
 use proto::limits::BLOCKS_PER_EXTENT;
 use proto::message::Request;
 use proto::record::Checksum;
@@ -129,6 +130,8 @@ pub(crate) struct WriteWindow {
     writes: VecDeque<Write>,
     last_seq: u64,
     committed: u64,
+    /// No session has sent a write in a later generation than this.
+    newest_written: Generation,
     /// The newest write that is done. Older ones may still be in flight.
     last_done: u64,
     /// The total payload of the writes that are not done.
@@ -140,8 +143,16 @@ pub(crate) struct WriteWindow {
 }
 
 impl WriteWindow {
-    pub fn new(epoch: Epoch) -> WriteWindow {
-        WriteWindow { epoch, ..WriteWindow::default() }
+    /// `head` is the branch's head generation at the time of the attach.
+    pub fn new(epoch: Epoch, head: Generation) -> WriteWindow {
+        // Earlier sessions may have written any generation up to the head.
+        let newest_written = if Bug::IdleForgetsPredecessor.fires() { Generation(0) } else { head };
+        WriteWindow { epoch, newest_written, ..WriteWindow::default() }
+    }
+
+    /// Whether any session may have sent a write or a discard in a later generation, whatever its outcome was.
+    pub fn may_have_changed_since(&self, sealed: Generation) -> bool {
+        self.newest_written > sealed
     }
 
     pub fn version(&self, seq: u64) -> Version {
@@ -219,6 +230,9 @@ impl WriteWindow {
 
     /// Assigns the next version to a write and sends it to all replicas.
     pub fn send(&mut self, cx: &mut Context, op: Option<OpId>, new: NewWrite, credited: SlotSet) {
+        if new.payload.is_some() || !Bug::IdleMissesDiscard.fires() {
+            self.newest_written = self.newest_written.max(new.generation);
+        }
         self.last_seq += 1;
         self.live_per_chunk[new.chunk] += 1;
         let (chunk, sent) = (new.chunk, cx.members[new.chunk].fanout);

@@ -96,7 +96,7 @@ impl Session {
         let mut session = Session {
             requests: Requests::default(),
             backlog: Backlog::default(),
-            window: WriteWindow::new(cx.epoch),
+            window: WriteWindow::new(cx.epoch, cx.attached.views.head),
             reads: Reads::default(),
             credits: Credits::default(),
             zero_scans: ScanBudget::default(),
@@ -213,6 +213,7 @@ impl Session {
                 cx.dirty = true;
             }
             Event::ViewsChanged { views } => self.seal.views_announced(cx, views.index),
+            Event::IdleQuery { minute_ms, point } => self.report_idleness(minute_ms, point),
             Event::Resized { index, geometry, placement } => {
                 self.provisioner.resize(cx, index, geometry, placement)
             }

@@ -7,8 +7,10 @@ use crate::lifecycle::close::{CloseAction, Closer};
 use crate::lifecycle::seal;
 use crate::recovery::fence::DoubtOutcome;
 use crate::recovery::reconcile::Reconciler;
-use proto::Version;
+use crate::rpc::MetaPurpose;
 use proto::bugs::Bug;
+use proto::control::MetaRequest;
+use proto::{Generation, Version};
 
 impl Session {
     /// Advances recovery or the close through as many phases as possible.
@@ -108,6 +110,17 @@ impl Session {
     /// one.
     fn abort_attempts_for_seal(&mut self) {
         self.abort_attempts(|_, _| !Bug::SealLeavesAttempt.fires());
+    }
+
+    /// Tells metad whether the volume still equals a rewind point. No drive takes part.
+    ///
+    /// A write that is still queued does not count: no replica has it, and its guest has no result yet.
+    pub(super) fn report_idleness(&mut self, minute_ms: u64, point: Generation) {
+        let cx = &mut self.cx;
+        let is_unchanged = cx.phase == Phase::Serving && !self.window.may_have_changed_since(point);
+        let report =
+            MetaRequest::IdleReport { branch: cx.branch, epoch: cx.epoch, minute_ms, point, is_unchanged };
+        cx.call_metad(MetaPurpose::IdleReport, report);
     }
 
     fn send_resumed_writes(&mut self) {

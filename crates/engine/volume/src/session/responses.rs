@@ -392,6 +392,8 @@ impl Session {
             MetaPurpose::NeedSpace(drives) => {
                 self.credits.shortage_decided(now, &drives, (!unavailable).then_some(is_ok))
             }
+            // If the report was lost, metad requests a seal.
+            MetaPurpose::IdleReport => {}
             MetaPurpose::DetachParent(job) => self.jobs.detach_request_ended(job, has_views),
             MetaPurpose::Shrunk => self.jobs.shrink().into_iter().for_each(|shrink| shrink.report_ended(now)),
             MetaPurpose::DataLoss => self.recovery.loss_report_ended(now, is_ok),

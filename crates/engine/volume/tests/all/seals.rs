@@ -577,3 +577,46 @@ fn the_wait_for_space_is_shared_by_writes_and_ends_on_cancel_or_close() {
         assert_eq!(world.hosts[0].closed, (end == "session").then_some(CloseReason::Clean));
     }
 }
+
+/// Returns a world whose first generation is sealed, and which is at rest.
+fn sealed() -> World {
+    let mut world = world_with_block_1();
+    request_snapshot(&mut world, false);
+    world.run_rounds(50);
+    world
+}
+
+/// Returns whether a session reports that the volume still equals its first generation.
+fn reports_idle(world: &mut World, host: usize) -> bool {
+    world.event(host, Event::IdleQuery { minute_ms: 0, point: G1 });
+    let answer = world.meta_requests.iter().rev().find_map(|(_, _, request)| match request {
+        MetaRequest::IdleReport { is_unchanged, .. } => Some(*is_unchanged),
+        _ => None,
+    });
+    answer.expect("the session answers at once")
+}
+
+#[test]
+fn an_idle_session_confirms_a_point_without_any_drive_despite_reads_and_snapshots() {
+    let mut world = sealed();
+    read(&mut world, 0, 1);
+    request_snapshot(&mut world, false);
+    world.run_rounds(50);
+    world.advance(Span::secs(60));
+    assert!(reports_idle(&mut world, 0));
+    world.metad_step(false);
+    assert!(world.hosts[0].links.values().all(|link| link.to_replica.is_empty()));
+}
+
+#[test]
+fn a_write_in_flight_is_a_change_also_for_the_next_session() {
+    let mut world = sealed();
+    write(&mut world, 0, 1, 12);
+    assert!(!reports_idle(&mut world, 0));
+    world.run_rounds(50);
+    world.kill_session(0);
+    let next = world.attach(NodeId(2), SessionKind::Guest);
+    world.run_rounds(500);
+    assert!(world.hosts[next].session.is_serving());
+    assert!(!reports_idle(&mut world, next));
+}

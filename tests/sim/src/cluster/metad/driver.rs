@@ -117,6 +117,7 @@ impl World {
         if !quiet {
             self.trace.step(now, 7, self.metad.index.0, || format!("metad <- {event:?}"));
         }
+        self.observe_minute();
         let wall_ms = self.wall_clock_ms();
         let metad = &mut self.metad;
         let headline = Headline::of(&event);

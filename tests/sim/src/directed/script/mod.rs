@@ -33,6 +33,8 @@ pub enum Trigger {
     SwitchReached,
     /// A session starts a resync attempt.
     ResyncStarted,
+    /// A minute of the rewind history begins.
+    MinuteBegun,
 }
 
 /// One step of a script. Only `Wait` and `Until` take time.
@@ -91,6 +93,10 @@ pub enum Step {
     Snapshot,
     /// Deletes all snapshots.
     DeleteSnapshots,
+    /// Switches the rewind history of all volumes on or off. A script must leave it off.
+    History(bool),
+    /// Sets the weights of the guest's writes and discards.
+    Changes { write: u64, discard: u64 },
     /// Reads the newest snapshot on these hosts.
     ReadSnapshot(Who),
     /// Clones a volume, and starts a guest on the clone.
@@ -149,6 +155,10 @@ impl Script {
     /// Returns whether this is a directed scenario whose bug is on.
     pub fn is_bug_enabled(&self) -> bool {
         self.bug.is_some_and(Bug::is_enabled)
+    }
+
+    pub fn has_history(&self) -> bool {
+        self.steps.iter().any(|step| matches!(step, Some(Step::History(_))))
     }
 
     pub fn is_running(&self) -> bool {

@@ -136,6 +136,11 @@ impl World {
             Step::BreakLinksUnnoticed => self.break_links_unnoticed(guest),
             Step::Snapshot => self.request_snapshot(&self.live_volumes()),
             Step::DeleteSnapshots => self.visible_rows().iter().for_each(|row| self.delete_snapshot(row)),
+            Step::History(is_on) => self.switch_history(is_on),
+            Step::Changes { write, discard } => {
+                self.volumes[0].mix.write = write;
+                self.volumes[0].mix.discard = discard;
+            }
             Step::CloneVolume => self.request_clone(None),
             Step::Flatten => self.flatten(),
             Step::Grow => self.run_fault_step(FaultStep::Grow { volume: 0 }),

@@ -3,6 +3,7 @@
 use crate::cluster::disk::Block;
 use crate::cluster::metad::CLUSTER;
 use crate::counts::Property;
+use crate::directed::Trigger;
 use crate::properties::cut::{BlockAddress, Image, Key, VisibleBlock};
 use crate::workload::cipher::decrypted;
 use crate::workload::layout::{Layout, block_at, locate_block};
@@ -13,6 +14,7 @@ use proto::limits::BLOCK;
 use proto::message::View;
 use proto::record::Checksum;
 use proto::{Level, ReplicaLocation};
+use schedule::calendar::MINUTE;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use volume::ReadPiece;
@@ -38,11 +40,39 @@ impl World {
                 new.insert(Image { volume: row.volume, own: BTreeMap::new(), seen: BTreeMap::new() });
                 self.fill_image(key, true);
             }
+            self.check_idle_minutes(row);
         }
         let asked: Vec<String> =
             self.snapshots.requested.iter().filter(|(_, s)| !s.checked).map(|(n, _)| n.clone()).collect();
         for name in asked {
             self.check_cut(&name, &rows);
+        }
+    }
+
+    /// Begins a cut of each volume if a new minute has started. The leader must not see the minute before this call.
+    pub fn observe_minute(&mut self) {
+        let minute_ms = self.wall_clock_ms() / MINUTE * MINUTE;
+        if !self.has_rewind() || self.properties.cuts.minute_ms == minute_ms {
+            return;
+        }
+        self.properties.cuts.minute_ms = minute_ms;
+        for branch in Vec::from_iter(self.volumes.iter().filter_map(|volume| volume.branch)) {
+            let number = self.begin_cut();
+            self.properties.cuts.minutes.insert((branch, minute_ms), number);
+        }
+        self.on_trigger(Trigger::MinuteBegun);
+    }
+
+    /// Passes the minutes to the checker by which a rewind point has been extended.
+    fn check_idle_minutes(&mut self, row: &SnapshotRow) {
+        let stored = self.metad.state.snapshots().get(&(row.branch, row.generation));
+        let Some(point) = stored.and_then(|stored| stored.rewind) else { return };
+        for minute in point.first_ms / MINUTE + 1..=point.last_ms / MINUTE {
+            if let Some(snapshot) = self.properties.cuts.minutes.remove(&(row.branch, minute * MINUTE)) {
+                let volumes = vec![(self.volumes[row.volume].number, self.values_of(row))];
+                self.record(oracle::Entry::SnapshotCreated { snapshot, volumes });
+                self.counts.checked(Property::IdleMinute, 1);
+            }
         }
     }
 

@@ -4,11 +4,14 @@
 //! write, it also contains all writes acknowledged before that one was issued. When Raft commits the seal,
 //! this module reads an image of the view from the replicas' stores and passes it to the checker. The images
 //! also serve as the reference for VIEWS, for snapshot readers and for the initial contents of clones.
+//!
+//! Each further minute that a rewind point claims is checked like a snapshot that was requested at the start of that
+//! minute, and has the point's image.
 
 mod check;
 
 use crate::cluster::disk::Block;
-use oracle::Value;
+use oracle::{SnapshotNumber, Value};
 use proto::{BranchId, ChunkIndex, Generation, Level};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -44,6 +47,10 @@ pub struct Cuts {
     former_parents: BTreeMap<Key, Image>,
     /// The images that still lack blocks.
     incomplete: BTreeSet<Key>,
+    /// The start of the current minute, in Unix milliseconds.
+    minute_ms: u64,
+    /// The cuts of the minutes to which no point has been extended, by branch and start of the minute.
+    minutes: BTreeMap<(BranchId, u64), SnapshotNumber>,
 }
 
 impl Cuts {

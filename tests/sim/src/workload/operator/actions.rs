@@ -141,9 +141,15 @@ impl World {
 
     /// Records a snapshot request. The snapshot must capture an instant at or after this call.
     pub fn record_snapshot_request(&mut self, name: String, volumes: usize) -> SnapshotNumber {
+        let number = self.begin_cut();
+        self.snapshots.requested.insert(name, Snapshot { number, volumes, checked: false });
+        number
+    }
+
+    /// Tells the checker the earliest instant that a future cut may capture.
+    pub fn begin_cut(&mut self) -> SnapshotNumber {
         self.snapshots.next += 1;
         let number = SnapshotNumber(self.snapshots.next);
-        self.snapshots.requested.insert(name, Snapshot { number, volumes, checked: false });
         self.record(Entry::SnapshotRequested { snapshot: number });
         number
     }

@@ -197,6 +197,9 @@ impl MetaState {
             Op::HistoryRecord { heads, minute_ms } => {
                 Internal(self.apply_history_record(at, heads, *minute_ms))
             }
+            Op::HistoryExtend { groups, minute_ms } => {
+                Internal(self.apply_history_extend(groups, *minute_ms))
+            }
             Op::HistoryDrop { volumes, before_uptime_ms, for_drive } => {
                 Internal(self.apply_history_drop(at, volumes, *before_uptime_ms, *for_drive))
             }

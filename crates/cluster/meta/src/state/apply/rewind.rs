@@ -1,5 +1,5 @@
-//! The rewind history: a hidden snapshot, called a *point*, for every minute. The leader decides when points are
-//! recorded and dropped (`leader/rewind/`). See `docs/decisions/0071-rewind.md`.
+//! The rewind history: a hidden snapshot, called a *point*, for every minute with changes. The leader decides when
+//! points are recorded, extended and dropped (`leader/rewind/`). See `docs/decisions/0071-rewind.md`.
 //!
 //! # Invariants
 //!
@@ -10,7 +10,7 @@
 pub use super::seal::GROUP_MAX;
 
 use crate::api::answer::AdminResponse;
-use crate::api::command::{RewindItem, SnapshotItem};
+use crate::api::command::{IdlePoint, RewindItem, SnapshotItem};
 use crate::state::MetaState;
 use crate::state::apply::Decision;
 use crate::state::apply::seal::SnapshotOwner;
@@ -30,6 +30,9 @@ use tenancy::properties::Property;
 /// A point is discarded unless it is sealed this soon after the start of its minute. After an outage of metad, a seal
 /// could otherwise capture a much later state.
 pub const SEALED_WITHIN_MS: u64 = 20_000;
+
+/// The most points that the leader extends or drops with one command. It holds at least one group.
+pub const POINTS_PER_COMMAND: usize = 2 * GROUP_MAX;
 
 type View = (BranchId, Generation);
 
@@ -109,31 +112,55 @@ impl MetaState {
             })
         };
         let Some(items) = heads.iter().map(item).collect::<Option<Vec<_>>>() else { return false };
-        let Some(unchanged) = self.unchanged_points(heads, minute_ms) else {
-            return self
-                .begin_seal(at, &items, &BTreeMap::new(), 0, SnapshotOwner::History(minute_ms))
-                .is_ok();
-        };
-        let uptime_ms = self.uptime_ms();
-        for view in unchanged {
-            let row = self.snapshots.get_mut(&view).expect("listed above");
-            row.rewind = row.rewind.map(|point| RewindPoint { last_ms: minute_ms, uptime_ms, ..point });
-            self.mark_dirty(Key::Snapshot(view.0, view.1));
-        }
-        true
+        self.begin_seal(at, &items, &BTreeMap::new(), 0, SnapshotOwner::History(minute_ms)).is_ok()
     }
 
-    /// Returns the points of the previous minute if they can stand for this one too. The drives of a detached volume
-    /// then have no work.
-    fn unchanged_points(&self, heads: &[View], minute_ms: u64) -> Option<Vec<View>> {
-        let unchanged = |&(branch, _): &View| {
-            let row = &self.branches[&branch];
+    /// Returns the newest points of a group's branches, if they could stand for this minute too unless the volumes
+    /// were written.
+    pub fn extensible_points(
+        &self,
+        branches: impl Iterator<Item = BranchId>,
+        minute_ms: u64,
+    ) -> Option<Vec<View>> {
+        let newest = |branch| {
+            let row = self.branches.get(&branch)?;
             let (view, point) = self.points_of(branch).next_back()?;
-            let is_same =
-                point.detached_in == Some(row.epoch) && self.snapshots[&view].size == row.geometry.size;
-            (is_same && self.is_live(branch) && point.last_ms + MINUTE == minute_ms).then_some(view)
+            let is_recorded = self.is_live(branch) && self.hold(row.volume).is_none();
+            // A point never spans a minute that was not confirmed in its own time.
+            let is_adjacent = point.last_ms + MINUTE == minute_ms;
+            let has_same_size = self.snapshots[&view].size == row.geometry.size;
+            (is_recorded && is_adjacent && has_same_size).then_some(view)
         };
-        heads.iter().map(unchanged).collect::<Option<Vec<_>>>().filter(|views| self.are_one_instant(views))
+        branches.map(newest).collect::<Option<Vec<_>>>().filter(|views| self.are_one_instant(views))
+    }
+
+    /// Returns whether the confirmation is that of the branch's newest session. Without a confirmation, no session may
+    /// have existed since the point's seal began.
+    pub fn is_idle(&self, idle: IdlePoint) -> bool {
+        let Some(point) = self.snapshots.get(&idle.view).and_then(|row| row.rewind) else { return false };
+        idle.confirmed_in.or(point.detached_in) == Some(self.branches[&idle.view.0].epoch)
+    }
+
+    pub(crate) fn apply_history_extend(&mut self, groups: &[Vec<IdlePoint>], minute_ms: u64) -> bool {
+        if !self.is_start_of(minute_ms) {
+            return false;
+        }
+        let uptime_ms = self.uptime_ms();
+        let mut has_extended = false;
+        for group in groups {
+            let views = Vec::from_iter(group.iter().map(|idle| idle.view));
+            let newest = self.extensible_points(views.iter().map(|view| view.0), minute_ms);
+            if newest.as_ref() != Some(&views) || !group.iter().all(|idle| self.is_idle(*idle)) {
+                continue;
+            }
+            for view in views {
+                let row = self.snapshots.get_mut(&view).expect("listed above");
+                row.rewind = row.rewind.map(|point| RewindPoint { last_ms: minute_ms, uptime_ms, ..point });
+                self.mark_dirty(Key::Snapshot(view.0, view.1));
+                has_extended = true;
+            }
+        }
+        has_extended
     }
 
     /// Returns whether these snapshots were sealed together. A single one always was.

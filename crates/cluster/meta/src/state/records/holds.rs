@@ -75,7 +75,10 @@ impl MetaState {
                 Some((owner(branch)?, BetweenJobs))
             }
             // These concern several volumes, so their handlers check the holds. History expires in any case.
-            Op::HistoryRecord { .. } | Op::Rewind { .. } | Op::HistoryDrop { .. } => None,
+            Op::HistoryRecord { .. }
+            | Op::HistoryExtend { .. }
+            | Op::Rewind { .. }
+            | Op::HistoryDrop { .. } => None,
             Op::Audited { op, .. } => self.restriction(op),
             // `Attach` and `SnapshotCreate` recognize the holder by themselves. The others leave the volume's contents
             // and snapshots alone, concern the trash, or keep the volume available.

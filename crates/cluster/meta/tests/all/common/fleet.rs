@@ -126,6 +126,10 @@ pub struct Fleet {
     pub no_quorum: bool,
     /// While set, sessions do not confirm seals.
     pub seals_stalled: bool,
+    /// The branches whose sessions report that nothing was written.
+    pub idle: BTreeSet<BranchId>,
+    /// The branches whose sessions do not say whether anything was written.
+    pub silent: BTreeSet<BranchId>,
     /// While set, retention lists and resize and job updates are lost.
     pub updates_lost: bool,
     /// While set, sessions do not finish their jobs, and report this reason.
@@ -548,6 +552,18 @@ impl Fleet {
                     let epoch = s.epoch;
                     if let Some(placement) = placement.filter(|_| grew) {
                         self.created(id, branch, epoch, placement);
+                    }
+                }
+                WatchUpdate::IdleQuery { minute_ms, points } => {
+                    for (branch, point) in points {
+                        if let Some(&FakeSession { epoch, .. }) = self.nodes[&id].sessions.get(&branch)
+                            && !self.silent.contains(&branch)
+                        {
+                            let is_unchanged = self.idle.contains(&branch);
+                            let report =
+                                MetaRequest::IdleReport { branch, epoch, minute_ms, point, is_unchanged };
+                            self.send(id, Purpose::Other, report);
+                        }
                     }
                 }
                 WatchUpdate::Job { branch, job, .. } if !self.updates_lost => {

@@ -8,7 +8,7 @@ use meta::model::Quota;
 use meta::{AdminResponse, MetaState};
 use proto::control::{MetaRequest, SessionState};
 use proto::text::format_minute;
-use proto::{BranchId, NodeId, RequestId, Span};
+use proto::{BranchId, Epoch, Generation, NodeId, RequestId, Span};
 use schedule::calendar::{DAY, MINUTE};
 
 /// Creates volumes with these properties and with guests on node 1, before the start of minute 1.
@@ -33,6 +33,15 @@ fn run_to(fleet: &mut Fleet, minute: u64) {
 fn minutes(fleet: &mut Fleet, name: &str) -> Vec<u64> {
     let ranges = fleet.show(name).rewind.unwrap_or_default().ranges;
     ranges.iter().flat_map(|range| range.first_ms / MINUTE..=range.last_ms / MINUTE).collect()
+}
+
+/// Returns the first and the last minute of each point.
+fn points(fleet: &Fleet, branch: BranchId) -> Vec<(u64, u64)> {
+    fleet
+        .state
+        .points_of(branch)
+        .map(|(_, point)| (point.first_ms / MINUTE, point.last_ms / MINUTE))
+        .collect()
 }
 
 fn detach(fleet: &mut Fleet, branch: BranchId, clean: bool) {
@@ -76,6 +85,62 @@ fn a_detached_volume_needs_one_point_until_it_is_opened() {
     run_to(&mut fleet, 4);
     assert_eq!(fleet.state.retained(branch).count(), 2);
     assert_eq!(minutes(&mut fleet, "v"), [1, 2, 3, 4]);
+}
+
+#[test]
+fn a_group_is_extended_only_while_all_its_disks_are_idle() {
+    let (mut fleet, [first, second, other]) = with_guests(["vm-1-disk-0", "vm-1-disk-1", "v"], "rewind=1h");
+    fleet.idle = [first, second, other].into();
+    run_to(&mut fleet, 2);
+    fleet.idle.remove(&second);
+    run_to(&mut fleet, 3);
+    fleet.idle.insert(second);
+    run_to(&mut fleet, 4);
+    // A new member has no point of the same instant.
+    fleet.configure("v", "rewind_group=vm-1").unwrap();
+    run_to(&mut fleet, 6);
+    assert_eq!(points(&fleet, first), [(1, 2), (3, 4), (5, 6)]);
+    assert_eq!(points(&fleet, other), [(1, 4), (5, 6)]);
+}
+
+#[test]
+fn silence_and_outdated_answers_leave_a_gap_that_is_never_bridged() {
+    for (minute, point, epochs_ago, is_accepted) in
+        [(3, 1, 0, true), (2, 1, 0, false), (3, 2, 0, false), (3, 1, 1, false)]
+    {
+        let (mut fleet, [branch]) = with_guests(["v"], "rewind=1h");
+        fleet.idle.insert(branch);
+        run_to(&mut fleet, 2);
+        fleet.silent.insert(branch);
+        fleet.seals_stalled = true;
+        fleet.run(Span::secs(31));
+        let report = MetaRequest::IdleReport {
+            branch,
+            epoch: Epoch(fleet.state.branches()[&branch].epoch.0 - epochs_ago),
+            minute_ms: minute * MINUTE,
+            point: Generation(point),
+            is_unchanged: true,
+        };
+        fleet.send(NodeId(1), Purpose::Other, report.clone());
+        run_to(&mut fleet, 3);
+        fleet.silent.clear();
+        fleet.seals_stalled = false;
+        run_to(&mut fleet, 5);
+        let expected = if is_accepted { vec![(1, 5)] } else { vec![(1, 2), (4, 5)] };
+        assert_eq!(points(&fleet, branch), expected, "{report:?}");
+    }
+}
+
+#[test]
+fn a_resize_ends_an_extended_point_whose_age_counts_from_its_last_minute() {
+    let (mut fleet, [branch]) = with_guests(["v"], "rewind=2m");
+    fleet.idle.insert(branch);
+    run_to(&mut fleet, 5);
+    fleet.code(AdminRequest::VolumeResize { name: "v".into(), size: 32 << 20, shrink: None }).unwrap();
+    run_to(&mut fleet, 7);
+    assert_eq!(points(&fleet, branch), [(1, 5), (6, 7)]);
+    run_to(&mut fleet, 8);
+    assert_eq!(points(&fleet, branch), [(6, 8)]);
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use crate::common::*;
 use meta::Op;
-use meta::command::RewindItem;
+use meta::command::{IdlePoint, RewindItem};
 use proto::{BranchId, MemberState};
 use schedule::calendar::MINUTE;
 
@@ -34,6 +34,29 @@ fn a_late_state_does_not_pass_for_that_of_its_minute() {
     world.node(Op::Sealed { branch, epoch, generation: g(2) });
     assert_eq!(world.state.history(volume).count(), 1);
     world.compare();
+}
+
+#[test]
+fn an_extension_has_no_effect_if_it_is_late_or_another_session_has_begun() {
+    for (delay_ms, is_opened, has_effect) in [(0, false, true), (MINUTE / 2, false, false), (0, true, false)]
+    {
+        let (mut world, _, branch) = World::with_volume(3, 16 * MIB);
+        let epoch = world.guest(branch, 1).epoch;
+        record(&mut world, &[branch]);
+        world.node(Op::Sealed { branch, epoch, generation: g(1) });
+        let minute_ms = world.at_ms.next_multiple_of(MINUTE);
+        world.at_ms = minute_ms + delay_ms;
+        if is_opened {
+            world.guest(branch, 1);
+        }
+        let extend = |confirmed_in| Op::HistoryExtend {
+            groups: vec![vec![IdlePoint { view: (branch, g(1)), confirmed_in }]],
+            minute_ms,
+        };
+        assert!(!world.internal(extend(None)), "an attached volume needs a confirmation");
+        assert_eq!(world.internal(extend(Some(epoch))), has_effect);
+        assert!(!world.internal(extend(Some(epoch))), "a duplicate has no effect");
+    }
 }
 
 #[test]

@@ -274,7 +274,7 @@ impl Metad {
                 self.loss_reports.push(*epoch);
                 MetaResponse::Ok
             }
-            MetaRequest::ReserveSpace { .. } => MetaResponse::Ok,
+            MetaRequest::ReserveSpace { .. } | MetaRequest::IdleReport { .. } => MetaResponse::Ok,
             // There is no trash that could give way.
             MetaRequest::NeedSpace { .. } => MetaResponse::Refused(MetaRefusal::NoSpace),
             other => panic!("unexpected request from a session: {other:?}"),
