@@ -46,7 +46,7 @@ pub(crate) enum ProposalKey {
     Job(proto::JobId),
     /// The purge of an expired volume from the trash.
     Purge(proto::VolumeId),
-    /// The early purge of a volume whose space a guest needs.
+    /// The early end of rewind points, or of a volume in the trash, whose space is needed.
     Evict,
     /// The move of an expired volume to the trash.
     Expire(proto::VolumeId),
@@ -56,10 +56,8 @@ pub(crate) enum ProposalKey {
     HistoryRecord(proto::VolumeId),
     /// The extension of the rewind points of idle volumes.
     HistoryExtension,
-    /// The expiry of the rewind points that are older than this many milliseconds.
-    HistoryExpiry(u64),
-    /// The early end of rewind points whose space the drive needs.
-    HistoryEviction(proto::DriveId),
+    /// The expiry of rewind points.
+    HistoryExpiry,
     /// Giving up a client of a failed node.
     Clients(NodeId),
     /// A plan of the scheduler of backups.

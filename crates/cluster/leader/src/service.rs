@@ -422,6 +422,7 @@ impl Service {
             self.maintain_expiries(state);
             self.maintain_policies(state);
             self.maintain_history(state);
+            self.relieve_critical_drives(state);
             self.maintain_backups(state);
             self.maintain_auto_balance(state);
             self.maintain_following(state);

@@ -1,14 +1,12 @@
-//! Records the points of each minute, and drops those that have expired or must give way.
+//! Records the points of each minute, and drops those that have expired.
 
 use crate::ids::ProposalKey;
-use crate::rewind::histories_on;
 use crate::rewind::idle::Verdict;
 use crate::service::Service;
-use meta::model::Fill;
 use meta::rewind::{GROUP_MAX, POINTS_PER_COMMAND, SEALED_WITHIN_MS};
 use meta::{MetaState, Op};
-use proto::{BranchId, DriveId, Span, VolumeId};
-use schedule::calendar::{HOUR, MINUTE};
+use proto::{BranchId, Span, VolumeId};
+use schedule::calendar::MINUTE;
 use std::collections::BTreeMap;
 
 /// No seal begins later in its minute than this, so that it can end in time.
@@ -18,12 +16,8 @@ const GROUP_WAIT_MS: u64 = BEGIN_WITHIN_MS / 2;
 const RETRY_INTERVAL: Span = Span::millis(100);
 /// No point is proposed while this many commands of the leader are in flight, so that others do not queue behind them.
 const IN_FLIGHT_MAX: usize = 128;
-/// The longest time by which expiry is delayed. Each expiry makes the drives scan the volume, so points go in batches.
+/// The longest time by which expiry is delayed. Each expiry sends every drive a retention list, so points go in batches.
 const EXPIRY_DELAY_MAX_MS: u64 = 10 * MINUTE;
-/// The first cut for lack of space takes this fraction of the history's duration.
-const FIRST_CUT_DIVISOR: u64 = 32;
-/// Younger points give way only to a write that would otherwise fail.
-const SPARED_MS: u64 = HOUR;
 
 /// Returns the age in milliseconds at which the volume's points expire.
 fn lifetime_ms(state: &MetaState, volume: VolumeId) -> u64 {
@@ -40,14 +34,12 @@ impl Service {
         let minute_ms = self.wall_ms - elapsed_ms;
         if self.recorder.minute_ms.replace(minute_ms) != Some(minute_ms) {
             self.plan_minute(state, minute_ms);
-            self.expire_history(state);
-            for (drive, row) in state.drives() {
-                if row.fill.is_some_and(|(fill, _)| fill >= Fill::Critical) && !state.drive_down(*drive) {
-                    self.shorten_history(state, *drive, 0, SPARED_MS);
-                }
-            }
+            self.recorder.is_expiring = true;
         } else if self.now < self.recorder.next_wake() {
             return;
+        }
+        if self.recorder.is_expiring && !self.is_in_flight(ProposalKey::HistoryExpiry) {
+            self.expire_history(state);
         }
         let mut due = std::mem::take(&mut self.recorder.due);
         due.retain(|_, members| {
@@ -56,8 +48,11 @@ impl Service {
             elapsed_ms < BEGIN_WITHIN_MS && !members.is_empty()
         });
         self.record_due(state, &due, minute_ms);
-        let wait = if due.is_empty() { Span::millis(MINUTE - elapsed_ms) } else { RETRY_INTERVAL };
-        self.recorder.next = (!self.recorder.volumes.is_empty()).then_some(self.now + wait);
+        self.recorder.next = if self.recorder.is_expiring || !due.is_empty() {
+            Some(self.now + RETRY_INTERVAL)
+        } else {
+            (!self.recorder.volumes.is_empty()).then_some(self.now + Span::millis(MINUTE - elapsed_ms))
+        };
         self.recorder.due = due;
     }
 
@@ -166,9 +161,10 @@ impl Service {
             || row.sealing.is_some_and(|seal| state.is_rewind_point((branch, seal.generation)))
     }
 
+    /// Drops as many expired points as fit into one command.
     fn expire_history(&mut self, state: &MetaState) {
         let uptime_ms = self.uptime_ms();
-        let mut by_age = BTreeMap::<u64, Vec<VolumeId>>::new();
+        let mut points = Vec::new();
         for &volume in state.volumes().keys().chain(state.trash().keys()) {
             let Some((_, oldest)) = state.droppable_history(volume).next() else { continue };
             let lifetime = lifetime_ms(state, volume);
@@ -176,32 +172,16 @@ impl Service {
             let age = lifetime + (lifetime / 2).min(MINUTE / 2);
             let is_due = oldest.uptime_ms + age + (lifetime / 10).min(EXPIRY_DELAY_MAX_MS) < uptime_ms;
             if is_due {
-                by_age.entry(age).or_default().push(volume);
+                let expired = state
+                    .droppable_history(volume)
+                    .take_while(|(_, point)| point.uptime_ms + age < uptime_ms);
+                let room = POINTS_PER_COMMAND - points.len();
+                points.extend(expired.map(|(view, _)| view).take(room));
             }
         }
-        for (age, volumes) in by_age {
-            let op = Op::HistoryDrop { volumes, before_uptime_ms: uptime_ms - age, for_drive: None };
-            self.propose_internal(ProposalKey::HistoryExpiry(age), op);
-        }
-    }
-
-    /// Drops the oldest points on a drive, except for those of the last `spared_ms`. The part that goes doubles with each
-    /// of the earlier `cuts`, because a write may be waiting, and the space of a point is not known.
-    pub(crate) fn shorten_history(&mut self, state: &MetaState, drive: DriveId, cuts: u32, spared_ms: u64) {
-        let mut histories = histories_on(state, drive);
-        let Some(oldest) = histories.values().copied().min() else { return };
-        let uptime_ms = self.uptime_ms();
-        let divisor = FIRST_CUT_DIVISOR >> cuts.min(FIRST_CUT_DIVISOR.ilog2());
-        let end = oldest + 1 + uptime_ms.saturating_sub(oldest) / divisor;
-        let before_uptime_ms = end.min(uptime_ms.saturating_sub(spared_ms));
-        histories.retain(|_, oldest| *oldest < before_uptime_ms);
-        if !histories.is_empty() {
-            let op = Op::HistoryDrop {
-                volumes: histories.into_keys().collect(),
-                before_uptime_ms,
-                for_drive: Some(drive),
-            };
-            self.propose_internal(ProposalKey::HistoryEviction(drive), op);
+        self.recorder.is_expiring = points.len() == POINTS_PER_COMMAND;
+        if !points.is_empty() {
+            self.propose_internal(ProposalKey::HistoryExpiry, Op::HistoryDrop { points, for_drive: None });
         }
     }
 }

@@ -38,6 +38,8 @@ pub(crate) struct Recorder {
     /// The volumes that are meant to get points.
     volumes: BTreeMap<VolumeId, Recording>,
     poll: IdlePoll,
+    /// Whether expired points may remain in this minute.
+    is_expiring: bool,
 }
 
 impl Recorder {

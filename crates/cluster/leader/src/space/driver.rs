@@ -10,7 +10,7 @@ use proto::control::MetaResponse;
 use proto::limits::EXTENT;
 use proto::message::ViewUsage;
 use proto::space::MeasureResult;
-use proto::{BranchId, DriveId, Generation, NodeId, RequestId, VolumeId};
+use proto::{BranchId, Generation, NodeId, RequestId, VolumeId};
 use schema::v1;
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -53,34 +53,6 @@ impl Service {
         ))
     }
 
-    /// Returns whether a volume in the trash has any data on the drive, or `None` while that is being measured.
-    pub(crate) fn has_data_on(
-        &mut self,
-        state: &MetaState,
-        volume: VolumeId,
-        drive: DriveId,
-    ) -> Option<bool> {
-        let status = self.liveness.drive(state.drives().get(&drive)?.node, drive)?;
-        if status
-            .largest
-            .iter()
-            .any(|size| size.bytes > 0 && state.branches_of(volume).any(|b| b == size.branch))
-        {
-            return Some(true);
-        }
-        // A volume that was restored and deleted again is measured again.
-        let request = RequestId(
-            (u128::from(drive.0) << 64)
-                | u128::from(state.trash().get(&volume)?.trashed_index.0 ^ (volume.0 << 40)),
-        );
-        let now = self.now;
-        let start = || Measurement { only: Some(drive), ..Measurement::new(state, request, volume, now) };
-        let measurement = self.spaces.all.entry(request).or_insert_with(start);
-        measurement.polled_at = now;
-        let has_data = measurement.branches.iter().any(|usage| usage.taken > 0);
-        (has_data || measurement.is_done()).then_some(has_data)
-    }
-
     /// Handles a node's counts. They are ignored if the sender is not the node that it claims to be.
     pub(crate) fn measured(
         &mut self,
@@ -97,9 +69,11 @@ impl Service {
     pub(crate) fn maintain_spaces(&mut self, state: &MetaState) {
         let now = self.now;
         let live = |m: &Measurement| {
-            (state.volumes().contains_key(&m.volume)
-                || (m.only.is_some() && state.trash().contains_key(&m.volume)))
-                && m.polled_at + IDLE_TIMEOUT > now
+            let exists = match m.only {
+                Some(_) => m.branches.iter().all(|usage| state.branches().contains_key(&usage.branch)),
+                None => state.volumes().contains_key(&m.volume),
+            };
+            exists && m.polled_at + IDLE_TIMEOUT > now
         };
         self.spaces.all.retain(|_, m| live(m));
         let mut out = Vec::new();
@@ -182,6 +156,6 @@ fn view_space(
     }
 }
 
-fn bytes(extents: u64) -> u64 {
+pub(super) fn bytes(extents: u64) -> u64 {
     extents.saturating_mul(EXTENT as u64)
 }

@@ -15,6 +15,7 @@
 //! - A measurement finishes even if nodes do not respond.
 
 mod driver;
+pub(crate) mod gain;
 
 use meta::MetaState;
 use meta::model::Branch;
@@ -22,8 +23,8 @@ use proto::control::WatchUpdate;
 use proto::message::Usage;
 use proto::space::{MeasureId, MeasureRequest, MeasureResult, MeasuredReplica};
 use proto::{
-    BranchId, ChunkIndex, CommitIndex, Configuration, DriveId, Generations, Member, NodeId, RequestId, Span,
-    Time, VolumeId,
+    BranchId, ChunkIndex, CommitIndex, Configuration, DriveId, Generation, Generations, Member, NodeId,
+    RequestId, Span, Time, VolumeId,
 };
 use std::collections::BTreeMap;
 
@@ -45,8 +46,10 @@ pub(crate) struct SpaceMeasurements {
 struct Measurement {
     request: RequestId,
     volume: VolumeId,
-    /// If set, only the replicas on this drive are counted.
+    /// If set, only the replicas on this drive are counted, each also by view, and the views stay as they were at the start.
     only: Option<DriveId>,
+    /// A rewind point of the newest branch that is counted as a view, to learn how much the volume has grown since.
+    baseline: Option<Generation>,
     /// When the client last polled.
     polled_at: Time,
     /// The client has been sent the final result.
@@ -125,6 +128,7 @@ impl Measurement {
             volume,
             polled_at,
             only: None,
+            baseline: None,
             result_delivered: false,
             begun: state.list_index(),
             restarts: 0,
@@ -171,13 +175,12 @@ impl Measurement {
         if self.pending.is_empty() {
             self.chunk += self.len;
             self.len = 0;
-            if self.matches_views(state) {
+            if self.only.is_some() || self.matches_views(state) {
                 self.start_batch(state, now);
             } else {
                 let restarts = self.restarts + 1;
                 *self = Measurement {
                     restarts,
-                    only: self.only,
                     ..Measurement::new(state, self.request, self.volume, self.polled_at)
                 };
             }
@@ -222,7 +225,7 @@ impl Measurement {
                     until: now + NODE_TIMEOUT,
                 };
                 let pending = self.pending.entry(m.location.node).or_insert_with(fresh);
-                let count_views = representative == Some(*m);
+                let count_views = self.only.is_some() || representative == Some(*m);
                 pending.chunks += u32::from(count_views);
                 let (drive, incarnation) = (m.location.drive, m.location.incarnation);
                 pending.request.replicas.push(MeasuredReplica { drive, chunk, incarnation, count_views });

@@ -496,9 +496,8 @@ pub enum Op {
     HistoryRecord { heads: Vec<(BranchId, Generation)>, minute_ms: u64 },
     /// Lets the points of the previous minute stand for this one too. Each group is extended as a whole or not at all.
     HistoryExtend { groups: Vec<Vec<IdlePoint>>, minute_ms: u64 },
-    /// Drops the rewind points that were recorded before the given uptime. If that is early, `for_drive` is the drive
-    /// that needs their space.
-    HistoryDrop { volumes: Vec<VolumeId>, before_uptime_ms: u64, for_drive: Option<DriveId> },
+    /// Drops rewind points. If that is early, `for_drive` is the drive that needs their space.
+    HistoryDrop { points: Vec<(BranchId, Generation)>, for_drive: Option<DriveId> },
     /// Rolls back all of these volumes, or none.
     Rewind { items: Vec<RewindItem> },
 

@@ -73,3 +73,23 @@ fn history_gives_way_to_a_write_and_the_trash_stays() -> Result<()> {
     assert_eq!(cluster.json("volume list --trash")?.strings("volumes", "name")?, ["deleted"]);
     cluster.destroy()
 }
+
+#[test]
+#[ignore = "waits for the start of a minute"]
+fn a_small_history_outlasts_a_neighbour_that_fills_the_drive() -> Result<()> {
+    let cluster = Host::shared()?.cluster(1).shards(1).drive_size("256MiB").start()?;
+    cluster.ctl("volume create db --size 1MiB --set rewind=1h")?;
+    cluster.create_volume("scratch", "512MiB")?;
+    site::fill(&cluster, "db", &random_bytes(1 << 20))?;
+    next_minute(&cluster, "db")?;
+    let oldest = cluster.show("db")?.uint("rewind/ranges/0/first_ms")?;
+    let run = |volume: &str, command: &str| qemu::io(&cluster.uri("n1", volume), &[command.to_owned()]);
+    run("db", "write -P 1 0 128k")?;
+    ensure!(run("scratch", "write -P 1 0 256M").is_err(), "the drive is not full");
+    assert_eq!(cluster.show("db")?.uint("rewind/ranges/0/first_ms")?, oldest);
+
+    // The history must not make its own guest's overwrites fail.
+    run("db", "write -P 2 0 1M")?;
+    run("db", "read -P 2 0 1M")?;
+    cluster.destroy()
+}

@@ -200,8 +200,8 @@ impl MetaState {
             Op::HistoryExtend { groups, minute_ms } => {
                 Internal(self.apply_history_extend(groups, *minute_ms))
             }
-            Op::HistoryDrop { volumes, before_uptime_ms, for_drive } => {
-                Internal(self.apply_history_drop(at, volumes, *before_uptime_ms, *for_drive))
+            Op::HistoryDrop { points, for_drive } => {
+                Internal(self.apply_history_drop(at, points, *for_drive))
             }
             Op::Rewind { items } => Admin(self.apply_rewind(at, items)),
             Op::RetentionListsAcked { lists } => Internal(self.apply_lists_acked(lists)),

@@ -90,9 +90,14 @@ impl MetaState {
     /// Returns the points that may be dropped, oldest first. After a restore of the metadata, a point may be all that
     /// retains the parent of a clone which has not been adopted yet.
     pub fn droppable_history(&self, volume: VolumeId) -> impl Iterator<Item = (View, RewindPoint)> + '_ {
+        let may_drop = self.may_drop_history(volume);
         self.history(volume)
-            .take_while(move |_| !self.is_paused() && !self.has_frozen(volume))
+            .take_while(move |_| may_drop)
             .filter(move |(view, _)| self.found_forks(view.0, Some(view.1)).is_empty())
+    }
+
+    fn may_drop_history(&self, volume: VolumeId) -> bool {
+        !self.is_paused() && !self.has_frozen(volume)
     }
 
     /// The newest command's clock decides, because the command that is being applied may have been delayed.
@@ -183,23 +188,29 @@ impl MetaState {
     pub(crate) fn apply_history_drop(
         &mut self,
         at: u64,
-        volumes: &[VolumeId],
-        before_uptime_ms: u64,
+        points: &[View],
         for_drive: Option<DriveId>,
     ) -> bool {
-        let mut names = Vec::new();
-        for &volume in volumes {
-            let old =
-                self.droppable_history(volume).take_while(|(_, point)| point.uptime_ms < before_uptime_ms);
-            let views: Vec<View> = old.map(|(view, _)| view).collect();
-            names.extend(self.any_volume(volume).filter(|_| !views.is_empty()).map(|row| row.name.clone()));
-            self.drop_points(&views);
+        let is_droppable = |view: &View| {
+            self.snapshots.get(view).is_some_and(|row| {
+                row.rewind.is_some()
+                    && row.state == SnapshotState::Sealed
+                    && self.may_drop_history(row.volume)
+                    && self.found_forks(view.0, Some(view.1)).is_empty()
+            })
+        };
+        let views = Vec::from_iter(points.iter().copied().filter(is_droppable));
+        if views.is_empty() {
+            return false;
         }
-        let has_dropped = !names.is_empty();
-        if let Some(drive) = for_drive.filter(|_| has_dropped).map(|drive| self.whole_drive(drive)) {
-            self.log_event(at, EventKind::HistoryShortened { names, drive });
+        if let Some(drive) = for_drive {
+            let volumes = BTreeSet::from_iter(views.iter().map(|view| self.branches[&view.0].volume));
+            let names =
+                volumes.into_iter().filter_map(|id| Some(self.any_volume(id)?.name.clone())).collect();
+            self.log_event(at, EventKind::HistoryShortened { names, drive: self.whole_drive(drive) });
         }
-        has_dropped
+        self.drop_points(&views);
+        true
     }
 
     /// Removes sealed points. A clone of a point keeps its data through the parent link.

@@ -78,7 +78,7 @@ fn write(fleet: &mut Fleet, branch: BranchId) -> bool {
         let token = fleet.send(
             NodeId(1),
             Purpose::Other,
-            MetaRequest::NeedSpace { branch, epoch, drives: vec![drive(1)] },
+            MetaRequest::NeedSpace { branch, epoch, drives: vec![drive(1)], pinned: None },
         );
         if fleet.responses[&token] != MetaResponse::Ok {
             return false;
@@ -103,31 +103,6 @@ fn a_write_erases_only_the_oldest_volume_that_frees_the_drive() {
     assert_eq!(trash(&fleet).len(), 3, "a full drive alone erases nothing");
     assert!(write(&mut fleet, guest));
     fleet.run(Span::secs(10));
-    assert_eq!(trash(&fleet), ["new", "empty"]);
-}
-
-#[test]
-fn rewind_history_gives_way_before_the_trash_and_oldest_first() {
-    let (mut fleet, guest) = full_of_trash();
-    fleet.replica_bytes.insert(guest, 1);
-    fleet.configure("guest", "rewind=1h").unwrap();
-    fleet.until("three points", 300, |fleet| fleet.state.points_of(guest).count() == 3);
-    fleet.replica_bytes.insert(guest, 900 << 30);
-    fleet.run(Span::secs(70));
-    assert!(fleet.health_codes().contains(&"REWIND_AT_RISK".to_owned()));
-    let points = Vec::from_iter(fleet.state.points_of(guest).map(|(_, point)| point.uptime_ms));
-    assert_eq!(points.len(), 3, "a full drive gets no new point, and alone costs no recent one");
-
-    assert!(write(&mut fleet, guest));
-    let before_trash = fleet.log.iter().take_while(|op| !matches!(op, meta::Op::TrashEvict { .. }));
-    let dropped = Vec::from_iter(before_trash.filter_map(|op| match op {
-        meta::Op::HistoryDrop { before_uptime_ms, .. } => {
-            Some(points.partition_point(|at| at < before_uptime_ms))
-        }
-        _ => None,
-    }));
-    assert_eq!(dropped, [1, 2, 3]);
-    assert_eq!(fleet.event_messages(&schema::v1::EventKind::HistoryShortened.to_string()).len(), 3);
     assert_eq!(trash(&fleet), ["new", "empty"]);
 }
 

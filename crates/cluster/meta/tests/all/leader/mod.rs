@@ -14,6 +14,7 @@ mod encryption;
 mod flapping;
 mod follow;
 mod freeze;
+mod giving_way;
 mod guests_first;
 mod health;
 mod in_use;

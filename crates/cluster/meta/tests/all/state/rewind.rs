@@ -77,14 +77,10 @@ fn no_volume_is_rewound_if_the_last_one_was_opened_meanwhile() {
 
 #[test]
 fn a_clone_outlasts_its_point() {
-    let (mut world, volume, branch) = World::with_volume(3, 16 * MIB);
+    let (mut world, _, branch) = World::with_volume(3, 16 * MIB);
     record(&mut world, &[branch]);
     world.admin(clone_op(branch, 1, "c", 16 * MIB)).unwrap();
-    assert!(world.internal(Op::HistoryDrop {
-        volumes: vec![volume],
-        before_uptime_ms: u64::MAX,
-        for_drive: None
-    }));
+    assert!(world.internal(Op::HistoryDrop { points: vec![(branch, g(1))], for_drive: None }));
     assert_eq!(world.retained(branch), [1]);
 }
 
