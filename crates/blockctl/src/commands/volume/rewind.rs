@@ -6,7 +6,7 @@ use super::wait::wait_until_ready;
 use crate::commands::key::export_reminder;
 use crate::commands::snapshot::SEAL_TIMEOUT;
 use crate::prelude::*;
-use chrono::{DateTime, Local, NaiveDateTime, NaiveTime, TimeZone, Utc};
+use chrono::{DateTime, Datelike, Local, NaiveDateTime, NaiveTime, TimeDelta, TimeZone, Utc};
 use proto::text::{format_minute, format_ms, parse_duration};
 use std::collections::BTreeSet;
 
@@ -49,7 +49,7 @@ pub struct Rewind {
     selection: Selection,
 }
 
-fn parse_time(text: &str) -> Result<u64, &'static str> {
+fn parse_time(text: &str) -> Result<u64, String> {
     match text.strip_suffix('Z').or_else(|| text.strip_suffix("UTC")) {
         Some(text) => parse_minute(text.trim(), &Utc::now()),
         None => parse_minute(text.trim(), &Local::now()),
@@ -57,21 +57,52 @@ fn parse_time(text: &str) -> Result<u64, &'static str> {
 }
 
 /// Returns the start of a minute in Unix milliseconds. `now` also gives the time zone.
-fn parse_minute<Zone: TimeZone>(text: &str, now: &DateTime<Zone>) -> Result<u64, &'static str> {
-    let unix_ms = |time: &DateTime<Zone>| u64::try_from(time.timestamp_millis()).map_err(|_| EXPECTED);
+fn parse_minute<Zone: TimeZone>(text: &str, now: &DateTime<Zone>) -> Result<u64, String> {
+    resolve_minute(text, now.naive_utc(), |utc| now.timezone().from_utc_datetime(&utc).naive_local())
+}
+
+/// Like [`parse_minute`], with `now` in UTC. `to_local` returns what the clocks show at an instant.
+fn resolve_minute(
+    text: &str,
+    now: NaiveDateTime,
+    to_local: impl Fn(NaiveDateTime) -> NaiveDateTime,
+) -> Result<u64, String> {
+    const DAY: TimeDelta = TimeDelta::days(1);
+    let unix_ms = |utc: NaiveDateTime| u64::try_from(utc.and_utc().timestamp_millis()).map_err(|_| EXPECTED);
     if let Some(age) = text.strip_suffix("ago") {
         let age = parse_duration(age).ok().filter(|age| *age <= values::DURATION_MAX).ok_or(EXPECTED)?;
         return Ok(unix_ms(now)?.saturating_sub(values::millis(age)) / MINUTE_MS * MINUTE_MS);
     }
-    let local = match NaiveTime::parse_from_str(text, "%H:%M") {
-        Ok(time) if time <= now.time() => now.date_naive().and_time(time),
-        Ok(time) => now.date_naive().pred_opt().ok_or(EXPECTED)?.and_time(time),
-        Err(_) => {
-            NaiveDateTime::parse_from_str(&text.replace(' ', "T"), "%Y-%m-%dT%H:%M").map_err(|_| EXPECTED)?
-        }
+    // A local time is read with the offsets from before and after any nearby change of the clocks.
+    let readings = |local: NaiveDateTime| {
+        let mut both = [local - DAY, local + DAY].map(|nearby| local - (to_local(nearby) - nearby));
+        both.sort_unstable();
+        both
     };
-    let time = now.timezone().from_local_datetime(&local).single();
-    unix_ms(&time.ok_or("daylight saving time skips or repeats this minute; give it in UTC, as in 01:30Z")?)
+    let local = if let Ok(time) = NaiveTime::parse_from_str(text, "%H:%M") {
+        let today = to_local(now).date().and_time(time);
+        // After the clocks were set back, they have already shown times that are later than the present one.
+        let was_shown = readings(today).into_iter().any(|utc| utc <= now && to_local(utc) == today);
+        if was_shown || today <= to_local(now) { today } else { today - DAY }
+    } else {
+        let date = NaiveDateTime::parse_from_str(&text.replace(' ', "T"), "%Y-%m-%dT%H:%M").ok();
+        date.filter(|date| (1970..=9999).contains(&date.year())).ok_or(EXPECTED)?
+    };
+    let [early, late] = readings(local);
+    let problem = match (to_local(early) == local, to_local(late) == local) {
+        (true, true) if early != late => {
+            "is ambiguous, because the clocks show it twice when they are set back"
+        }
+        (false, false) => "does not exist, because the clocks skip it when they are set forward",
+        (true, _) => return Ok(unix_ms(early)?),
+        (false, true) => return Ok(unix_ms(late)?),
+    };
+    Err(format!(
+        "{} {problem}; give it in UTC, as either {} or {}",
+        local.format("%H:%M on %Y-%m-%d"),
+        format_minute(unix_ms(early)?),
+        format_minute(unix_ms(late)?)
+    ))
 }
 
 impl Rewind {
@@ -223,6 +254,43 @@ mod tests {
         assert_eq!(clone_name("old-{}", "lab/db"), "lab/old-db");
         assert_eq!(clone_name("test/{}", "lab/db"), "test/db");
         assert_eq!(clone_name("old", "lab/db"), "old");
+    }
+
+    /// Resolves a time in Central Europe in 2026. `now` is in UTC.
+    fn in_berlin(text: &str, now: &str) -> Result<String, String> {
+        let date = |text| NaiveDateTime::parse_from_str(text, "%Y-%m-%dT%H:%M").unwrap();
+        let summer = date("2026-03-29T01:00")..date("2026-10-25T01:00");
+        let to_local = |utc: NaiveDateTime| utc + TimeDelta::hours(if summer.contains(&utc) { 2 } else { 1 });
+        resolve_minute(text, date(now), to_local).map(format_minute)
+    }
+
+    #[test]
+    fn a_repeated_or_skipped_time_is_refused_with_both_readings() {
+        for (text, now, problem, day) in [
+            ("02:30", "2026-10-25T01:10", "is ambiguous", "2026-10-25"),
+            ("02:30", "2026-10-25T09:00", "is ambiguous", "2026-10-25"),
+            ("02:30", "2026-10-26T00:00", "is ambiguous", "2026-10-25"),
+            ("2026-10-25 02:30", "2026-10-26T09:00", "is ambiguous", "2026-10-25"),
+            ("02:30", "2026-03-29T01:10", "does not exist", "2026-03-29"),
+        ] {
+            let error = in_berlin(text, now).unwrap_err();
+            assert!(error.contains(problem), "{error}");
+            assert!(error.ends_with(&format!("{day}T00:30Z or {day}T01:30Z")), "{error}");
+        }
+    }
+
+    #[test]
+    fn the_times_around_a_change_of_the_clocks_have_one_reading() {
+        for (text, now, minute) in [
+            ("01:59", "2026-10-25T01:10", "2026-10-24T23:59Z"),
+            ("03:00", "2026-10-25T01:10", "2026-10-24T01:00Z"),
+            ("03:00", "2026-10-25T09:00", "2026-10-25T02:00Z"),
+            ("02:30", "2026-10-25T00:10", "2026-10-24T00:30Z"),
+            ("02:30", "2026-03-29T00:50", "2026-03-28T01:30Z"),
+            ("03:00", "2026-03-29T01:10", "2026-03-29T01:00Z"),
+        ] {
+            assert_eq!(in_berlin(text, now).unwrap(), minute, "{text} at {now}");
+        }
     }
 
     #[test]
