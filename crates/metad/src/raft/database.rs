@@ -446,6 +446,44 @@ mod tests {
         }
     }
 
+    /// Commits a write on this thread, and returns the bytes that were written to the file.
+    fn written_by(db: &Db, write: Write) -> u64 {
+        let so_far = || {
+            let counters = std::fs::read_to_string("/proc/thread-self/io").unwrap();
+            counters.lines().find_map(|line| line.strip_prefix("wchar: ")).unwrap().parse::<u64>().unwrap()
+        };
+        let before = so_far();
+        commit(&db.redb, vec![write]).unwrap();
+        so_far() - before
+    }
+
+    #[test]
+    fn an_idle_minute_of_48_volumes_writes_little_at_any_age() {
+        let apply = |generations: std::ops::Range<u32>| {
+            let row = |branch: u64, generation: u32| KeyChange {
+                table: Table::Snapshots,
+                key: [branch.to_be_bytes().as_slice(), &generation.to_be_bytes()].concat(),
+                value: Some(vec![7; 80].into()),
+            };
+            let changes =
+                (0..48).flat_map(|branch| generations.clone().map(move |generation| row(branch, generation)));
+            Write::Apply { changes: changes.collect(), applied: Applied::default() }
+        };
+        let dir = tempfile::tempdir().unwrap();
+        let db = Db::open(&dir.path().join("db")).unwrap();
+        written_by(&db, Write::Append((0..12_000).map(|index| (index, vec![7; 100])).collect()));
+        for added in [0..1, 1..100, 100..2190] {
+            let views = added.end;
+            written_by(&db, apply(added));
+            let entry = written_by(&db, Write::Append(vec![(12_000 + u64::from(views), vec![7; 400])]));
+            let rows = written_by(&db, apply(views - 1..views));
+            println!("{views} views: {entry} bytes for the log entry, {rows} for the rows");
+            assert!((1..64 << 10).contains(&entry) && rows < 512 << 10);
+        }
+        let purge = written_by(&db, Write::Purge(LogId { index: 10_000, ..LogId::default() }));
+        assert!(purge < 256 << 10, "the purge after a Raft snapshot wrote {purge} bytes");
+    }
+
     #[test]
     fn database_of_another_format_is_rejected() {
         let dir = tempfile::tempdir().unwrap();

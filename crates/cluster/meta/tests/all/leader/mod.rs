@@ -17,6 +17,7 @@ mod freeze;
 mod giving_way;
 mod guests_first;
 mod health;
+mod history_costs;
 mod in_use;
 mod limits;
 mod maintenance;
