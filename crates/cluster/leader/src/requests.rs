@@ -242,7 +242,7 @@ impl Service {
         let mut placer = placer_in(state, &state.placement(row.volume), candidates);
         placer.avoid(state.avoided_drives(branch));
         let mut out = Vec::new();
-        for (chunk, c) in chunks.iter_unhealthy().filter(|(_, c)| c.number.0 == 0) {
+        for (chunk, c) in chunks.range(row.placement_first..u32::MAX).filter(|(_, c)| c.number.0 == 0) {
             let mut drives: Vec<DriveId> =
                 c.members.iter().map(|m| m.location.drive).filter(|d| !failed.contains(d)).collect();
             if drives.len() == c.members.len() {

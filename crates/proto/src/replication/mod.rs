@@ -7,6 +7,7 @@
 pub mod checksum;
 pub mod configuration;
 pub mod generations;
+pub mod pages;
 pub mod record;
 pub mod views;
 pub mod watermarks;

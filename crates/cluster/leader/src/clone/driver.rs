@@ -319,8 +319,8 @@ impl Service {
             let stale = c.members.iter().filter(|m| !m.in_sync()).take(missing);
             c.in_sync().chain(stale).map(|m| m.location.drive).collect()
         };
-        let like: Vec<Vec<DriveId>> =
-            state.chunks(parent).map(|all| all.iter().map(|(_, c)| drives(c)).collect()).unwrap_or_default();
+        let runs = state.chunks(parent).into_iter().flat_map(|chunks| chunks.runs());
+        let like = Vec::from_iter(runs.map(|run| (drives(run.first), run.chunks)));
         self.place_new(state, class, geometry.chunks(), destination, |placer| {
             placer.plan_like(class.copies, geometry.chunks(), 1 << geometry.chunk_shift, prefer, &like)
         })

@@ -246,7 +246,7 @@ impl Placer {
     }
 
     /// Like [`Placer::plan`], but puts each chunk on the same drives as the corresponding chunk of a parent,
-    /// if they are all candidates. `like` lists the parent's drives for each chunk.
+    /// if they are all candidates. `like` lists the parent's runs of chunks, as their drives and their length.
     ///
     /// # Errors
     ///
@@ -257,7 +257,7 @@ impl Placer {
         chunks: u32,
         chunk_bytes: u64,
         prefer: Option<NodeId>,
-        like: &[Vec<DriveId>],
+        like: &[(Vec<DriveId>, u32)],
     ) -> Result<Plan, TooFewNodes> {
         let mut plan = Plan::default();
         let mut numbers: BTreeMap<Vec<DriveId>, u16> = BTreeMap::new();
@@ -266,8 +266,12 @@ impl Placer {
         let locations: BTreeMap<DriveId, NodeId> =
             self.candidates.iter().map(|c| (c.drive, c.node)).collect();
         let mut colocated: Vec<Option<u16>> = Vec::with_capacity(chunks as usize);
-        for i in 0..chunks as usize {
-            let group = like.get(i).and_then(|drives| same_drives(&locations, copies, drives, prefer));
+        for (drives, length) in like {
+            // A parent that was shrunk has chunks beyond its end.
+            if colocated.len() >= chunks as usize {
+                break;
+            }
+            let group = same_drives(&locations, copies, drives, prefer);
             let group = group.filter(|group| {
                 let nodes: Vec<NodeId> = group.iter().map(|drive| locations[drive]).collect();
                 (1..nodes.len()).all(|i| self.is_apart(nodes[i], &nodes[..i]))
@@ -283,8 +287,9 @@ impl Placer {
                     next
                 })
             });
-            colocated.push(number);
+            colocated.extend(std::iter::repeat_n(number, *length as usize));
         }
+        colocated.resize(chunks as usize, None);
         let rest = colocated.iter().filter(|n| n.is_none()).count();
         let fresh = match u32::try_from(rest).expect("the chunk count fits in u32") {
             0 => Plan::default(),

@@ -10,7 +10,7 @@ use crate::planner::placement::{Candidate, Placer};
 use crate::planner::{DriveConditions, ITEMS_MAX, RESYNCING_MAX};
 use crate::service::Service;
 use meta::MetaState;
-use meta::chunks::{Chunks, is_healthy};
+use meta::chunks::is_healthy;
 use meta::command::{Op, PlaceItem};
 use meta::model::JobKind;
 use meta::pools::{FailureDomain, Placement};
@@ -58,7 +58,7 @@ impl DriveConditions {
             return conditions;
         }
         let (placement, relocation) = (state.branch_placement(branch), Relocation::of(state, branch));
-        for drive in state.chunks(branch).into_iter().flat_map(Chunks::drives) {
+        for (drive, _) in state.drives_of(branch) {
             if state.allows(&placement, drive) {
                 if placement.domain == FailureDomain::Zone {
                     conditions.to_mut().zones.insert(drive, state.zone_of(drive).to_owned());

@@ -46,7 +46,24 @@ pub struct Plan {
     /// The groups of drives. Within a group, the preferred node's drive comes first.
     pub groups: Vec<Vec<DriveId>>,
     /// For each new chunk, an index into `groups`.
+    #[serde(with = "run_length")]
     pub chunks: Vec<u16>,
+}
+
+/// Encodes each run of equal numbers as the number and the run's length.
+mod run_length {
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    pub fn serialize<S: Serializer>(numbers: &[u16], serializer: S) -> Result<S::Ok, S::Error> {
+        let runs = numbers.chunk_by(|a, b| a == b).flat_map(|run| run.chunks(u8::MAX.into()));
+        let pair = |run: &[u16]| (run[0], u8::try_from(run.len()).expect("longer runs were split"));
+        Vec::from_iter(runs.map(pair)).serialize(serializer)
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<u16>, D::Error> {
+        let runs = Vec::<(u16, u8)>::deserialize(deserializer)?;
+        Ok(runs.into_iter().flat_map(|(number, length)| std::iter::repeat_n(number, length.into())).collect())
+    }
 }
 
 /// New drives for a chunk whose replica records could not all be created.

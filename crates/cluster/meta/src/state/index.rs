@@ -3,12 +3,10 @@
 //! The index is never stored. Command handlers update it together with the rows, and
 //! `MetaState::rebuild_index` derives it from scratch. `MetaState::check` verifies that both agree.
 
-use crate::state::layouts::Layouts;
+use crate::state::layouts::{LayoutRuns, Layouts, count_replicas};
 use crate::state::model::Snapshot;
 use proto::work::ViewMap;
-use proto::{
-    BranchId, Configuration, DriveId, Generation, Generations, JobId, Map, NodeId, RequestId, VolumeId,
-};
+use proto::{BranchId, Configuration, DriveId, Generation, Generations, JobId, NodeId, RequestId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The snapshots of one branch by kind, so that a lookup of one kind does not visit thousands of another.
@@ -110,40 +108,45 @@ impl Index {
         }
     }
 
-    /// Counts the replicas of many chunks. A branch uses few drives, so summing per drive first is faster.
-    pub(crate) fn add_all_replicas<'a>(
-        &mut self,
-        branch: BranchId,
-        all: impl Iterator<Item = &'a Configuration>,
-    ) {
-        let mut per_drive: Map<DriveId, u32> = Map::default();
-        for m in all.flat_map(|c| &c.members) {
-            *per_drive.entry(m.location.drive).or_default() += 1;
+    /// Counts new chunks by their layouts, and their replicas.
+    pub(crate) fn add_chunks(&mut self, branch: BranchId, layouts: LayoutRuns) {
+        for (drive, count) in layouts.replicas() {
+            *self.uses.entry(drive).or_default().entry(branch).or_default() += count;
+            *self.replicas.entry(drive).or_default() += u64::from(count);
         }
-        for (drive, n) in per_drive {
-            *self.uses.entry(drive).or_default().entry(branch).or_default() += n;
-            *self.replicas.entry(drive).or_default() += u64::from(n);
+        self.layouts.add(branch, layouts);
+    }
+
+    /// Reverses `add_chunks` for all chunks of the branch.
+    pub(crate) fn remove_chunks(&mut self, branch: BranchId) {
+        for (drive, count) in count_replicas(self.layouts.of(branch)) {
+            self.remove_from_drive(branch, drive, count);
+        }
+        self.layouts.remove_branch(branch);
+    }
+
+    /// Reverses `add_replicas`.
+    pub(crate) fn remove_replicas(&mut self, branch: BranchId, c: &Configuration) {
+        for m in &c.members {
+            self.remove_from_drive(branch, m.location.drive, 1);
         }
     }
 
-    /// Reverses `add_replicas`. Entries that reach zero are removed.
-    pub(crate) fn remove_replicas(&mut self, branch: BranchId, c: &Configuration) {
-        for m in &c.members {
-            let drive = m.location.drive;
-            let uses = self.uses.get_mut(&drive).expect("counted before");
-            let n = uses.get_mut(&branch).expect("counted before");
-            *n -= 1;
-            if *n == 0 {
-                uses.remove(&branch);
-            }
-            if uses.is_empty() {
-                self.uses.remove(&drive);
-            }
-            let total = self.replicas.get_mut(&drive).expect("counted before");
-            *total -= 1;
-            if *total == 0 {
-                self.replicas.remove(&drive);
-            }
+    /// Entries that reach zero are removed.
+    fn remove_from_drive(&mut self, branch: BranchId, drive: DriveId, count: u32) {
+        let uses = self.uses.get_mut(&drive).expect("counted before");
+        let n = uses.get_mut(&branch).expect("counted before");
+        *n -= count;
+        if *n == 0 {
+            uses.remove(&branch);
+        }
+        if uses.is_empty() {
+            self.uses.remove(&drive);
+        }
+        let total = self.replicas.get_mut(&drive).expect("counted before");
+        *total -= u64::from(count);
+        if *total == 0 {
+            self.replicas.remove(&drive);
         }
     }
 }

@@ -11,6 +11,7 @@ use proto::{
     BranchId, ConfigNumber, Configuration, DriveId, Incarnation, Member, MemberState, NodeId, ReplicaLocation,
 };
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 /// A chunk's configuration without the numbers that differ from chunk to chunk.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -56,47 +57,99 @@ impl LayoutRuns {
     }
 
     pub(crate) fn push(&mut self, config: &Configuration, copies: u8) {
+        self.push_many(config, copies, 1);
+    }
+
+    pub(crate) fn push_many(&mut self, config: &Configuration, copies: u8, count: u32) {
         let layout = Layout::of(config, copies);
         match self.0.last_mut() {
-            Some((last, chunks)) if *last == layout => *chunks += 1,
-            _ => self.0.push((layout, 1)),
+            Some((last, chunks)) if *last == layout => *chunks += count,
+            _ => self.0.push((layout, count)),
         }
+    }
+
+    /// Returns the number of replicas on each drive.
+    pub(crate) fn replicas(&self) -> BTreeMap<DriveId, u32> {
+        count_replicas(self.0.iter().map(|(layout, chunks)| (layout, *chunks)))
     }
 }
 
-/// For each layout, the branches that have such chunks, in order, and how many each has. No count is zero. The branches
-/// are in a vector because a status reads up to a million of them, and a tree is several times slower to read.
+/// Returns the number of replicas on each drive, given the number of chunks with each layout.
+pub(crate) fn count_replicas<'a>(layouts: impl Iterator<Item = (&'a Layout, u32)>) -> BTreeMap<DriveId, u32> {
+    let mut replicas = BTreeMap::new();
+    for (layout, chunks) in layouts {
+        layout.drives().for_each(|drive| *replicas.entry(drive).or_default() += chunks);
+    }
+    replicas
+}
+
+/// Numbers of chunks, sorted by their keys. No number is zero. This is a vector because a status reads up to a million
+/// entries, and a tree is several times slower to read.
+type Counts<K> = Vec<(K, u32)>;
+
+fn increase<K: Ord>(counts: &mut Counts<K>, key: K, chunks: u32) {
+    match counts.binary_search_by(|(other, _)| other.cmp(&key)) {
+        Ok(i) => counts[i].1 += chunks,
+        Err(i) => counts.insert(i, (key, chunks)),
+    }
+}
+
+fn decrease<A: Ord, B: Ord>(map: &mut BTreeMap<A, Counts<B>>, outer: &A, inner: &B, chunks: u32) {
+    let counts = map.get_mut(outer).expect("counted before");
+    let i = counts.binary_search_by(|(other, _)| other.cmp(inner)).expect("counted before");
+    counts[i].1 -= chunks;
+    if counts[i].1 == 0 {
+        counts.remove(i);
+    }
+    if counts.is_empty() {
+        map.remove(outer);
+    }
+}
+
+/// How many chunks of each branch have each layout.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Layouts(BTreeMap<Layout, Vec<(BranchId, u32)>>);
+pub struct Layouts {
+    by_layout: BTreeMap<Arc<Layout>, Counts<BranchId>>,
+    by_branch: BTreeMap<BranchId, Counts<Arc<Layout>>>,
+}
 
 impl Layouts {
     /// Returns each layout with the branches that use it, and their numbers of such chunks.
     pub fn iter(&self) -> impl Iterator<Item = (&Layout, &[(BranchId, u32)])> {
-        let layouts = self.0.iter().inspect(|(_, branches)| Unit::Item.count(branches.len()));
-        layouts.map(|(layout, branches)| (layout, branches.as_slice()))
+        let layouts = self.by_layout.iter().inspect(|(_, branches)| Unit::Item.count(branches.len()));
+        layouts.map(|(layout, branches)| (&**layout, branches.as_slice()))
+    }
+
+    /// Returns the layouts of one branch, each with its number of chunks.
+    pub fn of(&self, branch: BranchId) -> impl Iterator<Item = (&Layout, u32)> {
+        let layouts = self.by_branch.get(&branch).into_iter().flatten().inspect(|_| Unit::Item.count(1));
+        layouts.map(|(layout, chunks)| (&**layout, *chunks))
+    }
+
+    /// Returns the instance of the layout that all branches share.
+    fn shared(&self, layout: Layout) -> Arc<Layout> {
+        self.by_layout.get_key_value(&layout).map_or_else(|| Arc::new(layout), |(known, _)| known.clone())
     }
 
     pub(crate) fn add(&mut self, branch: BranchId, runs: LayoutRuns) {
         for (layout, chunks) in runs.0 {
-            let branches = self.0.entry(layout).or_default();
-            match branches.binary_search_by_key(&branch, |(id, _)| *id) {
-                Ok(i) => branches[i].1 += chunks,
-                Err(i) => branches.insert(i, (branch, chunks)),
-            }
+            let layout = self.shared(layout);
+            increase(self.by_layout.entry(layout.clone()).or_default(), branch, chunks);
+            increase(self.by_branch.entry(branch).or_default(), layout, chunks);
         }
     }
 
     pub(crate) fn remove(&mut self, branch: BranchId, runs: LayoutRuns) {
         for (layout, chunks) in runs.0 {
-            let branches = self.0.get_mut(&layout).expect("counted before");
-            let i = branches.binary_search_by_key(&branch, |(id, _)| *id).expect("counted before");
-            branches[i].1 -= chunks;
-            if branches[i].1 == 0 {
-                branches.remove(i);
-            }
-            if branches.is_empty() {
-                self.0.remove(&layout);
-            }
+            let layout = self.shared(layout);
+            decrease(&mut self.by_layout, &layout, &branch, chunks);
+            decrease(&mut self.by_branch, &branch, &layout, chunks);
+        }
+    }
+
+    pub(crate) fn remove_branch(&mut self, branch: BranchId) {
+        for (layout, chunks) in self.by_branch.remove(&branch).unwrap_or_default() {
+            decrease(&mut self.by_layout, &layout, &branch, chunks);
         }
     }
 }

@@ -677,15 +677,6 @@ pub struct Job {
     pub replicas: u64,
 }
 
-/// A drive together with its node.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
-pub struct DriveLocation {
-    /// The node that contains the drive.
-    pub node: NodeId,
-    /// The drive's cluster-wide ID.
-    pub drive: DriveId,
-}
-
 /// A drive, a branch and a chunk page. Grouping by page keeps the rows small.
 pub(crate) type GarbageKey = (DriveId, BranchId, u32);
 

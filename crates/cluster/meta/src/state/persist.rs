@@ -7,7 +7,6 @@ use crate::state::MetaState;
 use crate::state::changelog::ChangeLog;
 use crate::state::chunks::Chunks;
 use crate::state::index::{self, Index};
-use crate::state::layouts::LayoutRuns;
 use crate::state::model::{JobState, PolicyId, SnapshotState, Volume};
 use crate::state::rows::{Key, LoadError, Row, Table};
 use proto::{BranchId, DriveId, VolumeId, compat};
@@ -225,12 +224,7 @@ impl MetaState {
             if chunks.count() < row.geometry.chunks() || self.any_volume(row.volume).is_none() {
                 return Err(LoadError::Inconsistent("a branch has too few chunks or no volume"));
             }
-            for page in 0..chunks.pages() {
-                let page = chunks.page(page);
-                let configs = || page.iter().map(|(_, config)| config);
-                derived.add_all_replicas(*id, configs());
-                derived.layouts.add(*id, LayoutRuns::of(configs(), chunks.copies()));
-            }
+            derived.add_chunks(*id, chunks.layouts());
             if chunks.unhealthy() > 0 {
                 derived.unhealthy.insert(*id);
             }

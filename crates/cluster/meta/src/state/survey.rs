@@ -1,9 +1,9 @@
 //! Summarizes the redundancy of a branch, taking into account which drives are down.
 //!
-//! Only pages that have an unhealthy chunk or a drive that is down are decoded, so surveying a healthy branch
-//! is cheap. The survey of the whole cluster decodes no page, because it uses the index of layouts.
+//! A survey decodes no chunk, because it uses the index of layouts.
 
 use crate::state::MetaState;
+use crate::state::layouts::count_replicas;
 use crate::state::model::Branch;
 use proto::{BranchId, ChunkIndex, Configuration, DriveId, Member, MemberState};
 use std::collections::BTreeMap;
@@ -71,15 +71,11 @@ impl MetaState {
         if row.class.copies == 1 {
             survey.fragile = chunks.count();
         }
-        let mut down = chunks.drives();
-        down.retain(|drive| self.drive_down(*drive));
-        for page in 0..chunks.pages() {
-            if chunks.page_unhealthy(page) == 0 && !down.iter().any(|d| chunks.page_has_drive(page, *d)) {
-                continue;
-            }
-            for (_, config) in chunks.page(page).into_iter().filter(|(_, config)| config.number.0 > 0) {
-                self.note_faults(&mut survey, &config, row.class.copies);
-                survey.count(row, self.usable_copies(&config), 1);
+        for (layout, count) in self.index.layouts.of(branch) {
+            let config = layout.example();
+            if config.number.0 > 0 {
+                self.note_faults(&mut survey, &config, row.class.copies, count);
+                survey.count(row, self.usable_copies(&config), count);
             }
         }
         survey
@@ -132,7 +128,7 @@ impl MetaState {
         u8::try_from(config.members.iter().enumerate().filter(is_first).count()).expect("few members")
     }
 
-    fn note_faults(&self, survey: &mut Survey, config: &Configuration, copies: u8) {
+    fn note_faults(&self, survey: &mut Survey, config: &Configuration, copies: u8, chunks: u32) {
         for member in &config.members {
             let fault = match member.state {
                 MemberState::Stale => Fault::Stale,
@@ -140,17 +136,16 @@ impl MetaState {
                 MemberState::Leaving => Fault::Leaving,
                 MemberState::InSync => continue,
             };
-            *survey.faults.entry((member.location.drive, fault)).or_default() += 1;
+            *survey.faults.entry((member.location.drive, fault)).or_default() += chunks;
         }
         if config.members.len() < usize::from(copies) {
-            *survey.faults.entry((DriveId(0), Fault::Missing)).or_default() += 1;
+            *survey.faults.entry((DriveId(0), Fault::Missing)).or_default() += chunks;
         }
     }
 
     /// Returns the drives that store the branch, in order, each with its number of replicas.
     pub fn drives_of(&self, branch: BranchId) -> Vec<(DriveId, u32)> {
-        let drives = self.chunks.get(&branch).into_iter().flat_map(|chunks| chunks.drives());
-        drives.filter_map(|drive| Some((drive, *self.index.uses.get(&drive)?.get(&branch)?))).collect()
+        count_replicas(self.index.layouts.of(branch)).into_iter().collect()
     }
 
     /// Returns whether the branch is ready and every chunk has all its copies in-sync on drives that are up.
@@ -159,7 +154,7 @@ impl MetaState {
         created && !self.is_frozen(branch) && self.survey(branch).degraded == 0
     }
 
-    /// Returns the unhealthy chunks of a branch. The simulator's checks use this.
+    /// Returns the chunks of a branch that are created but unhealthy. Tests use this.
     pub fn unhealthy_chunks(&self, branch: BranchId) -> Vec<(ChunkIndex, Configuration)> {
         self.chunks.get(&branch).map(|chunks| chunks.iter_unhealthy().collect()).unwrap_or_default()
     }

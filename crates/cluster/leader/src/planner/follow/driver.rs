@@ -120,10 +120,12 @@ impl Service {
     pub(crate) fn locality_view(&self, state: &MetaState, volume: VolumeId) -> Option<v1::Locality> {
         let (node, wait) = state.followed_guest(volume)?;
         let mut view = v1::Locality::default();
-        for chunks in branches_read(state, volume).into_iter().filter_map(|branch| state.chunks(branch)) {
-            for (_, config) in chunks.iter() {
-                view.chunks += 1;
-                view.local_chunks += u32::from(config.in_sync().any(|member| member.location.node == node));
+        for branch in branches_read(state, volume) {
+            for (layout, chunks) in state.index().layouts.of(branch) {
+                view.chunks += chunks;
+                if layout.example().in_sync().any(|member| member.location.node == node) {
+                    view.local_chunks += chunks;
+                }
             }
         }
         let stay = self.planner.follow.stays.get(&volume).filter(|stay| stay.node == node);

@@ -65,10 +65,9 @@ impl MetaState {
         self.set_session(branch, None);
         self.set_assigned(branch, None);
         let chunks = self.chunks.remove(&branch).expect("every branch has chunks");
-        self.index.layouts.remove(branch, chunks.layouts());
+        self.index.remove_chunks(branch);
         for page in 0..chunks.pages() {
             for (chunk, c) in chunks.page(page) {
-                self.index.remove_replicas(branch, &c);
                 for m in &c.members {
                     self.discard(branch, chunk, m.location);
                 }

@@ -114,7 +114,7 @@ impl MetaState {
         let row = self.branches.get_mut(&branch).expect("the caller looked it up");
         (row.class, row.min_in_force) = (class, row.min_in_force.min(class.min_in_sync));
         let chunks = self.chunks.get_mut(&branch).expect("every branch has chunks");
-        self.index.layouts.remove(branch, chunks.layouts());
+        self.index.layouts.remove_branch(branch);
         chunks.set_copies(class.copies);
         self.index.layouts.add(branch, chunks.layouts());
         self.settings_changed(branch);
@@ -128,7 +128,9 @@ impl MetaState {
             let nodes: BTreeSet<NodeId> = config.in_sync().map(|member| member.location.node).collect();
             config.number.0 > 0 && nodes.len() >= usize::from(minimum)
         };
-        if row.min_in_force < minimum && self.chunks[&branch].iter_unhealthy().all(|(_, c)| meets(c)) {
+        if row.min_in_force < minimum
+            && self.index.layouts.of(branch).all(|(layout, _)| meets(layout.example()))
+        {
             row.min_in_force = minimum;
             self.settings_changed(branch);
         }

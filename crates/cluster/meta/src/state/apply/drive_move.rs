@@ -104,7 +104,7 @@ impl MetaState {
             }
         }
         let chunks = self.chunks.get_mut(&branch).expect("every branch has chunks");
-        self.index.layouts.remove(branch, chunks.layouts());
+        self.index.layouts.remove_branch(branch);
         let pages = chunks.set(&changes);
         self.index.layouts.add(branch, chunks.layouts());
         pages.into_iter().for_each(|page| self.mark_dirty(Key::Chunks(branch, page)));

@@ -491,10 +491,8 @@ impl MetaState {
         let mut new: BTreeMap<ChunkIndex, Configuration> = BTreeMap::new();
         let mut relocated = 0;
         let chunks = &self.chunks[&branch];
-        let uncreated: Vec<(ChunkIndex, Configuration)> = chunks
-            .iter_unhealthy()
-            .filter(|(i, config)| i.0 >= first && config.number == ConfigNumber(0))
-            .collect();
+        let uncreated: Vec<(ChunkIndex, Configuration)> =
+            chunks.range(first..u32::MAX).filter(|(_, config)| config.number == ConfigNumber(0)).collect();
         let replacements: BTreeMap<ChunkIndex, &Replacement> =
             replacements.iter().map(|r| (r.chunk, r)).collect();
         let mut remaining = 0;

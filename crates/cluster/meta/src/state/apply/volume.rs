@@ -17,6 +17,7 @@ use crate::state::{MetaState, index};
 use arrayvec::ArrayVec;
 use proto::control::{ChangeCause, SessionKind};
 use proto::limits::MEMBERS_MAX;
+use proto::pages::ChunkRun;
 use proto::{
     BranchId, ChunkIndex, ConfigNumber, Configuration, DriveId, Geometry, Incarnation, Level, Member,
     MemberState, NodeId, ProcessNumber, ReplicaLocation, VolumeId,
@@ -168,16 +169,21 @@ impl MetaState {
     /// Appends the plan's chunks with configuration number 0, which means that their records do not exist
     /// yet.
     fn append_chunks(&mut self, at: u64, branch: BranchId, plan: &Plan) {
-        let mut new = Vec::with_capacity(plan.chunks.len());
-        for group in &plan.chunks {
-            let places =
-                plan.groups[usize::from(*group)].iter().map(|d| self.new_location(*d)).collect::<Vec<_>>();
-            new.push(uncreated(places));
+        let copies = self.chunks[&branch].copies();
+        let mut layouts = LayoutRuns::default();
+        let mut runs = Vec::new();
+        for adjacent in plan.chunks.chunk_by(|a, b| a == b) {
+            let drives = &plan.groups[usize::from(adjacent[0])];
+            let chunks = u32::try_from(adjacent.len()).expect("the plan was checked");
+            let first = uncreated(drives.iter().map(|drive| self.new_location(*drive)));
+            // The other chunks of the run get the following incarnations.
+            self.header.last_incarnation += u64::from(chunks - 1) * drives.len() as u64;
+            layouts.push_many(&first, copies, chunks);
+            runs.push(ChunkRun { first, chunks });
         }
-        self.index.add_all_replicas(branch, new.iter());
+        self.index.add_chunks(branch, layouts);
         let chunks = self.chunks.get_mut(&branch).expect("the caller created the branch");
-        self.index.layouts.add(branch, LayoutRuns::of(&new, chunks.copies()));
-        for page in chunks.append(&new) {
+        for page in chunks.append_runs(runs) {
             self.mark_dirty(Key::Chunks(branch, page));
         }
         self.update_branch_health(at, branch);

@@ -206,17 +206,15 @@ impl MetaState {
     pub(super) fn install(&mut self, at: u64, branch: BranchId, found: Reconstructed) {
         let old = self.chunks.remove(&branch).expect("every branch has chunks");
         for (chunk, c) in old.iter() {
-            self.index.remove_replicas(branch, &c);
             let new = found.chunks.get(chunk.0 as usize).cloned().unwrap_or_default();
             self.note_staleness(None, (branch, chunk), &c, &new);
         }
-        self.index.add_all_replicas(branch, found.chunks.iter());
         let mut chunks = Chunks::new(self.branches[&branch].class.copies);
         for page in chunks.append(&found.chunks) {
             self.mark_dirty(Key::Chunks(branch, page));
         }
-        self.index.layouts.remove(branch, old.layouts());
-        self.index.layouts.add(branch, chunks.layouts());
+        self.index.remove_chunks(branch);
+        self.index.add_chunks(branch, chunks.layouts());
         self.chunks.insert(branch, chunks);
         self.keep_added_copies(branch, &found.chunks);
         self.recover_pool(at, branch);
