@@ -46,6 +46,8 @@ pub(crate) enum ProposalKey {
     Job(proto::JobId),
     /// The purge of an expired volume from the trash.
     Purge(proto::VolumeId),
+    /// The next part of an erased branch.
+    Sweep,
     /// The early end of rewind points, or of a volume in the trash, whose space is needed.
     Evict,
     /// The move of an expired volume to the trash.

@@ -12,6 +12,9 @@ use proto::{LogIndex, Span, Time, VolumeId};
 /// The delay before a purge that had no effect is proposed again.
 const PURGE_RETRY: Span = Span::secs(5);
 
+/// The longest delay between two commands of a sweep.
+const SWEEP_INTERVAL: Span = Span::millis(20);
+
 /// Decides when the trash is checked next: after any command, or at `next`.
 #[derive(Debug, Default)]
 pub(crate) struct TrashTimer {
@@ -26,7 +29,7 @@ impl TrashTimer {
 }
 
 impl Service {
-    /// Proposes purging each volume whose retention has expired and that has no clones.
+    /// Proposes purging each volume whose retention has expired and that has no clones, and sweeping erased branches.
     pub(crate) fn maintain_trash(&mut self, state: &MetaState) {
         if self.trash_timer.seen == state.applied() && self.now < self.trash_timer.next {
             return;
@@ -43,6 +46,10 @@ impl Service {
         for volume in expired {
             self.propose_internal(ProposalKey::Purge(volume), Op::VolumePurge { volume, early: false });
             self.trash_timer.next = self.trash_timer.next.min(self.now + PURGE_RETRY);
+        }
+        if let Some(branch) = state.next_unswept() {
+            self.propose_internal(ProposalKey::Sweep, Op::Sweep { branch });
+            self.trash_timer.next = self.trash_timer.next.min(self.now + SWEEP_INTERVAL);
         }
     }
 }

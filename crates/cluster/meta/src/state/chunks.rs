@@ -172,6 +172,16 @@ impl Chunks {
         (first..self.pages()).collect()
     }
 
+    /// Removes the last page, and returns its chunks.
+    pub(crate) fn pop_page(&mut self) -> Option<Vec<(ChunkIndex, Configuration)>> {
+        let chunks = self.page(self.pages().checked_sub(1)?);
+        let page = self.pages.pop()?;
+        self.count = self.pages() * PAGE_CHUNKS;
+        self.unhealthy -= page.unhealthy;
+        self.uncreated -= page.uncreated;
+        Some(chunks)
+    }
+
     /// Changes the desired number of copies and recounts the unhealthy chunks.
     pub(crate) fn set_copies(&mut self, copies: u8) {
         self.copies = copies;

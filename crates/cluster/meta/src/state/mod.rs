@@ -82,6 +82,8 @@ pub struct MetaState {
     staleness: BTreeMap<(BranchId, u32), StalenessPage>,
     /// Replicas that drives still have to erase.
     pub(crate) garbage: ItemMap<GarbageKey, GarbagePage>,
+    /// Erased branches whose replicas are not all in `garbage` yet.
+    unswept: BTreeMap<BranchId, apply::garbage::Unswept>,
     /// Cached responses, for deduplicating requests.
     pub(crate) responses: BTreeMap<RequestId, CachedResponse>,
     pub(crate) events: BTreeMap<u64, EventRecord>,

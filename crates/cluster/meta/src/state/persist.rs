@@ -4,6 +4,7 @@
 //! index and rejects rows that contradict each other, so the command handlers can rely on every reference.
 
 use crate::state::MetaState;
+use crate::state::apply::garbage::Unswept;
 use crate::state::changelog::ChangeLog;
 use crate::state::chunks::Chunks;
 use crate::state::index::{self, Index};
@@ -12,7 +13,7 @@ use crate::state::rows::{Key, LoadError, Row, Table};
 use proto::{BranchId, DriveId, VolumeId, compat};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 impl MetaState {
@@ -40,7 +41,12 @@ impl MetaState {
             Key::Hold(v) => self.records.holds.get(&v).map(encode),
             Key::Activity(v) => self.records.activities.get(&v).map(encode),
             Key::Branch(b) => self.branches.get(&b).map(encode),
-            Key::Chunks(b, page) => self.chunks.get(&b)?.row(page),
+            Key::Chunks(b, page) => {
+                self.chunks.get(&b).or_else(|| Some(&self.unswept.get(&b)?.chunks))?.row(page)
+            }
+            Key::Unswept(b) => {
+                self.unswept.get(&b).map(|rest| encode(&(rest.chunks.copies(), &rest.replicas)))
+            }
             Key::Staleness(b, page) => self.staleness.get(&(b, page)).map(encode),
             Key::Garbage(d, b, page) => self.garbage.get(&(d, b, page)).map(encode),
             Key::CachedResponse(r) => self.responses.get(&r).map(encode),
@@ -71,7 +77,9 @@ impl MetaState {
 
     /// Returns all rows, table by table. They form a Raft snapshot or a backup.
     pub fn rows(&self) -> impl Iterator<Item = Row> + '_ {
-        let chunks = self.chunks.iter().flat_map(|(b, c)| (0..c.pages()).map(|p| Key::Chunks(*b, p)));
+        let unswept = self.unswept.iter().map(|(branch, rest)| (branch, &rest.chunks));
+        let chunks = BTreeMap::from_iter(self.chunks.iter().chain(unswept));
+        let chunks = chunks.into_iter().flat_map(|(b, c)| (0..c.pages()).map(|p| Key::Chunks(*b, p)));
         [Key::Head, Key::Settings]
             .into_iter()
             .chain(self.nodes.keys().map(|k| Key::Node(*k)))
@@ -86,6 +94,7 @@ impl MetaState {
             .chain(chunks)
             .chain(self.staleness.keys().map(|(b, p)| Key::Staleness(*b, *p)))
             .chain(self.garbage.keys().map(|(d, b, p)| Key::Garbage(*d, *b, *p)))
+            .chain(self.unswept.keys().map(|b| Key::Unswept(*b)))
             .chain(self.responses.keys().map(|k| Key::CachedResponse(*k)))
             .chain(self.events.keys().map(|k| Key::Event(*k)))
             .chain(self.snapshots.keys().map(|(b, g)| Key::Snapshot(*b, *g)))
@@ -142,6 +151,10 @@ impl MetaState {
         for (key, value) in pages {
             let Key::Chunks(branch, page) = key else { unreachable!("only chunk pages are deferred") };
             let refused = || LoadError::Row { table: Table::Chunks, key: key.bytes() };
+            if let Some(rest) = state.unswept.get_mut(&branch) {
+                rest.chunks.load(page, &value).ok_or_else(refused)?;
+                continue;
+            }
             let b = state
                 .branches
                 .get(&branch)
@@ -190,6 +203,10 @@ impl MetaState {
             Key::Hold(v) => drop(self.records.holds.insert(v, decode(value)?)),
             Key::Activity(v) => drop(self.records.activities.insert(v, decode(value)?)),
             Key::Chunks(..) => return None,
+            Key::Unswept(b) => {
+                let (copies, replicas) = decode(value)?;
+                self.unswept.insert(b, Unswept { chunks: Chunks::new(copies), replicas });
+            }
             Key::Staleness(b, page) => drop(self.staleness.insert((b, page), decode(value)?)),
             Key::Garbage(d, b, page) => drop(self.garbage.insert((d, b, page), decode(value)?)),
             Key::CachedResponse(r) => drop(self.responses.insert(r, decode(value)?)),

@@ -64,19 +64,7 @@ impl MetaState {
         }
         self.set_session(branch, None);
         self.set_assigned(branch, None);
-        let chunks = self.chunks.remove(&branch).expect("every branch has chunks");
-        self.index.remove_chunks(branch);
-        for page in 0..chunks.pages() {
-            for (chunk, c) in chunks.page(page) {
-                for m in &c.members {
-                    self.discard(branch, chunk, m.location);
-                }
-            }
-            self.mark_dirty(Key::Chunks(branch, page));
-        }
-        for drive in self.garbage_drives() {
-            self.record_change(Change::Garbage(drive));
-        }
+        self.discard_chunks(branch);
         self.drop_branch_lists(branch);
         self.forget_staleness(branch);
         self.discard_found(branch);

@@ -3,16 +3,80 @@
 //! A replica that leaves its chunk's configuration is recorded here until its node confirms the deletion.
 //! Replicas are identified by their incarnation, which is never reused, so a delayed deletion cannot hit a
 //! live replica.
+//!
+//! A large branch has too many replicas to queue in the command that erases it. Its pages of chunks therefore outlive
+//! it, until further commands have *swept* them into the queue.
 
 use crate::state::MetaState;
 use crate::state::changelog::Change;
+use crate::state::chunks::Chunks;
 use crate::state::model::GarbageKey;
 use crate::state::rows::{Key, page_of};
 use proto::control::StoredReplica;
 use proto::{BranchId, ChunkIndex, DriveId, LogIndex, ReplicaLocation};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The most pages that one command sweeps: 1,024 chunks.
+const SWEEP_PAGES: usize = 16;
+
+/// The part of an erased branch that has not been swept.
+#[derive(Clone, PartialEq, Debug)]
+pub(crate) struct Unswept {
+    pub chunks: Chunks,
+    /// The number of replicas that these chunks have on each drive.
+    pub replicas: BTreeMap<DriveId, u32>,
+}
 
 impl MetaState {
+    /// Removes the chunks of a branch that is being erased, and begins to queue their replicas for deletion.
+    pub(crate) fn discard_chunks(&mut self, branch: BranchId) {
+        let replicas = self.drives_of(branch).into_iter().collect();
+        let chunks = self.chunks.remove(&branch).expect("every branch has chunks");
+        self.index.remove_chunks(branch);
+        // One command may erase many branches, but sweeps at most one large one.
+        let may_begin = self.unswept.is_empty();
+        self.unswept.insert(branch, Unswept { chunks, replicas });
+        self.mark_dirty(Key::Unswept(branch));
+        if may_begin {
+            self.apply_sweep(branch);
+        }
+    }
+
+    /// Returns an erased branch that needs an [`Op::Sweep`](crate::Op::Sweep).
+    pub fn next_unswept(&self) -> Option<BranchId> {
+        self.unswept.keys().next().copied()
+    }
+
+    /// Queues the replicas of an erased branch's last pages for deletion. Returns false if no page was left.
+    pub(crate) fn apply_sweep(&mut self, branch: BranchId) -> bool {
+        let Some(mut rest) = self.unswept.remove(&branch) else { return false };
+        for _ in 0..SWEEP_PAGES {
+            let Some(page) = rest.chunks.pop_page() else { break };
+            self.mark_dirty(Key::Chunks(branch, rest.chunks.pages()));
+            for (chunk, config) in page {
+                for member in &config.members {
+                    self.discard(branch, chunk, member.location);
+                    rest.replicas.entry(member.location.drive).and_modify(|count| *count -= 1);
+                }
+            }
+        }
+        for drive in rest.replicas.keys() {
+            self.record_change(Change::Garbage(*drive));
+        }
+        if rest.chunks.pages() > 0 {
+            self.unswept.insert(branch, rest);
+        }
+        self.mark_dirty(Key::Unswept(branch));
+        true
+    }
+
+    /// Returns whether the replica is queued for deletion, or belongs to a branch that is being swept.
+    pub fn is_discarded(&self, drive: DriveId, replica: &StoredReplica) -> bool {
+        let page = self.garbage.get(&(drive, replica.branch, page_of(replica.chunk)));
+        page.is_some_and(|page| page.contains(&(replica.chunk, replica.incarnation)))
+            || self.unswept.contains_key(&replica.branch)
+    }
+
     /// Queues a replica for deletion, unless its drive has been removed.
     pub(crate) fn discard(&mut self, branch: BranchId, chunk: ChunkIndex, location: ReplicaLocation) {
         if !self.drives.contains_key(&location.drive) {
@@ -93,7 +157,9 @@ impl MetaState {
     /// Returns the number of replicas that the drive has to erase.
     pub fn garbage_count(&self, drive: DriveId) -> u64 {
         let range = (drive, BranchId(0), 0)..=(drive, BranchId(u64::MAX), u32::MAX);
-        self.garbage.range(range).map(|(_, page)| page.len() as u64).sum()
+        let queued = self.garbage.range(range).map(|(_, page)| page.len() as u64);
+        let unswept = self.unswept.values().filter_map(|rest| rest.replicas.get(&drive));
+        queued.chain(unswept.map(|count| u64::from(*count))).sum()
     }
 
     /// Drops the deletion queue of a removed drive.

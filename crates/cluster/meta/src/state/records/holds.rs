@@ -118,6 +118,7 @@ impl MetaState {
             | Op::Place { .. }
             | Op::Prune { .. }
             | Op::CopiesRaise { .. }
+            | Op::Sweep { .. }
             | Op::ReplicasDeleted { .. }
             | Op::NodeRegister { .. }
             | Op::SnapshotCreate { .. }

@@ -112,6 +112,7 @@ impl MetaState {
     fn note_found(&mut self, drive: DriveId, reported: &BranchInventory) -> bool {
         let key = (reported.branch, drive);
         // Replicas that are queued for deletion do not count as found.
+        while self.apply_sweep(reported.branch) {}
         let pages = self.garbage.range((drive, reported.branch, 0)..=(drive, reported.branch, u32::MAX));
         let discarded: BTreeSet<_> = pages.flat_map(|(_, page)| page.iter().copied()).collect();
         let mut reported = reported.clone();
