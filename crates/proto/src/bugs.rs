@@ -107,6 +107,7 @@ bugs! {
         OwnKeyForParent = "decrypt a clone's inherited blocks with its own key",
         FullReplicaStaysInSync = "keep a replica in-sync after it refused a write for lack of space",
         DetachUnderSnapshot = "detach a clone from its parent while one of its snapshots needs the parent",
+        CommitUnreportedChunks = "commit all new chunks when the session has created only the first ones",
         GrowBeforeSizeRecorded = "use a larger size before the drives of existing chunks have recorded it",
         RescanPerChunk = "search all chunks for degraded ones whenever one chunk's configuration changes",
         CountProposed = "count min_in_sync on a proposed configuration that is still undecided",

@@ -33,6 +33,10 @@ pub const VOLUME_SIZE_STEP: u64 = SECTOR as u64;
 /// The maximum length of a name in bytes. CSI allows volume and snapshot names of this length.
 pub const NAME_MAX: usize = 128;
 
+/// The most chunks that a session creates before it has metad commit them. This bounds the size of each message and
+/// Raft command of a creation, and the work that a new session repeats.
+pub const CREATION_WINDOW: u32 = 1024;
+
 /// The default number of replicas per chunk.
 pub const COPIES_DEFAULT: u8 = 3;
 /// The maximum number of replicas per chunk that a class may specify.
@@ -60,8 +64,7 @@ pub const READER_EPOCH: crate::ids::Epoch = crate::ids::Epoch(0);
 
 /// The size of a frame header in bytes.
 pub const FRAME_HEADER: usize = 128;
-/// The maximum size of a frame body in bytes. The largest body creates 65,536 replicas on one drive, at about
-/// 60 bytes each.
+/// The maximum size of a frame body in bytes. The largest body is a part of a fence report.
 pub const FRAME_BODY_MAX: usize = 16 << 20;
 /// The maximum number of runs in one part of a fence report. A run takes less than 30 bytes.
 pub const REPORT_RUNS_MAX: usize = 1 << 18;

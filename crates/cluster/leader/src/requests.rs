@@ -180,9 +180,9 @@ impl Service {
             MetaRequest::Snapshot { volume, snapshot, view } => {
                 self.respond_to_node(token, state.find_snapshot(&volume, &snapshot, view));
             }
-            MetaRequest::Created { branch, epoch, placement, failed } => {
-                let replacements = self.replacements(state, branch, &failed);
-                let op = Op::Created { branch, epoch, placement, failed, replacements };
+            MetaRequest::Created { branch, epoch, placement, chunks, failed } => {
+                let replacements = self.replacements(state, branch, chunks.clone(), &failed);
+                let op = Op::Created { branch, epoch, placement, chunks, failed, replacements };
                 self.propose_for_node(token, None, op);
             }
             MetaRequest::DriveMounted { node, drive, mounts, capacity, replicas, path } => {
@@ -229,8 +229,14 @@ impl Service {
         holder.is_none_or(silent)
     }
 
-    /// Chooses other drives for the uncreated chunks that were placed on a failed drive.
-    fn replacements(&self, state: &MetaState, branch: BranchId, failed: &[DriveId]) -> Vec<Replacement> {
+    /// Chooses other drives for the reported chunks that were placed on a failed drive.
+    fn replacements(
+        &self,
+        state: &MetaState,
+        branch: BranchId,
+        reported: std::ops::Range<u32>,
+        failed: &[DriveId],
+    ) -> Vec<Replacement> {
         let (Some(row), Some(chunks)) = (state.branches().get(&branch), state.chunks(branch)) else {
             return Vec::new();
         };
@@ -242,7 +248,7 @@ impl Service {
         let mut placer = placer_in(state, &state.placement(row.volume), candidates);
         placer.avoid(state.avoided_drives(branch));
         let mut out = Vec::new();
-        for (chunk, c) in chunks.range(row.placement_first..u32::MAX).filter(|(_, c)| c.number.0 == 0) {
+        for (chunk, c) in chunks.range(reported).filter(|(_, c)| c.number.0 == 0) {
             let mut drives: Vec<DriveId> =
                 c.members.iter().map(|m| m.location.drive).filter(|d| !failed.contains(d)).collect();
             if drives.len() == c.members.len() {

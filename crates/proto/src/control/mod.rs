@@ -399,7 +399,7 @@ pub enum MetaRequest {
         /// The chunks to look up.
         chunks: Vec<ChunkIndex>,
     },
-    /// Reports that the replica records of a new or grown volume are flushed. The response is
+    /// Reports that the replica records of some new chunks are flushed. The response is
     /// [`MetaResponse::Created`].
     Created {
         /// The branch that the message concerns.
@@ -408,6 +408,8 @@ pub enum MetaRequest {
         epoch: Epoch,
         /// The number of the placement that was carried out.
         placement: u32,
+        /// The chunks that the report covers: at most [`CREATION_WINDOW`](crate::limits::CREATION_WINDOW).
+        chunks: std::ops::Range<u32>,
         /// The drives on which the records could not be created.
         failed: Vec<DriveId>,
     },
@@ -838,9 +840,9 @@ pub enum MetaResponse {
     },
     /// The response to [`MetaRequest::Created`].
     Created {
-        /// The configurations that are now in force.
+        /// The current configurations of the reported chunks.
         configurations: Vec<(ChunkIndex, Configuration)>,
-        /// If drives failed, the number of a new placement whose records the session must create.
+        /// The number of the placement, if any chunk remains to be created. It rises when chunks are relocated.
         placement: Option<u32>,
     },
     /// The drive's mount history is valid, and the drive may serve I/O.

@@ -98,7 +98,7 @@ events! {
         PlacementRetried { name: String, failed: Vec<DriveId>, chunks: u32 } => format!(
             "Volume {name}: relocated {} to avoid {}",
             counted(chunks, "new chunk"),
-            counted(failed.len(), "failed drive")
+            counted(failed.len(), "unavailable or full drive")
         ),
         Replacing { name: String, chunks: u32 } => {
             format!("Volume {name}: placed new replicas for {}", counted(chunks, "chunk"))

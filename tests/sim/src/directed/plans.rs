@@ -237,6 +237,9 @@ impl Plan {
             }
             Bug::SilenceIsIdle => within_a_minute(&[WRITES, Wait(2500, 3000), CutOffMetad(Guest, 3500)]),
 
+            // Creation.
+            Bug::CommitUnreportedChunks => warm(&[Chunks(1100), FastDrives, Calm]),
+
             // Metadata loss.
             Bug::GrowBeforeSizeRecorded => warm(&[Growth])
                 .then(&[BackUpMetadata, Grow, Until(SwitchReached), Wait(100, 300)])

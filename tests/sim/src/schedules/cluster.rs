@@ -268,7 +268,7 @@ impl Cluster {
         };
         let epoch = row.epoch;
         let request = if let Some(placement) = row.pending_placement() {
-            MetaRequest::Created { branch, epoch, placement, failed: vec![] }
+            MetaRequest::Created { branch, epoch, placement, chunks: 0..u32::MAX, failed: vec![] }
         } else if let Some(seal) = row.sealing {
             MetaRequest::Sealed { branch, epoch, generation: seal.generation }
         } else if session.kind == SessionKind::Maintenance && row.assigned != Some(session.node) {

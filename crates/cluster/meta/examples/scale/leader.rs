@@ -51,7 +51,14 @@ fn create_volumes(cluster: &mut Cluster, volumes: u32) {
         let branch = BranchId(cluster.state.header().last_branch);
         let row = &cluster.state.branches()[&branch];
         let (epoch, placement, volume) = (row.epoch, row.placement, row.volume);
-        cluster.apply(Op::Created { branch, epoch, placement, failed: Vec::new(), replacements: Vec::new() });
+        cluster.apply(Op::Created {
+            branch,
+            epoch,
+            placement,
+            chunks: 0..u32::MAX,
+            failed: Vec::new(),
+            replacements: Vec::new(),
+        });
         cluster.apply(Op::Detach { branch, epoch, clean: true });
         let policy = *cluster.state.policies().keys().next().expect("the caller created one");
         cluster.apply(Op::PolicyAttach { policy, volume });

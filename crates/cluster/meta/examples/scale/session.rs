@@ -86,7 +86,10 @@ impl Session {
         let session = Session { node, status, changed, stale, copies, proposed };
         cluster.sessions.insert(branch, session);
         if let Some(placement) = attached.placement {
-            cluster.request(node, MetaRequest::Created { branch, epoch, placement, failed: Vec::new() });
+            cluster.request(
+                node,
+                MetaRequest::Created { branch, epoch, placement, chunks: 0..u32::MAX, failed: Vec::new() },
+            );
         }
     }
 

@@ -233,11 +233,12 @@ pub enum Op {
     Release { branch: BranchId, epoch: Epoch },
     /// Applies a session's changes to the states of chunk members.
     Propose { branch: BranchId, epoch: Epoch, changes: Vec<ChunkChange> },
-    /// Reports that a session has created the records of a placement on all drives except `failed`.
+    /// Reports that a session has created the records of `chunks` on all drives except `failed`.
     Created {
         branch: BranchId,
         epoch: Epoch,
         placement: u32,
+        chunks: std::ops::Range<u32>,
         failed: Vec<DriveId>,
         replacements: Vec<Replacement>,
     },

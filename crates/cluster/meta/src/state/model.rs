@@ -368,8 +368,6 @@ pub struct Branch {
     /// Sequence number of the latest placement. It increases when chunks are added or relocated before their
     /// records exist.
     pub placement: u32,
-    /// The first chunk that the latest placement covers.
-    pub placement_first: u32,
     /// The epoch of the newest session. Replicas reject requests with older epochs.
     pub epoch: Epoch,
     /// The current session, if any.
@@ -426,7 +424,6 @@ impl Branch {
             settings_revision: 0,
             phase: Phase::Creating,
             placement: 1,
-            placement_first: 0,
             epoch,
             session: None,
             guests: [None; 2],

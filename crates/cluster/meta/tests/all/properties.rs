@@ -233,7 +233,14 @@ impl CommandBuilder<'_> {
                     .map(|c| Replacement { chunk: ChunkIndex(c), drives: self.group(3) })
                     .filter(|r| r.chunk.0 % 2 == 0)
                     .collect();
-                Op::Created { branch, epoch, placement: row.placement, failed, replacements }
+                Op::Created {
+                    branch,
+                    epoch,
+                    placement: row.placement,
+                    chunks: 0..u32::MAX,
+                    failed,
+                    replacements,
+                }
             }
             10 if self.n[2].is_multiple_of(4) => Op::Migrate {
                 volume: self.volume(),

@@ -1,10 +1,14 @@
 //! Creates the replicas of a new or growing volume, and tracks the volume's size
 //! (`docs/internals/consistency.md#resizing`).
 //!
-//! metad chooses a *placement* for the new chunks. The session has every drive create and flush its replica
-//! records, in batches per drive, and then reports which drives failed. metad either commits the placement or
-//! responds with another one that avoids those drives. If there is no other, it commits the failed replicas as
-//! stale, and a resync creates them later. The session does not wait for a drive that metad considers down.
+//! metad chooses a *placement* for the new chunks, which the session creates in *windows* of [`CREATION_WINDOW`]
+//! chunks. It has every drive create and flush its replica records of the window, and then reports which drives
+//! failed. metad either commits these chunks, or responds with another placement that avoids those drives. If there is
+//! no other, it commits the failed replicas as stale, and a resync creates them later.
+//!
+//! A drive has at most one request of the session, which is repeated only after its connection has ended. The session
+//! waits for as long as the drive reports that the request is queued. It does not wait for an unreachable drive that
+//! metad considers down.
 //!
 //! Invariant: the guest sees a larger size only after every new chunk is committed and every required drive
 //! has recorded that size. If metad's data were lost, the drives of the old chunks would otherwise restore
@@ -12,60 +16,79 @@
 
 use crate::context::{Context, Phase};
 use crate::event::Effect;
-use crate::index::{DriveIx, Key, Table};
+use crate::index::{DriveIx, Table};
 use crate::recovery::resync::end_doubt_if_resynced;
-use crate::rpc::{MetaPurpose, Purpose, backoff};
+use crate::rpc::{MetaPurpose, Purpose, Token, backoff};
 use proto::bugs::Bug;
 use proto::control::MetaRequest;
-use proto::limits::RESPONSE_TIMEOUT;
+use proto::limits::{CREATION_WINDOW, RESPONSE_TIMEOUT};
 use proto::message::{BranchInfo, ChunkRecord, Request};
-use proto::{ChunkIndex, CommitIndex, Configuration, Geometry, Span, Time, VolumeLabel};
-use std::collections::{BTreeMap, BTreeSet};
+use proto::{ChunkIndex, CommitIndex, Geometry, Span, Time, VolumeLabel};
+use std::collections::BTreeMap;
+use std::ops::Range;
 
-/// The most records in one message, which keeps it well below `limits::FRAME_BODY_MAX`.
-const RECORD_BATCH: usize = 8192;
+/// How many connections may end before a drive has confirmed a window. A network path may lose all large frames.
+const LOSSES_MAX: u8 = 3;
 /// The minimum interval between two size updates to a drive.
 const SIZE_RETRY: Span = Span::millis(200);
 /// The delay before a placement is reported again after metad has found no better one.
 const PLACEMENT_RETRY: Span = Span::secs(1);
 
-/// The creation of the records of one placement.
+/// The creation of the records of one window.
 #[derive(Clone, Debug)]
 struct Creation {
+    chunks: Range<u32>,
     drives: BTreeMap<DriveIx, DriveRecords>,
-    last_progress: Time,
 }
 
 #[derive(Clone, Debug, Default)]
 struct DriveRecords {
-    /// The records that the drive has not confirmed. They are sent one batch at a time, from the front.
-    remaining: Vec<ChunkRecord>,
+    /// The drive's records, until it has confirmed them.
+    unconfirmed: Vec<ChunkRecord>,
+    /// The drive's outstanding request is for these records, and not for those of an earlier window.
     in_flight: bool,
-    /// The session has tried to end the drive's doubt. The drive counts as failed if that does not succeed in time.
-    doubt_examined: bool,
-    failed: bool,
+    losses: u8,
+    /// When the session tried to end the drive's doubt. The drive counts as failed if that does not succeed in time.
+    doubt_examined_at: Option<Time>,
+    /// The drive has refused the records, or has stopped responding.
+    given_up: bool,
 }
 
 impl Creation {
-    fn new(cx: &Context, chunks: impl IntoIterator<Item = ChunkIndex>) -> Creation {
+    /// Returns the window that begins at `first`, or `None` if the session does not know that chunk.
+    fn new(cx: &Context, first: ChunkIndex) -> Option<Creation> {
+        let chunks = first.0..cx.members.end().0.min(first.0 + CREATION_WINDOW);
         let mut drives: BTreeMap<DriveIx, DriveRecords> = BTreeMap::new();
-        for chunk in chunks {
-            for replica in cx.members[chunk].members() {
-                let (incarnation, configuration) =
-                    (replica.location.incarnation, cx.members[chunk].configuration());
-                let record = ChunkRecord { chunk, incarnation, configuration };
-                drives.entry(replica.drive).or_default().remaining.push(record);
+        for chunk in chunks.clone().map(ChunkIndex) {
+            let placed = &cx.members[chunk];
+            if placed.is_created() {
+                continue;
+            }
+            for replica in placed.members() {
+                let incarnation = replica.location.incarnation;
+                let record = ChunkRecord { chunk, incarnation, configuration: placed.configuration() };
+                drives.entry(replica.drive).or_default().unconfirmed.push(record);
             }
         }
-        Creation { drives, last_progress: cx.now }
+        (!chunks.is_empty()).then_some(Creation { chunks, drives })
     }
+}
+
+/// Whether the drive has failed, or is unreachable and unlikely to return soon.
+fn is_absent(cx: &Context, drive: DriveIx) -> bool {
+    let is_lasting = |since| cx.peers.is_down(drive) || cx.now.since(since) > RESPONSE_TIMEOUT;
+    cx.peers[drive].failed || cx.peers[drive].unavailable_since.is_some_and(is_lasting)
 }
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Provisioner {
     creation: Option<Creation>,
-    /// The outcome of the creation has been sent to metad, and the response is outstanding.
-    reporting: bool,
+    /// The first chunk that is unknown or not created.
+    created_end: ChunkIndex,
+    /// The first chunk and the time of the latest lookup for a growth.
+    looked_up: Option<(ChunkIndex, Time)>,
+    /// The outstanding report of the window's outcome to metad.
+    report: Option<Token>,
     report_after: Time,
     /// The geometry that the volume is growing to. The guest does not see it yet.
     growing: Option<Geometry>,
@@ -77,18 +100,28 @@ pub(crate) struct Provisioner {
 }
 
 impl Provisioner {
-    /// If only some chunks exist, the session opens with those and creates the rest as a growth while it
-    /// serves.
-    pub fn new(cx: &mut Context, configurations: &[Configuration]) -> Provisioner {
-        let created =
-            configurations.iter().take_while(|configuration| configuration.number.0 > 0).count() as u64;
-        let growing = (cx.attached.placement.is_some() && created > 0).then_some(cx.geometry);
-        if growing.is_some() {
-            cx.geometry.size = cx.geometry.size.min(created * cx.geometry.chunk_bytes());
+    pub fn new(cx: &Context) -> Provisioner {
+        let attached_at = cx.attached.views.index;
+        Provisioner { size_as_of: attached_at, attached_at, ..Provisioner::default() }
+    }
+
+    /// Notes that the session has adopted a configuration of the chunk.
+    pub fn configuration_changed(&mut self, cx: &Context, chunk: ChunkIndex) {
+        if chunk == self.created_end {
+            while cx.members.get(self.created_end).is_some_and(|next| next.is_created()) {
+                self.created_end.0 += 1;
+            }
+        }
+    }
+
+    /// Called once the session knows the chunks of its attach. If only some of them exist, it opens with those, and
+    /// creates the rest as a growth while it serves.
+    pub fn open(&mut self, cx: &mut Context) {
+        if cx.attached.placement.is_some() && self.created_end.0 > 0 {
+            self.growing = Some(cx.geometry);
+            cx.geometry.size = cx.geometry.size.min(cx.geometry.offset(self.created_end, 0));
             cx.phase = Phase::Fencing;
         }
-        let attached_at = cx.attached.views.index;
-        Provisioner { growing, size_as_of: attached_at, attached_at, ..Provisioner::default() }
     }
 
     pub fn is_growing(&self) -> bool {
@@ -100,7 +133,7 @@ impl Provisioner {
         self.growing.filter(|geometry| {
             cx.phase == Phase::Serving
                 && cx.members.end().0 >= geometry.chunks()
-                && cx.members.iter().all(|(_, chunk)| chunk.is_created())
+                && self.created_end == cx.members.end()
         })
     }
 
@@ -127,91 +160,117 @@ impl Provisioner {
         }
     }
 
-    /// Sends the next batches of records, and reports to metad once every drive has finished or failed.
+    /// Sends the records of the current window, and reports to metad once every drive has finished or failed.
     pub fn advance_creation(&mut self, cx: &mut Context) {
-        let mut creation = self.creation.take().unwrap_or_else(|| {
-            self.reset_creation(None);
-            let uncreated = cx.members.iter().filter(|(_, chunk)| !chunk.is_created());
-            Creation::new(cx, uncreated.map(|(index, _)| index))
-        });
-        let timed_out = cx.now.since(creation.last_progress) > RESPONSE_TIMEOUT;
+        let Some(mut creation) = self.creation.take().or_else(|| Creation::new(cx, self.created_end)) else {
+            return;
+        };
+        let mut failed = Vec::new();
         let mut finished = true;
         for (&drive, records) in &mut creation.drives {
             // A drive keeps the doubt of an earlier power loss. If all replicas of a new chunk inherited it, the
             // running guest would be fenced for a loss that never happened.
             let in_doubt = cx.is_serving() && cx.peers[drive].in_doubt;
-            if records.remaining.is_empty() && !in_doubt {
+            if records.unconfirmed.is_empty() && !in_doubt {
                 continue;
             }
-            let absent = cx.peers.is_down(drive) && !cx.peers.is_reachable(drive);
-            records.failed |= timed_out || absent || cx.peers[drive].failed;
-            finished &= records.failed;
-            if records.failed || records.in_flight || !cx.peers.is_reachable(drive) {
+            let stays_in_doubt =
+                records.doubt_examined_at.is_some_and(|at| cx.now.since(at) > RESPONSE_TIMEOUT);
+            if records.given_up || stays_in_doubt || is_absent(cx, drive) {
+                failed.push(cx.peers[drive].id);
                 continue;
             }
-            if !records.remaining.is_empty() {
+            finished = false;
+            let is_busy = cx.rpc.is_pending(drive, |purpose| matches!(purpose, Purpose::Create));
+            if is_busy || !cx.peers.is_reachable(drive) {
+                continue;
+            }
+            if !records.unconfirmed.is_empty() {
                 records.in_flight = true;
-                let chunks = records.remaining.iter().take(RECORD_BATCH).cloned().collect();
+                let chunks = records.unconfirmed.clone();
                 cx.call_drive(drive, Purpose::Create, Request::Create { info: self.branch_info(cx), chunks });
-            } else if !std::mem::replace(&mut records.doubt_examined, true) {
+            } else if records.doubt_examined_at.is_none() {
+                records.doubt_examined_at = Some(cx.now);
                 end_doubt_if_resynced(cx, drive);
             }
         }
-        if finished && !self.reporting && cx.now >= self.report_after {
-            self.reporting = true;
-            let failed = creation.drives.iter().filter(|(_, records)| records.failed);
-            let failed = failed.map(|(&drive, _)| cx.peers[drive].id).collect();
+        if finished && self.report.is_none() && cx.now >= self.report_after {
+            // metad may now have these drives' records erased, so they must not be sent again.
+            for (&drive, records) in &mut creation.drives {
+                records.given_up |= failed.contains(&cx.peers[drive].id);
+            }
             let placement = cx.attached.placement.expect("records are created only for a placement");
-            let request = MetaRequest::Created { branch: cx.branch, epoch: cx.epoch, placement, failed };
-            cx.call_metad(MetaPurpose::Created, request);
+            let chunks = creation.chunks.clone();
+            let request =
+                MetaRequest::Created { branch: cx.branch, epoch: cx.epoch, placement, chunks, failed };
+            self.report = Some(cx.call_metad(MetaPurpose::Created, request));
         }
         self.creation = Some(creation);
     }
 
-    /// Handles a drive's confirmation of a batch.
+    fn records_of(&mut self, drive: DriveIx) -> Option<&mut DriveRecords> {
+        self.creation.as_mut()?.drives.get_mut(&drive)
+    }
+
+    /// Handles a drive's confirmation of its records.
     pub fn batch_created(&mut self, cx: &mut Context, drive: DriveIx) {
-        if let Some(creation) = &mut self.creation
-            && let Some(records) = creation.drives.get_mut(&drive)
-        {
-            records.remaining.drain(..RECORD_BATCH.min(records.remaining.len()));
-            (records.in_flight, creation.last_progress) = (false, cx.now);
+        if let Some(records) = self.records_of(drive).filter(|records| records.in_flight) {
+            *records = DriveRecords::default();
         }
         cx.dirty = true;
     }
 
-    /// Handles a batch without confirmation. A lost batch is sent again, whereas a refusal fails the drive.
+    /// Handles a request without confirmation. A lost one is sent again, whereas a refusal fails the drive.
     pub fn batch_failed(&mut self, drive: DriveIx, refused: bool) {
-        if let Some(records) = self.creation.as_mut().and_then(|creation| creation.drives.get_mut(&drive)) {
+        if let Some(records) = self.records_of(drive).filter(|records| records.in_flight) {
             records.in_flight = false;
-            records.failed |= refused;
+            records.losses += 1;
+            records.given_up |= refused || records.losses == LOSSES_MAX;
         }
+    }
+
+    /// Stops waiting for a drive that neither confirms its request nor reports it as queued.
+    pub fn batch_timed_out(&mut self, drive: DriveIx) {
+        if let Some(records) = self.records_of(drive) {
+            records.given_up = true;
+        }
+    }
+
+    /// Whether the request with this token reports the current window.
+    pub fn is_report(&self, token: Token) -> bool {
+        self.report == Some(token)
     }
 
     /// Schedules another report after metad failed to process one.
-    pub fn report_failed(&mut self, now: Time) {
-        (self.reporting, self.report_after) = (false, now + backoff(3));
+    pub fn report_failed(&mut self, now: Time, token: Token) {
+        if self.is_report(token) {
+            self.report = None;
+            self.report_after = now + backoff(3);
+        }
     }
 
     fn reset_creation(&mut self, creation: Option<Creation>) {
-        (self.creation, self.reporting, self.report_after) = (creation, false, Time::ZERO);
+        self.creation = creation;
+        self.report = None;
+        self.report_after = Time::ZERO;
     }
 
-    /// Handles metad's response to the report. `placement` is the next one to create, consisting of the
-    /// chunks in `uncreated`. `None` means that the reported placement is committed.
-    pub fn decided(&mut self, cx: &mut Context, placement: Option<u32>, uncreated: BTreeSet<ChunkIndex>) {
+    /// Handles metad's response to the report, once its configurations are adopted. `placement` is `None` if all
+    /// chunks are committed.
+    pub fn decided(&mut self, cx: &mut Context, placement: Option<u32>) {
         let unchanged = std::mem::replace(&mut cx.attached.placement, placement) == placement;
-        self.reset_creation(placement.map(|_| Creation::new(cx, uncreated)));
-        if placement.is_some() {
-            if unchanged {
-                // Too few drives created their records, and metad has no others. They may succeed later.
-                self.report_after = cx.now + PLACEMENT_RETRY;
-            }
-            cx.dirty = true;
-        } else if cx.phase == Phase::Creating {
-            cx.enter(Phase::Fencing);
-        } else {
-            self.finish_growth(cx);
+        let incomplete = self.creation.as_ref().is_some_and(|last| self.created_end.0 < last.chunks.end);
+        self.reset_creation(placement.and_then(|_| Creation::new(cx, self.created_end)));
+        if unchanged && incomplete {
+            // Too few drives created their records, and metad has no others. They may succeed later.
+            self.report_after = cx.now + PLACEMENT_RETRY;
         }
+        if cx.phase == Phase::Creating && self.creation.is_none() {
+            // Any further placement belongs to a growth, which metad announces together with the new size.
+            cx.attached.placement = None;
+            cx.enter(Phase::Fencing);
+        }
+        cx.dirty = true;
     }
 
     /// Handles the volume's size as of a metad log index. A volume shrinks only while no guest has it open.
@@ -270,10 +329,22 @@ impl Provisioner {
                 cx.geometry = geometry;
                 cx.emit(Effect::Resized { geometry });
             }
-        } else if cx.attached.placement.is_none() || cx.members.end().0 < geometry.chunks() {
-            let created =
-                ChunkIndex::new(cx.members.iter().take_while(|(_, chunk)| chunk.is_created()).count());
-            cx.members.queue_lookup((created.0..geometry.chunks()).map(ChunkIndex));
+        } else if cx.members.end().0 < geometry.chunks() {
+            self.look_up_from(cx, cx.members.end(), geometry);
+        } else if cx.attached.placement.is_none() {
+            self.look_up_from(cx, self.created_end, geometry);
+        }
+    }
+
+    /// Asks metad for the configurations of one window, unless the previous lookup is still under way.
+    fn look_up_from(&mut self, cx: &mut Context, first: ChunkIndex, geometry: Geometry) {
+        let is_repeated = self.looked_up.is_some_and(|(from, at)| from == first && cx.now < at + backoff(2));
+        let is_own = |purpose: &MetaPurpose| matches!(purpose, MetaPurpose::Chunks(chunks) if chunks.first() == Some(&first));
+        if !is_repeated && !cx.rpc.metad_calls().any(is_own) {
+            self.looked_up = Some((first, cx.now));
+            cx.look_up_chunks(
+                (first.0..geometry.chunks().min(first.0 + CREATION_WINDOW)).map(ChunkIndex).collect(),
+            );
         }
     }
 

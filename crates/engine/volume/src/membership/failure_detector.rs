@@ -33,7 +33,7 @@ const RECOVERY_GRACE: Span = Span::secs(1);
 /// How long the recovery of a guest's session waits for a drive to be mounted, if the other replicas suffice. A quick
 /// mount thus needs no resync. The restart of blockd, this wait and the drop together must fit in half a second.
 const MOUNT_GRACE: Span = Span::millis(150);
-/// The timeout for verifying a range, for a survey, and for beginning a resync.
+/// The timeout for creating replicas, for verifying a range, for a survey, and for beginning a resync.
 const LONG_TIMEOUT: Span = Span::secs(10);
 /// The timeout for a fingerprint, for which a drive may have to read many checksums while it serves other requests.
 const FINGERPRINT_TIMEOUT: Span = Span::secs(30);
@@ -82,6 +82,8 @@ pub(crate) struct Timeouts {
     pub attempts: Vec<AttemptId>,
     /// Drives that do not complete a flush.
     pub flushes: Vec<DriveIx>,
+    /// Drives that make no progress with new replica records.
+    pub creations: Vec<DriveIx>,
     /// All other requests.
     pub calls: Vec<Token>,
 }
@@ -166,9 +168,10 @@ impl FailureDetector {
             });
             let silent = cx.rpc.calls().any(|(_, call)| {
                 use Purpose::{Abandoned, BeginResync, Compare, Copy, CreateTarget, Ping, Verify};
-                let may_take_long = matches!(call.purpose, Verify(..) | Copy(_) | Ping | Abandoned)
-                    || matches!(call.purpose, BeginResync(_) | CreateTarget(_) | Compare(..))
-                    || matches!(call.purpose, Purpose::Survey(_) | Purpose::CreateTargets);
+                let may_take_long =
+                    matches!(call.purpose, Verify(..) | Copy(_) | Ping | Abandoned | Purpose::Create)
+                        || matches!(call.purpose, BeginResync(_) | CreateTarget(_) | Compare(..))
+                        || matches!(call.purpose, Purpose::Survey(_) | Purpose::CreateTargets);
                 call.drive == drive && !may_take_long && timed_out(call.since)
             });
             let health = &mut self.drives[drive];
@@ -215,6 +218,7 @@ impl FailureDetector {
                 Purpose::Fence => Span(LEASE_EXPIRY_WAIT.0 + RESPONSE_TIMEOUT.0),
                 Purpose::Verify(..) | Purpose::BeginResync(_) | Purpose::CreateTarget(_) => LONG_TIMEOUT,
                 Purpose::Survey(_) | Purpose::CreateTargets => LONG_TIMEOUT,
+                Purpose::Create => LONG_TIMEOUT,
                 Purpose::Compare(..) => FINGERPRINT_TIMEOUT,
                 Purpose::Copy(_) | Purpose::Ping => continue,
                 Purpose::Fetch(..) if gone.contains(&call.drive) => Span(0),
@@ -227,6 +231,11 @@ impl FailureDetector {
             match call.purpose {
                 Purpose::BeginResync(attempt) | Purpose::CreateTarget(attempt) => {
                     timeouts.attempts.push(attempt);
+                    continue;
+                }
+                // New records yield to guests, so their delay says nothing about the drive's existing replicas.
+                Purpose::Create => {
+                    timeouts.creations.push(call.drive);
                     continue;
                 }
                 Purpose::Flush => timeouts.flushes.push(call.drive),

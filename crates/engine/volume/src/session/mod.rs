@@ -92,7 +92,7 @@ impl Session {
     pub fn new(mut attached: Attached, cluster: proto::ClusterId, local_node: NodeId, now: Time) -> Session {
         let configurations = std::mem::take(&mut attached.configurations);
         let (index, job) = (attached.views.index, attached.job);
-        let mut cx = Context::new(attached, cluster, local_node, now);
+        let cx = Context::new(attached, cluster, local_node, now);
         let mut session = Session {
             requests: Requests::default(),
             backlog: Backlog::default(),
@@ -108,7 +108,7 @@ impl Session {
             resync: Resync::default(),
             surveyor: Surveyor::default(),
             repairs: Repairs::default(),
-            provisioner: Provisioner::new(&mut cx, &configurations),
+            provisioner: Provisioner::new(&cx),
             seal: Seal::default(),
             closer: Closer::default(),
             parents: (!cx.attached.views.parents.is_empty()).then(Parents::default),
@@ -120,6 +120,7 @@ impl Session {
         for (chunk, configuration) in (0..).map(ChunkIndex).zip(&configurations) {
             session.adopt(chunk, configuration);
         }
+        session.provisioner.open(&mut session.cx);
         session.update_job(index, job);
         session
     }

@@ -64,6 +64,7 @@ impl Session {
         }
         self.resync.configuration_changed(cx, chunk);
         self.comparer.configuration_changed(cx, chunk);
+        self.provisioner.configuration_changed(cx, chunk);
         self.surveyor.configuration_changed(cx, chunk);
         cx.announce_configuration(chunk);
         self.recompute(chunk);
@@ -137,6 +138,9 @@ impl Session {
         self.fail_calls(|call| call.refused);
         self.window.retry_refused(&mut self.cx);
         let timeouts = self.detector.find_timeouts(&mut self.cx, &self.window, &self.resync);
+        for drive in timeouts.creations {
+            self.provisioner.batch_timed_out(drive);
+        }
         for attempt in timeouts.attempts {
             self.attempt_refused(attempt, Refusal::ShuttingDown);
         }

@@ -17,7 +17,6 @@ use crate::rpc::{Call, MetaPurpose, Purpose, Segment, Token};
 use proto::control::{MetaRefusal, MetaResponse};
 use proto::message::{Reply, ReplyFrame, Run};
 use proto::{BranchId, ChunkIndex, Configuration, NodeId, Refusal};
-use std::collections::BTreeSet;
 
 impl Session {
     pub(super) fn node_replied(&mut self, node: NodeId, frame: ReplyFrame) {
@@ -358,7 +357,7 @@ impl Session {
                 self.cx.peers.set_down(now, &down);
                 self.reconfigure(settings, chunks);
             }
-            MetaResponse::Created { configurations, placement } => {
+            MetaResponse::Created { configurations, placement } if self.provisioner.is_report(token) => {
                 return self.placement_decided(configurations, placement);
             }
             MetaResponse::Views { views, .. } => self.views_received(views),
@@ -378,7 +377,7 @@ impl Session {
                     self.resync.confirmed(&mut self.cx, chunk, token, &self.provisioner);
                 }
             }
-            MetaPurpose::Created => self.provisioner.report_failed(now),
+            MetaPurpose::Created => self.provisioner.report_failed(now, token),
             MetaPurpose::Detach if is_ok && self.cx.phase == Phase::Detaching => self.end(CloseReason::Clean),
             MetaPurpose::Detach => self.closer.detach_failed(now),
             MetaPurpose::Views(reported) => self.seal.request_ended(now, reported.filter(|_| has_views)),
@@ -400,12 +399,8 @@ impl Session {
         }
     }
 
-    /// Adopts the configurations of a placement that metad has committed, or has replaced with another one.
+    /// Adopts the configurations of a window that metad has committed or relocated.
     fn placement_decided(&mut self, chunks: Vec<(ChunkIndex, Configuration)>, placement: Option<u32>) {
-        if self.cx.phase != Phase::Creating && !self.provisioner.is_growing() {
-            return;
-        }
-        let mut uncreated = BTreeSet::new();
         for (chunk, configuration) in chunks {
             // Adopting a committed configuration a second time would discard the chunk's attempt or proposal.
             let is_new = self.cx.members.get(chunk).map_or(chunk == self.cx.members.end(), |known| {
@@ -413,10 +408,9 @@ impl Session {
             });
             if is_new {
                 self.adopt(chunk, &configuration);
-                uncreated.extend((configuration.number.0 == 0).then_some(chunk));
             }
         }
-        self.provisioner.decided(&mut self.cx, placement, uncreated);
+        self.provisioner.decided(&mut self.cx, placement);
     }
 }
 

@@ -110,7 +110,7 @@ fn an_unreachable_drive_is_reported_and_does_not_block_growth() {
     assert_eq!(world.metad.failed_at_creation, [DriveId(50)]);
 }
 
-/// metad's response also lists chunks that are already in use. One of them may have a resync in progress.
+/// A chunk that is already in use may have a resync in progress.
 #[test]
 fn finishing_a_growth_does_not_reset_existing_chunks() {
     let mut world = serving_world(5);

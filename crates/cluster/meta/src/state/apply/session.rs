@@ -26,6 +26,7 @@ use proto::{
 };
 use schema::event::EventKind;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 /// The fields of `Op::Attach`.
 struct AttachRequest<'a> {
@@ -64,8 +65,20 @@ impl MetaState {
                 return Response::Internal(self.apply_release(at, *branch, *epoch));
             }
             Op::Propose { branch, epoch, changes } => self.apply_propose(at, *branch, *epoch, changes),
-            Op::Created { branch, epoch, placement, failed, replacements } => {
-                self.apply_created(at, *branch, *epoch, *placement, failed, replacements)
+            Op::Created { branch, epoch, placement, chunks, failed, replacements } => {
+                let Some(row) = self.branches.get(branch) else {
+                    return Response::Node(refused(MetaRefusal::NoSuchVolume));
+                };
+                if row.epoch != *epoch || row.session.is_none() {
+                    return Response::Node(refused(MetaRefusal::OldEpoch { epoch: row.epoch }));
+                }
+                if row.pending_placement() == Some(*placement) {
+                    self.apply_created(at, *branch, chunks.clone(), failed, replacements);
+                }
+                MetaResponse::Created {
+                    configurations: self.chunks[branch].range(chunks.clone()).collect(),
+                    placement: self.branches[branch].pending_placement(),
+                }
             }
             Op::UnflushedLost { branch, epoch } => self.apply_unflushed_lost(*branch, *epoch),
             Op::LossAcceptanceExpired { branch, epoch } => {
@@ -469,45 +482,39 @@ impl MetaState {
         }
     }
 
-    /// Handles a session's report that it has created the records of a placement on all drives except
+    /// Handles the current session's report that it has created the records of `reported` on all drives except
     /// `failed`.
     fn apply_created(
         &mut self,
         at: u64,
         branch: BranchId,
-        epoch: Epoch,
-        placement: u32,
+        mut reported: Range<u32>,
         failed: &[DriveId],
         replacements: &[Replacement],
-    ) -> MetaResponse {
-        let Some(row) = self.branches.get(&branch) else { return refused(MetaRefusal::NoSuchVolume) };
-        if row.epoch != epoch || row.session.is_none() {
-            return refused(MetaRefusal::OldEpoch { epoch: row.epoch });
-        }
-        if row.pending_placement() != Some(placement) {
-            return self.created_response(branch);
-        }
-        let (first, settings) = (row.placement_first, row.session_settings());
-        let mut new: BTreeMap<ChunkIndex, Configuration> = BTreeMap::new();
-        let mut relocated = 0;
+    ) {
+        let settings = self.branches[&branch].session_settings();
         let chunks = &self.chunks[&branch];
-        let uncreated: Vec<(ChunkIndex, Configuration)> =
-            chunks.range(first..u32::MAX).filter(|(_, config)| config.number == ConfigNumber(0)).collect();
+        let mut remaining = chunks.uncreated();
+        if Bug::CommitUnreportedChunks.fires_if(|| reported.end < chunks.count()) {
+            reported.end = chunks.count();
+        }
+        let uncreated = Vec::from_iter(chunks.range(reported).filter(|(_, c)| c.number == ConfigNumber(0)));
         let replacements: BTreeMap<ChunkIndex, &Replacement> =
             replacements.iter().map(|r| (r.chunk, r)).collect();
-        let mut remaining = 0;
+        let mut new: BTreeMap<ChunkIndex, Configuration> = BTreeMap::new();
+        let mut relocated = 0;
         for (chunk, config) in uncreated {
             let created =
                 self.config_after_creation(&config, settings, failed, replacements.get(&chunk).copied());
-            remaining += u32::from(created.number == ConfigNumber(0));
+            remaining -= u32::from(created.number > ConfigNumber(0));
             relocated += u32::from(created.number == ConfigNumber(0) && created != config);
             if created != config {
                 new.insert(chunk, created);
             }
         }
         if new.is_empty() && remaining > 0 {
-            // Too few drives are usable, so the placement stays pending.
-            return self.created_response(branch);
+            // The report is a duplicate, or too few drives are usable.
+            return;
         }
         let row = self.branches.get_mut(&branch).expect("looked up above");
         if remaining == 0 {
@@ -526,7 +533,6 @@ impl MetaState {
         } else if remaining == 0 {
             self.log_event(at, EventKind::VolumeReady { name });
         }
-        self.created_response(branch)
     }
 
     /// Returns the configuration of a chunk after its records were flushed on all drives except the failed
@@ -575,15 +581,6 @@ impl MetaState {
             && drives
                 .iter()
                 .all(|d| !failed.contains(d) && self.drives.get(d).is_some_and(|r| !r.rolled_back))
-    }
-
-    /// Returns the configurations of the latest placement, and its number if it is still pending.
-    fn created_response(&self, branch: BranchId) -> MetaResponse {
-        let row = &self.branches[&branch];
-        let chunks = &self.chunks[&branch];
-        let first = row.placement_first;
-        let configurations = chunks.iter().filter(|(c, _)| c.0 >= first).collect();
-        MetaResponse::Created { configurations, placement: row.pending_placement() }
     }
 
     /// Records a session's report of bad blocks in the event log.

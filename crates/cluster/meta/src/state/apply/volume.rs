@@ -300,7 +300,6 @@ impl MetaState {
         if added > 0 {
             row.phase = Phase::Growing;
             row.placement += 1;
-            row.placement_first = old_chunks;
             self.append_chunks(at, branch, plan);
         } else {
             // A session stores the size too, but only the index of a list reveals a rollback of the metadata.

@@ -498,17 +498,26 @@ impl Fleet {
             .any(|(n, peer)| (drive(n.0) == d || peer.further_drives.contains(&d)) && peer.up && !peer.failed)
     }
 
-    /// Reports a placement as created, listing the drives that are unavailable as failed.
+    /// Reports the next window of a placement as created, listing the drives that are unavailable as failed.
     fn created(&mut self, id: NodeId, branch: BranchId, epoch: Epoch, placement: u32) {
         let session = &self.nodes[&id].sessions[&branch];
+        // The session does not know the chunks of a growth before it has reported them.
+        let created = session.chunks.values().take_while(|c| c.number.0 > 0).count();
+        let first = u32::try_from(created).expect("chunk indexes are 32 bits");
+        let chunks = first..first + proto::limits::CREATION_WINDOW;
         let used: BTreeSet<DriveId> = session
             .chunks
-            .values()
+            .range(ChunkIndex(chunks.start)..ChunkIndex(chunks.end))
+            .map(|(_, c)| c)
             .filter(|c| c.number.0 == 0)
             .flat_map(|c| c.members.iter().map(|m| m.location.drive))
             .collect();
         let failed = used.into_iter().filter(|d| !self.is_served(*d)).collect();
-        self.send(id, Purpose::Session(branch), MetaRequest::Created { branch, epoch, placement, failed });
+        self.send(
+            id,
+            Purpose::Session(branch),
+            MetaRequest::Created { branch, epoch, placement, chunks, failed },
+        );
     }
 
     /// Runs one tick of a node.

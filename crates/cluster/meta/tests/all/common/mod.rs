@@ -392,7 +392,7 @@ pub fn states(c: &Configuration) -> Vec<MemberState> {
 
 /// Builds the report that a placement was created without any failed drive.
 pub fn created_op(branch: BranchId, epoch: Epoch, placement: u32) -> Op {
-    Op::Created { branch, epoch, placement, failed: vec![], replacements: vec![] }
+    Op::Created { branch, epoch, placement, chunks: 0..u32::MAX, failed: vec![], replacements: vec![] }
 }
 
 /// Shorthand for generation `n`, written as in messages (`g1`).

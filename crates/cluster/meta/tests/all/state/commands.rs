@@ -112,7 +112,14 @@ fn creation_replaces_a_failed_drive_or_continues_without_it() {
     };
     // Chunk 0 has a valid replacement, chunk 1 an invalid one (the failed drive itself), and chunk 2 none.
     let replacements = vec![replacement(0, 4), replacement(1, 3)];
-    let created = Op::Created { branch, epoch: attachment.epoch, placement: 1, failed, replacements };
+    let created = Op::Created {
+        branch,
+        epoch: attachment.epoch,
+        placement: 1,
+        chunks: 0..u32::MAX,
+        failed,
+        replacements,
+    };
     let MetaResponse::Created { configurations, placement } = world.node(created.clone()) else { panic!() };
     assert_eq!(placement, Some(2), "chunk 0 must be created on the replacement drive");
     let [c0, c1, c2] = [0, 1, 2].map(|i| configurations[i].1.clone());
@@ -144,7 +151,14 @@ fn creation_replaces_a_failed_drive_or_continues_without_it() {
     let branch = world.lookup("w").1;
     let epoch = world.maintenance(branch, 1).epoch;
     let failed = vec![drive_of(2), drive_of(3)];
-    let response = world.node(Op::Created { branch, epoch, placement: 1, failed, replacements: vec![] });
+    let response = world.node(Op::Created {
+        branch,
+        epoch,
+        placement: 1,
+        chunks: 0..u32::MAX,
+        failed,
+        replacements: vec![],
+    });
     let MetaResponse::Created { placement, configurations } = response else { panic!() };
     assert_eq!((placement, configurations[0].1.number), (Some(1), ConfigNumber(0)));
 }
@@ -254,12 +268,19 @@ fn a_volume_is_renamed_grown_and_given_another_class() {
     let m = world.maintenance(branch, 2);
     let numbers: Vec<u64> = m.configurations.iter().map(|c| c.number.0).collect();
     assert_eq!((m.placement, numbers), (Some(2), vec![1, 1, 0, 0]));
-    let created = created_op(branch, m.epoch, 2);
+    let created = Op::Created {
+        branch,
+        epoch: m.epoch,
+        placement: 2,
+        chunks: 2..4,
+        failed: vec![],
+        replacements: vec![],
+    };
     let MetaResponse::Created { configurations, placement: None } = world.node(created) else { panic!() };
     assert_eq!(
         configurations.iter().map(|(c, _)| c.0).collect::<Vec<u32>>(),
         vec![2, 3],
-        "only the new chunks are returned"
+        "only the reported chunks are returned"
     );
 
     let op =

@@ -140,7 +140,14 @@ fn setting_the_size_needs_the_current_epoch_and_job() {
     assert!(world.state.branches()[&branch].pending_placement().is_none(), "no replicas need to be created");
     assert_eq!(world.admin(grow(SIZE, 80 * MIB, 2)), Ok(AdminResponse::Done));
     assert_eq!(world.state.chunks(branch).expect("the branch exists").count(), 5);
-    let response = world.node(created_op(branch, epoch, 2));
+    let response = world.node(Op::Created {
+        branch,
+        epoch,
+        placement: 2,
+        chunks: 3..5,
+        failed: vec![],
+        replacements: vec![],
+    });
     let MetaResponse::Created { configurations, .. } = response else { panic!("not created") };
     assert_eq!(configurations.iter().map(|(c, _)| c.0).collect::<Vec<_>>(), [3, 4]);
 }

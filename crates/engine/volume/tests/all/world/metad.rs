@@ -201,14 +201,17 @@ impl Metad {
         let (epoch, down, loss_accepted) = (self.epoch, self.down.clone(), self.attached.loss_accepted);
         MetaResponse::Configurations { epoch, chunks, down, loss_accepted, settings: self.attached.settings }
     }
-    fn created(&mut self, failed: &Vec<DriveId>) -> MetaResponse {
+    fn created(&mut self, chunks: std::ops::Range<u32>, failed: &Vec<DriveId>) -> MetaResponse {
         self.failed_at_creation.clone_from(failed);
         self.creation_requests += 1;
         if !self.creates_nothing {
-            self.chunks.iter_mut().for_each(|c| c.number = ConfigNumber(c.number.0.max(1)));
-            self.attached.placement = None;
+            let reported = &mut self.chunks[chunks.start as usize..chunks.end as usize];
+            reported.iter_mut().for_each(|c| c.number = ConfigNumber(c.number.0.max(1)));
+            if self.chunks.iter().all(|c| c.number.0 > 0) {
+                self.attached.placement = None;
+            }
         }
-        let all = (0..).map(ChunkIndex).zip(self.chunks.clone()).collect();
+        let all = chunks.map(|c| (ChunkIndex(c), self.chunks[c as usize].clone())).collect();
         MetaResponse::Created { configurations: all, placement: self.attached.placement }
     }
 
@@ -222,7 +225,7 @@ impl Metad {
                 self.configurations_response(changes.iter().map(|c| c.chunk.0))
             }
             MetaRequest::Chunks { chunks, .. } => self.configurations_response(chunks.iter().map(|c| c.0)),
-            MetaRequest::Created { failed, .. } => self.created(failed),
+            MetaRequest::Created { chunks, failed, .. } => self.created(chunks.clone(), failed),
             MetaRequest::Detach { epoch, clean, .. } => {
                 if *epoch != self.epoch {
                     return MetaResponse::Refused(MetaRefusal::OldEpoch { epoch: self.epoch });
