@@ -13,6 +13,7 @@ use crate::membership::chunk::Replica;
 use crate::membership::peers::Peers;
 use crate::request::{GuestError, GuestReply};
 use crate::rpc::{MetaPurpose, Purpose, Rpc, Token};
+use crate::steps::Steps;
 use proto::control::{Attached, MetaRequest, SessionKind};
 use proto::limits::WATERMARK_INTERVAL;
 use proto::message::{Request, RequestFrame, Scope, View};
@@ -78,6 +79,7 @@ pub(crate) struct Context {
     pub peers: Peers,
     pub members: Membership,
     pub rpc: Rpc,
+    pub steps: Steps,
     watermarks: Watermarks,
     sent: Table<DriveIx, SentWatermarks>,
     effects: VecDeque<Effect>,
@@ -102,6 +104,7 @@ impl Context {
             peers,
             members: Membership::default(),
             rpc: Rpc::default(),
+            steps: Steps::default(),
             watermarks: Watermarks::default(),
             sent: Table::default(),
             effects: VecDeque::new(),

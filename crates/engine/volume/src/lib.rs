@@ -33,6 +33,7 @@
 //! | --- | --- |
 //! | `session` | the event loop, and the steps that involve several parts |
 //! | `context`, `rpc`, `index` | the state that all parts borrow; outstanding requests; typed indexes |
+//! | `steps` | the division of long work, so that other guests can run in between |
 //! | `io` | the data path: requests, range lock, backlog, space credits, write window, reads, flushes |
 //! | `membership` | the replica sets of each chunk, peers, failure detection |
 //! | `recovery` | fencing and reconciliation at the start of a session; comparison; resync; repair of bad blocks |
@@ -56,6 +57,7 @@ mod recovery;
 pub mod request;
 mod rpc;
 mod session;
+mod steps;
 
 pub use clone::snapshot_reader::{ReaderEffect, ReaderEvent, SnapshotReader};
 pub use event::{CloseReason, Effect, Event, Leases, Notice, WaitReason};

@@ -665,9 +665,9 @@ pub struct Attached {
     pub job: Option<JobAssignment>,
     /// The volume's settings as of the attach's log entry.
     pub settings: SessionSettings,
-    /// The configuration of each chunk as of the attach's log entry, by chunk index. Number 0 means that the
+    /// The configuration of each chunk as of the attach's log entry, in order. Number 0 means that the
     /// chunk is placed but its records are not created yet.
-    pub configurations: Vec<Configuration>,
+    pub pages: Vec<crate::pages::ChunkPage>,
     /// The number of the placement whose replica records this session must create, if the volume is new or
     /// has grown.
     pub placement: Option<u32>,
@@ -680,6 +680,13 @@ pub struct Attached {
     pub down: Vec<DriveId>,
     /// The keys of the branch and of its parents, or `None` if none of them is encrypted.
     pub keys: Option<BranchKeys>,
+}
+
+impl Attached {
+    /// Decodes the configurations of all chunks at once, by chunk index.
+    pub fn configurations(&self) -> Vec<Configuration> {
+        self.pages.iter().flat_map(|page| page.iter()).collect()
+    }
 }
 
 /// Everything that a snapshot reader needs to start. It looks up replica locations with

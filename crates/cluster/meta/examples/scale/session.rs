@@ -81,7 +81,7 @@ impl Session {
             config.members.iter().any(|member| cluster.dead_drives.contains(&member.location.drive))
         };
         let changed =
-            (0..).zip(&attached.configurations).filter(is_affected).map(|(i, _)| ChunkIndex(i)).collect();
+            (0..).zip(&attached.configurations()).filter(is_affected).map(|(i, _)| ChunkIndex(i)).collect();
         let (stale, copies, proposed) = Default::default();
         let session = Session { node, status, changed, stale, copies, proposed };
         cluster.sessions.insert(branch, session);

@@ -74,6 +74,12 @@ impl Chunks {
         self.pages.get(page as usize).map(|p| p.encoded.0.clone())
     }
 
+    /// Returns all pages, without decoding or copying them.
+    pub(crate) fn encoded(&self) -> Vec<ChunkPage> {
+        proto::work::Unit::Item.count(self.pages.len());
+        self.pages.iter().map(|page| page.encoded.clone()).collect()
+    }
+
     /// Decodes the configuration of one chunk.
     pub fn get(&self, chunk: ChunkIndex) -> Option<Configuration> {
         let page = self.pages.get((chunk.0 / PAGE_CHUNKS) as usize)?;

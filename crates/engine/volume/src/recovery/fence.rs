@@ -16,7 +16,7 @@ use crate::rpc::{MetaPurpose, Purpose, backoff};
 use proto::bugs::Bug;
 use proto::control::MetaRequest;
 use proto::message::{FenceReport, ReportedRun, Request};
-use proto::{ChunkIndex, Refusal, Set, Span, Time};
+use proto::{ChunkIndex, Incarnation, Refusal, Span, Time};
 
 /// The delay after a drive has refused a fence.
 const REFUSED_RETRY: Span = Span::millis(200);
@@ -29,6 +29,10 @@ struct Fenced {
     report: Option<FenceReport>,
     /// The runs received so far. A long report arrives in several messages.
     runs: Vec<ReportedRun>,
+    /// The replicas that the drive has, in order.
+    present: Vec<(ChunkIndex, Incarnation)>,
+    /// The next chunk to look for in `present`, until all have been checked.
+    check_from: Option<ChunkIndex>,
     /// When the report becomes old enough to need a confirmation. `None` once it has been confirmed.
     confirm_at: Option<Time>,
 }
@@ -47,6 +51,8 @@ pub(crate) struct Recovery {
     /// How often recovery has restarted. The current fence has this number plus one.
     restarts: u32,
     drives: Table<DriveIx, Fenced>,
+    /// According to the current reports, no replica of an earlier chunk is outvoted.
+    outvoted_from: ChunkIndex,
     /// The guests had the volume open under the previous session.
     guests_continue: bool,
     /// metad has recorded that unflushed writes may be lost.
@@ -96,8 +102,7 @@ impl Recovery {
         if report.more {
             return false;
         }
-        let present: Set<_> = report.chunks.iter().copied().collect();
-        mark_missing(cx, drive, |chunk, replica| !present.contains(&(chunk, replica.location.incarnation)));
+        self.check_replicas(drive, std::mem::take(&mut report.chunks));
         if !report.in_doubt {
             cx.peers.end_doubt(drive);
         } else if !cx.peers[drive].in_doubt {
@@ -110,6 +115,54 @@ impl Recovery {
         true
     }
 
+    /// Handles a drive's refusal of the fence.
+    pub fn fence_refused(&mut self, cx: &mut Context, drive: DriveIx, refusal: Refusal) {
+        match refusal {
+            // The drive has no record of the branch. An emptied drive must never be read as zeroes.
+            Refusal::UnknownReplica => self.check_replicas(drive, Vec::new()),
+            Refusal::NoDrive => cx.peers.set_serving(cx.now, drive, false),
+            _ => {}
+        }
+        cx.peers.back_off(drive, cx.now + REFUSED_RETRY);
+    }
+
+    fn check_replicas(&mut self, drive: DriveIx, mut present: Vec<(ChunkIndex, Incarnation)>) {
+        present.sort_unstable();
+        self.drives[drive].present = present;
+        self.drives[drive].check_from = Some(ChunkIndex(0));
+    }
+
+    /// Marks the in-sync replicas that their drives have not reported as lost. Their creation was flushed, so the drive
+    /// has lost durable data, and waiting for it would not help the other replicas out of their doubt.
+    ///
+    /// Returns false if this needs another step.
+    pub fn find_missing_replicas(&mut self, cx: &mut Context) -> bool {
+        for drive in cx.peers.drives() {
+            let Some(from) = self.drives[drive].check_from else { continue };
+            let fenced = &mut self.drives[drive];
+            fenced.check_from = None;
+            let mut missing = Vec::new();
+            for &chunk in cx.members.chunks_on(drive).range(from..) {
+                if !cx.steps.take(cx.now, 1) {
+                    fenced.check_from = Some(chunk);
+                    break;
+                }
+                if let Some(replica) = cx.members[chunk].in_sync_on(drive)
+                    && fenced.present.binary_search(&(chunk, replica.location.incarnation)).is_err()
+                {
+                    missing.push((chunk, replica.slot));
+                }
+            }
+            for (chunk, slot) in missing {
+                cx.dirty |= cx.members.mark_lost_durable(chunk, slot);
+            }
+            if fenced.check_from.is_some() {
+                return false;
+            }
+        }
+        true
+    }
+
     /// Sends the outstanding fences. Returns true once all required replicas have reported, and none of them
     /// remains to be dropped.
     pub fn advance_fencing(&mut self, cx: &mut Context) -> bool {
@@ -118,10 +171,24 @@ impl Recovery {
             return false;
         }
         let mut deficient = cx.members.deficient().iter().map(|&chunk| &cx.members[chunk]);
-        let in_doubt = cx.members.required_drives().filter(|&drive| cx.peers[drive].in_doubt);
-        let mut in_doubt = in_doubt.flat_map(|drive| cx.members.in_sync_on(drive));
-        !deficient.any(|chunk| chunk.replicas(chunk.required).any(|replica| replica.deficient))
-            && !in_doubt.any(|(chunk, replica)| self.is_outvoted(cx, chunk, replica))
+        if deficient.any(|chunk| chunk.replicas(chunk.required).any(|replica| replica.deficient)) {
+            return false;
+        }
+        if !cx.members.required_drives().any(|drive| cx.peers[drive].in_doubt) {
+            return true;
+        }
+        // All reports are in, so a chunk can only lose sound replicas, and need not be examined twice.
+        while let Some(chunk) = cx.members.get(self.outvoted_from) {
+            if !cx.steps.take(cx.now, 2)
+                || chunk.replicas(chunk.in_sync).any(|replica| {
+                    cx.peers[replica.drive].in_doubt && self.is_outvoted(cx, self.outvoted_from, replica)
+                })
+            {
+                return false;
+            }
+            self.outvoted_from.0 += 1;
+        }
+        true
     }
 
     /// Whether the replica is in doubt while a majority of the copies is not. It is then dropped and
@@ -155,6 +222,7 @@ impl Recovery {
 
     pub fn discard_reports(&mut self) {
         self.drives = Table::default();
+        self.outvoted_from = ChunkIndex(0);
     }
 
     pub fn set_out_of_space(&mut self, out_of_space: bool) {
@@ -183,8 +251,11 @@ impl Recovery {
         if in_doubt.is_empty() {
             return self.confirm_reports(cx);
         }
+        // No scan is needed if every chunk has more copies than there are drives in doubt.
+        let doubted = u8::try_from(in_doubt.len()).unwrap_or(u8::MAX);
         let may_have_lost =
-            chunks_in_doubt(cx).any(|c| c.replicas(c.in_sync).all(|r| cx.peers.is_in_doubt(r)));
+            in_doubt.iter().any(|&drive| !cx.members.census().has_copies_elsewhere(drive, doubted))
+                && chunks_in_doubt(cx).any(|c| c.replicas(c.in_sync).all(|r| cx.peers.is_in_doubt(r)));
         if may_have_lost && self.guests_continue {
             return DoubtOutcome::GuestLostWrites;
         }
@@ -214,7 +285,11 @@ impl Recovery {
         for drive in cx.peers.drives() {
             let is_old = self.drives[drive].confirm_at.is_some_and(|at| at <= cx.now);
             let is_alone = |(chunk, _): (ChunkIndex, _)| cx.members[chunk].in_sync.len() == 1;
-            if cx.is_maintenance() || !is_old || !cx.members.in_sync_on(drive).any(is_alone) {
+            let has_only_copy = || {
+                !cx.members.census().has_copies_elsewhere(drive, 1)
+                    && cx.members.in_sync_on(drive).any(is_alone)
+            };
+            if cx.is_maintenance() || !is_old || !has_only_copy() {
                 continue;
             }
             outcome = DoubtOutcome::Waiting;
@@ -237,25 +312,5 @@ impl Recovery {
     pub fn loss_report_ended(&mut self, now: Time, recorded: bool) {
         self.loss_recorded |= recorded;
         self.report_loss_after = now + backoff(2);
-    }
-}
-
-/// Handles a drive's refusal of the fence.
-pub(crate) fn fence_refused(cx: &mut Context, drive: DriveIx, refusal: Refusal) {
-    match refusal {
-        // The drive has no record of the branch. An emptied drive must never be read as zeroes.
-        Refusal::UnknownReplica => mark_missing(cx, drive, |_, _| true),
-        Refusal::NoDrive => cx.peers.set_serving(cx.now, drive, false),
-        _ => {}
-    }
-    cx.peers.back_off(drive, cx.now + REFUSED_RETRY);
-}
-
-/// Marks the drive's matching in-sync replicas as lost. Their creation was flushed, so the drive has lost
-/// durable data, and waiting for it would not help the other replicas out of their doubt.
-fn mark_missing(cx: &mut Context, drive: DriveIx, is_missing: impl Fn(ChunkIndex, &Replica) -> bool) {
-    let missing = cx.members.in_sync_on(drive).filter(|(chunk, replica)| is_missing(*chunk, replica));
-    for (chunk, slot) in missing.map(|(chunk, replica)| (chunk, replica.slot)).collect::<Vec<_>>() {
-        cx.dirty |= cx.members.mark_lost_durable(chunk, slot);
     }
 }

@@ -3,6 +3,7 @@
 //! Each part owns its state, and borrows the [`Context`] and other parts as needed. The session holds only
 //! the steps that change several parts. This module has the event loop, and its submodules have the rest:
 //!
+//! - [`loading`]: decoding the chunks of the attach;
 //! - [`operations`]: starting operations, and routing their results;
 //! - [`writes`]: acknowledgements and refusals of writes, and flushes;
 //! - [`reconfigure`]: membership changes, comparisons and resync attempts;
@@ -12,6 +13,7 @@
 //! - [`status`]: the read-only interface.
 
 mod connections;
+mod loading;
 mod moving;
 mod operations;
 mod phases;
@@ -45,8 +47,9 @@ use crate::recovery::resync::Resync;
 use crate::recovery::survey::Surveyor;
 use crate::request::GuestError;
 use crate::rpc::Token;
+use loading::Loading;
 use proto::control::Attached;
-use proto::{ChunkIndex, NodeId, Span, Time};
+use proto::{NodeId, Span, Time};
 use status::Waits;
 
 /// A tick that is this late shows that the process or its machine was suspended.
@@ -60,6 +63,8 @@ const SUSPENDED: Span = Span::millis(500);
 #[derive(Clone, Debug)]
 pub struct Session {
     cx: Context,
+    /// Present until the session knows all chunks.
+    loading: Option<Loading>,
     requests: Requests,
     backlog: Backlog,
     window: WriteWindow,
@@ -90,10 +95,11 @@ impl Session {
     ///
     /// The caller must then deliver [`Event::Connected`] for every connected node, including the local one.
     pub fn new(mut attached: Attached, cluster: proto::ClusterId, local_node: NodeId, now: Time) -> Session {
-        let configurations = std::mem::take(&mut attached.configurations);
+        let pages = std::mem::take(&mut attached.pages);
         let (index, job) = (attached.views.index, attached.job);
         let cx = Context::new(attached, cluster, local_node, now);
         let mut session = Session {
+            loading: Some(Loading::new(pages)),
             requests: Requests::default(),
             backlog: Backlog::default(),
             window: WriteWindow::new(cx.epoch, cx.attached.views.head),
@@ -117,10 +123,7 @@ impl Session {
             next_tick: now,
             cx,
         };
-        for (chunk, configuration) in (0..).map(ChunkIndex).zip(&configurations) {
-            session.adopt(chunk, configuration);
-        }
-        session.provisioner.open(&mut session.cx);
+        session.load();
         session.update_job(index, job);
         session
     }
@@ -158,7 +161,7 @@ impl Session {
         let may_tick = !matches!(event, Event::Disconnected { .. } | Event::SendWrite);
         let is_open = self.cx.phase != Phase::Closed;
         self.accept(now, event);
-        if is_open {
+        if is_open && (self.loading.is_none() || self.load()) {
             self.run(leases, may_tick);
             #[cfg(debug_assertions)]
             proto::work::uncounted(|| self.check());
@@ -182,6 +185,9 @@ impl Session {
     fn accept(&mut self, now: Time, event: Event) {
         let cx = &mut self.cx;
         cx.now = cx.now.max(now);
+        if let Some(loading) = &mut self.loading {
+            return loading.defer(event);
+        }
         if cx.phase == Phase::Closed {
             if let Event::Guest(request) = event {
                 cx.complete(request.ticket, Err(GuestError::SessionClosed));
@@ -255,7 +261,11 @@ impl Session {
         if self.cx.phase == Phase::Closed {
             return Time::NEVER;
         }
+        if self.loading.is_some() {
+            return self.cx.steps.next_wake();
+        }
         let own = if self.needs_ticks() { self.next_tick.min(self.seal.deadline()) } else { Time::NEVER };
+        let own = own.min(self.cx.steps.next_wake());
         self.parents.as_ref().map_or(own, |parents| parents.next_wake().min(own))
     }
 
@@ -270,6 +280,7 @@ impl Session {
             self.next_tick = now + TICK;
         }
         self.cx.dirty |= now >= self.seal.deadline();
+        self.cx.dirty |= self.cx.steps.take_due(now);
         for _ in 0..10_000 {
             while let Some(id) = self.requests.next_ready(&mut self.cx) {
                 self.start_op(id);
@@ -294,6 +305,10 @@ impl Session {
 
     /// Advances everything that ordinary guest I/O does not affect.
     fn advance_all(&mut self, leases: &dyn Leases, tick: bool) {
+        // A replica that its drive lacks must not count as a witness, so every decision waits for this.
+        if self.cx.phase == Phase::Fencing && !self.recovery.find_missing_replicas(&mut self.cx) {
+            return;
+        }
         if tick {
             self.handle_timeouts();
             self.cx.send_changed_watermarks();

@@ -11,7 +11,6 @@ use crate::index::{DriveIx, Slot};
 use crate::io::credits::ProbeResponse;
 use crate::io::parts::ReadData;
 use crate::io::verify::Hashes;
-use crate::recovery::fence::fence_refused;
 use crate::request::GuestError;
 use crate::rpc::{Call, MetaPurpose, Purpose, Segment, Token};
 use proto::control::{MetaRefusal, MetaResponse};
@@ -192,7 +191,7 @@ impl Session {
         match call.purpose {
             Purpose::Fetch(segment, slot) => self.read_refused(drive, segment, slot, refusal),
             Purpose::Flush => self.flusher.responded(cx, drive, token, true),
-            Purpose::Fence => fence_refused(cx, drive, refusal),
+            Purpose::Fence => self.recovery.fence_refused(cx, drive, refusal),
             Purpose::Create => self.provisioner.batch_failed(drive, true),
             Purpose::BeginResync(attempt) | Purpose::CreateTarget(attempt) | Purpose::Copy(attempt) => {
                 self.attempt_refused(attempt, refusal);

@@ -260,6 +260,9 @@ impl Session {
     ///
     /// Panics if an invariant is broken, which is always a bug in this crate.
     pub fn check(&self) {
+        if self.loading.is_some() {
+            return;
+        }
         let cx = &self.cx;
         self.window.check(cx);
         cx.members.check(cx.now);

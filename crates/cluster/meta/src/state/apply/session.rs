@@ -351,7 +351,7 @@ impl MetaState {
             origin: row.parent.map(|l| (l.branch, l.generation)),
             job: self.job_order(branch),
             settings: row.session_settings(),
-            configurations: self.chunks.get(&branch)?.iter().map(|(_, c)| c).collect(),
+            pages: self.chunks.get(&branch)?.encoded(),
             placement: row.pending_placement(),
             clean,
             loss_accepted: row.loss_accepted,

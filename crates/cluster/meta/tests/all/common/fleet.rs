@@ -480,7 +480,7 @@ impl Fleet {
             kind: a.kind,
             settings: a.settings,
             opened: self.now,
-            chunks: (0..).map(ChunkIndex).zip(a.configurations.iter().cloned()).collect(),
+            chunks: (0..).map(ChunkIndex).zip(a.configurations()).collect(),
             views: a.views.clone(),
             job: a.job,
             size: a.geometry.size,

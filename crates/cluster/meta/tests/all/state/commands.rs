@@ -70,12 +70,12 @@ fn a_volume_is_created_by_a_maintenance_session_and_then_ready() {
     assert!(!world.internal(Op::Assign { branch, epoch: Epoch(1), node: Some(NodeId(2)) }), "duplicate");
     let attachment = world.attached(branch, 2, SessionKind::Maintenance);
     assert_eq!(
-        (attachment.epoch, attachment.placement, attachment.clean, attachment.configurations.len()),
+        (attachment.epoch, attachment.placement, attachment.clean, attachment.configurations().len()),
         (Epoch(2), Some(1), false, 3)
     );
-    assert!(attachment.configurations.iter().all(|c| c.number == ConfigNumber(0) && c.members.len() == 3));
+    assert!(attachment.configurations().iter().all(|c| c.number == ConfigNumber(0) && c.members.len() == 3));
     let mut incarnations: Vec<u64> = attachment
-        .configurations
+        .configurations()
         .iter()
         .flat_map(|c| c.members.iter().map(|m| m.location.incarnation.0))
         .collect();
@@ -126,7 +126,8 @@ fn creation_replaces_a_failed_drive_or_continues_without_it() {
     assert_eq!(c0.number, ConfigNumber(0));
     assert_eq!(c0.members[2].location.drive, drive_of(4));
     assert_eq!(
-        c0.members[0].location, attachment.configurations[0].members[0].location,
+        c0.members[0].location,
+        attachment.configurations()[0].members[0].location,
         "created replicas are kept"
     );
     assert_eq!((c1.number, states(&c1)), (ConfigNumber(1), vec![InSync, InSync, Stale]));
@@ -134,7 +135,7 @@ fn creation_replaces_a_failed_drive_or_continues_without_it() {
     let erased = world.state.garbage(drive_of(3), 10);
     assert_eq!(
         erased,
-        vec![replica(branch, 0, attachment.configurations[0].members[2].location.incarnation.0)]
+        vec![replica(branch, 0, attachment.configurations()[0].members[2].location.incarnation.0)]
     );
     let repeat = world.node(created);
     assert_eq!(
@@ -266,7 +267,7 @@ fn a_volume_is_renamed_grown_and_given_another_class() {
     world.detach(branch, attachment.epoch);
     assert_eq!(world.admin(resize(60, 90, 2)), err_not_ready("x"));
     let m = world.maintenance(branch, 2);
-    let numbers: Vec<u64> = m.configurations.iter().map(|c| c.number.0).collect();
+    let numbers: Vec<u64> = m.configurations().iter().map(|c| c.number.0).collect();
     assert_eq!((m.placement, numbers), (Some(2), vec![1, 1, 0, 0]));
     let created = Op::Created {
         branch,

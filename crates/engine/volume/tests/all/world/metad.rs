@@ -8,6 +8,7 @@
 
 use super::BRANCH;
 use proto::control::*;
+use proto::pages::{ChunkPage, PAGE_CHUNKS};
 use proto::*;
 
 /// The replicated state of the branch, and a record of the requests that tests assert on.
@@ -73,7 +74,7 @@ impl Metad {
                 wait_when_degraded: true,
                 ..Default::default()
             },
-            configurations: vec![],
+            pages: vec![],
             placement: None,
             clean: false,
             loss_accepted: false,
@@ -192,8 +193,9 @@ impl Metad {
 
     pub fn attach(&mut self, kind: SessionKind) -> Attached {
         self.epoch = self.epoch.next().unwrap();
-        let (epoch, configurations, down) = (self.epoch, self.chunks.clone(), self.down.clone());
-        Attached { epoch, kind, configurations, down, ..self.attached.clone() }
+        let encode = |page: &[Configuration]| ChunkPage::encode(page.iter().cloned().map(Into::into));
+        let pages = self.chunks.chunks(PAGE_CHUNKS as usize).map(encode).collect();
+        Attached { epoch: self.epoch, kind, pages, down: self.down.clone(), ..self.attached.clone() }
     }
 
     fn configurations_response(&self, chunks: impl Iterator<Item = u32>) -> MetaResponse {

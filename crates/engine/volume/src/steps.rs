@@ -1,0 +1,44 @@
+//! Divides work that follows the size of a volume into short steps.
+//!
+//! A session shares its thread with other guests, and local drives respond within the same event. A loop over all
+//! chunks, or a chain of requests without I/O, would therefore stop those guests until it ends.
+
+use proto::{Span, Time};
+
+/// The work of one step. One point is about as much as looking at one chunk.
+const STEP_POINTS: u32 = 4096;
+/// The interval between two steps.
+const STEP_INTERVAL: Span = Span::millis(1);
+
+/// The allowance of the current step, which all parts of a session share.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Steps {
+    points: u32,
+    next_step: Time,
+    /// A part has been refused, and waits for the next step.
+    is_awaited: bool,
+}
+
+impl Steps {
+    /// Returns whether work of this many points may be done now. If not, the session advances all its parts again
+    /// when the next step begins.
+    pub fn take(&mut self, now: Time, points: u32) -> bool {
+        if now >= self.next_step {
+            self.next_step = now + STEP_INTERVAL;
+            self.points = STEP_POINTS;
+        }
+        let allowed = self.points > 0;
+        self.points = self.points.saturating_sub(points);
+        self.is_awaited |= !allowed;
+        allowed
+    }
+
+    pub fn next_wake(&self) -> Time {
+        if self.is_awaited { self.next_step } else { Time::NEVER }
+    }
+
+    /// Returns true, once, when an awaited step is due.
+    pub fn take_due(&mut self, now: Time) -> bool {
+        now >= self.next_step && std::mem::take(&mut self.is_awaited)
+    }
+}
