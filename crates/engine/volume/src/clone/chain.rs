@@ -19,7 +19,7 @@ use proto::control::{MetaRequest, MetaResponse};
 use proto::limits::{BLOCK, READER_EPOCH, RESPONSE_TIMEOUT};
 use proto::message::{BlockState, Reply, Request, RequestFrame, Run, Scope, View};
 use proto::{
-    BlockRange, ChunkIndex, Configuration, Epoch, Generation, Level, List, Map, NodeId, Payload, Refusal,
+    BlockRange, ChunkIndex, Configuration, Epoch, Generation, Level, List, NodeId, Payload, Refusal,
     ReplicaLocation, Set, Span, Time,
 };
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -31,7 +31,7 @@ const METAD_TIMEOUT: Span = Span::secs(3);
 /// How long metad's response that the view does not exist is trusted. It may exist under another name.
 const DELETED_LIFETIME: Span = Span::secs(2);
 /// The most chunks in one request to metad.
-const BATCH: usize = 4096;
+const BATCH: usize = 1024;
 /// Set in all tokens of the chain, to distinguish them from those of its owner.
 const CHAIN_TOKEN_BIT: u64 = 1 << 47;
 
@@ -81,19 +81,26 @@ pub(crate) enum Output {
 #[derive(Clone, Debug)]
 struct LevelState {
     level: Level,
-    chunks: Map<ChunkIndex, Configuration>,
+    chunks: BTreeMap<ChunkIndex, Configuration>,
     /// The replicas that were not in-sync when their chunk was first located, and that have not been read since.
     /// `recovery accept-stale` can make such a replica serve a view that it has only in part.
     unproven: Set<(ChunkIndex, ReplicaLocation)>,
     /// The chunks whose replica locations are to be requested.
     wanted: BTreeSet<ChunkIndex>,
+    /// The chunks that are requested after those, so that later reads do not depend on metad.
+    to_prefetch: std::ops::Range<u32>,
     /// The outstanding request to metad: its token, its chunks and its start.
-    request: Option<(Token, Vec<ChunkIndex>, Time)>,
+    request: Option<(Token, BTreeSet<ChunkIndex>, Time)>,
     request_after: Time,
 }
 
 impl LevelState {
+    fn needs_locations(&self) -> bool {
+        !self.wanted.is_empty() || !self.to_prefetch.is_empty()
+    }
+
     fn locate(&mut self, chunk: ChunkIndex, configuration: &Configuration) {
+        proto::work::Unit::Chunk.count(1);
         let previous = self.chunks.insert(chunk, configuration.clone());
         let unproven = configuration.members.iter().filter(|member| match &previous {
             Some(previous) => previous.members.iter().all(|known| known.location != member.location),
@@ -112,9 +119,10 @@ fn level_states(levels: &[Level], chunk_shift: u8, now: Time) -> impl Iterator<I
         let chunks = u32::try_from(smallest.div_ceil(1 << chunk_shift)).expect("at most 2^20 chunks");
         LevelState {
             level: Level { size: smallest, ..*level },
-            chunks: Map::default(),
+            chunks: BTreeMap::new(),
             unproven: Set::default(),
-            wanted: (0..chunks).map(ChunkIndex).collect(),
+            wanted: BTreeSet::new(),
+            to_prefetch: 0..chunks,
             request: None,
             request_after: now,
         }
@@ -282,7 +290,7 @@ impl Chain {
         let waits = self.waiting.iter().map(|(at, _)| *at);
         let requests = self.levels.iter().map(|state| match &state.request {
             Some((_, _, since)) => *since + METAD_TIMEOUT,
-            None if state.wanted.is_empty() => Time::NEVER,
+            None if !state.needs_locations() => Time::NEVER,
             None => state.request_after,
         });
         waits.chain(requests).chain(timeout).min().unwrap_or(Time::NEVER)
@@ -388,7 +396,7 @@ impl Chain {
             MetaResponse::Configurations { chunks, .. } => {
                 // Chunks of a growth that are not created yet are requested again.
                 for (chunk, configuration) in chunks.iter().filter(|(_, new)| new.number.0 > 0) {
-                    missing.retain(|other| other != chunk);
+                    missing.remove(chunk);
                     let newer =
                         state.chunks.get(chunk).is_none_or(|known| known.number <= configuration.number);
                     if newer {
@@ -440,13 +448,15 @@ impl Chain {
             let (_, chunks, _) = state.request.take().expect("found above");
             state.wanted.extend(chunks);
         }
-        if state.wanted.is_empty() || self.now < state.request_after {
+        if !state.needs_locations() || self.now < state.request_after {
             return;
         }
-        let chunks: Vec<_> = std::iter::from_fn(|| state.wanted.pop_first()).take(BATCH).collect();
+        let wanted = std::iter::from_fn(|| state.wanted.pop_first());
+        let batch = BTreeSet::from_iter(wanted.chain(state.to_prefetch.by_ref().map(ChunkIndex)).take(BATCH));
+        let chunks = Vec::from_iter(batch.iter().copied());
         self.next_token += 1;
         let token = Token(CHAIN_TOKEN_BIT | self.next_token);
-        state.request = Some((token, chunks.clone(), self.now));
+        state.request = Some((token, batch, self.now));
         let request = MetaRequest::Chunks { branch: state.level.branch, epoch: READER_EPOCH, chunks };
         self.output.push_back(Output::Meta { token, request });
     }
