@@ -26,6 +26,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// The delay between two rounds over the replicas.
 const ROUND_INTERVAL: Span = Span::millis(200);
+/// The longest timeout of a request to a replica.
+const TIMEOUT_MAX: Span = Span::secs(16);
 /// A request to metad is repeated if it has no response after this long.
 const METAD_TIMEOUT: Span = Span::secs(3);
 /// How long metad's response that the view does not exist is trusted. It may exist under another name.
@@ -191,6 +193,9 @@ pub(crate) struct Chain {
     connected: Set<NodeId>,
     searches: Arena<SearchId, Search>,
     pending: BTreeMap<Token, InFlight>,
+    /// The timeout of those requests. It grows while whole rounds end in timeouts, because requests to busy replicas
+    /// would otherwise be repeated faster than they are served.
+    timeout: Span,
     /// Segments with the time of their next try. It is `Time::NEVER` while the replica locations are unknown.
     waiting: Vec<(Time, Segment)>,
     next_token: u64,
@@ -221,6 +226,7 @@ impl Chain {
             connected: Set::default(),
             searches: Arena::default(),
             pending: BTreeMap::new(),
+            timeout: RESPONSE_TIMEOUT,
             waiting: Vec::new(),
             next_token: 0,
             output: VecDeque::new(),
@@ -286,7 +292,7 @@ impl Chain {
     }
 
     pub fn next_wake(&self) -> Time {
-        let timeout = self.pending.values().next().map(|pending| pending.since + RESPONSE_TIMEOUT);
+        let timeout = self.pending.values().next().map(|pending| pending.since + self.timeout);
         let waits = self.waiting.iter().map(|(at, _)| *at);
         let requests = self.levels.iter().map(|state| match &state.request {
             Some((_, _, since)) => *since + METAD_TIMEOUT,
@@ -342,7 +348,10 @@ impl Chain {
             self.pending.entry(token).and_modify(|pending| pending.since = now);
             return;
         }
-        let Some(InFlight { mut segment, location, .. }) = self.pending.remove(&token) else { return };
+        let Some(InFlight { mut segment, location, since }) = self.pending.remove(&token) else { return };
+        if self.now.since(since) < RESPONSE_TIMEOUT {
+            self.timeout = RESPONSE_TIMEOUT;
+        }
         let (wants_data, range) = (self.searches[segment.search].want == Want::Data, segment.range);
         match reply {
             Reply::ReadDone { runs, checksums, payload } if wants_data => {
@@ -425,10 +434,15 @@ impl Chain {
     pub fn advance(&mut self, now: Time) {
         self.now = self.now.max(now);
         while let Some(oldest) = self.pending.first_entry()
-            && self.now.since(oldest.get().since) >= RESPONSE_TIMEOUT
+            && self.now.since(oldest.get().since) >= self.timeout
         {
             let InFlight { segment, location, .. } = oldest.remove();
+            let waiting = self.waiting.len();
             self.try_next_replica(segment, location);
+            let has_round_ended = self.waiting.len() > waiting;
+            if has_round_ended {
+                self.timeout = Span(2 * self.timeout.0).min(TIMEOUT_MAX);
+            }
         }
         let due: Vec<(Time, Segment)> = self.waiting.extract_if(.., |(at, _)| *at <= now).collect();
         for (_, segment) in due {
