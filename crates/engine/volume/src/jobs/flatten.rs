@@ -16,7 +16,7 @@
 //! chunk has then confirmed that no needed block is absent in the head or in a retained view. A block never
 //! becomes absent again, so this also holds for views sealed later and for replicas promoted later.
 
-use super::{JobInputs, REQUEST_RETRY, WRITE_RETRY};
+use super::{JobInputs, REQUEST_RETRY, SCAN_POINTS, WIDE_SCAN_BLOCKS, WRITE_RETRY};
 use crate::clone::parents::{Inherited, Parents};
 use crate::context::Context;
 use crate::index::DriveIx;
@@ -24,7 +24,6 @@ use crate::io::op::OpKind;
 use crate::io::parts::{Part, covers, ranges_in, to_parts};
 use crate::io::requests::JobOpEnded;
 use crate::io::split::{ChunkRange, Piece, PieceKind, split_at_multiples};
-use crate::io::zeroes::ScanBudget;
 use crate::lifecycle::provision::Provisioner;
 use crate::request::GuestError;
 use crate::rpc::{MetaPurpose, Purpose, Token};
@@ -90,7 +89,8 @@ pub(crate) struct Flatten {
     block: u32,
     /// The parents' status of the section, once it is known.
     inherited: Option<Vec<Run>>,
-    budget: ScanBudget,
+    /// The previous section had no needed block, so the current one may be wide.
+    is_skipping: bool,
     /// Identifies the current requests, so that late responses to others are ignored.
     round: u64,
     /// The responses still expected in this round, and whether one found an absent block.
@@ -162,6 +162,14 @@ impl Flatten {
         self.end_round();
     }
 
+    /// Passes over a section without needed blocks.
+    fn skip(&mut self, section: BlockRange) {
+        self.block += section.count.next_multiple_of(SCAN_BLOCKS);
+        self.inherited = None;
+        self.is_skipping = true;
+        self.end_round();
+    }
+
     /// Returns to filling from the start of a chunk, after a delay.
     fn fill_again(&mut self, now: Time, chunk: ChunkIndex) {
         self.enter(Step::Filling);
@@ -212,7 +220,18 @@ impl Flatten {
                 inputs.seal.refresh_views(cx);
                 self.resume_at = cx.now + BLOCKED_POLL;
             }
-            Step::Blocked(_) => (self.step, cx.dirty) = (Step::CheckingAll, true),
+            Step::Blocked(_) => {
+                // Searching for the same snapshot again would take a request for each newer view.
+                self.step = match self.trouble {
+                    Some(JobBlocker::Snapshot { generation })
+                        if cx.attached.views.retained.contains(generation) =>
+                    {
+                        Step::CheckingView(generation)
+                    }
+                    _ => Step::CheckingAll,
+                };
+                cx.dirty = true;
+            }
             Step::Recording => self.record_relink(cx, inputs.provisioner),
             Step::Detaching => self.request_detach(cx, job, inputs.parents.as_deref()),
         }
@@ -225,7 +244,9 @@ impl Flatten {
             (self.chunk.0, self.block) = (self.chunk.0 + u32::from(self.block > 0), 0);
         }
         let remaining = inherited_blocks(cx, self.chunk).saturating_sub(self.block);
-        (remaining > 0).then(|| BlockRange::new(self.block, SCAN_BLOCKS.min(remaining)))
+        let is_wide = self.is_skipping && self.block.is_multiple_of(WIDE_SCAN_BLOCKS);
+        let blocks = if is_wide { WIDE_SCAN_BLOCKS } else { SCAN_BLOCKS };
+        (remaining > 0).then(|| BlockRange::new(self.block, blocks.min(remaining)))
     }
 
     /// The needed blocks of the section, if the parents' status is known. Their zeroes matter only if an
@@ -241,14 +262,22 @@ impl Flatten {
         while let Some(section) = self.section(cx) {
             let chunk = self.chunk;
             match self.needed(section) {
-                Some(needed) if needed.is_empty() => self.next_section(),
+                Some(needed) if needed.is_empty() => self.skip(section),
+                // A wide section that has data is scanned again in ordinary ones.
+                Some(_) if self.is_skipping => {
+                    self.is_skipping = false;
+                    if section.count > SCAN_BLOCKS {
+                        self.inherited = None;
+                    }
+                }
                 Some(_) if matches!(self.step, Step::Measuring | Step::Filling) => {
                     self.outstanding =
                         cx.call_map(chunk, section, Purpose::FindAbsent(chunk, section)).into();
                     return;
                 }
+                Some(_) if !cx.steps.take(cx.now, SCAN_POINTS) => return,
                 Some(needed) => return self.check_absence(cx, &needed),
-                None if !self.budget.take(cx.now, section) => return,
+                None if !cx.steps.take(cx.now, SCAN_POINTS) => return,
                 None => {
                     let Some(parents) = &mut inputs.parents else { return };
                     self.outstanding = 1;

@@ -28,6 +28,11 @@ const REQUEST_RETRY: Span = Span::millis(50);
 /// The delay after a job's write has failed.
 const WRITE_RETRY: Span = Span::secs(1);
 
+/// The cost of scanning one section, for [`Steps`](crate::steps::Steps).
+const SCAN_POINTS: u32 = 1024;
+/// The blocks that one scan covers in a region without data, unless a chunk is smaller: 256 MiB.
+const WIDE_SCAN_BLOCKS: u32 = 1 << 16;
+
 /// The other parts of the session that a job depends on.
 pub(crate) struct JobInputs<'a> {
     pub window: &'a WriteWindow,

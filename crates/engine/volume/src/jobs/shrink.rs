@@ -11,7 +11,7 @@
 //!
 //! No progress needs to be stored. A later session scans again and zeroes whatever is left.
 
-use super::{JobInputs, REQUEST_RETRY, WRITE_RETRY};
+use super::{JobInputs, REQUEST_RETRY, SCAN_POINTS, WIDE_SCAN_BLOCKS, WRITE_RETRY};
 use crate::context::Context;
 use crate::io::parts::{Part, covers, ranges_in};
 use crate::io::requests::JobOpEnded;
@@ -47,6 +47,8 @@ pub(crate) struct Shrink {
     step: Step,
     /// Everything from this byte offset to the old end reads as zeroes.
     zero_from: u64,
+    /// The previous section had no data, so the current one may be wide.
+    is_skipping: bool,
     scanning: bool,
     /// The zero writes in progress, and whether one of the current section has failed.
     writes: usize,
@@ -80,11 +82,13 @@ impl Shrink {
     }
 
     /// The start of the section that ends at `zero_from`.
-    fn section_start(&self) -> u64 {
+    fn section_start(&self, cx: &Context) -> u64 {
         if self.is_at_tail() {
             return self.new_size;
         }
-        ((self.zero_from - 1) / SECTION * SECTION).max(self.new_size.next_multiple_of(BLOCK as u64))
+        let wide = cx.geometry.chunk_bytes().min(u64::from(WIDE_SCAN_BLOCKS) * BLOCK as u64);
+        let bytes = if self.is_skipping && self.zero_from.is_multiple_of(wide) { wide } else { SECTION };
+        ((self.zero_from - 1) / bytes * bytes).max(self.new_size.next_multiple_of(BLOCK as u64))
     }
 
     pub(super) fn advance(&mut self, cx: &mut Context, job: JobId, inputs: &JobInputs) {
@@ -96,7 +100,10 @@ impl Shrink {
             Step::Scanning if self.scanning || self.writes > 0 => {}
             Step::Scanning if self.failed => (self.failed, self.resume_at) = (false, cx.now + WRITE_RETRY),
             Step::Scanning if self.zero_from > self.new_size => {
-                let (chunk, range) = blocks_of(cx.geometry, self.section_start()..self.zero_from);
+                if !cx.steps.take(cx.now, SCAN_POINTS) {
+                    return;
+                }
+                let (chunk, range) = blocks_of(cx.geometry, self.section_start(cx)..self.zero_from);
                 self.scanning = cx.call_map(chunk, range, Purpose::FindWritten(chunk, range));
             }
             Step::Scanning => {
@@ -120,7 +127,8 @@ impl Shrink {
     /// pieces that the session must zero.
     pub fn scanned(&mut self, cx: &Context, (chunk, range): ChunkRange, runs: Option<&[Run]>) -> Vec<Piece> {
         // The request may stem from an earlier job.
-        if !self.scanning || cx.geometry.locate(self.section_start()) != (chunk, range.first) {
+        if !self.scanning || blocks_of(cx.geometry, self.section_start(cx)..self.zero_from) != (chunk, range)
+        {
             return vec![];
         }
         self.scanning = false;
@@ -131,7 +139,12 @@ impl Shrink {
         let written = ranges_in(&[BlockState::Data, BlockState::Bad], range, runs);
         let mut pieces = vec![];
         match written.last() {
-            None => (self.zero_from, self.trouble) = (self.section_start(), None),
+            None => {
+                self.zero_from = self.section_start(cx);
+                self.trouble = None;
+            }
+            // A wide section that has data is scanned again in ordinary ones, which bounds the writes in flight.
+            Some(_) if u64::from(range.count) * BLOCK as u64 > SECTION => {}
             Some(_) if self.is_at_tail() => {
                 let len = self.new_size.next_multiple_of(BLOCK as u64) - self.new_size;
                 pieces.push(Piece { kind: PieceKind::ZeroEdge, chunk, range, start: self.new_size, len });
@@ -149,6 +162,7 @@ impl Shrink {
                 }
             }
         }
+        self.is_skipping = written.is_empty();
         self.writes = pieces.len();
         pieces
     }
