@@ -56,6 +56,7 @@ mod presence;
 mod recovery;
 mod requests;
 mod reservations;
+mod retries;
 mod rewind;
 mod rollback;
 mod scope;

@@ -43,7 +43,7 @@ impl Service {
                 .requested_at
                 .get(&drive)
                 .map_or(self.now, |requested_at| *requested_at + RETRY_INTERVAL);
-            if at <= self.now && self.watch.is_watched(node) {
+            if at <= self.now && self.watch.is_watched(node) && !self.retries.has_inventory_of(drive) {
                 self.inventory.requested_at.insert(drive, self.now);
                 due.entry(node).or_default().push(drive);
             }

@@ -63,6 +63,7 @@ impl Service {
         };
         match refused {
             Some(response) => self.respond_to_node(token, response),
+            None if self.retries.join(from, token, &request) => {}
             None => self.dispatch_node_request(state, from, token, request),
         }
     }

@@ -29,6 +29,7 @@ use crate::policy::PolicyScheduler;
 use crate::presence::Presence;
 use crate::recovery::InventoryRequests;
 use crate::reservations::Reservations;
+use crate::retries::Retries;
 use crate::rewind::Recorder;
 use crate::rollback::RollbackCheck;
 use crate::scope::Scope;
@@ -194,6 +195,7 @@ pub struct Service {
     internal_keys: BTreeSet<ProposalKey>,
     /// The callers of the requests that await a response.
     pub(crate) callers: BTreeMap<Token, Caller>,
+    pub(crate) retries: Retries,
     pub(crate) effects: VecDeque<ServiceEffect>,
     pub(crate) liveness: Liveness,
     pub(crate) presence: Presence,
@@ -322,6 +324,9 @@ impl Service {
         self.leader = false;
         self.internal.clear();
         self.internal_keys.clear();
+        for retry in self.retries.abandon() {
+            self.respond_to_node(retry, MetaResponse::Unavailable);
+        }
         self.abandon_seals();
         self.abandon_clones();
         self.maintain_delayed(state);
@@ -600,6 +605,9 @@ impl Service {
     // Responses.
 
     pub(crate) fn respond_to_node(&mut self, token: Token, response: MetaResponse) {
+        for retry in self.retries.end(token) {
+            self.respond_to_node(retry, response.clone());
+        }
         self.callers.remove(&token);
         self.effects.push_back(ServiceEffect::RespondToNode { token, response });
     }

@@ -254,6 +254,8 @@ impl RollbackCheck {
                 ));
             }
         }
+        // The other parts are on their way, and another request would repeat all of them.
+        self.retry_at.insert(*drive, now + RETRY_INTERVAL);
         let passed = self.parts.entry((*drive, mounts.last().copied())).or_default();
         passed.insert(*part);
         if !(0..*parts).all(|part| passed.contains(&part)) {

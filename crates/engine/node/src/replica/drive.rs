@@ -345,8 +345,12 @@ impl Drive {
 
     /// Schedules a report of replicas that the store has deleted.
     pub fn on_replicas_deleted(&mut self, now: Time, replicas: Vec<StoredReplica>) {
-        self.deleted.extend(replicas);
-        self.report_deleted_at = now;
+        // metad repeats its order until it has the report, and the store confirms each repetition.
+        let known = proto::Set::from_iter(self.deleted.iter().copied());
+        if known.is_empty() {
+            self.report_deleted_at = now;
+        }
+        self.deleted.extend(replicas.into_iter().filter(|replica| !known.contains(replica)));
     }
 
     /// Schedules a report of a retention list that the store has flushed.
@@ -368,8 +372,9 @@ impl Drive {
         }
         if !self.deleted.is_empty() && self.report_deleted_at <= now {
             self.report_deleted_at = now + RESEND_INTERVAL;
-            let purpose = Purpose::ReportDeleted(self.index, self.deleted.len());
-            let request = MetaRequest::Deleted { drive, replicas: self.deleted.clone() };
+            let count = self.deleted.len().min(REPLICAS_MAX);
+            let purpose = Purpose::ReportDeleted(self.index, count);
+            let request = MetaRequest::Deleted { drive, replicas: self.deleted[..count].to_vec() };
             let token = metad.request(outbox, purpose, request);
             if let Some(previous) = self.deleted_token.replace(token) {
                 metad.take(previous);
