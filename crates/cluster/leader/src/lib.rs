@@ -48,6 +48,7 @@ mod ids;
 mod limits;
 mod liveness;
 mod lookup;
+mod mounts;
 mod pacing;
 mod planner;
 mod policy;

@@ -26,7 +26,7 @@ use meta::settings::Setting;
 use meta::validate::{check_chunk_shift, check_copies, check_size};
 use meta::{AdminResponse, MetaState};
 use proto::control::{
-    MetaRefusal, MetaRequest, MetaResponse, SessionKind, StoredReplica, VolumeRef, VolumeSummary, WatchUpdate,
+    MetaRefusal, MetaRequest, MetaResponse, SessionKind, VolumeRef, VolumeSummary, WatchUpdate,
 };
 use proto::keys::DataKeyId;
 use proto::limits::CHUNK_SHIFT_DEFAULT;
@@ -187,10 +187,9 @@ impl Service {
                 self.propose_for_node(token, None, op);
             }
             MetaRequest::DriveMounted { node, drive, mounts, capacity, replicas, path } => {
-                let unknown = count_unknown(state, drive, &replicas);
-                let orphans = replicas.into_iter().filter(|r| state.is_orphan(drive, r)).collect();
-                let op = Op::DriveMounted { node, drive, mounts, capacity, path, orphans, unknown };
-                self.propose_for_node(token, None, op);
+                let op =
+                    Op::DriveMounted { node, drive, mounts, capacity, path, orphans: Vec::new(), unknown: 0 };
+                self.mounts.begin(token, op, replicas);
             }
             MetaRequest::Deleted { drive, replicas } => {
                 self.propose_for_node(token, None, Op::ReplicasDeleted { drive, replicas });
@@ -661,10 +660,4 @@ fn summaries(state: &MetaState, name: Option<&str>) -> Vec<VolumeSummary> {
         Some(name) => state.volume_named(name).map(|(id, _)| summary(id)).into_iter().collect(),
         None => state.volumes().keys().map(|id| summary(*id)).collect(),
     }
-}
-
-/// Counts the replicas on `drive` that this cluster has never placed there.
-fn count_unknown(state: &MetaState, drive: DriveId, replicas: &[StoredReplica]) -> u32 {
-    let unknown = replicas.iter().filter(|r| !state.was_placed(r) && !state.is_member(drive, r));
-    u32::try_from(unknown.count()).unwrap_or(u32::MAX)
 }

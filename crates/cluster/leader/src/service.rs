@@ -23,6 +23,7 @@ use crate::eviction::Shortages;
 use crate::freeze::Freezes;
 use crate::ids::{Caller, Proposal, ProposalKey, Token};
 use crate::liveness::Liveness;
+use crate::mounts::MountChecks;
 use crate::pacing::Pacing;
 use crate::planner::Planner;
 use crate::policy::PolicyScheduler;
@@ -196,6 +197,7 @@ pub struct Service {
     /// The callers of the requests that await a response.
     pub(crate) callers: BTreeMap<Token, Caller>,
     pub(crate) retries: Retries,
+    pub(crate) mounts: MountChecks,
     pub(crate) effects: VecDeque<ServiceEffect>,
     pub(crate) liveness: Liveness,
     pub(crate) presence: Presence,
@@ -324,8 +326,8 @@ impl Service {
         self.leader = false;
         self.internal.clear();
         self.internal_keys.clear();
-        for retry in self.retries.abandon() {
-            self.respond_to_node(retry, MetaResponse::Unavailable);
+        for token in [self.retries.abandon(), self.mounts.abandon()].concat() {
+            self.respond_to_node(token, MetaResponse::Unavailable);
         }
         self.abandon_seals();
         self.abandon_clones();
@@ -383,7 +385,7 @@ impl Service {
         }
         if self.rollback.is_holding() {
             // The held timers are overdue, and would wake the service without a pause.
-            return self.now + Span::millis(20);
+            return (self.now + Span::millis(20)).min(self.mounts.next_wake());
         }
         let seals = self
             .seals
@@ -398,6 +400,7 @@ impl Service {
             .min(self.runs.next_wake())
             .min(self.recorder.next_wake())
             .min(self.backups.next_wake())
+            .min(self.mounts.next_wake())
             .min(self.spaces.next_wake())
             .min(self.inventory.next_wake());
         self.liveness.next_wake().min(self.planner.next_wake()).min(self.watch.next_wake()).min(seals)
@@ -412,6 +415,9 @@ impl Service {
     fn maintain(&mut self, state: &MetaState) {
         if !self.leader {
             return;
+        }
+        if let Some((token, op)) = self.mounts.step(state) {
+            self.propose_for_node(token, None, op);
         }
         self.maintain_uptime(state);
         self.maintain_liveness(state);

@@ -103,8 +103,9 @@ impl Metad {
         if self.unreachable_from.contains(&from) {
             return MetaResponse::Unavailable;
         }
-        let response =
-            self.handle(ServiceEvent::Node { from, token: Token(0), request: request.clone() }).unwrap();
+        let response = self.handle(ServiceEvent::Node { from, token: Token(0), request: request.clone() });
+        // The mount of a drive with many replicas takes several steps.
+        let response = response.or_else(|| (0..1000).find_map(|_| self.handle(ServiceEvent::Wake))).unwrap();
         match request {
             MetaRequest::Heartbeat { node, stalls, .. } => {
                 assert_eq!(node, from);
