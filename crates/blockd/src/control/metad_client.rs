@@ -235,6 +235,17 @@ impl MetadClient {
         Ok(())
     }
 
+    /// Moves on from a metad that may be suspended or partitioned, unless it has answered other calls in the second half
+    /// of the wait. It is then a busy leader, and the heartbeats must keep reaching it.
+    fn handle_timeout(&self, address: &str, sent_at: Instant) {
+        self.note_failure(address, "timed out".into());
+        let is_busy =
+            self.last_response().is_some_and(|(from, ago)| from == address && ago < sent_at.elapsed() / 2);
+        if !is_busy {
+            self.advance(address, None);
+        }
+    }
+
     /// Retries `call` until the leader responds, a metad refuses it, or `limit` has passed.
     async fn with_leader<A, F>(&self, limit: Duration, call: impl Fn(Channel) -> F) -> Result<A, CallError>
     where
@@ -243,6 +254,7 @@ impl MetadClient {
         let deadline = tokio::time::Instant::now() + limit;
         loop {
             let Some((address, client)) = self.current_channel() else { return Err(CallError::Unavailable) };
+            let sent_at = Instant::now();
             match tokio::time::timeout_at(deadline, call(client)).await {
                 Ok(Ok(response)) => {
                     locked(&self.directory).last_success = Some((address, Instant::now()));
@@ -250,9 +262,7 @@ impl MetadClient {
                 }
                 Ok(Err(status)) => self.handle_failure(&address, &status).await?,
                 Err(_) => {
-                    // The metad did not respond in time. It may be suspended or partitioned.
-                    self.note_failure(&address, "timed out".into());
-                    self.advance(&address, None);
+                    self.handle_timeout(&address, sent_at);
                     return Err(CallError::Unavailable);
                 }
             }
@@ -457,6 +467,18 @@ mod tests {
         let tried = client.describe_attempts();
         assert!(tried.starts_with("127.0.0.1:1 (") && tried.contains(", 127.0.0.1:2 ("), "{tried}");
         assert!(tried.contains("refused"), "{tried}");
+    }
+
+    #[test]
+    fn stays_with_a_leader_that_answers_other_calls() {
+        let client = client_with(2);
+        let sent_at = Instant::now().checked_sub(Duration::from_secs(60)).unwrap();
+        locked(&client.directory).last_success = Some(("m0:1".into(), Instant::now()));
+        client.handle_timeout("m0:1", sent_at);
+        assert_eq!(current(&client), "m0:1");
+        locked(&client.directory).last_success = Some(("m0:1".into(), sent_at));
+        client.handle_timeout("m0:1", sent_at);
+        assert_eq!(current(&client), "m1:1");
     }
 
     #[test]
