@@ -93,16 +93,27 @@ fn describe_stall(state: &MetaState, own: &str, stall: &Stall) -> (String, Strin
     let show = format!("see blockctl volume show {}", stall.volume.split('@').next().unwrap_or_default());
     match stall.cause {
         StallCause::LargeFramesLost => (
-            format!("small frames reach {peers} but large ones do not, which suggests an MTU mismatch"),
-            format!("set the same MTU on {own}, {peers} and the switches between them"),
+            format!(
+                "small frames reach {peers} but large ones do not, which suggests an MTU mismatch or an overloaded host"
+            ),
+            format!(
+                "set the same MTU on {own}, {peers} and the switches between them, and check the CPU load of these hosts"
+            ),
         ),
         StallCause::Unreachable => (
             format!("there is no connection to {peers}"),
             format!("check that blockd runs on {peers}, and the data network of {own}"),
         ),
+        // No network is involved.
+        StallCause::Unresponsive if peers == own => (
+            format!("requests to {own} do not complete"),
+            format!("check the CPU load, the drives and the kernel log of {own}"),
+        ),
         StallCause::Unresponsive => (
             format!("requests to {peers} do not complete"),
-            format!("check the drives and the kernel log of {peers}, and the data network's load and MTU"),
+            format!(
+                "check the CPU load, the drives and the kernel log of {peers}, and the data network's load and MTU"
+            ),
         ),
         StallCause::TooFewReplicas => (
             format!("too few replicas are in-sync, and those on {peers} are stale or missing"),
