@@ -36,6 +36,10 @@ const RETRY_INTERVAL: Span = Span::secs(2);
 const NODE_TIMEOUT: Span = Span::secs(60);
 /// The number of bytes of a volume that one batch covers.
 const BATCH_BYTES: u64 = 16 << 30;
+/// The same for a branch that has been nearly empty so far, where the round trips take longer than the counting.
+const SPARSE_BATCH_BYTES: u64 = 256 << 30;
+/// The most chunks in one batch.
+const BATCH_CHUNKS_MAX: u64 = 1024;
 
 #[derive(Debug, Default)]
 pub(crate) struct SpaceMeasurements {
@@ -198,7 +202,7 @@ impl Measurement {
             (self.branch, self.chunk) = (self.branch + 1, 0);
             return;
         };
-        self.len = left.min(batch_chunks(row));
+        self.len = left.min(batch_chunks(row, self.chunk, counted.taken));
         self.part += 1;
         let id = MeasureId { request: self.request, started_at: self.begun, part: self.part };
         for chunk in (self.chunk..self.chunk + self.len).map(ChunkIndex) {
@@ -254,9 +258,12 @@ fn counted_views(state: &MetaState, branch: BranchId) -> Generations {
     state.retained_without_history(branch)
 }
 
-/// Returns the number of chunks in a full batch.
-fn batch_chunks(row: &Branch) -> u32 {
-    u32::try_from(BATCH_BYTES >> row.geometry.chunk_shift).expect("chunks are at least 16 MiB").max(1)
+/// Returns the number of chunks in the next full batch, after `extents` have been found in `chunks_done` chunks.
+fn batch_chunks(row: &Branch, chunks_done: u32, extents: u64) -> u32 {
+    let covered = u64::from(chunks_done) << row.geometry.chunk_shift;
+    let is_sparse = extents < covered / proto::limits::EXTENT as u64 / (SPARSE_BATCH_BYTES / BATCH_BYTES);
+    let bytes = if is_sparse { SPARSE_BATCH_BYTES } else { BATCH_BYTES };
+    u32::try_from((bytes >> row.geometry.chunk_shift).min(BATCH_CHUNKS_MAX)).expect("the maximum is small")
 }
 
 /// Chooses the replica that counts a chunk by view: an in-sync one on a drive that is up. The choice rotates
