@@ -8,6 +8,7 @@ mod attachments;
 mod busy_network;
 mod clones;
 mod corruption;
+mod creation_costs;
 mod damage;
 mod drives;
 mod failures;

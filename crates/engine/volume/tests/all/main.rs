@@ -8,6 +8,7 @@
 mod clones;
 mod comparison;
 mod copies;
+mod costs;
 mod drives;
 mod exhaustive;
 mod flatten;

@@ -144,6 +144,10 @@ pub struct Fleet {
     pub measures: Vec<(NodeId, MeasureRequest)>,
     /// The offset at which every shrink job finds data beyond the new end, if any.
     pub written: Option<u64>,
+    /// The most work that one command, or one event of the service, has taken.
+    pub longest_step: u64,
+    /// The size in bytes of the largest command.
+    pub largest_command: usize,
 }
 
 /// Returns the id of node `n`'s drive in a [`Fleet`].
@@ -282,7 +286,9 @@ impl Fleet {
         let mut events = std::collections::VecDeque::from([event]);
         while let Some(event) = events.pop_front() {
             let wall = self.wall_ms();
-            self.service.handle(self.now, wall, &self.state, event);
+            let ((), work) =
+                proto::work::Work::measure(|| self.service.handle(self.now, wall, &self.state, event));
+            self.longest_step = self.longest_step.max(work.total());
             let mut applied = false;
             while let Some(effect) = self.service.poll() {
                 match effect {
@@ -315,7 +321,9 @@ impl Fleet {
             self.log.push(command.op.clone());
         }
         let index = LogIndex(self.index);
-        let response = self.state.apply(index, command).response;
+        let (response, work) = proto::work::Work::measure(|| self.state.apply(index, command).response);
+        self.longest_step = self.longest_step.max(work.total());
+        self.largest_command = self.largest_command.max(command.encode().len());
         assert!(
             !matches!(response, Response::Admin(Err(AdminRefusal::PlacementOutdated))),
             "the leader must plan valid placements"

@@ -34,3 +34,4 @@ mod slow_drives;
 mod snapshots;
 mod space;
 mod versions;
+mod volume_costs;

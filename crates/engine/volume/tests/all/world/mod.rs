@@ -131,6 +131,8 @@ pub struct World {
     pub images: BTreeMap<Generation, BTreeMap<(u32, u32), u64>>,
     /// The logical time at which the current snapshot was requested.
     pub snapshot_requested_at: u64,
+    /// The most work that a session has done for its start or for one event.
+    pub longest_step: u64,
 }
 
 impl World {
@@ -152,6 +154,7 @@ impl World {
             partitioned: None,
             images: BTreeMap::new(),
             snapshot_requested_at: 0,
+            longest_step: 0,
         };
         for node_id in 1..=nodes {
             let mut disk = Drive::new(DriveId(u64::from(node_id) * 10));
@@ -180,7 +183,8 @@ impl World {
         let mut attached = self.metad.attach(kind);
         attached.clean = std::mem::take(&mut self.clean);
         let epoch = attached.epoch;
-        let session = Session::new(attached, CLUSTER, node, self.now);
+        let (session, work) = proto::work::Work::measure(|| Session::new(attached, CLUSTER, node, self.now));
+        self.longest_step = self.longest_step.max(work.total());
         let links = self.nodes.keys().map(|&node_id| (node_id, Link::default())).collect();
         let host = Host {
             session,
@@ -277,7 +281,8 @@ impl World {
         if host.closed.is_some() && !matches!(e, Event::Guest(_)) {
             return;
         }
-        host.session.handle(self.now, &host.leases, e);
+        let ((), work) = proto::work::Work::measure(|| host.session.handle(self.now, &host.leases, e));
+        self.longest_step = self.longest_step.max(work.total());
         // The model's links always have room.
         while host.session.next_write_targets().is_some() {
             host.session.handle(self.now, &host.leases, Event::SendWrite);

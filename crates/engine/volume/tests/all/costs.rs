@@ -1,0 +1,197 @@
+//! What creation, growth, takeover and jobs cost a session, by the size of the volume, and how it treats busy drives.
+
+use crate::world::ancestors::Ancestors;
+use crate::world::guest::{run, sent, state};
+use crate::world::metad::{Metad, configuration};
+use crate::world::newest::{read_and_wait, write_and_wait};
+use crate::world::{BRANCH, CHUNK, Rng, World};
+use proto::control::{JobAssignment, JobWork, SessionKind};
+use proto::limits::CREATION_WINDOW;
+use proto::message::{Reply, ReplyFrame, Request};
+use proto::{DriveId, Geometry, Incarnation, JobId, MemberState, NodeId};
+use volume::{CloseReason, Event};
+
+/// The chunks of 24 GiB, 1.5 TiB and 16 TiB at the default chunk size.
+const SIZES: [u32; 3] = [96, 6144, 65_536];
+/// The most work for one event.
+const STEP_MAX: u64 = 25_000;
+
+/// Returns the number of rounds that `condition` has taken.
+#[track_caller]
+fn run_until(world: &mut World, condition: impl Fn(&World) -> bool) -> u32 {
+    for round in 0..4000 {
+        if condition(world) {
+            return round;
+        }
+        world.run_round();
+    }
+    panic!("the condition never held: {:?}", world.session().status());
+}
+
+fn open(world: &mut World, node: u32, kind: SessionKind) {
+    world.attach(NodeId(node), kind);
+    run_until(world, |world| world.session().is_serving());
+}
+
+fn uncreated(chunks: u32) -> World {
+    let mut metad = Metad::new(vec![configuration(0, &[1, 2, 3], 100); chunks as usize]);
+    metad.attached.placement = Some(1);
+    World::new(1, 3, metad)
+}
+
+/// Returns a serving session of one chunk that has just been told to grow to `chunks`.
+fn growing(chunks: u32) -> World {
+    let mut world = World::new(1, 3, Metad::with_chunks(1));
+    world.start_guest(1);
+    world.metad.chunks.resize(chunks as usize, configuration(0, &[1, 2, 3], 200));
+    let geometry = Geometry { size: u64::from(chunks) * CHUNK, chunk_shift: 24 };
+    world.metad.attached.geometry = geometry;
+    world.metad.attached.placement = Some(2);
+    let index = world.metad.advance_index();
+    world.event(0, Event::Resized { index, geometry, placement: Some(2) });
+    world
+}
+
+fn pending_creations(world: &World, node: u32) -> usize {
+    let has_records =
+        |request: &&&Request| matches!(request, Request::Create { chunks, .. } if !chunks.is_empty());
+    sent(world, 0, node).iter().filter(has_records).count()
+}
+
+#[test]
+fn creation_takes_bounded_steps() {
+    for chunks in SIZES {
+        let mut world = uncreated(chunks);
+        open(&mut world, 1, SessionKind::Maintenance);
+        assert_eq!(world.drive_of(3).records.len(), chunks as usize);
+        assert_eq!(world.metad.creation_requests, chunks.div_ceil(CREATION_WINDOW));
+        println!("create {chunks}: longest step {}", world.longest_step);
+        assert!(world.longest_step < STEP_MAX);
+    }
+}
+
+#[test]
+fn growth_takes_bounded_steps() {
+    for chunks in SIZES {
+        let mut world = growing(chunks);
+        run_until(&mut world, |world| world.session().geometry().chunks() == chunks);
+        assert_eq!(world.drive_of(3).records.len(), chunks as usize);
+        println!("grow {chunks}: longest step {}", world.longest_step);
+        assert!(world.longest_step < STEP_MAX);
+    }
+}
+
+#[test]
+fn recovery_takes_bounded_steps_and_finds_a_missing_replica_in_the_last() {
+    for chunks in SIZES {
+        let mut world = World::new(1, 3, Metad::with_chunks(chunks));
+        world.drive_of(3).records.remove(&(chunks - 1, Incarnation(100)));
+        world.power_off(&[1, 2, 3]);
+        open(&mut world, 1, SessionKind::Guest);
+        assert_eq!(state(&world, chunks as usize - 1, 3), Some(MemberState::Stale));
+        println!("recover {chunks}: longest step {}", world.longest_step);
+        assert!(world.longest_step < STEP_MAX);
+    }
+}
+
+#[test]
+fn a_session_that_is_fenced_while_it_loads_never_serves() {
+    let mut world = World::new(1, 3, Metad::with_chunks(SIZES[1]));
+    world.attach(NodeId(1), SessionKind::Guest);
+    let epoch = world.metad.epoch.next().unwrap();
+    world.event(0, Event::Revoked { node: NodeId(1), epoch });
+    run_until(&mut world, |world| world.hosts[0].closed.is_some() || world.session().is_serving());
+    assert_eq!(world.hosts[0].closed, Some(CloseReason::Fenced));
+}
+
+#[test]
+fn a_new_session_continues_after_the_last_committed_window() {
+    let mut world = uncreated(3 * CREATION_WINDOW);
+    world.attach(NodeId(1), SessionKind::Maintenance);
+    run_until(&mut world, |world| world.metad.creation_requests == 2);
+    world.kill_session(0);
+    world.attach(NodeId(2), SessionKind::Maintenance);
+    run_until(&mut world, |world| world.metad.attached.placement.is_none());
+    assert_eq!(world.metad.creation_requests, 3);
+    assert_eq!(world.drive_of(3).records.len(), 3 * CREATION_WINDOW as usize);
+}
+
+#[test]
+fn a_busy_drive_is_neither_given_up_nor_asked_again() {
+    let mut world = growing(2);
+    run(&mut world, 0, &[1, 2], 10);
+    let mut frames = world.hosts[0].links[&NodeId(3)].to_replica.iter();
+    let token = frames.find(|frame| matches!(frame.request, Request::Create { .. })).unwrap().token;
+    for _ in 0..10 {
+        run(&mut world, 0, &[1, 2], 600);
+        let frame = ReplyFrame { token, branch: BRANCH, drive: DriveId(30), reply: Reply::Queued };
+        world.event(0, Event::Reply { node: NodeId(3), frame });
+    }
+    assert_eq!(pending_creations(&world, 3), 1);
+    assert_eq!(state(&world, 0, 3), Some(MemberState::InSync));
+    run_until(&mut world, |world| world.session().geometry().chunks() == 2);
+    assert!(world.metad.failed_at_creation.is_empty());
+}
+
+#[test]
+fn a_late_confirmation_does_not_count_for_the_next_window() {
+    let mut world = uncreated(2 * CREATION_WINDOW);
+    world.attach(NodeId(1), SessionKind::Maintenance);
+    world.connect(0, NodeId(3));
+    let has_reported = (0..4000).any(|_| {
+        run(&mut world, 0, &[1, 2], 1);
+        world.metad.creation_requests == 1
+    });
+    assert!(has_reported);
+    assert_eq!(world.metad.failed_at_creation, [DriveId(30)]);
+    assert_eq!(pending_creations(&world, 3), 1);
+    world.exchange(&[3]);
+    run_until(&mut world, |world| world.metad.creation_requests == 2);
+    assert!(world.metad.failed_at_creation.is_empty());
+    assert_eq!(world.drive_of(3).records.len(), 2 * CREATION_WINDOW as usize);
+}
+
+/// Returns a volume with the default chunk size.
+fn with_large_chunks(chunks: u32) -> World {
+    let mut metad = Metad::with_chunks(chunks);
+    metad.attached.geometry = Geometry { size: u64::from(chunks) << 28, chunk_shift: 28 };
+    World::new(1, 3, metad)
+}
+
+#[test]
+fn a_flatten_passes_over_an_empty_chunk_with_one_request() {
+    for chunks in [3, 6, 12] {
+        let mut world = with_large_chunks(chunks);
+        let mut ancestors = Ancestors::new(&mut Rng::seeded(1), 28, &[u64::from(chunks) << 28], &[], 3);
+        ancestors.contents[0].insert((1, 50_000), 7);
+        world.set_ancestors(ancestors);
+        world.metad.attached.job = Some(JobAssignment { job: JobId(1), work: JobWork::Flatten });
+        open(&mut world, 1, SessionKind::Guest);
+        run_until(&mut world, |world| !world.metad.is_linked());
+        let requests = world.ancestors.as_ref().unwrap().requests.len();
+        assert!(requests <= 3 * chunks as usize + 70, "{chunks} chunks: {requests} requests");
+        assert_eq!(read_and_wait(&mut world, 65_536 + 50_000, 1), [7]);
+    }
+}
+
+#[test]
+fn a_shrink_passes_over_an_empty_chunk_with_one_request() {
+    for chunks in [3, 6, 12] {
+        let mut world = with_large_chunks(chunks);
+        world.start_guest(1);
+        write_and_wait(&mut world, 50_000, 7);
+        world.kill_session(0);
+        let work = JobWork::Shrink { from: u64::from(chunks) << 28, to: 4096, discard: false };
+        world.metad.attached.job = Some(JobAssignment { job: JobId(1), work });
+        open(&mut world, 1, SessionKind::Maintenance);
+        // A local drive responds before any time has passed.
+        for _ in 0..100 {
+            world.deliver_to_replica(1, NodeId(1));
+            world.deliver_to_session(1, NodeId(1));
+        }
+        assert!(world.session().status().job.unwrap().done < 1 << 28, "the job yields to other guests");
+        let rounds = run_until(&mut world, |world| world.metad.last_written.is_some());
+        assert!(rounds <= chunks + 24, "{chunks} chunks: {rounds} rounds");
+        assert_eq!(world.metad.last_written, Some(50_001 * 4096 - 1));
+    }
+}
