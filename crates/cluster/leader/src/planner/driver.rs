@@ -3,11 +3,10 @@
 use crate::ids::ProposalKey;
 use crate::lookup::nodes_and_zones;
 use crate::planner::placement::Placer;
-use crate::planner::priority::fewest_copies_first;
+use crate::planner::priority::{chunks_in_need, layouts_in_need};
 use crate::planner::relocate::{Placers, Relocation};
 use crate::planner::{
-    BRANCHES_MAX, ChunkAssessment, DriveConditions, ITEMS_MAX, RESYNCING_MAX, pages_to_check,
-    shares_node_with_member,
+    BRANCHES_MAX, ChunkAssessment, DriveConditions, ITEMS_MAX, RESYNCING_MAX, shares_node_with_member,
 };
 use crate::service::Service;
 use meta::MetaState;
@@ -281,8 +280,8 @@ impl Service {
         let can_resync = |c: &Configuration| {
             c.in_sync().any(|m| up(&m)) && c.members.iter().filter(up).any(|m| m.state == MemberState::Stale)
         };
-        let has_work = !conditions.mass_failure
-            && chunks.is_some_and(|c| c.iter_unhealthy().any(|(_, c)| can_resync(&c)));
+        let has_work =
+            !conditions.mass_failure && state.index().layouts.examples(branch).any(|c| can_resync(&c));
         let reported = self.session_status(branch, row).map(|s| (s.resync_left, s.resync_moved));
         let (Some(chunks), Some((left, moved)), true) = (chunks, reported, has_work) else {
             self.planner.watchdog.end(branch);
@@ -340,8 +339,7 @@ impl Service {
         if row.pending_placement().is_some() || to_seal || job || ordered {
             return true;
         }
-        let Some(chunks) = state.chunks(branch) else { return false };
-        pages_to_check(state, branch, conditions).into_iter().flat_map(|p| chunks.page(p)).any(|(_, c)| {
+        layouts_in_need(state, branch, conditions).into_values().flatten().any(|(c, _)| {
             let chunk = ChunkAssessment::of(&c, row.class.copies, conditions);
             let can_resync = c.members.iter().any(|m| {
                 m.state == MemberState::Stale
@@ -408,37 +406,53 @@ impl Service {
         conditions: &DriveConditions,
         placer: &mut Placer,
     ) {
-        let Some(chunks) = state.chunks(branch) else { return };
         let copies = row.class.copies;
-        let (mut place, mut prune) = (Vec::new(), Vec::new());
+        let mut place = Vec::new();
+        let mut prune = Vec::new();
+        // A chunk counts towards the limit only for its own and later ranks, so one with fewer copies need not wait.
         let mut resyncing = 0;
-        let pages = pages_to_check(state, branch, conditions);
-        // A chunk counts towards the limit only for those that follow it, so one with fewer copies need not wait.
-        for (chunk, config) in fewest_copies_first(chunks, copies, &pages, conditions) {
-            let assessed = ChunkAssessment::of(&config, copies, conditions);
-            resyncing += usize::from(assessed.resyncing);
-            if let Some(drive) = assessed.surplus {
-                prune.push(PruneItem { chunk, from: config.number, drive });
-            } else if let Some((drive, replaces)) = assessed.reassignment.filter(|_| place.len() < ITEMS_MAX)
-            {
-                place.push(PlaceItem { chunk, from: config.number, drive, replaces });
-            } else if let Some(drive) = assessed.evictable.filter(|_| assessed.missing && !assessed.can_grow)
-            {
-                let (kept, _) = nodes_and_zones(state, &assessed.kept);
-                if placer.has_candidate(&kept, |d| config.member(d).is_none()) {
-                    prune.push(PruneItem { chunk, from: config.number, drive });
+        for (rank, layouts) in layouts_in_need(state, branch, conditions) {
+            // The layouts show how much there is to find, so that the search can stop early or need not start.
+            let mut left = Remedies::default();
+            for (config, chunks) in layouts {
+                let assessed = ChunkAssessment::of(&config, copies, conditions);
+                // A replica that waits for its drive to return causes no load, and must not hold up a rebuild.
+                let is_copying = |m: &Member| !m.in_sync() && !conditions.down.contains(&m.location.drive);
+                if assessed.resyncing && config.members.iter().any(is_copying) {
+                    resyncing += chunks;
                 }
-            } else if assessed.missing
-                && assessed.can_grow
-                && resyncing < RESYNCING_MAX
-                && place.len() < ITEMS_MAX
-            {
-                let item = place_one(state, chunk, &config, &assessed, copies, placer);
-                resyncing += usize::from(item.is_some());
-                place.extend(item);
+                if let Some(remedy) = Remedy::of(state, &config, &assessed, placer) {
+                    *left.of(remedy) += chunks;
+                }
             }
-            if prune.len() >= ITEMS_MAX {
-                break;
+            let mut chunks = chunks_in_need(state, branch, rank, conditions);
+            loop {
+                let may_place = prune.is_empty() && place.len() < ITEMS_MAX;
+                let may_grow = may_place && resyncing < RESYNCING_MAX;
+                let is_worthwhile = (left.prune > 0 && prune.len() < ITEMS_MAX)
+                    || (left.reassign > 0 && may_place)
+                    || (left.grow > 0 && may_grow);
+                if !is_worthwhile {
+                    break;
+                }
+                let Some((chunk, config)) = chunks.next() else { break };
+                let assessed = ChunkAssessment::of(&config, copies, conditions);
+                let Some(remedy) = Remedy::of(state, &config, &assessed, placer) else { continue };
+                let count = left.of(remedy);
+                *count = count.saturating_sub(1);
+                let from = config.number;
+                match remedy {
+                    Remedy::Prune(drive) => prune.push(PruneItem { chunk, from, drive }),
+                    Remedy::Reassign { drive, replaces } if may_place => {
+                        place.push(PlaceItem { chunk, from, drive, replaces });
+                    }
+                    Remedy::Grow if may_grow => {
+                        let item = place_one(state, chunk, &config, &assessed, copies, placer);
+                        resyncing += usize::from(item.is_some());
+                        place.extend(item);
+                    }
+                    Remedy::Reassign { .. } | Remedy::Grow => {}
+                }
             }
         }
         let epoch = row.epoch;
@@ -446,6 +460,61 @@ impl Service {
             self.propose_internal(ProposalKey::Branch(branch), Op::Prune { branch, epoch, items: prune });
         } else if !place.is_empty() {
             self.propose_internal(ProposalKey::Branch(branch), Op::Place { branch, epoch, items: place });
+        }
+    }
+}
+
+/// The planner's next step for one chunk.
+#[derive(Clone, Copy)]
+enum Remedy {
+    Prune(DriveId),
+    /// See [`ChunkAssessment::reassignment`].
+    Reassign {
+        drive: DriveId,
+        replaces: Option<DriveId>,
+    },
+    /// Add a replica.
+    Grow,
+}
+
+impl Remedy {
+    fn of(
+        state: &MetaState,
+        config: &Configuration,
+        assessed: &ChunkAssessment,
+        placer: &Placer,
+    ) -> Option<Remedy> {
+        if let Some(drive) = assessed.surplus {
+            return Some(Remedy::Prune(drive));
+        }
+        if let Some((drive, replaces)) = assessed.reassignment {
+            return Some(Remedy::Reassign { drive, replaces });
+        }
+        if !assessed.missing {
+            return None;
+        }
+        let (kept, _) = nodes_and_zones(state, &assessed.kept);
+        if !placer.has_candidate(&kept, |drive| config.member(drive).is_none()) {
+            return None;
+        }
+        if assessed.can_grow { Some(Remedy::Grow) } else { assessed.evictable.map(Remedy::Prune) }
+    }
+}
+
+/// Numbers of chunks, by their remedy.
+#[derive(Default)]
+struct Remedies {
+    prune: usize,
+    reassign: usize,
+    grow: usize,
+}
+
+impl Remedies {
+    fn of(&mut self, remedy: Remedy) -> &mut usize {
+        match remedy {
+            Remedy::Prune(_) => &mut self.prune,
+            Remedy::Reassign { .. } => &mut self.reassign,
+            Remedy::Grow => &mut self.grow,
         }
     }
 }

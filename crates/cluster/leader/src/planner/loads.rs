@@ -196,7 +196,11 @@ impl<'a> Loads<'a> {
         for branch in state.slowed_branches().into_iter().filter(|branch| state.fits_on_fast_drives(*branch))
         {
             let slow = state.avoided_drives(branch);
-            for (chunk, config) in state.chunks(branch).into_iter().flat_map(|chunks| chunks.iter()) {
+            let is_slowed =
+                |config: &Configuration| config.members.iter().any(|m| slow.contains(&m.location.drive));
+            for (chunk, config) in
+                state.chunks(branch).into_iter().flat_map(|chunks| chunks.matching(is_slowed))
+            {
                 if self.chosen.len() >= max {
                     return;
                 }
@@ -215,7 +219,15 @@ impl<'a> Loads<'a> {
     /// Chooses moves for count among the chunks of one branch, until there are `max` moves in all.
     pub fn choose_for_count(&mut self, branch: BranchId, max: usize) {
         let Some(chunks) = self.state.chunks(branch) else { return };
-        for (chunk, config) in (0..chunks.pages()).flat_map(|page| chunks.page(page)) {
+        // The target must still be 25% better off afterwards, or the opposite move would qualify.
+        let relieves = |share: u64, source: &Load| share / 5 > source.share_with(0) / 4;
+        let targets = self.drives.values().filter(|load| load.accepts_replicas);
+        let best_share = targets.map(|load| load.share_with(1)).max().unwrap_or(0);
+        let crowded: BTreeSet<DriveId> =
+            self.drives.values().filter(|load| relieves(best_share, load)).map(|load| load.drive).collect();
+        let is_crowded =
+            |config: &Configuration| config.members.iter().any(|m| crowded.contains(&m.location.drive));
+        for (chunk, config) in chunks.matching(is_crowded) {
             if self.chosen.len() >= max {
                 return;
             }
@@ -227,9 +239,8 @@ impl<'a> Loads<'a> {
                 let fill = source.fill_at(source.used.saturating_sub(bytes));
                 let fill_max = fill + narrowed(MARGIN, fill + MARGIN, self.full);
                 let rank = |target: &Load| {
-                    // The target must still be 25% better off afterwards, or the opposite move would qualify.
                     let share = target.share_with(1);
-                    (share / 5 > source.share_with(0) / 4 && target.fill_with(bytes) < fill_max)
+                    (relieves(share, &source) && target.fill_with(bytes) < fill_max)
                         .then_some(share)
                         .filter(|_| target.whole != source.whole)
                 };
@@ -302,14 +313,14 @@ impl<'a> Loads<'a> {
         let copies = state.branches()[&branch].class.copies;
         let destination = state.destination(state.branches()[&branch].volume);
         let placement = &destination.placement;
-        for (chunk, config) in chunks.iter() {
+        let is_remote =
+            |config: &Configuration| config.members.iter().all(|member| member.location.node != node);
+        for (chunk, config) in chunks.matching(|config| is_healthy(config, copies) && is_remote(config)) {
             if self.chosen.len() >= max {
                 break;
             }
             let locations = || config.members.iter().map(|member| member.location);
-            if !is_healthy(&config, copies)
-                || locations().any(|at| at.node == node || !self.drives.contains_key(&at.drive))
-            {
+            if locations().any(|at| !self.drives.contains_key(&at.drive)) {
                 continue;
             }
             let bytes =

@@ -128,16 +128,22 @@ impl<'a> Relocation<'a> {
         let (copies, run) = (row.class.copies, placer.run(row.geometry.chunk_bytes()));
         let mut items: Vec<PlaceItem> = Vec::new();
         let mut previous = (usize::MAX, Vec::new());
-        for (chunk, config) in chunks.iter().filter(|(_, config)| is_healthy(config, copies)) {
+        let moving_members = |config: &Configuration| {
+            let mut moving = state.misplaced_members(&self.placement, config);
+            moving.retain(|drive| self.covers(*drive));
+            moving
+        };
+        let can_move = |config: &Configuration| {
+            is_healthy(config, copies)
+                && !moving_members(config).is_empty()
+                && !config.members.iter().any(|member| state.drive_down(member.location.drive))
+        };
+        for (chunk, config) in chunks.matching(can_move) {
             if items.len() >= max {
                 break;
             }
             let all: Vec<DriveId> = config.members.iter().map(|member| member.location.drive).collect();
-            let mut moving = state.misplaced_members(&self.placement, &config);
-            moving.retain(|drive| self.covers(*drive));
-            if moving.is_empty() || all.iter().any(|drive| state.drive_down(*drive)) {
-                continue;
-            }
+            let moving = moving_members(&config);
             // Adjacent chunks that share their drives keep doing so, as in a new volume.
             let group = (chunk.0 as usize / run, all);
             if let Some(&last) = items.last().filter(|_| group == previous) {
@@ -203,7 +209,7 @@ impl Service {
             let drives = state.drives_of(branch);
             let down = drives.iter().filter(|(drive, _)| state.drive_down(*drive)).count();
             let is_waiting =
-                |(_, c): (_, Configuration)| !state.misplaced_members(&relocation.placement, &c).is_empty();
+                |c: Configuration| !state.misplaced_members(&relocation.placement, &c).is_empty();
             if down > 0 {
                 let name = state.branch_name(branch);
                 problem = Some(format!(
@@ -211,7 +217,7 @@ impl Service {
                     counted(down, "drive")
                 ));
             } else if !state.index().unhealthy.contains(&branch)
-                && state.chunks(branch)?.iter().any(is_waiting)
+                && state.index().layouts.examples(branch).any(is_waiting)
             {
                 problem = Some(format!(
                     "{} has no usable drive for the remaining replicas: start its nodes, add drives, or cancel the job",

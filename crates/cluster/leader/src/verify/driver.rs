@@ -99,7 +99,10 @@ impl Service {
             drive.uncompared.binary_search(&branch).is_ok() && stores(state, drive.drive, branch)
         };
         let marked: Vec<DriveId> = self.serving_drives(state).filter(is_marked).map(|d| d.drive).collect();
-        let Some(chunks) = state.chunks(branch).filter(|_| !marked.is_empty()) else { return false };
+        if marked.is_empty() {
+            return false;
+        }
+        let layouts = || state.index().layouts.examples(branch);
         let copies = usize::from(state.branches()[&branch].class.copies);
         let in_doubt: BTreeMap<DriveId, bool> = self
             .serving_drives(state)
@@ -113,12 +116,12 @@ impl Service {
         };
         // A drive with a stale replica is compared by the session that resyncs it.
         let can_finish = |drive: &DriveId| {
-            chunks.iter_unhealthy().all(|(_, config)| {
+            layouts().all(|config| {
                 let has_peer = config.in_sync_count() > 1 || copies == 1;
                 config.member(*drive).is_none_or(|member| member.in_sync() && has_peer)
             })
         };
-        marked.iter().any(can_finish) && chunks.iter().all(|(_, config)| can_open(&config))
+        marked.iter().any(can_finish) && layouts().all(|config| can_open(&config))
     }
 
     /// Adds the health checks for replicas that differ, and for replicas that have not been compared yet.

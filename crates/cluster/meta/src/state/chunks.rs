@@ -125,6 +125,24 @@ impl Chunks {
         (0..self.pages()).flat_map(|p| self.page(p))
     }
 
+    /// Iterates over the runs in order, each with the index of its first chunk.
+    pub fn indexed_runs(&self) -> impl Iterator<Item = (u32, ChunkRun)> + '_ {
+        self.runs().scan(0, |next: &mut u32, run| {
+            let first = *next;
+            *next += run.chunks;
+            Some((first, run))
+        })
+    }
+
+    /// Iterates over the chunks whose layout is `wanted`, in order. Other chunks cost one test for each run.
+    pub fn matching(
+        &self,
+        wanted: impl Fn(&Configuration) -> bool,
+    ) -> impl Iterator<Item = (ChunkIndex, Configuration)> {
+        let runs = self.indexed_runs().filter(move |(_, run)| wanted(&run.first));
+        runs.flat_map(|(first, run)| (0..run.chunks).map(move |i| (ChunkIndex(first + i), run.at(i))))
+    }
+
     /// Iterates over the chunks that are created but unhealthy. Other pages are not decoded.
     pub fn iter_unhealthy(&self) -> impl Iterator<Item = (ChunkIndex, Configuration)> + '_ {
         (0..self.pages())

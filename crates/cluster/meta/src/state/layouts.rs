@@ -126,6 +126,11 @@ impl Layouts {
         layouts.map(|(layout, chunks)| (&**layout, *chunks))
     }
 
+    /// Returns an [example](Layout::example) of each layout of one branch.
+    pub fn examples(&self, branch: BranchId) -> impl Iterator<Item = Configuration> {
+        self.of(branch).map(|(layout, _)| layout.example())
+    }
+
     /// Returns the instance of the layout that all branches share.
     fn shared(&self, layout: Layout) -> Arc<Layout> {
         self.by_layout.get_key_value(&layout).map_or_else(|| Arc::new(layout), |(known, _)| known.clone())

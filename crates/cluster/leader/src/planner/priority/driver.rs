@@ -1,8 +1,8 @@
 //! Assigns maintenance sessions in the order of the queue.
 
 use crate::ids::ProposalKey;
-use crate::planner::priority::{Rank, in_need, rank};
-use crate::planner::{DriveConditions, pages_to_check};
+use crate::planner::DriveConditions;
+use crate::planner::priority::{Rank, layouts_in_need};
 use crate::service::Service;
 use meta::MetaState;
 use meta::model::Branch;
@@ -20,12 +20,11 @@ impl Service {
         row: &Branch,
         conditions: &DriveConditions,
     ) {
-        let (copies, pages) = (row.class.copies, pages_to_check(state, branch, conditions));
-        let chunks =
-            state.chunks(branch).into_iter().flat_map(|all| in_need(all, copies, &pages, conditions));
         let rank = match self.planner.wanted.contains_key(&branch) {
             true => RANK_REQUESTED,
-            false => chunks.map(|(_, config)| rank(&config, conditions)).fold(copies.into(), Rank::min),
+            false => layouts_in_need(state, branch, conditions)
+                .into_keys()
+                .fold(row.class.copies.into(), Rank::min),
         };
         let queue = &mut self.planner.sessions;
         queue.remove(branch);

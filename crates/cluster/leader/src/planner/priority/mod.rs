@@ -5,10 +5,11 @@
 
 mod driver;
 
-use crate::planner::DriveConditions;
-use meta::chunks::{Chunks, is_healthy};
+use crate::planner::{DriveConditions, pages_to_check};
+use meta::MetaState;
+use meta::chunks::is_healthy;
 use proto::{BranchId, ChunkIndex, Configuration, Epoch};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 /// Work with a lower rank goes first. The rank of a chunk is its number of in-sync copies on drives that are up.
 type Rank = usize;
@@ -23,31 +24,40 @@ fn rank(config: &Configuration, conditions: &DriveConditions) -> Rank {
     }
 }
 
-/// Iterates over the chunks in `pages` that are unhealthy or have a replica on a drive that is out.
-fn in_need<'a>(
-    chunks: &'a Chunks,
-    copies: u8,
-    pages: &'a [u32],
-    conditions: &'a DriveConditions,
-) -> impl Iterator<Item = (ChunkIndex, Configuration)> + 'a {
-    pages.iter().flat_map(|&page| chunks.page(page)).filter(move |(_, config)| {
-        !is_healthy(config, copies)
-            || config.members.iter().any(|m| conditions.out.contains(&m.location.drive))
-    })
+/// Returns whether the chunk is unhealthy or has a replica on a drive that is out.
+fn is_in_need(config: &Configuration, copies: u8, conditions: &DriveConditions) -> bool {
+    !is_healthy(config, copies) || config.members.iter().any(|m| conditions.out.contains(&m.location.drive))
 }
 
-/// Like [`in_need`], by rank. There are few ranks, so decoding the pages once for each is cheaper than holding the
-/// configurations of a million chunks in memory.
-pub(super) fn fewest_copies_first<'a>(
-    chunks: &'a Chunks,
-    copies: u8,
-    pages: &'a [u32],
+/// Returns an example of each of the branch's layouts that are in need, and its number of chunks, by rank.
+pub(super) fn layouts_in_need(
+    state: &MetaState,
+    branch: BranchId,
+    conditions: &DriveConditions,
+) -> BTreeMap<Rank, Vec<(Configuration, usize)>> {
+    let mut by_rank: BTreeMap<Rank, Vec<_>> = BTreeMap::new();
+    for (layout, chunks) in state.index().layouts.of(branch) {
+        let config = layout.example();
+        if is_in_need(&config, layout.copies, conditions) {
+            by_rank.entry(rank(&config, conditions)).or_default().push((config, chunks as usize));
+        }
+    }
+    by_rank
+}
+
+/// Iterates over the chunks of one rank that are in need. Pages are decoded only as far as the caller reads.
+pub(super) fn chunks_in_need<'a>(
+    state: &'a MetaState,
+    branch: BranchId,
+    wanted: Rank,
     conditions: &'a DriveConditions,
 ) -> impl Iterator<Item = (ChunkIndex, Configuration)> + 'a {
-    let all = move || in_need(chunks, copies, pages, conditions);
-    let mut ranks = BTreeSet::new();
-    ranks.extend(all().map(|(_, config)| rank(&config, conditions)));
-    ranks.into_iter().flat_map(move |wanted| all().filter(move |(_, c)| rank(c, conditions) == wanted))
+    let copies = state.branches()[&branch].class.copies;
+    let pages = pages_to_check(state, branch, conditions).into_iter();
+    let chunks = pages.filter_map(move |page| Some(state.chunks(branch)?.page(page))).flatten();
+    chunks.filter(move |(_, config)| {
+        is_in_need(config, copies, conditions) && rank(config, conditions) == wanted
+    })
 }
 
 /// The branches that need a maintenance session and have no assignee yet.

@@ -218,7 +218,12 @@ impl MetaState {
             if placement.domain == FailureDomain::Node || zones.len() == allowed.len() {
                 return others.iter().map(|(_, replicas)| u64::from(*replicas)).sum();
             }
-            self.chunks[&branch].iter().map(|(_, c)| self.misplaced_members(placement, &c).len() as u64).sum()
+            let misplaced = |config| self.misplaced_members(placement, &config).len() as u64;
+            self.index
+                .layouts
+                .of(branch)
+                .map(|(layout, chunks)| misplaced(layout.example()) * u64::from(chunks))
+                .sum()
         };
         self.branches_of(volume).map(in_branch).sum()
     }

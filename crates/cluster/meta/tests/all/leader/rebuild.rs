@@ -2,6 +2,7 @@
 
 use crate::common::fleet::{Fleet, HEARTBEAT_INTERVAL, create_request, drive};
 use meta::Op;
+use proto::work::{Unit, Work};
 use proto::{BranchId, ChunkIndex, Configuration, NodeId, Span};
 
 fn live_copies(fleet: &Fleet, branch: BranchId, chunk: ChunkIndex) -> usize {
@@ -94,4 +95,18 @@ fn the_setting_and_the_guests_of_any_node_change_the_schedule_of_a_running_rebui
     assert_eq!(share(&mut fleet), Some(60));
     let status = fleet.status();
     assert_eq!((&*status.rebuild_pace().to_string(), status.rebuild_share_percent), ("urgent", 60));
+}
+
+#[test]
+fn waiting_for_a_node_does_not_cost_the_size_of_its_volumes() {
+    let work = [96u32, 768, 6144].map(|chunks| {
+        let (mut fleet, branch) = Fleet::with_guest(3, 16 * u64::from(chunks));
+        fleet.kill_until_down(3, 10);
+        fleet.until("all replicas dropped", 60, |fleet| {
+            fleet.state.chunks(branch).is_some_and(|all| all.unhealthy() == chunks)
+        });
+        fleet.run(Span::secs(1));
+        Work::measure(|| fleet.run(Span::secs(3))).1.of(Unit::Chunk)
+    });
+    assert!(work[2] < work[0] + 1000, "{work:?}");
 }
