@@ -3,6 +3,7 @@
 use crate::ids::ProposalKey;
 use crate::service::Service;
 use crate::watch::{ACK_DELAY, DeleteSchedule, summaries};
+use meta::chunks::is_healthy;
 use meta::state::changelog::Change;
 use meta::{MetaState, Op};
 use proto::control::WatchUpdate;
@@ -21,11 +22,12 @@ const DELETE_RETRY: Span = Span::secs(10);
 /// The maximum number of retention lists in one update.
 const LIST_BATCH: usize = 64;
 
-/// The maximum number of incomplete replicas listed in one update, unless a single list has more.
-const BEHIND_BATCH: usize = 1 << 16;
+/// A step builds no further retention list once its lists name this many incomplete replicas.
+const BEHIND_BATCH: usize = 4096;
 
-/// The maximum number of acknowledgements of retention lists in one command.
-const ACK_BATCH: usize = 2048;
+/// The next list for a drive and branch waits this long for each 1,024 incomplete replicas in the previous one. Each
+/// batch of promotions changes the list, so a resync would otherwise cost the square of the volume's size.
+const LIST_PACE: Span = Span::millis(50);
 
 /// The delay before an unacknowledged retention list is sent again.
 const LIST_RETRY: Span = Span::secs(10);
@@ -129,7 +131,8 @@ impl Service {
             watchers.into_iter().for_each(|w| self.send_drive_settings(state, w));
         }
         for (drive, branch) in &changed.lists {
-            self.watch.lists.set(*drive, *branch, Time::ZERO);
+            let earliest = self.watch.lists.earliest.get(&(*drive, *branch)).copied();
+            self.watch.lists.set(*drive, *branch, earliest.unwrap_or(Time::ZERO));
         }
     }
 
@@ -182,8 +185,10 @@ impl Service {
     /// until it opens its stream.
     fn send_retention_lists(&mut self, state: &MetaState) {
         let mut lists: BTreeMap<DriveId, Vec<RetentionList>> = BTreeMap::new();
+        let mut named = 0;
         while let Some((due, drive, branch)) = self.watch.lists.queue.first().copied() {
-            if due > self.now {
+            // The lists that are left stay due, and follow in the next step.
+            if due > self.now || named >= BEHIND_BATCH {
                 break;
             }
             let node = state.drives().get(&drive).map(|d| d.node);
@@ -199,14 +204,17 @@ impl Service {
                 continue;
             }
             self.watch.lists.set(drive, branch, if watched { self.now + LIST_RETRY } else { Time::NEVER });
-            if watched {
-                lists.entry(drive).or_default().extend(state.retention_list(branch, drive));
+            if watched && let Some(list) = state.retention_list(branch, drive) {
+                let pause = Span(LIST_PACE.0 * (list.incomplete.len() / 1024) as u64);
+                self.watch.lists.earliest.insert((drive, branch), self.now + pause);
+                named += list.incomplete.len();
+                lists.entry(drive).or_default().push(list);
             }
         }
         for (drive, lists) in lists {
             let node = state.drives()[&drive].node;
-            for lists in batches(lists) {
-                self.notify(node, WatchUpdate::Retention { drive, lists });
+            for batch in lists.chunks(LIST_BATCH) {
+                self.notify(node, WatchUpdate::Retention { drive, lists: batch.to_vec() });
             }
         }
     }
@@ -251,10 +259,7 @@ impl Service {
         self.notify(node, WatchUpdate::Assigned(state.assigned_to(node)));
         self.send_drive_settings(state, node);
         for branch in state.sessions_on(node) {
-            let chunks: Vec<ChunkIndex> = state
-                .chunks(branch)
-                .map(|c| c.iter_unhealthy().map(|(i, _)| i).collect())
-                .unwrap_or_default();
+            let chunks = degraded_chunks(state, branch);
             self.send_chunks(state, branch, &chunks);
             if state.branches()[&branch].generation > Generation::FIRST {
                 self.send_views(state, branch);
@@ -313,6 +318,17 @@ impl Service {
     }
 }
 
+/// Returns the chunks that are created but unhealthy, without decoding each of them.
+fn degraded_chunks(state: &MetaState, branch: BranchId) -> Vec<ChunkIndex> {
+    let Some(chunks) = state.chunks(branch).filter(|chunks| chunks.unhealthy() > 0) else {
+        return Vec::new();
+    };
+    let copies = state.branches()[&branch].class.copies;
+    let degraded =
+        chunks.indexed_runs().filter(|(_, run)| run.first.number.0 > 0 && !is_healthy(&run.first, copies));
+    degraded.flat_map(|(first, run)| first..first + run.chunks).map(ChunkIndex).collect()
+}
+
 /// Merges the changes after index `seen`. Returns `None` if the change log no longer has all of them.
 fn gather(state: &MetaState, seen: LogIndex) -> Option<ChangeSet> {
     let mut set = ChangeSet::default();
@@ -334,21 +350,4 @@ fn gather(state: &MetaState, seen: LogIndex) -> Option<ChangeSet> {
         }
     }
     Some(set)
-}
-
-/// Splits retention lists into batches that fit in one update.
-fn batches(lists: Vec<RetentionList>) -> Vec<Vec<RetentionList>> {
-    let mut all: Vec<Vec<RetentionList>> = Vec::new();
-    let mut named = 0;
-    for list in lists {
-        let full =
-            all.last().is_none_or(|b| b.len() == LIST_BATCH || named + list.incomplete.len() > BEHIND_BATCH);
-        if full {
-            all.push(Vec::new());
-            named = 0;
-        }
-        named += list.incomplete.len();
-        all.last_mut().expect("pushed above").push(list);
-    }
-    all
 }

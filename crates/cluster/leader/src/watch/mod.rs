@@ -48,6 +48,8 @@ pub(crate) struct Watch {
 struct ListSchedule {
     due: BTreeMap<(DriveId, BranchId), Time>,
     queue: BTreeSet<(Time, DriveId, BranchId)>,
+    /// The earliest time to which a change can advance each list.
+    earliest: BTreeMap<(DriveId, BranchId), Time>,
 }
 impl ListSchedule {
     fn set(&mut self, drive: DriveId, branch: BranchId, due: Time) {
@@ -57,6 +59,7 @@ impl ListSchedule {
         self.queue.insert((due, drive, branch));
     }
     fn forget(&mut self, drive: DriveId, branch: BranchId) {
+        self.earliest.remove(&(drive, branch));
         if let Some(old) = self.due.remove(&(drive, branch)) {
             self.queue.remove(&(old, drive, branch));
         }

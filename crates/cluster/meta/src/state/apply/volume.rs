@@ -338,6 +338,7 @@ impl MetaState {
         }
         let mut page: Vec<(ChunkIndex, Configuration)> = Vec::new();
         let mut moved: BTreeSet<DriveId> = BTreeSet::new();
+        let mut vacated: BTreeSet<DriveId> = BTreeSet::new();
         let (copies, mut replaced) = (self.chunks[&branch].copies(), LayoutRuns::default());
         for (chunk, new) in changes {
             if page.first().is_none_or(|(first, _)| page_of(*first) != page_of(*chunk)) {
@@ -358,9 +359,13 @@ impl MetaState {
             for m in &old.members {
                 if !new.members.iter().any(|n| n.location == m.location) {
                     self.discard(branch, *chunk, m.location);
-                    self.record_change(Change::Garbage(m.location.drive));
+                    vacated.insert(m.location.drive);
                 }
             }
+        }
+        // An entry for each replica would overflow the change log, and every node would be sent the full state.
+        for drive in vacated {
+            self.record_change(Change::Garbage(drive));
         }
         self.index.layouts.remove(branch, replaced);
         self.index.layouts.add(branch, LayoutRuns::of(changes.values(), copies));
