@@ -217,8 +217,9 @@ impl FailureDetector {
                 // The replica first waits for the previous session's lease to expire.
                 Purpose::Fence => Span(LEASE_EXPIRY_WAIT.0 + RESPONSE_TIMEOUT.0),
                 Purpose::Verify(..) | Purpose::BeginResync(_) | Purpose::CreateTarget(_) => LONG_TIMEOUT,
-                Purpose::Survey(_) | Purpose::CreateTargets => LONG_TIMEOUT,
-                Purpose::Create => LONG_TIMEOUT,
+                Purpose::Create | Purpose::Survey(_) => LONG_TIMEOUT,
+                // New records yield to guests. A drive that hangs is failed by its own node.
+                Purpose::CreateTargets => continue,
                 Purpose::Compare(..) => FINGERPRINT_TIMEOUT,
                 Purpose::Copy(_) | Purpose::Ping => continue,
                 Purpose::Fetch(..) if gone.contains(&call.drive) => Span(0),
