@@ -29,6 +29,7 @@ impl Store {
         let disk = self.cx.disk();
         check_pages(self);
         check_extents(disk);
+        disk.table.check_indexes(disk.records.replicas().map(|(index, replica)| (index, &replica.index)));
         check_markers(disk);
         check_retention(disk);
         check_queued_drops(&self.cx);
@@ -112,9 +113,10 @@ fn check_markers(Disk { records, table, .. }: &Disk) {
     let mut linked = 0;
     for (index, replica) in records.replicas() {
         let in_transition = replica.pending_marker_changes > 0 || !records.is_live(index);
+        let mut in_table = 0;
         for (extent, newest) in replica.index.range(0, u32::MAX) {
             for (_, entry) in table.walk(newest).filter(|(layer, _)| layer.is_marker()) {
-                linked += 1;
+                in_table += 1;
                 assert!(
                     in_transition || replica.has_marker(entry.generation, extent),
                     "a marker of extent {extent} was never admitted"
@@ -123,8 +125,7 @@ fn check_markers(Disk { records, table, .. }: &Disk) {
         }
         let admitted: u32 =
             replica.markers.values().flat_map(|window| window.bits).map(u64::count_ones).sum();
-        let own = table.markers().filter(|(marker, _)| table.get(*marker).replica == index);
-        let in_table: u32 = own.map(|(_, chains)| chains).sum();
+        linked += in_table;
         assert!(in_transition || admitted == in_table, "an admitted marker is missing from the table");
     }
     let counted: u32 = table.markers().map(|(_, chains)| chains).sum();

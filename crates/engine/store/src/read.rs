@@ -10,9 +10,8 @@ use crate::context::{Context, Job};
 use crate::event::{Failure, IoOp, IoResult};
 use crate::format::checksums::mix;
 use crate::format::layout::Page;
-use crate::format::states::Presence;
+use crate::format::states::{Presence, mask_of};
 use crate::ids::{LayerId, ReplicaIndex};
-use crate::table::TableEntry;
 use crate::table::rows::page_of;
 use proto::Map;
 
@@ -64,28 +63,45 @@ impl ResolvedBlock {
 impl Disk {
     /// Resolves a block of a replica in a view. `block` is relative to the chunk.
     pub(crate) fn lookup(&self, replica: ReplicaIndex, block: u32, view: View) -> ResolvedBlock {
-        let chain = self.table.walk(self.newest(replica, block / BLOCKS_PER_EXTENT));
-        let mut newer_version = None;
-        for (layer, entry) in chain.filter(|(_, entry)| entry.generation <= newest_generation(view)) {
-            if let Some(mut found) = self.resolve(layer, &entry, block % BLOCKS_PER_EXTENT) {
-                // A marker shares its stored version with its whole window. Prefer the version of the layer
-                // above it, which is newer than the marker's real one.
-                if layer.is_marker() {
-                    found.version = newer_version.unwrap_or(found.version);
-                }
-                return found;
+        self.lookup_range(replica, BlockRange::new(block, 1), view).next().expect("the range has one block")
+    }
+
+    /// Like [`Disk::lookup`], for consecutive blocks. It searches each chain only once.
+    fn lookup_range(
+        &self,
+        replica: ReplicaIndex,
+        range: BlockRange,
+        view: View,
+    ) -> impl Iterator<Item = ResolvedBlock> {
+        let index = &self.records.replica(replica).index;
+        let view = newest_generation(view);
+        let mut providers = [LayerId::NONE; 16];
+        (range.first..range.end()).map(move |position| {
+            let extent = position / BLOCKS_PER_EXTENT;
+            let block = position % BLOCKS_PER_EXTENT;
+            if position == range.first || block == 0 {
+                providers = self.table.providers(index, extent, view, mask_of(extent, range));
             }
-            newer_version = Some(entry.version);
-        }
-        ResolvedBlock::ABSENT
+            let layer = providers[block as usize];
+            if layer.is_none() {
+                return ResolvedBlock::ABSENT;
+            }
+            let mut found = self.lookup_in(layer, block).expect("the provider has the block");
+            // A marker shares its stored version with its whole window. Prefer the version of the layer
+            // above it, which is newer than the marker's real one.
+            if layer.is_marker()
+                && let Some((_, newer)) = self.table.walk(self.table.newer(index, extent, layer)).next()
+                && newer.generation <= view
+            {
+                found.version = newer.version;
+            }
+            found
+        })
     }
 
     /// Resolves a block (0 to 15) within one layer. Returns `None` if it is absent there.
     pub(crate) fn lookup_in(&self, layer: LayerId, block: u32) -> Option<ResolvedBlock> {
-        self.resolve(layer, &self.table.get(layer), block)
-    }
-
-    fn resolve(&self, layer: LayerId, entry: &TableEntry, block: u32) -> Option<ResolvedBlock> {
+        let entry = &self.table.get(layer);
         let (state, checksum, page) = match entry.states.get(block) {
             Presence::Absent => return None,
             Presence::Zero => (BlockState::Zero, None, None),
@@ -340,7 +356,7 @@ impl ReadJob {
         if matches!(purpose, Purpose::Read { .. }) && range.count as usize * BLOCK > FRAME_PAYLOAD_MAX {
             return Err(Refusal::Invalid);
         }
-        let blocks = (range.first..range.end()).map(|block| disk.lookup(replica, block, view)).collect();
+        let blocks = disk.lookup_range(replica, range, view).collect();
         Ok(ReadJob::new(purpose, range.first, blocks))
     }
 

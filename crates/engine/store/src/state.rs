@@ -11,14 +11,14 @@ use crate::format::entry::ExtentKey;
 use crate::format::layout::{Layout, Pages};
 use crate::format::log::LooseBlock;
 use crate::format::slot::ReplicaRecord;
-use crate::format::states::{Presence, blocks_in};
+use crate::format::states::{Presence, States, blocks_in};
 use crate::format::superblock::Superblock;
 use crate::ids::{LayerId, ReplicaIndex, Round};
 use crate::journal::{Journal, JournalPoint};
 use crate::replica::records::Records;
 use crate::space::free::FreeSpace;
 use crate::table::rows::Rows;
-use crate::table::{Allocation, Table, TableEntry};
+use crate::table::{Allocation, Level, Table, TableEntry};
 use proto::bugs::Bug;
 use proto::limits::BLOCK;
 use proto::message::Scope;
@@ -155,9 +155,24 @@ impl Disk {
         self.records.replica(replica).index.get(extent)
     }
 
+    /// Iterates over the entries of a logical extent that are not above `generation`, from newer to older ones.
+    pub fn walk_from(
+        &self,
+        replica: ReplicaIndex,
+        extent: u32,
+        generation: Generation,
+    ) -> impl Iterator<Item = (LayerId, TableEntry)> {
+        self.table.walk_from(&self.records.replica(replica).index, extent, generation)
+    }
+
+    /// Returns what one generation has in a logical extent.
+    pub fn level(&self, replica: ReplicaIndex, extent: u32, generation: Generation) -> Level {
+        self.table.level(&self.records.replica(replica).index, extent, generation)
+    }
+
     /// Returns true if an older generation has a layer or zero marker for this logical extent.
     pub fn has_older(&self, replica: ReplicaIndex, extent: u32, generation: Generation) -> bool {
-        self.table.walk(self.newest(replica, extent)).any(|(_, entry)| entry.generation < generation)
+        self.level(replica, extent, generation).older.is_some()
     }
 
     /// Inserts a layer into its chain, which must not have one of the same generation.
@@ -176,9 +191,7 @@ impl Disk {
     /// that was directly above it.
     pub fn unlink(&mut self, extent: u32, layer: LayerId) -> Option<LayerId> {
         let index = &mut self.records.replica_mut(self.table.get(layer).replica).index;
-        let newer = self.table.newer(index, extent, layer);
-        self.table.unlink(index, extent, layer);
-        newer
+        self.table.unlink(index, extent, layer)
     }
 
     /// Returns the layer of exactly this generation, and reserves a sparse one if there is none.
@@ -216,7 +229,9 @@ impl Disk {
 
     /// Sets the version of a layer, and turns a reservation into an allocation.
     pub fn set_version(&mut self, layer: LayerId, version: Version) {
-        let replica = self.records.replica_mut(self.table.get(layer).replica);
+        let TableEntry { replica, extent, generation, .. } = self.table.get(layer);
+        let replica = self.records.replica_mut(replica);
+        replica.index.note_version(extent.into(), generation, version);
         replica.newest = replica.newest.max(version);
         self.table.update(layer, |entry| {
             entry.version = version;
@@ -241,9 +256,16 @@ impl Disk {
     pub fn put_data(&mut self, layer: LayerId, new: LooseBlock) {
         self.bad_blocks.remove(&(layer, new.block));
         self.set_loose(layer, new.block, Some(new));
-        if self.table.get(layer).states.get(new.block) != Presence::Data {
-            self.table.update(layer, |entry| entry.states.set(new.block, Presence::Data));
+        let mut states = self.table.get(layer).states;
+        if states.get(new.block) != Presence::Data {
+            states.set(new.block, Presence::Data);
+            self.set_states(layer, states);
         }
+    }
+
+    pub fn set_states(&mut self, layer: LayerId, states: States) {
+        let index = &mut self.records.replica_mut(self.table.get(layer).replica).index;
+        self.table.set_states(index, layer, states);
     }
 
     /// Makes the blocks of `mask` zero or absent.
@@ -255,7 +277,9 @@ impl Disk {
                 self.set_loose(layer, block, None);
             }
         }
-        self.table.update(layer, |entry| blocks_in(mask).for_each(|block| entry.states.set(block, presence)));
+        let mut states = entry.states;
+        blocks_in(mask).for_each(|block| states.set(block, presence));
+        self.set_states(layer, states);
     }
 
     /// Removes a layer from its chain and frees its pages. Returns the entry that was directly above it.

@@ -96,7 +96,7 @@ pub struct Usage {
     pub map_bytes: u64,
     /// The size of the map in bytes at which writes wait for the cleaner.
     pub map_limit: u64,
-    /// The memory of the layers with a home, in bytes.
+    /// The memory of the layers with a home and of the indexes, in bytes.
     pub table_bytes: u64,
     /// Bytes that the cleaner has copied since the mount.
     pub cleaned_bytes: u64,

@@ -6,8 +6,7 @@
 
 use crate::background::bad_blocks::BadBlockReporter;
 use crate::context::{Context, Phase};
-use crate::format::states::blocks_in;
-use crate::ids::{LayerId, ReplicaIndex};
+use crate::ids::ReplicaIndex;
 use crate::read::{Purpose, ReadJob, Reader, ResolvedBlock};
 use crate::state::Disk;
 use proto::control::damage::{BadRun, DamageQuery, DamageReport};
@@ -75,7 +74,7 @@ impl DamageSurvey {
             let layer = in_layer[0].0;
             let Some(owner) = disk.live_owner(layer) else { continue };
             let entry = disk.table.get(layer);
-            let until = overwrites(disk, entry.replica, entry.extent.into(), layer);
+            let until = overwrites(disk, entry.replica, entry.extent.into(), entry.generation);
             reports.entry(owner.branch).or_default().runs.extend(in_layer.iter().map(|&(_, block)| BadRun {
                 chunk: owner.chunk,
                 blocks: BlockRange::new(entry.chunk_block(block), 1),
@@ -120,20 +119,15 @@ fn read_job(disk: &Disk, branch: BranchId, run: &BadRun) -> Option<ReadJob> {
 }
 
 /// Returns for each block of an extent the oldest generation above `base` that has written it, or [`BadRun::CURRENT`].
-/// [`LayerId::NONE`] stands for the parent.
+/// Generation 0 stands for the parent.
 fn overwrites(
     disk: &Disk,
     replica: ReplicaIndex,
     extent: u32,
-    base: LayerId,
+    base: Generation,
 ) -> [Generation; BLOCKS_PER_EXTENT as usize] {
-    let mut oldest = [BadRun::CURRENT; BLOCKS_PER_EXTENT as usize];
-    for (_, entry) in disk.table.walk(disk.newest(replica, extent)).take_while(|(layer, _)| *layer != base) {
-        for block in blocks_in(entry.states.present_mask()) {
-            oldest[block as usize] = entry.generation;
-        }
-    }
-    oldest
+    let oldest = disk.table.overwriters(&disk.records.replica(replica).index, extent, base);
+    oldest.map(|layer| if layer.is_none() { BadRun::CURRENT } else { disk.table.get(layer).generation })
 }
 
 /// Returns the views in which the branch reads these lost blocks of its parent.
@@ -143,7 +137,7 @@ fn inherited_runs(disk: &Disk, branch: BranchId, lost: &[BadRun]) -> Vec<BadRun>
         let Some(replica) = replica_of(disk, branch, run) else { continue };
         for extent in run.blocks.first / BLOCKS_PER_EXTENT..run.blocks.end().div_ceil(BLOCKS_PER_EXTENT) {
             for (block, until) in
-                (extent * BLOCKS_PER_EXTENT..).zip(overwrites(disk, replica, extent, LayerId::NONE))
+                (extent * BLOCKS_PER_EXTENT..).zip(overwrites(disk, replica, extent, Generation(0)))
             {
                 let next = BadRun { blocks: BlockRange::new(block, 1), until, ..*run };
                 // No view precedes the first generation.

@@ -442,8 +442,10 @@ fn fence_report(disk: &Disk, branch: BranchId, fence: u32) -> Option<FenceReport
         if replica.newest <= watermarks.durable {
             continue;
         }
-        for (extent, newest) in replica.index.range(0, u32::MAX) {
-            for (_, TableEntry { generation, version, .. }) in disk.table.walk(newest) {
+        let oldest = replica.index.first_generation_after(watermarks.durable);
+        for (extent, newest) in replica.index.changed_after(watermarks.durable) {
+            let recent = disk.table.walk(newest).take_while(|(_, entry)| entry.generation >= oldest);
+            for (_, TableEntry { generation, version, .. }) in recent {
                 match runs.last_mut() {
                     _ if version <= watermarks.durable => {}
                     Some(run)

@@ -14,6 +14,7 @@ use crate::ids::{BranchIndex, ReplicaIndex, SlotIndex};
 use crate::table::ExtentIndex;
 use proto::control::StoredReplica;
 use proto::limits::BLOCKS_PER_EXTENT;
+use proto::work::Unit;
 use proto::{
     BranchId, ChunkIndex, CommitIndex, Configuration, Epoch, Generation, Generations, Incarnation, Map, Time,
     Version,
@@ -127,8 +128,11 @@ impl Replica {
     }
     /// Returns the generations strictly between `after` and `before` in which the extent has a zero marker.
     pub fn markers_between(&self, after: Generation, before: Generation, extent: u32) -> Vec<Generation> {
-        let all =
-            self.markers.keys().map(|k| k.0).filter(|generation| *generation > after && *generation < before);
+        let all = self
+            .markers
+            .range((after, u32::MAX)..)
+            .map(|(key, _)| key.0)
+            .take_while(|generation| *generation < before);
         let mut found: Vec<Generation> =
             all.filter(|generation| self.has_marker(*generation, extent)).collect();
         found.dedup();
@@ -248,9 +252,11 @@ impl Records {
         self.by_chunk.get(&(branch, chunk)).copied()
     }
     pub fn replica(&self, index: ReplicaIndex) -> &Replica {
+        Unit::Chunk.count(1);
         &self.replicas[index.index()]
     }
     pub fn replica_mut(&mut self, index: ReplicaIndex) -> &mut Replica {
+        Unit::Chunk.count(1);
         &mut self.replicas[index.index()]
     }
     pub fn branch_of(&self, replica: ReplicaIndex) -> &Branch {
@@ -262,10 +268,12 @@ impl Records {
 
     /// Returns the replica with this index, which may be in the middle of its deletion.
     pub fn try_replica(&self, index: ReplicaIndex) -> Option<&Replica> {
+        Unit::Chunk.count(1);
         self.replicas.get(index.index())
     }
 
     pub fn try_replica_mut(&mut self, index: ReplicaIndex) -> Option<&mut Replica> {
+        Unit::Chunk.count(1);
         self.replicas.get_mut(index.index())
     }
 
@@ -282,7 +290,10 @@ impl Records {
 
     /// Returns all replicas, including those in the middle of their deletion.
     pub fn replicas(&self) -> impl Iterator<Item = (ReplicaIndex, &Replica)> {
-        self.replicas.iter().map(|(key, replica)| (ReplicaIndex::new(key), replica))
+        self.replicas
+            .iter()
+            .inspect(|_| Unit::Chunk.count(1))
+            .map(|(key, replica)| (ReplicaIndex::new(key), replica))
     }
 
     /// Returns a bound above all replica indexes.
@@ -408,13 +419,14 @@ impl Records {
         slot
     }
     fn insert_replica(&mut self, record: ReplicaRecord, slot: SlotIndex) {
+        Unit::Chunk.count(1);
         let branch = self.by_branch[&record.branch];
         let key = (record.branch, record.chunk);
         let replica = Replica {
             branch,
             record,
             slot,
-            index: ExtentIndex::default(),
+            index: ExtentIndex::new(branch),
             newest: Version::ZERO,
             attempt: None,
             gc_schedule: GcSchedule::default(),

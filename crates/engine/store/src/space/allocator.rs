@@ -122,8 +122,7 @@ fn overwritten_generation(
     let branch = disk.records.branch_of(replica);
     let list = branch.record.retention;
     let older = disk
-        .table
-        .walk(disk.newest(replica, extent))
+        .walk_from(replica, extent, generation)
         .find(|(_, entry)| entry.generation < generation)
         .map(|(layer, _)| layer);
     // A list that predates `generation` may also lack a snapshot before it.

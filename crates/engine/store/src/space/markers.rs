@@ -73,7 +73,7 @@ impl Disk {
     /// hide nothing, and storing them would add a marker for each snapshot of a regularly trimmed volume.
     fn rests_on_marker(&self, replica: ReplicaIndex, extent: u32, generation: Generation) -> bool {
         let first_unsealed = self.records.branch_of(replica).record.retention.first_unsealed;
-        let below = self.table.walk(self.newest(replica, extent)).find(|(_, e)| e.generation < generation);
+        let below = self.walk_from(replica, extent, generation).find(|(_, e)| e.generation < generation);
         below.is_some_and(|(layer, entry)| {
             layer.is_marker()
                 && entry.generation < first_unsealed

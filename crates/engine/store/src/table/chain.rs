@@ -3,11 +3,62 @@
 //! A replica's [`ExtentIndex`] points at the start of each chain. Zero markers (see [`crate::space::markers`]) appear in
 //! the chains as layers of sixteen zero blocks. Chains that end in equal markers share one entry, so a discarded range
 //! of a clone takes four bytes per extent. A shared marker is the oldest entry of each of its chains, and never changes.
+//!
+//! A short chain is searched by walking it. A long one also has a [`Directory`], so that no search costs its length.
 
-use super::{Allocation, Table, TableEntry};
-use crate::format::states::States;
-use crate::ids::{LayerId, ReplicaIndex};
+use super::directory::{Directory, Listed};
+use super::{Allocation, ExtentIndex, LevelSet, Table, TableEntry};
+use crate::format::states::{States, blocks_in};
+use crate::ids::{BranchIndex, LayerId, ReplicaIndex};
+use proto::work::Unit;
 use proto::{Generation, Version};
+use std::collections::BTreeSet;
+
+/// A longer chain has a directory. It keeps the directory until it has shrunk to half of this length.
+const SHORT_CHAIN: usize = 16;
+
+/// One entry of a chain for each block of an extent, or [`LayerId::NONE`].
+pub type Providers = [LayerId; 16];
+
+/// A position in a chain. A generation's layer lies above its zero marker.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) struct Rank {
+    generation: Generation,
+    is_layer: bool,
+}
+
+impl Rank {
+    pub fn of(layer: LayerId, generation: Generation) -> Rank {
+        Rank { generation, is_layer: !layer.is_marker() }
+    }
+
+    fn layer(generation: Generation) -> Rank {
+        Rank { generation, is_layer: true }
+    }
+
+    fn marker(generation: Generation) -> Rank {
+        Rank { generation, is_layer: false }
+    }
+}
+
+/// The entries of one generation in a chain, and their neighbors. Each may be [`LayerId::NONE`].
+#[derive(Clone, Copy, Debug)]
+pub struct Level {
+    pub generation: Generation,
+    pub layer: LayerId,
+    pub marker: LayerId,
+    /// The nearest entry of a newer generation.
+    pub newer: LayerId,
+    /// The nearest entry of an older generation.
+    pub older: LayerId,
+}
+
+/// A replica that has entries in a generation of its branch.
+pub type Holder = (BranchIndex, Generation, ReplicaIndex);
+
+fn listed((layer, entry): (LayerId, TableEntry)) -> Listed {
+    Listed { layer, generation: entry.generation, blocks: entry.states.present_mask() }
+}
 
 /// The contents of a zero marker.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -34,43 +85,6 @@ pub(super) fn marker_key(marker: LayerId) -> usize {
 
 fn marker_with_key(key: usize) -> LayerId {
     LayerId::new(LayerId::FIRST_MARKER.index() + key)
-}
-
-/// Maps the logical extents of one replica to the newest entries of their chains. It has two levels, so that
-/// a sparse chunk needs little memory.
-#[derive(Default)]
-pub struct ExtentIndex {
-    leaves: Vec<Option<Box<[LayerId; LEAF]>>>,
-}
-const LEAF: usize = 64;
-
-impl ExtentIndex {
-    /// Returns the newest entry of the extent's chain, or [`LayerId::NONE`].
-    pub fn get(&self, extent: u32) -> LayerId {
-        let at = extent as usize;
-        match self.leaves.get(at / LEAF) {
-            Some(Some(leaf)) => leaf[at % LEAF],
-            _ => LayerId::NONE,
-        }
-    }
-    pub fn set(&mut self, extent: u32, layer: LayerId) {
-        let at = extent as usize;
-        if at / LEAF >= self.leaves.len() {
-            self.leaves.resize_with(at / LEAF + 1, || None);
-        }
-        self.leaves[at / LEAF].get_or_insert_with(|| Box::new([LayerId::NONE; LEAF]))[at % LEAF] = layer;
-    }
-    /// Returns each logical extent in `from..to` that has a chain, with the chain's newest entry, in
-    /// ascending order.
-    pub fn range(&self, from: u32, to: u32) -> impl Iterator<Item = (u32, LayerId)> + '_ {
-        let leaves = (from / 64..to.div_ceil(64)).zip(self.leaves.iter().skip(from as usize / LEAF));
-        leaves
-            .filter_map(|(number, leaf)| Some((number * 64, leaf.as_ref()?)))
-            .flat_map(move |(first, leaf)| {
-                (first.max(from)..to.min(first + 64)).map(|extent| (extent, leaf[extent as usize % LEAF]))
-            })
-            .filter(|(_, layer)| layer.is_some())
-    }
 }
 
 impl Table {
@@ -100,41 +114,155 @@ impl Table {
         })
     }
 
-    /// Returns the layer of exactly this generation. Zero markers are ignored.
-    pub fn find(&self, index: &ExtentIndex, extent: u32, generation: Generation) -> Option<LayerId> {
-        self.first_in_generation(index, extent, generation).filter(|layer| !layer.is_marker())
-    }
-    /// Returns the zero marker of exactly this generation.
-    pub fn find_marker(&self, index: &ExtentIndex, extent: u32, generation: Generation) -> Option<LayerId> {
-        let layer = self.first_in_generation(index, extent, generation)?;
-        let at = if layer.is_marker() { layer } else { self.get(layer).older };
-        (at.is_marker() && self.get(at).generation == generation).then_some(at)
-    }
-    fn first_in_generation(
+    /// Like [`Table::walk`], from the newest entry of an extent that is not above `generation`.
+    pub fn walk_from(
         &self,
         index: &ExtentIndex,
         extent: u32,
         generation: Generation,
-    ) -> Option<LayerId> {
-        let (layer, entry) =
-            self.walk(index.get(extent)).find(|(_, entry)| entry.generation <= generation)?;
-        (entry.generation == generation).then_some(layer)
+    ) -> impl Iterator<Item = (LayerId, TableEntry)> {
+        self.walk(self.around(index, extent, Rank::layer(generation)).1)
+    }
+
+    /// Returns the oldest entry above `rank`, and the newest one at or below it. Either may be [`LayerId::NONE`].
+    fn around(&self, index: &ExtentIndex, extent: u32, rank: Rank) -> (LayerId, LayerId) {
+        let mut newer = LayerId::NONE;
+        for (layer, entry) in self.walk(index.get(extent)) {
+            if Rank::of(layer, entry.generation) <= rank {
+                return (newer, layer);
+            }
+            // A guest's write ends at the first entry, and so never has to look for a directory.
+            if newer.is_none()
+                && let Some(directory) = index.directories.get(&extent)
+            {
+                return directory.around(rank);
+            }
+            newer = layer;
+        }
+        (newer, LayerId::NONE)
+    }
+
+    fn has_rank(&self, layer: LayerId, rank: Rank) -> bool {
+        layer.is_some() && Rank::of(layer, self.get(layer).generation) == rank
+    }
+
+    /// Returns the layer of exactly this generation. Zero markers are ignored.
+    pub fn find(&self, index: &ExtentIndex, extent: u32, generation: Generation) -> Option<LayerId> {
+        self.find_rank(index, extent, Rank::layer(generation))
+    }
+
+    /// Returns the zero marker of exactly this generation.
+    pub fn find_marker(&self, index: &ExtentIndex, extent: u32, generation: Generation) -> Option<LayerId> {
+        self.find_rank(index, extent, Rank::marker(generation))
+    }
+
+    fn find_rank(&self, index: &ExtentIndex, extent: u32, rank: Rank) -> Option<LayerId> {
+        Some(self.around(index, extent, rank).1).filter(|layer| self.has_rank(*layer, rank))
+    }
+
+    /// Returns what one generation has in a logical extent, which may be nothing.
+    pub fn level(&self, index: &ExtentIndex, extent: u32, generation: Generation) -> Level {
+        let (newer, first) = self.around(index, extent, Rank::layer(generation));
+        let mut level =
+            Level { generation, layer: LayerId::NONE, marker: LayerId::NONE, newer, older: first };
+        for (layer, entry) in self.walk(first).take_while(|(_, entry)| entry.generation == generation) {
+            if layer.is_marker() {
+                level.marker = layer;
+            } else {
+                level.layer = layer;
+            }
+            level.older = entry.older;
+        }
+        level
+    }
+
+    /// Returns the entry from which the view at `view` reads each block of `wanted`. The other elements are unspecified.
+    pub fn providers(
+        &self,
+        index: &ExtentIndex,
+        extent: u32,
+        view: Generation,
+        mut wanted: u16,
+    ) -> Providers {
+        if let Some(directory) = index.directories.get(&extent) {
+            return directory.providers(Rank::layer(view), wanted);
+        }
+        let mut found = [LayerId::NONE; 16];
+        for (layer, entry) in self.walk(index.get(extent)).filter(|(_, entry)| entry.generation <= view) {
+            let provided = entry.states.present_mask() & wanted;
+            blocks_in(provided).for_each(|block| found[block as usize] = layer);
+            wanted &= !provided;
+            if wanted == 0 {
+                break;
+            }
+        }
+        found
+    }
+
+    /// Returns for each block the oldest entry above `generation` that has it.
+    pub fn overwriters(&self, index: &ExtentIndex, extent: u32, generation: Generation) -> Providers {
+        if let Some(directory) = index.directories.get(&extent) {
+            return directory.overwriters(Rank::layer(generation));
+        }
+        let mut found = [LayerId::NONE; 16];
+        for (layer, entry) in
+            self.walk(index.get(extent)).take_while(|(_, entry)| entry.generation > generation)
+        {
+            blocks_in(entry.states.present_mask()).for_each(|block| found[block as usize] = layer);
+        }
+        found
+    }
+
+    /// Returns the first holder from `from` on, in the order of the tuple. Its replica may have been deleted.
+    pub fn next_holder(&self, from: Holder) -> Option<Holder> {
+        Unit::Chunk.count(1);
+        self.holders.range(from..).next().copied()
+    }
+
+    /// Sets the states of a layer's blocks. `index` is that of its replica, but the layer need not be linked.
+    pub fn set_states(&mut self, index: &mut ExtentIndex, layer: LayerId, states: States) {
+        self.update(layer, |entry| {
+            let before = std::mem::replace(&mut entry.states, states);
+            if before.present_mask() != states.present_mask()
+                && let Some(directory) = index.directories.get_mut(&u32::from(entry.extent))
+            {
+                directory.replace(layer, listed((layer, *entry)));
+            }
+        });
     }
 
     /// Inserts a layer into its chain, or returns false if the chain already has one of the same
     /// generation.
     #[must_use]
     pub fn try_link(&mut self, index: &mut ExtentIndex, layer: LayerId) -> bool {
-        let (extent, generation) = (u32::from(self.get(layer).extent), self.get(layer).generation);
-        if self.find(index, extent, generation).is_some() {
+        let TableEntry { extent, generation, .. } = self.get(layer);
+        let (newer, older) = self.around(index, extent.into(), Rank::layer(generation));
+        if self.has_rank(older, Rank::layer(generation)) {
             return false;
         }
-        let older = self.walk(index.get(extent)).find(|(_, entry)| entry.generation <= generation);
-        let older = older.map_or(LayerId::NONE, |(older, _)| older);
         self.update_unlogged(layer, |entry| entry.older = older);
-        self.redirect(index, extent, older, layer);
-
+        self.insert_below(index, extent.into(), newer, layer);
         true
+    }
+
+    /// Enters an entry that already points at its older neighbor into its chain and into all indexes.
+    fn insert_below(&mut self, index: &mut ExtentIndex, extent: u32, newer: LayerId, layer: LayerId) {
+        let entry = self.get(layer);
+        self.redirect(index, extent, newer, layer);
+        self.index_bytes -= bytes_for(index, extent);
+        if !index.levels.has_generation(entry.generation) {
+            self.holders.insert((index.branch, entry.generation, entry.replica));
+        }
+        index.levels.insert(entry.generation, extent);
+        index.entry_count += 1;
+        index.note_version(extent, entry.generation, entry.version);
+        if let Some(directory) = index.directories.get_mut(&extent) {
+            directory.insert(listed((layer, entry)));
+        } else if self.walk(index.get(extent)).count() > SHORT_CHAIN {
+            let directory = Directory::new(self.walk(index.get(extent)).map(listed));
+            index.directories.insert(extent, Box::new(directory));
+        }
+        self.index_bytes += bytes_for(index, extent);
     }
 
     /// Gives a logical extent a zero marker, directly below the layer of the same generation. It
@@ -153,8 +281,7 @@ impl Table {
         if let Some(old) = self.find_marker(index, extent, generation) {
             self.unlink(index, extent, old);
         }
-        let older = self.walk(index.get(extent)).find(|(_, entry)| entry.generation < generation);
-        let older = older.map_or(LayerId::NONE, |(older, _)| older);
+        let (newer, older) = self.around(index, extent, Rank::marker(generation));
         let marker = shared.filter(|shared| older.is_none() && self.marker_state(*shared) == state);
         let marker = marker.unwrap_or_else(|| {
             let (states, allocation) = (States::ALL_ZERO, Allocation::Marker);
@@ -166,13 +293,35 @@ impl Table {
         if older.is_none() {
             *shared = Some(marker);
         }
-        self.redirect(index, extent, older, marker);
+        self.insert_below(index, extent, newer, marker);
         marker
     }
 
-    /// Removes an entry from the chain of a logical extent. A zero marker ends with its last chain.
-    pub fn unlink(&mut self, index: &mut ExtentIndex, extent: u32, layer: LayerId) {
-        self.redirect(index, extent, layer, self.get(layer).older);
+    /// Removes an entry from the chain of a logical extent, and returns the entry that was directly above it. A zero
+    /// marker ends with its last chain.
+    pub fn unlink(&mut self, index: &mut ExtentIndex, extent: u32, layer: LayerId) -> Option<LayerId> {
+        let TableEntry { replica, generation, older, .. } = self.get(layer);
+        let rank = Rank::of(layer, generation);
+        let (newer, found) = self.around(index, extent, rank);
+        assert_eq!(found, layer, "the entry is not in the chain of extent {extent}");
+        self.redirect(index, extent, newer, older);
+
+        self.index_bytes -= bytes_for(index, extent);
+        index.entry_count -= 1;
+        if !self.has_rank(newer, Rank::layer(generation)) && !self.has_rank(older, Rank::marker(generation)) {
+            index.levels.remove(generation, extent);
+            if !index.levels.has_generation(generation) {
+                self.holders.remove(&(index.branch, generation, replica));
+            }
+        }
+        if let Some(directory) = index.directories.get_mut(&extent) {
+            directory.remove(rank);
+            if directory.len() <= SHORT_CHAIN / 2 {
+                index.directories.remove(&extent);
+            }
+        }
+        self.index_bytes += bytes_for(index, extent);
+
         if layer.is_marker() {
             let marker = &mut self.markers[marker_key(layer)];
             marker.chains -= 1;
@@ -180,37 +329,86 @@ impl Table {
                 self.markers.remove(marker_key(layer));
             }
         }
+        newer.is_some().then_some(newer)
     }
 
-    /// Returns the entry directly above `layer` in the chain of a logical extent.
-    pub fn newer(&self, index: &ExtentIndex, extent: u32, layer: LayerId) -> Option<LayerId> {
-        self.walk(index.get(extent)).find(|(_, entry)| entry.older == layer).map(|(newer, _)| newer)
+    /// Returns the entry directly above `layer` in the chain of a logical extent, or [`LayerId::NONE`].
+    pub fn newer(&self, index: &ExtentIndex, extent: u32, layer: LayerId) -> LayerId {
+        self.around(index, extent, Rank::of(layer, self.get(layer).generation)).0
     }
 
-    /// Makes the link of a chain that points at `from` point at `to`. If that link belongs to a shared
+    /// Makes `newer`, or the start of the chain if that is [`LayerId::NONE`], point at `to`. If `newer` is a shared
     /// marker, the chain gets a copy of its own.
-    fn redirect(&mut self, index: &mut ExtentIndex, extent: u32, from: LayerId, to: LayerId) {
-        if index.get(extent) == from {
+    fn redirect(&mut self, index: &mut ExtentIndex, extent: u32, newer: LayerId, to: LayerId) {
+        if newer.is_none() {
             return index.set(extent, to);
         }
-        let newer = self.newer(index, extent, from).expect("the entry is in the chain");
         if newer.is_marker() && self.markers[marker_key(newer)].chains > 1 {
             let original = &mut self.markers[marker_key(newer)];
             original.chains -= 1;
             let copy = Marker { entry: TableEntry { older: to, ..original.entry }, chains: 1, ..*original };
             let copy = marker_with_key(self.markers.insert(copy));
-            self.redirect(index, extent, newer, copy);
+            let above = self.newer(index, extent, newer);
+            self.redirect(index, extent, above, copy);
+            if let Some(directory) = index.directories.get_mut(&extent) {
+                directory.replace(newer, listed((copy, self.get(copy))));
+            }
         } else if newer.is_marker() {
             self.markers[marker_key(newer)].entry.older = to;
         } else {
             self.update_unlogged(newer, |entry| entry.older = to);
         }
     }
+
+    /// Asserts that the chains of all `replicas` are sorted, and that every index agrees with them.
+    pub fn check_indexes<'a>(&self, replicas: impl Iterator<Item = (ReplicaIndex, &'a ExtentIndex)>) {
+        let mut holders = BTreeSet::new();
+        let mut bytes = 0;
+        let mut chain = Vec::new();
+        for (replica, index) in replicas {
+            let mut levels = LevelSet::default();
+            let mut entry_count = 0;
+            for (extent, newest) in index.range(0, u32::MAX) {
+                chain.clear();
+                for (layer, entry) in self.walk(newest) {
+                    assert!(
+                        index.bounds(extent, entry.generation, entry.version),
+                        "a fence would miss {layer:?}"
+                    );
+                    levels.insert(entry.generation, extent);
+                    chain.push(listed((layer, entry)));
+                }
+                let ranks = chain.iter().map(|entry| Rank::of(entry.layer, entry.generation));
+                assert!(ranks.is_sorted_by(|newer, older| newer > older), "extent {extent} is out of order");
+                if let Some(directory) = index.directories.get(&extent) {
+                    directory.check(&chain);
+                    bytes += directory.bytes();
+                } else {
+                    assert!(chain.len() <= SHORT_CHAIN, "extent {extent} lacks a directory");
+                }
+                entry_count += chain.len();
+            }
+            assert!(levels == index.levels, "the levels of {replica:?} differ from its chains");
+            assert_eq!(entry_count, index.entry_count, "the entries of {replica:?} are miscounted");
+            holders.extend(
+                levels.generations(Generation(0)).map(|generation| (index.branch, generation, replica)),
+            );
+            bytes += levels.bytes();
+        }
+        assert!(holders == self.holders, "the holders differ from the chains");
+        assert_eq!(bytes, self.index_bytes, "the memory of the indexes is miscounted");
+    }
+}
+
+/// Returns the memory of the parts of an index that can change with the chain of `extent`, in bytes.
+fn bytes_for(index: &ExtentIndex, extent: u32) -> usize {
+    index.levels.bytes() + index.directories.get(&extent).map_or(0, |directory| directory.bytes())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use rand::{Rng, SeedableRng};
 
     const REPLICA: ReplicaIndex = ReplicaIndex(0);
 
@@ -221,7 +419,7 @@ mod tests {
     #[test]
     fn generations_of_an_extent_form_a_chain() {
         let mut table = Table::default();
-        let mut index = ExtentIndex::default();
+        let mut index = ExtentIndex::new(BranchIndex(0));
         for (home, g) in (0..).zip([2, 1, 3]) {
             let layer = table.reserve(Some(home), REPLICA, 9, Generation(g));
             assert!(table.try_link(&mut index, layer));
@@ -239,7 +437,7 @@ mod tests {
     #[test]
     fn a_marker_is_linked_below_the_extent_of_its_generation() {
         let mut table = Table::default();
-        let mut index = ExtentIndex::default();
+        let mut index = ExtentIndex::new(BranchIndex(0));
         let first = table.set_marker(&mut index, 9, marker_state(2), &mut None);
         assert_eq!(
             (table.find(&index, 9, Generation(2)), table.find_marker(&index, 9, Generation(2))),
@@ -265,7 +463,8 @@ mod tests {
     #[test]
     fn a_shared_marker_is_copied_when_one_chain_gets_an_older_entry() {
         let mut table = Table::default();
-        let (mut index, mut shared) = (ExtentIndex::default(), None);
+        let mut index = ExtentIndex::new(BranchIndex(0));
+        let mut shared = None;
         for extent in 0..1024 {
             table.set_marker(&mut index, extent, marker_state(2), &mut shared);
         }
@@ -276,5 +475,55 @@ mod tests {
         let chain = |extent| table.walk(index.get(extent)).map(|(_, e)| e.generation.0).collect::<Vec<_>>();
         assert_eq!([6, 7, 8].map(chain), [vec![2], vec![3, 2, 1], vec![3, 2]]);
         assert_eq!(table.markers().map(|(_, chains)| chains).collect::<Vec<_>>(), [1023, 1]);
+    }
+
+    /// Compares all searches at `view` with a walk of the chain.
+    fn assert_searches_match(table: &Table, index: &ExtentIndex, view: Generation) {
+        let chain = Vec::from_iter(table.walk(index.get(0)).map(listed));
+        let (above, below) = chain.split_at(chain.partition_point(|entry| entry.generation > view));
+        let layer_of = |entry: Option<&Listed>| entry.map_or(LayerId::NONE, |entry| entry.layer);
+        let has = |block: usize| move |entry: &&Listed| entry.blocks >> block & 1 == 1;
+        let providers: Providers = std::array::from_fn(|block| layer_of(below.iter().find(has(block))));
+        let overwriters: Providers = std::array::from_fn(|block| layer_of(above.iter().rfind(has(block))));
+        assert_eq!(table.providers(index, 0, view, u16::MAX), providers);
+        assert_eq!(table.overwriters(index, 0, view), overwriters);
+        assert_eq!(
+            table.around(index, 0, Rank::layer(view)),
+            (layer_of(above.last()), layer_of(below.first()))
+        );
+    }
+
+    #[test]
+    fn searches_agree_with_a_walk_while_a_chain_grows_and_shrinks() {
+        for seed in 0..4 {
+            let mut rng = rand_xoshiro::Xoshiro256PlusPlus::seed_from_u64(seed);
+            let mut table = Table::default();
+            let mut index = ExtentIndex::new(BranchIndex(0));
+            // The chain is usually long before it gets an entry below this shared marker.
+            let mut shared = None;
+            for extent in 0..2 {
+                table.set_marker(&mut index, extent, marker_state(3), &mut shared);
+            }
+            for step in 0..3000 {
+                let generation = Generation(rng.random_range(1..200));
+                let Level { layer, marker, .. } = table.level(&index, 0, generation);
+                let block = if rng.random_ratio(1, 8) { rng.random_range(0..16) } else { 0 };
+                if step / 1000 == 1 || rng.random_ratio(1, 5) {
+                    if let Some(entry) = [layer, marker].into_iter().find(|entry| entry.is_some()) {
+                        table.unlink(&mut index, 0, entry);
+                    }
+                } else if rng.random_ratio(1, 200) {
+                    table.set_marker(&mut index, 0, marker_state(generation.0), &mut None);
+                } else if layer.is_some() {
+                    table.set_states(&mut index, layer, States(1 << (2 * block)));
+                } else {
+                    let layer = table.reserve(None, REPLICA, 0, generation);
+                    table.set_states(&mut index, layer, States(2 << (2 * block)));
+                    assert!(table.try_link(&mut index, layer));
+                }
+                table.check_indexes([(REPLICA, &index)].into_iter());
+                assert_searches_match(&table, &index, Generation(rng.random_range(0..210)));
+            }
+        }
     }
 }

@@ -3,6 +3,7 @@
 use crate::bitmap::Bitmap;
 use crate::format::states::States;
 use crate::ids::{LayerId, ReplicaIndex};
+use proto::work::Unit;
 use proto::{Epoch, Generation, Version};
 use slab::Slab;
 use std::collections::{BTreeMap, VecDeque};
@@ -252,7 +253,11 @@ impl Entries {
             };
             let first = from.0 - index + number * SEGMENT;
             let mut layers = (first.max(from.0)..first + SEGMENT).map(LayerId);
-            match layers.find(|layer| filter.matches(*layer, self.packed(*layer))) {
+            let found = layers.find(|layer| filter.matches(*layer, self.packed(*layer)));
+            // Skipping 32 adjacent entries takes about as long as visiting a random one.
+            let skipped = found.map_or(first + SEGMENT, |layer| layer.0) - first.max(from.0);
+            Unit::Layer.count(1 + skipped as usize / 32);
+            match found {
                 None => from = LayerId(first + SEGMENT),
                 found => return found,
             }

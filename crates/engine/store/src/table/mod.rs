@@ -7,19 +7,26 @@
 //! The layers of one logical extent form a [`chain`], from the newest generation to the oldest.
 
 pub mod chain;
+mod directory;
 mod entries;
+mod index;
+mod levels;
 mod map;
 pub mod rows;
 
 use crate::bitmap::Bitmap;
 use crate::format::log::{LayerRecord, LooseBlock};
 use crate::ids::{LayerId, ReplicaIndex, Round};
-pub use chain::{ExtentIndex, MarkerState};
+pub use chain::{Holder, Level, MarkerState};
 pub use entries::{Allocation, Filter, TableEntry};
 use entries::{ENTRY_BYTES, Entries, OWNER_BYTES};
+pub use index::ExtentIndex;
+pub use levels::LevelSet;
 use map::{BLOCK_BYTES, BlockMap};
+use proto::work::Unit;
 use proto::{Epoch, Generation};
 use slab::Slab;
+use std::collections::BTreeSet;
 
 /// The totals of the owned and reserved layers.
 #[derive(Default, Clone, PartialEq, Eq, Debug)]
@@ -73,15 +80,20 @@ pub struct Table {
     census: Census,
     /// The used pages of each replica.
     replica_pages: Vec<u64>,
+    /// The replicas that each generation has written to. An expiry visits only these.
+    holders: BTreeSet<Holder>,
+    /// The memory of all replicas' directories and levels in bytes.
+    index_bytes: usize,
 }
 
 impl Table {
     #[inline]
     pub fn get(&self, layer: LayerId) -> TableEntry {
+        Unit::Layer.count(1);
         if layer.is_marker() { self.markers[chain::marker_key(layer)].entry } else { self.entries.get(layer) }
     }
 
-    /// Changes a layer, which the table log must then record.
+    /// Changes a layer, which the table log must then record. Only [`Table::set_states`] may change its states.
     pub fn update(&mut self, layer: LayerId, change: impl FnOnce(&mut TableEntry)) {
         self.entries.mark_dirty(layer);
         self.update_unlogged(layer, change);
@@ -89,6 +101,7 @@ impl Table {
 
     /// Changes a layer in a way that does not affect its record.
     pub fn update_unlogged(&mut self, layer: LayerId, change: impl FnOnce(&mut TableEntry)) {
+        Unit::Layer.count(1);
         let old = self.entries.get(layer);
         let mut new = old;
         change(&mut new);
@@ -215,6 +228,7 @@ impl Table {
 
     /// Returns every combination of a replica, a generation and a version's epoch that a layer or marker has.
     pub fn owners(&self) -> impl Iterator<Item = (ReplicaIndex, Generation, Epoch)> {
+        Unit::Layer.count(self.entries.owners().len() + self.markers.len());
         self.entries.owners().chain(
             self.markers.iter().map(|(_, chain::Marker { entry, .. })| {
                 (entry.replica, entry.generation, entry.version.epoch)
@@ -243,9 +257,11 @@ impl Table {
         self.census.shadows * BLOCK_BYTES
     }
 
-    /// Returns the memory of the layers with a home and of their places in the replicas' indexes, in bytes.
+    /// Returns the memory of the layers with a home and of the replicas' indexes, in bytes.
     pub fn home_bytes(&self) -> u64 {
-        self.entries.home_bytes() + self.census.homes * size_of::<LayerId>() as u64
+        // The nodes of a B-tree are at least half full.
+        let indexes = self.index_bytes + self.holders.len() * 2 * size_of::<Holder>();
+        self.entries.home_bytes() + self.census.homes * size_of::<LayerId>() as u64 + indexes as u64
     }
 
     /// Returns the number of layers that have changed since they were last logged.

@@ -107,7 +107,7 @@ impl Store {
         }
         let disk = self.cx.disk_mut();
         disk.set_version(op.layer, version_of(&op.raw));
-        disk.table.update(op.layer, |entry| entry.states = States::ALL_DATA);
+        disk.set_states(op.layer, States::ALL_DATA);
         disk.settle(op.layer, op.raw.checksums.map(|checksum| checksum.get()), None, []);
         disk.link(op.layer);
         self.recheck_older(op.layer);

@@ -1,0 +1,145 @@
+//! The index of one replica, which finds its entries by extent, by generation and by version.
+
+use super::directory::Directory;
+use super::levels::LevelSet;
+use crate::ids::{BranchIndex, LayerId};
+use proto::work::Unit;
+use proto::{Generation, Map, Version};
+
+/// The logical extents of one leaf.
+const LEAF: u32 = 64;
+/// The generations whose versions are bounded separately. A seal flushes, so older ones have no recent writes.
+const RECENT_GENERATIONS: usize = 3;
+
+struct Leaf {
+    /// The newest entry of each chain.
+    chains: [LayerId; LEAF as usize],
+    /// An upper bound for the versions in these chains.
+    newest: Version,
+}
+
+/// The chains of one replica. Only [`super::chain`] changes them.
+pub struct ExtentIndex {
+    pub(super) branch: BranchIndex,
+    /// Two levels, so that a sparse chunk needs little memory.
+    leaves: Vec<Option<Box<Leaf>>>,
+    /// The directories of the long chains, by logical extent.
+    pub(super) directories: Map<u32, Box<Directory>>,
+    pub(super) levels: LevelSet,
+    pub(super) entry_count: usize,
+    /// The newest generations in descending order, each with an upper bound for its versions.
+    recent: [(Generation, Version); RECENT_GENERATIONS],
+    /// An upper bound for the versions of all older generations.
+    earlier: Version,
+}
+
+impl ExtentIndex {
+    pub fn new(branch: BranchIndex) -> ExtentIndex {
+        ExtentIndex {
+            branch,
+            leaves: Vec::new(),
+            directories: Map::default(),
+            levels: LevelSet::default(),
+            entry_count: 0,
+            recent: Default::default(),
+            earlier: Version::ZERO,
+        }
+    }
+
+    /// Returns the total length of the chains.
+    pub fn entry_count(&self) -> usize {
+        self.entry_count
+    }
+
+    /// Returns the generation and logical extent of all entries.
+    pub fn levels(&self) -> &LevelSet {
+        &self.levels
+    }
+
+    /// Returns the newest entry of the extent's chain, or [`LayerId::NONE`].
+    pub fn get(&self, extent: u32) -> LayerId {
+        Unit::Layer.count(1);
+        self.leaf(extent).map_or(LayerId::NONE, |leaf| leaf.chains[(extent % LEAF) as usize])
+    }
+
+    pub(super) fn set(&mut self, extent: u32, layer: LayerId) {
+        self.leaf_mut(extent).chains[(extent % LEAF) as usize] = layer;
+    }
+
+    fn leaf(&self, extent: u32) -> Option<&Leaf> {
+        self.leaves.get((extent / LEAF) as usize)?.as_deref()
+    }
+
+    fn leaf_mut(&mut self, extent: u32) -> &mut Leaf {
+        let number = (extent / LEAF) as usize;
+        if number >= self.leaves.len() {
+            self.leaves.resize_with(number + 1, || None);
+        }
+        self.leaves[number].get_or_insert_with(|| {
+            Box::new(Leaf { chains: [LayerId::NONE; LEAF as usize], newest: Version::ZERO })
+        })
+    }
+
+    /// Returns each logical extent in `from..to` that has a chain, with the chain's newest entry, in
+    /// ascending order.
+    pub fn range(&self, from: u32, to: u32) -> impl Iterator<Item = (u32, LayerId)> + '_ {
+        self.select(from, to, |_| true)
+    }
+
+    /// Like [`ExtentIndex::range`], for the chains that may have a version above `version`.
+    pub fn changed_after(&self, version: Version) -> impl Iterator<Item = (u32, LayerId)> + '_ {
+        self.select(0, u32::MAX, move |leaf| leaf.newest > version)
+    }
+
+    fn select(
+        &self,
+        from: u32,
+        to: u32,
+        is_wanted: impl Fn(&Leaf) -> bool,
+    ) -> impl Iterator<Item = (u32, LayerId)> {
+        let leaves = (from / LEAF..to.div_ceil(LEAF)).zip(self.leaves.iter().skip((from / LEAF) as usize));
+        leaves
+            .filter_map(|(number, leaf)| Some((number * LEAF, leaf.as_deref()?)))
+            .inspect(|_| Unit::Layer.count(1))
+            .filter(move |(_, leaf)| is_wanted(leaf))
+            .flat_map(move |(first, leaf)| {
+                (first.max(from)..to.min(first + LEAF))
+                    .map(|extent| (extent, leaf.chains[(extent % LEAF) as usize]))
+            })
+            .filter(|(_, layer)| layer.is_some())
+            .inspect(|_| Unit::Layer.count(1))
+    }
+
+    /// Returns a generation below which no entry has a version above `version`.
+    pub fn first_generation_after(&self, version: Version) -> Generation {
+        if self.earlier > version {
+            return Generation(0);
+        }
+        let oldest = self.recent.iter().rfind(|(_, newest)| *newest > version);
+        oldest.map_or(Generation(u32::MAX), |(generation, _)| *generation)
+    }
+
+    /// Raises the upper bounds to include an entry's version.
+    pub fn note_version(&mut self, extent: u32, generation: Generation, version: Version) {
+        let leaf = self.leaf_mut(extent);
+        leaf.newest = leaf.newest.max(version);
+        let mut displaced = (generation, version);
+        for recent in &mut self.recent {
+            if recent.0 == displaced.0 {
+                recent.1 = recent.1.max(displaced.1);
+                return;
+            }
+            if recent.0 < displaced.0 {
+                std::mem::swap(recent, &mut displaced);
+            }
+        }
+        self.earlier = self.earlier.max(displaced.1);
+    }
+
+    /// Returns true if the upper bounds include an entry's version.
+    pub(super) fn bounds(&self, extent: u32, generation: Generation, version: Version) -> bool {
+        let recent = self.recent.iter().find(|recent| recent.0 == generation);
+        version <= recent.map_or(self.earlier, |recent| recent.1)
+            && self.leaf(extent).is_some_and(|leaf| version <= leaf.newest)
+    }
+}
