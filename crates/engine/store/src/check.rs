@@ -11,7 +11,6 @@ use crate::table::{Allocation, Census};
 use crate::write::op::Completion;
 use proto::Map;
 use proto::bugs::Bug;
-use proto::message::View;
 
 impl Store {
     /// Asserts every invariant that can be verified from memory. Does nothing unless the drive is mounted.
@@ -170,9 +169,8 @@ fn check_queued_drops(cx: &Context) {
             let layer =
                 disk.find(op.replica, extent, op.generation()).expect("the drop has locked the extent");
             for view in branch.retained.iter().chain(list.has_volume.then_some(list.head)) {
-                let visible = disk.visible_blocks(disk.newest(op.replica, extent), View::At(view));
                 assert!(
-                    visible.iter().all(|block| block.1 != layer),
+                    disk.visible_mask(extent, layer, view) == 0,
                     "garbage collection frees extent {extent} of view {view}"
                 );
             }

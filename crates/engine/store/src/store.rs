@@ -385,9 +385,7 @@ impl Store {
         self.trusted = cx.disk().superblock.trusted;
         cx.disk_mut().set_memory(self.map_memory);
         self.reclaimer.scan_markers(cx.disk());
-        for replica in cx.disk().records.replicas().map(|(index, _)| index).collect::<Vec<_>>() {
-            self.collector.schedule_if_listed(cx, replica);
-        }
+        self.collector.on_mounted(cx);
     }
 
     fn on_confirmed(&mut self) {

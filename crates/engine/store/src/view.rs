@@ -135,13 +135,12 @@ impl Store {
         &self,
         branch: BranchId,
         chunk: ChunkIndex,
-        select: impl Fn(&Disk, ReplicaIndex, u32) -> Vec<LayerId>,
+        select: impl Fn(&Disk, u32, LayerId) -> bool,
     ) -> Vec<(u32, Generation)> {
         let Some((disk, replica)) = self.locate(branch, chunk) else { return Vec::new() };
-        let entries = |(extent, _)| {
-            select(disk, replica, extent)
-                .into_iter()
-                .map(move |layer| (extent, disk.table.get(layer).generation))
+        let entries = |(extent, newest)| {
+            let selected = disk.table.walk(newest).filter(|(layer, _)| select(disk, extent, *layer));
+            Vec::from_iter(selected.map(|(_, entry)| (extent, entry.generation))).into_iter().rev()
         };
         disk.records.replica(replica).index.range(0, u32::MAX).flat_map(entries).collect()
     }
@@ -390,7 +389,7 @@ impl Store {
     /// Returns the logical extent and generation of each layer of a replica. Layers freed by an
     /// applied entry are excluded.
     pub fn extents(&self, branch: BranchId, chunk: ChunkIndex) -> Vec<(u32, Generation)> {
-        self.list_chains(branch, chunk, false)
+        self.list_entries(branch, chunk, |_, _, layer| !layer.is_marker())
     }
     /// Returns true if the layer of this logical extent and generation has a home, and so takes a whole extent.
     pub fn has_home(&self, branch: BranchId, chunk: ChunkIndex, extent: u32, generation: Generation) -> bool {
@@ -406,19 +405,12 @@ impl Store {
 
     /// Returns the logical extent and generation of each zero marker of a replica.
     pub fn zero_extents(&self, branch: BranchId, chunk: ChunkIndex) -> Vec<(u32, Generation)> {
-        self.list_chains(branch, chunk, true)
-    }
-    /// Lists either the zero markers or the layers of a replica.
-    fn list_chains(&self, branch: BranchId, chunk: ChunkIndex, markers: bool) -> Vec<(u32, Generation)> {
-        self.list_entries(branch, chunk, |disk, replica, extent| {
-            let chain = disk.chain(disk.newest(replica, extent));
-            chain.into_iter().filter(|layer| layer.is_marker() == markers).collect()
-        })
+        self.list_entries(branch, chunk, |_, _, layer| layer.is_marker())
     }
     /// Returns the layers and zero markers that no view references and that garbage collection has
     /// not freed yet.
     pub fn unreferenced_extents(&self, branch: BranchId, chunk: ChunkIndex) -> Vec<(u32, Generation)> {
-        self.list_entries(branch, chunk, |disk, replica, extent| disk.unreferenced(replica, extent))
+        self.list_entries(branch, chunk, Disk::is_garbage)
     }
     /// Returns the number of the resync attempt that targets the replica.
     pub fn attempt(&self, branch: BranchId, chunk: ChunkIndex) -> Option<u64> {

@@ -1,9 +1,12 @@
 //! Garbage collection: frees the layers of sealed generations that no retained view references.
 //!
-//! The collector examines a replica's extents when they are *scheduled*. All of them are scheduled after a
-//! mount and after a retention list that may have created garbage. A single extent is scheduled when a write
-//! hides older blocks in it. The schedule is not stored on the drive. Layers that are only partly hidden are
-//! first merged (see [`super::merge`]).
+//! The collector examines a *level*, the entries of one generation in one logical extent, when it is *scheduled*. It
+//! frees the entries that no view reads, and merges the others into the next newer level (see [`super::merge`]). It then
+//! schedules the next older level, unless a view lies in between.
+//!
+//! When a view is withdrawn, it is therefore enough to schedule the generations between that view and the next. They
+//! lead to all older layers that they hide, and the rest of the volume is not visited. A write schedules its own level
+//! if it may hide older blocks. The schedule is not stored on the drive, so a mount schedules everything.
 //!
 //! # Invariants
 //!
@@ -14,23 +17,30 @@
 //! - A drop entry follows the retention list that justifies it in the journal.
 
 use crate::background::bad_blocks::BadBlockReporter;
-use crate::background::merge::MergePlan;
+use crate::background::merge::{MergePlan, move_markers};
+use crate::background::schedule::GcSchedule;
 use crate::context::{Context, Phase};
 use crate::format::entry::DROP_EXTENTS;
-use crate::ids::{LayerId, ReplicaIndex};
+use crate::format::slot::EXTENTS_PER_WINDOW;
+use crate::format::states::blocks_in;
+use crate::ids::{BranchIndex, LayerId, ReplicaIndex};
 use crate::read::{Purpose, ReadJob, Reader};
-use crate::replica::records::{GcSchedule, Replica};
+use crate::replica::records::Replica;
 use crate::space::allocator::Allocator;
 use crate::state::Disk;
-use crate::table::Allocation;
+use crate::table::{Allocation, Holder, TableEntry};
 use crate::write::op::Completion;
 use proto::bugs::Bug;
-use proto::{Generation, Span, Time};
+use proto::{Generation, Set, Span, Time};
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::RangeInclusive;
 
-/// The effort of one step. An extent that cannot have garbage costs 1, and each layer of another one `LAYER_EFFORT`.
-const EFFORT_PER_STEP: usize = 4096;
-const LAYER_EFFORT: usize = 8;
+/// The effort of one step. A level that cannot have garbage costs 1.
+const EFFORT_PER_STEP: usize = 2048;
+/// The effort for any other level, and for a replica.
+const LEVEL_EFFORT: usize = 8;
+/// The additional effort for a journal entry, which keeps the entries of a step within one batch.
+const ENTRY_EFFORT: usize = 24;
 /// The delay between steps.
 const STEP_INTERVAL: Span = Span::millis(1);
 /// The delay between steps while merges are the bottleneck.
@@ -54,10 +64,36 @@ pub(crate) struct Deps<'a> {
     pub reporter: &'a mut BadBlockReporter,
 }
 
+/// The generations of one branch that have yet to be scheduled in their replicas.
+struct Scan {
+    next: Holder,
+    last: Holder,
+}
+
+/// What one step has found in one replica. The extents are grouped so that one journal entry covers each group.
+#[derive(Default)]
+struct Findings {
+    drops: BTreeMap<(Generation, u32), Vec<u32>>,
+    cleared_markers: BTreeMap<(Generation, u32), Vec<u32>>,
+    /// By source and target generation.
+    merges: BTreeMap<((Generation, Generation), u32), Vec<u32>>,
+    moved_markers: BTreeMap<((Generation, Generation), u32), Vec<u32>>,
+    /// The extents for which a merge was planned. A second plan could involve a layer that the first one dissolves.
+    merging: Set<u32>,
+}
+
+impl Findings {
+    fn effort(&self) -> usize {
+        ENTRY_EFFORT
+            * (self.drops.len() + self.cleared_markers.len() + self.merges.len() + self.moved_markers.len())
+    }
+}
+
 /// Finds and frees garbage in small, timed steps.
 #[derive(Default)]
 pub(crate) struct GarbageCollector {
-    /// The replicas with scheduled extents, served round-robin.
+    scans: VecDeque<Scan>,
+    /// The replicas with scheduled levels, served round-robin.
     queue: VecDeque<ReplicaIndex>,
     next_step: Time,
     drops_in_flight: usize,
@@ -74,15 +110,17 @@ pub(crate) struct GarbageCollector {
 }
 
 impl GarbageCollector {
+    fn has_scheduled(&self) -> bool {
+        !self.queue.is_empty() || !self.scans.is_empty()
+    }
+
     pub fn is_idle(&self) -> bool {
-        self.queue.is_empty() && self.drops_in_flight == 0 && self.merges_in_flight == 0
+        !self.has_scheduled() && self.drops_in_flight == 0 && self.merges_in_flight == 0
     }
 
     /// Returns true if extents are likely to be freed soon.
     pub fn is_freeing(&self) -> bool {
-        self.drops_in_flight > 0
-            || self.merges_in_flight > 0
-            || self.expects_garbage && !self.queue.is_empty()
+        self.drops_in_flight > 0 || self.merges_in_flight > 0 || self.expects_garbage && self.has_scheduled()
     }
 
     pub fn last_merge_seq(&self) -> u64 {
@@ -90,7 +128,7 @@ impl GarbageCollector {
     }
 
     pub fn deadline(&self) -> Time {
-        if self.queue.is_empty() { Time::NEVER } else { self.next_step }
+        if self.has_scheduled() { self.next_step } else { Time::NEVER }
     }
 
     pub fn on_guest_io(&mut self, now: Time) {
@@ -114,55 +152,81 @@ impl GarbageCollector {
         self.last_merge_seq = seq;
     }
 
-    /// Schedules all extents of a replica, if it exists and its branch has a retention list.
-    pub fn schedule_if_listed(&mut self, cx: &mut Context, replica: ReplicaIndex) {
+    /// Schedules all levels of these generations of a branch. They must not include generation 0.
+    pub fn schedule_generations(
+        &mut self,
+        now: Time,
+        branch: BranchIndex,
+        generations: RangeInclusive<Generation>,
+    ) {
+        if generations.is_empty() {
+            return;
+        }
+        if !self.has_scheduled() {
+            self.next_step = now + STEP_INTERVAL;
+        }
+        let last = if Bug::LateListFrees.is_enabled() { Generation(u32::MAX) } else { *generations.end() };
+        self.scans.push_back(Scan {
+            next: (branch, *generations.start(), ReplicaIndex(0)),
+            last: (branch, last, ReplicaIndex::NONE),
+        });
+    }
+
+    /// Schedules everything that the branches' retention lists cover.
+    pub fn on_mounted(&mut self, cx: &Context) {
         let records = &cx.disk().records;
-        if records.is_live(replica) && records.branch_of(replica).has_list() {
-            self.schedule_all(cx, replica);
+        for branch in records.branches().filter(|branch| branch.has_list()) {
+            let index = records.branch_index(branch.record.branch).expect("the branch exists");
+            self.schedule_generations(cx.now, index, Generation::FIRST..=branch.record.retention.head);
         }
     }
 
-    pub fn schedule_all(&mut self, cx: &mut Context, replica: ReplicaIndex) {
-        cx.disk_mut().records.replica_mut(replica).gc_schedule.insert_all();
+    /// Schedules the merges into unsealed generations, which a resync of the replica has held up.
+    pub fn on_attempt_ended(&mut self, cx: &mut Context, replica: ReplicaIndex) {
+        let records = &mut cx.disk_mut().records;
+        if !records.is_live(replica) {
+            return;
+        }
+        let branch = records.branch_of(replica);
+        let first = branch.record.retention.first_unsealed;
+        if first <= Generation::FIRST || branch.retained.contains(Generation(first.0 - 1)) {
+            return;
+        }
+        let Replica { gc_schedule, index, .. } = records.replica_mut(replica);
+        index.levels().generations(first).for_each(|generation| gc_schedule.insert_generation(generation));
         self.enqueue(cx, replica, STEP_INTERVAL);
     }
 
-    /// Schedules `extent` if new blocks in its entry `layer` may have turned older entries into garbage.
-    pub fn schedule_older(&mut self, cx: &mut Context, extent: u32, layer: LayerId) {
-        let (entry, records) = (cx.disk().table.get(layer), &cx.disk().records);
+    /// Schedules the level of the entry `layer` if a change to it may have created garbage, or may allow a merge.
+    pub fn on_changed(&mut self, cx: &mut Context, extent: u32, layer: LayerId) {
+        let disk = cx.disk();
+        let TableEntry { replica, generation, older, .. } = disk.table.get(layer);
         // The replica may already be deleted, and its branch with it.
-        if entry.older.is_none() || !records.is_live(entry.replica) {
+        if !disk.records.is_live(replica) {
             return;
         }
-        let branch = records.branch_of(entry.replica);
-        if branch.has_list() && entry.generation <= branch.record.retention.head {
-            self.schedule(cx, entry.replica, extent);
-        }
-    }
-
-    /// Schedules `extent` if its entry `layer` belongs to a sealed generation.
-    pub fn schedule_if_sealed(&mut self, cx: &mut Context, extent: u32, layer: LayerId) {
-        let (entry, records) = (cx.disk().table.get(layer), &cx.disk().records);
-        if records.is_live(entry.replica)
-            && entry.generation < records.branch_of(entry.replica).record.retention.first_unsealed
+        // A sealed generation's view may have been withdrawn, so the entry itself may be garbage too.
+        let list = disk.records.branch_of(replica).record.retention;
+        if generation < list.first_unsealed
+            || generation <= list.head && disk.exposed_generation(older, generation).is_some()
         {
-            self.schedule(cx, entry.replica, extent);
+            self.schedule(cx, replica, generation, extent);
         }
     }
 
-    fn schedule(&mut self, cx: &mut Context, replica: ReplicaIndex, extent: u32) {
-        cx.disk_mut().records.replica_mut(replica).gc_schedule.insert(extent);
+    fn schedule(&mut self, cx: &mut Context, replica: ReplicaIndex, generation: Generation, extent: u32) {
+        cx.disk_mut().records.replica_mut(replica).gc_schedule.insert(generation, extent);
         self.enqueue(cx, replica, RETRY_INTERVAL);
     }
 
-    /// Schedules an extent again because it is busy now.
-    fn postpone(&mut self, cx: &mut Context, replica: ReplicaIndex, extent: u32) {
-        self.schedule(cx, replica, extent);
+    /// Schedules a level again because its extent is busy now.
+    fn postpone(&mut self, cx: &mut Context, replica: ReplicaIndex, generation: Generation, extent: u32) {
+        self.schedule(cx, replica, generation, extent);
         self.met_busy_extent = true;
     }
 
     fn enqueue(&mut self, cx: &mut Context, replica: ReplicaIndex, delay: Span) {
-        if self.queue.is_empty() {
+        if !self.has_scheduled() {
             self.next_step = cx.now + delay;
         }
         if !std::mem::replace(&mut cx.disk_mut().records.replica_mut(replica).gc_schedule.queued, true) {
@@ -181,13 +245,14 @@ impl GarbageCollector {
             self.expects_garbage = true;
             return;
         }
-        (self.met_busy_extent, self.met_merge_limit) = (false, false);
+        self.met_busy_extent = false;
+        self.met_merge_limit = false;
         let mut remaining = EFFORT_PER_STEP;
+        self.advance_scans(cx, &mut remaining);
         // Visit each replica at most once, because postponed extents are rescheduled immediately.
         for _ in 0..self.queue.len() {
             let Some(replica) = self.queue.front().copied().filter(|_| remaining > 0) else { break };
-            let extents = take_scheduled(cx.disk_mut(), replica, &mut remaining);
-            self.collect(cx, deps, replica, &extents);
+            self.collect(cx, deps, replica, &mut remaining);
             self.queue.pop_front();
             if let Some(Replica { gc_schedule, .. }) = cx.disk_mut().records.try_replica_mut(replica) {
                 gc_schedule.queued = !gc_schedule.is_empty();
@@ -208,55 +273,158 @@ impl GarbageCollector {
         self.next_step = cx.now + delay;
     }
 
-    /// Frees the garbage in the chains of `extents`, and starts the merges that will create more.
-    fn collect(&mut self, cx: &mut Context, deps: &mut Deps<'_>, replica: ReplicaIndex, extents: &[u32]) {
-        // Extents are grouped so that one drop entry can free each group.
-        let mut groups: BTreeMap<(Generation, u32), Vec<u32>> = BTreeMap::new();
-        let mut markers = Vec::new();
-        let mut merges: BTreeMap<_, Vec<u32>> = BTreeMap::new();
-        for &extent in extents {
-            let garbage = cx.disk().unreferenced(replica, extent);
-            let plan = MergePlan::find(cx, deps.allocator, replica, extent, &garbage);
-            self.expects_garbage |= plan.is_some() || !garbage.is_empty();
-            if let Some(generations) = plan
-                .filter(|plan| garbage.is_empty() && !plan.is_busy(cx))
-                .and_then(|plan| plan.without_copying())
-            {
-                merges.entry((generations, extent / DROP_EXTENTS)).or_default().push(extent);
-            } else if let Some(plan) = plan {
-                if !self.has_merge_capacity(cx, deps.allocator, &plan) {
-                    self.schedule(cx, replica, extent);
-                    self.met_merge_limit = true;
-                    continue;
-                }
-                // A merge that starts schedules its extent again when it is applied.
-                if !garbage.is_empty() || !self.start_merge(cx, deps, plan) {
-                    self.postpone(cx, replica, extent);
-                }
+    /// Hands scheduled generations to the replicas that have them, until `effort` is used up.
+    fn advance_scans(&mut self, cx: &mut Context, effort: &mut usize) {
+        while *effort > 0
+            && let Some(scan) = self.scans.front_mut()
+        {
+            *effort -= 1;
+            let holder = cx.disk().table.next_holder(scan.next).filter(|holder| *holder <= scan.last);
+            let Some((branch, generation, replica)) = holder else {
+                self.scans.pop_front();
+                continue;
+            };
+            scan.next = (branch, generation, ReplicaIndex(replica.0 + 1));
+            cx.disk_mut().records.replica_mut(replica).gc_schedule.insert_generation(generation);
+            self.enqueue(cx, replica, STEP_INTERVAL);
+        }
+    }
+
+    /// Examines scheduled levels of a replica until `effort` is used up, and queues the resulting entries.
+    fn collect(&mut self, cx: &mut Context, deps: &mut Deps<'_>, replica: ReplicaIndex, effort: &mut usize) {
+        *effort = effort.saturating_sub(LEVEL_EFFORT);
+        let records = &mut cx.disk_mut().records;
+        // A scan can outlive its branch, whose index may now belong to a branch without a list.
+        if !records.is_live(replica) || !records.branch_of(replica).has_list() {
+            if let Some(replica) = records.try_replica_mut(replica) {
+                replica.gc_schedule = GcSchedule::default();
             }
-            for layer in garbage {
-                let generation = cx.disk().table.get(layer).generation;
-                if !can_free_now(cx, layer) {
-                    self.postpone(cx, replica, extent);
-                } else if layer.is_marker() {
-                    markers.push((generation, extent));
-                } else {
-                    groups.entry((generation, extent / DROP_EXTENTS)).or_default().push(extent);
-                }
+            return;
+        }
+        let head_is_view = records.branch_of(replica).head_is_view();
+        let mut findings = Findings::default();
+        while *effort > findings.effort() {
+            let Disk { records, table, .. } = cx.disk_mut();
+            let Replica { gc_schedule, index, .. } = records.replica_mut(replica);
+            let Some((generation, extent)) = gc_schedule.take(index) else { break };
+            // The head sees the only layer of a chain.
+            let is_needed = table.walk(index.get(extent)).next().is_some_and(|(_, newest)| {
+                head_is_view && newest.older.is_none() && newest.states.present_mask() != 0
+            });
+            *effort = effort.saturating_sub(if is_needed { 1 } else { LEVEL_EFFORT });
+            if !is_needed
+                && let Some(plan) = self.examine(cx, deps, replica, (generation, extent), &mut findings)
+            {
+                *effort = effort.saturating_sub(LEVEL_EFFORT);
+                self.merge(cx, deps, plan, &mut findings);
             }
         }
-        for ((generation, _), extents) in groups {
+        *effort = effort.saturating_sub(findings.effort());
+        self.queue_entries(cx, deps.allocator, replica, findings);
+    }
+
+    /// Adds the garbage of one level to `findings`. If it has none, returns the merge that would turn it into garbage.
+    fn examine(
+        &mut self,
+        cx: &mut Context,
+        deps: &Deps<'_>,
+        replica: ReplicaIndex,
+        (generation, extent): (Generation, u32),
+        findings: &mut Findings,
+    ) -> Option<MergePlan> {
+        let level = cx.disk().level(replica, extent, generation);
+        if let Some(older) = cx.disk().exposed_generation(level.older, generation) {
+            self.schedule(cx, replica, older, extent);
+        }
+        let mut has_garbage = false;
+        let mut has_remainder = false;
+        for layer in [level.layer, level.marker].into_iter().filter(|layer| layer.is_some()) {
+            if !cx.disk().is_garbage(extent, layer) {
+                has_remainder = true;
+                continue;
+            }
+            has_garbage = true;
+            self.expects_garbage = true;
+            if !can_free_now(cx, layer) {
+                has_remainder = true;
+            } else if layer.is_marker() {
+                findings
+                    .cleared_markers
+                    .entry((generation, extent / EXTENTS_PER_WINDOW))
+                    .or_default()
+                    .push(extent);
+            } else {
+                findings.drops.entry((generation, extent / DROP_EXTENTS)).or_default().push(extent);
+            }
+        }
+        if !has_remainder {
+            return None;
+        }
+        if has_garbage {
+            self.postpone(cx, replica, generation, extent);
+            return None;
+        }
+        MergePlan::find(cx, deps.allocator, replica, extent, level)
+    }
+
+    /// Starts a merge, adds it to `findings`, or postpones it. An applied merge schedules its target.
+    fn merge(&mut self, cx: &mut Context, deps: &mut Deps<'_>, plan: MergePlan, findings: &mut Findings) {
+        let MergePlan { replica, extent, source, target, .. } = plan;
+        let generations = (source.generation, target.generation);
+        self.expects_garbage = true;
+        if cx.disk().is_garbage(extent, target.layer) {
+            // The target's drop may be among the findings, and would take the merged blocks with it.
+            self.schedule(cx, replica, target.generation, extent);
+            self.postpone(cx, replica, source.generation, extent);
+        } else if plan.is_busy(cx) || !findings.merging.insert(extent) {
+            self.postpone(cx, replica, source.generation, extent);
+        } else if plan.moves_marker() {
+            findings
+                .moved_markers
+                .entry((generations, extent / EXTENTS_PER_WINDOW))
+                .or_default()
+                .push(extent);
+        } else if !plan.copies() {
+            findings.merges.entry((generations, extent / DROP_EXTENTS)).or_default().push(extent);
+        } else if self.has_merge_capacity(cx, deps.allocator, &plan) {
+            self.merges_in_flight += 1;
+            let job = plan.lock_and_prepare_read(cx);
+            if let Some(job) = deps.reader.start(cx, deps.reporter, job) {
+                self.on_merge_read(cx, &job);
+            }
+        } else {
+            self.schedule(cx, replica, source.generation, extent);
+            self.met_merge_limit = true;
+        }
+    }
+
+    fn queue_entries(
+        &mut self,
+        cx: &mut Context,
+        allocator: &Allocator,
+        replica: ReplicaIndex,
+        findings: Findings,
+    ) {
+        for ((generation, _), extents) in findings.drops {
             if cx.queue_drop(replica, generation, &extents, Completion::Collected) {
                 self.drops_in_flight += 1;
             } else {
-                extents.iter().for_each(|extent| self.postpone(cx, replica, *extent));
+                extents.iter().for_each(|extent| self.postpone(cx, replica, generation, *extent));
             }
         }
-        for (((source, target), _), extents) in merges {
+        for (((source, target), _), extents) in findings.merges {
             cx.queue_merge(replica, source, target, &extents);
             self.drops_in_flight += 1;
         }
-        cx.clear_marker_list(replica, &markers);
+        for (((source, target), _), extents) in findings.moved_markers {
+            // A marker that finds no room stays where it is, which costs no extent.
+            if allocator.can_add_markers(cx, replica, target, &extents) {
+                move_markers(cx, replica, source, target, &extents);
+            }
+        }
+        for ((generation, _), extents) in findings.cleared_markers {
+            cx.clear_markers(replica, generation, &extents);
+        }
     }
 
     fn has_merge_capacity(&self, cx: &Context, allocator: &Allocator, plan: &MergePlan) -> bool {
@@ -264,51 +432,6 @@ impl GarbageCollector {
         let yields = plan.target_is_writable() && has_space && cx.now < self.last_guest_io + GUEST_ACTIVITY;
         self.merges_in_flight < if yields { MAX_MERGES_UNDER_LOAD } else { MAX_MERGES }
     }
-
-    /// Starts a merge. Returns false if its extents are busy.
-    fn start_merge(&mut self, cx: &mut Context, deps: &mut Deps<'_>, plan: MergePlan) -> bool {
-        if plan.is_busy(cx) {
-            return false;
-        }
-        if plan.moves_marker() {
-            return plan.move_marker(cx);
-        }
-        self.merges_in_flight += 1;
-        let job = plan.lock_and_prepare_read(cx);
-        if let Some(job) = deps.reader.start(cx, deps.reporter, job) {
-            self.on_merge_read(cx, &job);
-        }
-        true
-    }
-}
-
-/// Takes scheduled extents of a replica until `effort` is used up. The schedule of a deleted replica is discarded.
-fn take_scheduled(
-    Disk { records, table, .. }: &mut Disk,
-    replica: ReplicaIndex,
-    effort: &mut usize,
-) -> Vec<u32> {
-    let head_is_view = records.is_live(replica).then(|| records.branch_of(replica).head_is_view());
-    let mut extents = Vec::new();
-    *effort = effort.saturating_sub(LAYER_EFFORT);
-    let Some(Replica { gc_schedule, index, .. }) = records.try_replica_mut(replica) else { return extents };
-    if head_is_view.is_none() {
-        *gc_schedule = GcSchedule { queued: true, ..GcSchedule::default() };
-    }
-    gc_schedule.begin_step();
-    while let Some(extent) = gc_schedule.take(index) {
-        let length = table.walk(index.get(extent)).count();
-        // The head sees the only layer of a chain.
-        let is_needed = length == 1
-            && head_is_view == Some(true)
-            && table.get(index.get(extent)).states.present_mask() != 0;
-        extents.extend((!is_needed).then_some(extent));
-        *effort = effort.saturating_sub(if is_needed { 1 } else { LAYER_EFFORT * length });
-        if *effort == 0 {
-            break;
-        }
-    }
-    extents
 }
 
 /// Returns true if no pending operation involves this piece of garbage.
@@ -320,38 +443,35 @@ fn can_free_now(cx: &Context, garbage: LayerId) -> bool {
 }
 
 impl Disk {
-    /// Returns the sealed entries of an extent's chain from which no view reads any block.
-    pub(crate) fn unreferenced(&self, replica: ReplicaIndex, extent: u32) -> Vec<LayerId> {
-        let branch = self.records.branch_of(replica);
-        if !branch.has_list() {
-            return Vec::new();
-        }
-        let list = branch.record.retention;
-        let chain = self.chain(self.newest(replica, extent));
-        let is_garbage = |index: &usize| {
-            let generation = self.table.get(chain[*index]).generation;
-            let retained = branch.retained.at_or_above(generation);
-            let head = list.has_volume.then_some(list.head).filter(|head| *head >= generation);
-            // Later views see only a subset of what the oldest view that includes this generation sees.
-            let oldest_view = retained.into_iter().chain(head).min();
-            let is_hidden = |view| self.visible_mask(&chain[*index..], view) == 0;
-            if generation >= list.first_unsealed {
-                return Bug::LateListFrees.fires_if(|| oldest_view.is_none_or(is_hidden));
-            }
-            oldest_view.is_none_or(is_hidden) || Bug::FreeRetained.fires_if(|| head.is_none_or(is_hidden))
-        };
-        (0..chain.len()).filter(is_garbage).map(|index| chain[index]).collect()
+    /// Returns the generation of the entry `older`, unless a retained view keeps generation `newer` from hiding it.
+    fn exposed_generation(&self, older: LayerId, newer: Generation) -> Option<Generation> {
+        let (_, TableEntry { replica, generation, .. }) = self.table.walk(older).next()?;
+        let is_protected = self.records.branch_of(replica).has_view_between(generation, newer);
+        (!is_protected || Bug::FreeRetained.is_enabled()).then_some(generation)
     }
 
-    /// Returns the blocks of `chain[0]` that a view sees. The other entries are newer, in ascending order.
-    pub(crate) fn visible_mask(&self, chain: &[LayerId], view: Generation) -> u16 {
-        let mut visible = self.present_mask(chain[0]);
-        for newer in chain[1..].iter().take_while(|newer| self.table.get(**newer).generation <= view) {
-            if visible == 0 {
-                break;
-            }
-            visible &= !self.present_mask(*newer);
+    /// Returns true if an entry in the chain of `extent` is sealed, and no view reads any of its blocks.
+    pub(crate) fn is_garbage(&self, extent: u32, layer: LayerId) -> bool {
+        let TableEntry { replica, generation, .. } = self.table.get(layer);
+        let branch = self.records.branch_of(replica);
+        let list = branch.record.retention;
+        // Later views see only a subset of what the oldest view that includes this generation sees.
+        let oldest_view = branch.oldest_view(generation);
+        let is_hidden = |view| self.visible_mask(extent, layer, view) == 0;
+        if generation >= list.first_unsealed {
+            return Bug::LateListFrees.fires_if(|| branch.has_list() && oldest_view.is_none_or(is_hidden));
         }
-        visible
+        oldest_view.is_none_or(is_hidden)
+            || Bug::FreeRetained.fires_if(|| !list.has_volume || is_hidden(list.head))
+    }
+
+    /// Returns the blocks that a view reads from an entry in the chain of `extent`.
+    pub(crate) fn visible_mask(&self, extent: u32, layer: LayerId, view: Generation) -> u16 {
+        let TableEntry { replica, states, .. } = self.table.get(layer);
+        let present = states.present_mask();
+        let providers = self.table.providers(&self.records.replica(replica).index, extent, view, present);
+        blocks_in(present)
+            .filter(|block| providers[*block as usize] == layer)
+            .fold(0, |mask, block| mask | 1 << block)
     }
 }

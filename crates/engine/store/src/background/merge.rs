@@ -21,8 +21,7 @@ use crate::format::entry::{self, FetchMasks};
 use crate::ids::{LayerId, LockId, ReplicaIndex};
 use crate::read::{Purpose, ReadJob, ResolvedBlock};
 use crate::space::allocator::Allocator;
-use crate::state::Disk;
-use crate::table::Allocation;
+use crate::table::{Allocation, Level};
 use crate::write::intake::ExtentRange;
 use crate::write::op::{Completion, Op};
 use proto::limits::BLOCKS_PER_EXTENT;
@@ -33,22 +32,13 @@ use proto::{Generation, Incarnation, Version};
 /// A merge that is possible in one chain.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct MergePlan {
-    replica: ReplicaIndex,
-    extent: u32,
-    source: Level,
-    target: Level,
+    pub replica: ReplicaIndex,
+    pub extent: u32,
+    pub source: Level,
+    pub target: Level,
     /// The blocks to pass on. If there are none, the source's zero marker moves to the target instead.
     blocks: u16,
     target_is_writable: bool,
-}
-
-/// The entries of one generation in a chain.
-#[derive(Clone, Copy, Debug)]
-struct Level {
-    generation: Generation,
-    /// [`LayerId::NONE`] if the generation has only a marker.
-    layer: LayerId,
-    has_marker: bool,
 }
 
 /// A merge whose blocks are being read.
@@ -60,35 +50,28 @@ pub(crate) struct Merge {
     lock: LockId,
 }
 
-/// Groups the entries of a chain by generation, leaving out `garbage` and everything above `newest`.
-fn levels(disk: &Disk, chain: &[LayerId], newest: Generation, garbage: &[LayerId]) -> Vec<Level> {
-    let mut levels: Vec<Level> = Vec::new();
-    for &layer in chain {
-        let generation = disk.table.get(layer).generation;
-        if generation > newest || garbage.contains(&layer) {
-            continue;
-        }
-        if levels.last().is_none_or(|level| level.generation != generation) {
-            levels.push(Level { generation, layer: LayerId::NONE, has_marker: false });
-        }
-        let level = levels.last_mut().expect("a level was just added");
-        if layer.is_marker() {
-            level.has_marker = true;
-        } else {
-            level.layer = layer;
-        }
-    }
-    levels
+/// Gives `extents` a marker in generation `target`, which turns their markers in `source` into garbage.
+pub(crate) fn move_markers(
+    cx: &mut Context,
+    replica: ReplicaIndex,
+    source: Generation,
+    target: Generation,
+    extents: &[u32],
+) {
+    let disk = cx.disk();
+    let markers = extents.iter().filter_map(|extent| disk.find_marker(replica, *extent, source));
+    let version = markers.map(|marker| disk.version(marker)).max().expect("the sources have markers");
+    cx.set_markers(replica, target, extents, version, true);
 }
 
 impl MergePlan {
-    /// Finds the oldest pair of neighbors in an extent's chain that can be merged, ignoring `garbage`.
+    /// Plans the merge of `source`, which has no garbage, into the next newer level of its chain.
     pub fn find(
         cx: &Context,
         allocator: &Allocator,
         replica: ReplicaIndex,
         extent: u32,
-        garbage: &[LayerId],
+        source: Level,
     ) -> Option<MergePlan> {
         let disk = cx.disk();
         let branch = disk.records.branch_of(replica);
@@ -97,46 +80,41 @@ impl MergePlan {
         // during a resync either, because fetched blocks must stay distinguishable from the previous content.
         let into_head = list.has_volume && disk.records.replica(replica).attempt.is_none();
         let newest = if into_head { list.head } else { Generation(list.first_unsealed.0 - 1) };
-        let chain = disk.chain(disk.newest(replica, extent));
-        let visible = |layer: LayerId, view| {
-            disk.visible_mask(&chain[chain.iter().take_while(|entry| **entry != layer).count()..], view)
+        let (_, newer) = disk.table.walk(source.newer).next()?;
+        // A target with a marker already hides the whole source.
+        if newer.generation > newest
+            || branch.has_view_between(source.generation, newer.generation)
+            || source.generation >= list.first_unsealed
+            || source.newer.is_marker()
+        {
+            return None;
+        }
+        let target = disk.level(replica, extent, newer.generation);
+        // Skip the blocks that even newer generations hide. Such a block may be corrupt, and the other
+        // replicas may have freed it, so it could never be repaired.
+        let wanted = match branch.retained.at_or_above(source.generation).or(into_head.then_some(newest)) {
+            _ if source.layer.is_none() => 0,
+            Some(view) => disk.visible_mask(extent, source.layer, view),
+            None => disk.present_mask(source.layer),
         };
-        levels(disk, &chain, newest, garbage).windows(2).find_map(|pair| {
-            let (source, target) = (pair[0], pair[1]);
-            // A target with a marker already hides the whole source.
-            if branch.has_view_between(source.generation, target.generation)
-                || source.generation >= list.first_unsealed
-                || target.has_marker
-                || target.layer.is_none()
-            {
-                return None;
-            }
-            // Skip the blocks that even newer generations hide. Such a block may be corrupt, and the other
-            // replicas may have freed it, so it could never be repaired.
-            let wanted = match branch.retained.at_or_above(source.generation).or(into_head.then_some(newest))
-            {
-                _ if source.layer.is_none() => 0,
-                Some(view) => visible(source.layer, view),
-                None => disk.present_mask(source.layer),
-            };
-            let missing = !disk.present_mask(target.layer);
-            let (blocks, target_is_writable) = (missing & wanted, target.generation >= list.first_unsealed);
-            // A marker moves only after the blocks, which it would otherwise hide. It occupies no extent, so
-            // it may stay below a writable generation.
-            let marker_can_move = || {
-                source.has_marker
-                    && missing != 0
-                    && !target_is_writable
-                    && allocator.can_add_markers(cx, replica, target.generation, &[extent])
-            };
-            (blocks != 0 || marker_can_move()).then_some(MergePlan {
-                replica,
-                extent,
-                source,
-                target,
-                blocks,
-                target_is_writable,
-            })
+        let missing = !disk.present_mask(target.layer);
+        let blocks = missing & wanted;
+        let target_is_writable = target.generation >= list.first_unsealed;
+        // A marker moves only after the blocks, which it would otherwise hide. It occupies no extent, so
+        // it may stay below a writable generation.
+        let marker_can_move = || {
+            source.marker.is_some()
+                && missing != 0
+                && !target_is_writable
+                && allocator.can_add_markers(cx, replica, target.generation, &[extent])
+        };
+        (blocks != 0 || marker_can_move()).then_some(MergePlan {
+            replica,
+            extent,
+            source,
+            target,
+            blocks,
+            target_is_writable,
         })
     }
 
@@ -145,39 +123,25 @@ impl MergePlan {
         self.target_is_writable
     }
 
-    /// Returns the generations of the source and the target, if a merge entry can combine them.
-    pub fn without_copying(&self) -> Option<(Generation, Generation)> {
-        let has_sparse = !self.source.layer.has_home() || !self.target.layer.has_home();
-        (has_sparse && !self.moves_marker()).then_some((self.source.generation, self.target.generation))
+    /// Returns true if both layers have a home, so that a merge entry cannot combine them.
+    pub fn copies(&self) -> bool {
+        self.source.layer.has_home() && self.target.layer.has_home()
     }
 
     pub fn moves_marker(&self) -> bool {
         self.blocks == 0
     }
 
-    /// Returns true if the extent is locked, or if a write to the source or target is pending.
+    /// Returns true if the extent is locked, or if a change to the source or target is pending.
     pub fn is_busy(&self, cx: &Context) -> bool {
         let is_stable = |layer: LayerId| {
             cx.disk().table.get(layer).allocation == Allocation::Owned && !cx.intake.has_pending_write(layer)
         };
         let stable =
             is_stable(self.target.layer) && (self.source.layer.is_none() || is_stable(self.source.layer));
-        !stable || cx.intake.conflicts(&ExtentRange::single(self.replica, self.extent))
-    }
-
-    /// Gives the target generation a marker, which turns the source's marker into garbage. Returns false if
-    /// the replica has pending marker changes.
-    pub fn move_marker(&self, cx: &mut Context) -> bool {
-        let disk = cx.disk();
-        let stable = disk.records.replica(self.replica).pending_marker_changes == 0;
-        let Some(marker) =
-            disk.find_marker(self.replica, self.extent, self.source.generation).filter(|_| stable)
-        else {
-            return false;
-        };
-        let version = disk.table.get(marker).version;
-        cx.set_markers(self.replica, self.target.generation, &[self.extent], version, true);
-        true
+        let awaits_markers =
+            self.moves_marker() && cx.disk().records.replica(self.replica).pending_marker_changes > 0;
+        !stable || awaits_markers || cx.intake.conflicts(&ExtentRange::single(self.replica, self.extent))
     }
 
     /// Locks the extent, and returns the job that reads the blocks to copy.

@@ -7,6 +7,7 @@ pub mod damage;
 pub mod discard;
 pub mod gc;
 pub mod merge;
+pub mod schedule;
 pub mod scrub;
 pub mod timer;
 pub mod watchdog;

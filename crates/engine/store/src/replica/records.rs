@@ -4,6 +4,7 @@
 //! at the same time. A second copy of each slot holds the *applied* state, which is the only state that
 //! the table log may show. Callers decide whether a change is permitted; this module does not.
 
+use crate::background::schedule::GcSchedule;
 use crate::bitmap::Bitmap;
 use crate::event::Source;
 use crate::format::slot::{
@@ -67,6 +68,13 @@ impl Branch {
         self.retained.at_or_above(older).is_some_and(|view| view < newer)
     }
 
+    /// Returns the oldest view that includes `generation`, according to the retention list.
+    pub fn oldest_view(&self, generation: Generation) -> Option<Generation> {
+        let list = self.record.retention;
+        let head = (list.has_volume && list.head >= generation).then_some(list.head);
+        self.retained.at_or_above(generation).into_iter().chain(head).min()
+    }
+
     /// Returns the branch's replicas in chunk order.
     pub fn replica_list(&self) -> Vec<ReplicaIndex> {
         self.replicas.values().copied().collect()
@@ -104,7 +112,7 @@ pub struct Replica {
     /// recent writes.
     pub newest: Version,
     pub attempt: Option<AttemptState>,
-    /// The extents that garbage collection still has to examine.
+    /// The levels that garbage collection still has to examine.
     pub gc_schedule: GcSchedule,
     /// The admitted zero markers, by generation and window number.
     pub markers: BTreeMap<(Generation, u32), MarkerWindow>,
@@ -196,7 +204,9 @@ fn windows_of(retained: &Generations) -> BTreeSet<u32> {
 fn in_window(retained: &Generations, window: u32) -> Generations {
     let first = window * GENERATIONS_PER_WINDOW;
     let last = first + (GENERATIONS_PER_WINDOW - 1);
-    let clipped = retained.ranges().iter().filter(|(a, b)| a.0 <= last && b.0 >= first);
+    let ranges = retained.ranges();
+    let clipped =
+        ranges[ranges.partition_point(|(_, b)| b.0 < first)..].iter().take_while(|(a, _)| a.0 <= last);
     let ranges = clipped.map(|(a, b)| (Generation(a.0.max(first)), Generation(b.0.min(last)))).collect();
     Generations::from_ranges(ranges).expect("clipping keeps the ranges valid")
 }
@@ -722,52 +732,5 @@ impl Records {
         free.retain(|slot| owners[slot.index()] == Owner::Free);
         stored.retain(|slot, _| owners[slot.index()] != Owner::Free || !dirty.insert(slot.0));
         records
-    }
-}
-
-/// The logical extents of one replica that the collector has yet to examine.
-#[derive(Default)]
-pub struct GcSchedule {
-    /// All extents from this one on are scheduled.
-    pub(crate) scan_from: Option<u32>,
-    /// The individually scheduled extents, and the next one to take.
-    pub(crate) singles: Bitmap,
-    pub(crate) cursor: u32,
-    /// Whether another scan follows the running one, and whether the current step belongs to the scan.
-    pub(crate) rescans: bool,
-    pub(crate) is_scanning: bool,
-    /// True if the replica is in the collector's queue.
-    pub(crate) queued: bool,
-}
-
-impl GcSchedule {
-    pub(crate) fn insert(&mut self, extent: u32) {
-        self.singles.insert(extent);
-    }
-
-    pub(crate) fn is_empty(&self) -> bool {
-        self.scan_from.is_none() && self.singles.is_empty()
-    }
-
-    /// Schedules all extents. A running scan finishes first, or frequent deletions would keep it from reaching the end.
-    pub(crate) fn insert_all(&mut self) {
-        self.rescans = self.scan_from.is_some_and(|from| from > 0);
-        self.scan_from.get_or_insert(0);
-    }
-
-    /// Begins a step. The scan and the individually scheduled extents take turns.
-    pub(crate) fn begin_step(&mut self) {
-        self.is_scanning = self.singles.is_empty() || (self.scan_from.is_some() && !self.is_scanning);
-    }
-
-    /// Removes and returns the next extent of this step.
-    pub(crate) fn take(&mut self, index: &ExtentIndex) -> Option<u32> {
-        if !self.is_scanning {
-            return self.singles.take_next(self.cursor).inspect(|extent| self.cursor = extent + 1);
-        }
-        let scanned = index.range(self.scan_from?, u32::MAX).next().map(|(extent, _)| extent);
-        self.scan_from =
-            scanned.map(|extent| extent + 1).or_else(|| std::mem::take(&mut self.rescans).then_some(0));
-        scanned
     }
 }

@@ -22,8 +22,10 @@ use crate::replica::records::{Branch, Replica};
 use crate::state::Disk;
 use crate::write::op::{Completion, Deferred};
 use proto::bugs::Bug;
+use proto::work::Unit;
 use proto::{ChunkIndex, Generation, Generations, Incarnation, RetentionList};
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 
 /// Returns the retained generations after applying `retention`.
 ///
@@ -31,28 +33,68 @@ use std::collections::BTreeSet;
 /// to have named it (a snapshot takes the generation of the head at that time). Generations too new for
 /// `retention` stay as they are.
 fn retained_after(branch: &Branch, list: &RetentionList) -> Generations {
-    let head_before = branch.record.retention.head;
-    let listed = list
-        .retained
-        .iter()
-        .filter(|generation| *generation >= head_before || branch.retained.contains(*generation));
-    let newer = branch.retained.iter().filter(|generation| *generation >= list.head);
-    listed.chain(newer).collect()
+    let withdrawn = without(&list.retained.below(branch.record.retention.head), &branch.retained);
+    let mut retained = without(&list.retained, &withdrawn);
+    let newer = without(&branch.retained, &branch.retained.below(list.head));
+    newer.iter().for_each(|generation| retained.insert(generation));
+    retained
 }
 
-/// Returns true if `retention` cannot create garbage or allow new merges, so that scanning the branch's extents
-/// would find nothing.
-///
-/// That is so if every retained generation stays retained, and every newly sealed generation and its
-/// predecessor are retained too. The common example is another snapshot of a volume that already has one.
-fn only_adds(branch: &Branch, retained: &Generations, list: &RetentionList) -> bool {
-    let previous = &branch.record.retention;
-    let first = previous.first_unsealed.0.saturating_sub(1).max(Generation::FIRST.0);
-    let mut newly_sealed = (first..previous.first_unsealed.max(list.first_unsealed).0).map(Generation);
-    branch.has_list()
-        && previous.has_volume == list.has_volume
-        && branch.retained.iter().all(|generation| retained.contains(generation))
-        && newly_sealed.all(|generation| retained.contains(generation))
+/// Returns the members of `set` that are not in `removed`. The work follows the ranges, not the generations.
+fn without(set: &Generations, removed: &Generations) -> Generations {
+    Unit::View.count(set.ranges().len() + removed.ranges().len());
+    let mut rest = Vec::new();
+    let mut gaps = removed.ranges().iter().peekable();
+    'ranges: for &(mut first, last) in set.ranges() {
+        while let Some(&&(from, to)) = gaps.peek().filter(|(from, _)| *from <= last) {
+            if first < from {
+                rest.push((first, Generation(from.0 - 1)));
+            }
+            if to >= last {
+                continue 'ranges;
+            }
+            first = first.max(Generation(to.0 + 1));
+            gaps.next();
+        }
+        rest.push((first, last));
+    }
+    Generations::from_ranges(rest).expect("a list has no more generations than a set can have ranges")
+}
+
+/// Returns the generations from which the garbage collector reaches all garbage and merges that a list has created.
+/// `branch` has the new list, which replaced `previous` and has `withdrawn` some views.
+fn affected_generations(
+    branch: &Branch,
+    previous: RetentionRecord,
+    withdrawn: &Generations,
+) -> Vec<RangeInclusive<Generation>> {
+    let list = branch.record.retention;
+    let after_last_view =
+        Generation(branch.retained.before(list.first_unsealed).map_or(1, |view| view.0 + 1));
+    let mut affected = Vec::new();
+    let mut next = withdrawn.at_or_above(Generation::FIRST);
+    while let Some(view) = next {
+        let Some(successor) = branch.oldest_view(view) else {
+            // No view is left from here on, so even layers that nothing hides are garbage.
+            affected.push(after_last_view..=list.head);
+            break;
+        };
+        affected.push(Generation(view.0 + 1)..=successor);
+        next = withdrawn.at_or_above(successor);
+    }
+    if previous.index.0 > 0 && previous.has_volume != list.has_volume {
+        affected.push(after_last_view..=list.head);
+    }
+    if (previous.first_unsealed, previous.head) != (list.first_unsealed, list.head) {
+        // Newly sealed generations can be freed, and those up to the new head can hide others. Neither has an effect
+        // while each sealed generation is a view, as under rewind.
+        let first = previous.first_unsealed.max(Generation::FIRST);
+        let mut sealed = ((first.0 - 1).max(1)..list.first_unsealed.0).map(Generation);
+        if let Some(unretained) = sealed.find(|generation| !branch.retained.contains(*generation)) {
+            affected.push(unretained.max(first)..=list.head);
+        }
+    }
+    affected
 }
 
 /// Applies a retention list. It takes effect in memory immediately and is confirmed once it is flushed.
@@ -78,7 +120,7 @@ pub(crate) fn apply(cx: &mut Context, collector: &mut GarbageCollector, list: &R
     if records.missing_windows(branch_index, &retained) > records.free_slots() {
         return;
     }
-    let creates_garbage = !only_adds(branch, &retained, list);
+    let withdrawn = without(&branch.retained, &retained);
     let (slot, replicas) = (branch.slot, branch.replica_list());
     let (first_unsealed, head) =
         (previous.first_unsealed.max(list.first_unsealed), previous.head.max(list.head));
@@ -98,8 +140,9 @@ pub(crate) fn apply(cx: &mut Context, collector: &mut GarbageCollector, list: &R
     update_completeness(cx, list, &replicas, previous.first_unsealed);
     let response = Deferred::RetentionApplied { branch: id, index };
     cx.queue_slot(id, slot, Completion::AfterFlush(Box::new(response)));
-    if creates_garbage {
-        replicas.into_iter().for_each(|replica| collector.schedule_all(cx, replica));
+    let branch = cx.disk().records.branch(id).expect("the branch exists");
+    for generations in affected_generations(branch, previous, &withdrawn) {
+        collector.schedule_generations(cx.now, branch_index, generations);
     }
 }
 
@@ -141,5 +184,20 @@ impl Disk {
         let sealed =
             generation < branch.record.retention.first_unsealed && branch.retained.contains(generation);
         sealed && (generation <= self.complete_through(replica) || Bug::ServeIncomplete.fires())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_difference_of_two_sets_is_exact() {
+        let set = |bits: u32| {
+            Generations::from_iter((0..7).filter(|bit| bits >> bit & 1 == 1).map(|bit| Generation(bit + 1)))
+        };
+        for (kept, removed) in (0..128).flat_map(|kept| (0..128).map(move |removed| (kept, removed))) {
+            assert_eq!(without(&set(kept), &set(removed)), set(kept & !removed));
+        }
     }
 }

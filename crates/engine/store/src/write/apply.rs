@@ -85,8 +85,8 @@ impl Store {
         }
         // Overwriting this generation's own data hides nothing new. After a snapshot most writes soon are of
         // that kind, and checking the older generations for each of them cost a tenth of the write rate.
-        if before.older.is_some() && mask & !before.states.data_mask() != 0 {
-            self.recheck_older(op.layer);
+        if mask & !before.states.data_mask() != 0 {
+            self.recheck(op.layer);
         }
     }
 
@@ -110,7 +110,7 @@ impl Store {
         disk.set_states(op.layer, States::ALL_DATA);
         disk.settle(op.layer, op.raw.checksums.map(|checksum| checksum.get()), None, []);
         disk.link(op.layer);
-        self.recheck_older(op.layer);
+        self.recheck(op.layer);
     }
 
     fn apply_zero(&mut self, op: &Op) {
@@ -131,7 +131,7 @@ impl Store {
             disk.raise_version(layer, extent_version);
             disk.clear_blocks(layer, mask_of(extent, entry::range_of(&op.raw)), Presence::Zero);
             self.reclaimer.add_if_empty(disk, layer);
-            self.recheck_older(layer);
+            self.recheck(layer);
         }
     }
 
@@ -167,7 +167,7 @@ impl Store {
             self.reporter.add(&mut self.cx, op.layer, block, Checksum(checksum));
         }
         self.reclaimer.add_if_empty(self.cx.disk(), op.layer);
-        self.recheck_with_older(op.layer);
+        self.recheck(op.layer);
     }
 
     /// Combines two layers, of which at most one has a home. That holds in a replay too, because the journal lacks only
@@ -189,7 +189,7 @@ impl Store {
             _ => return,
         };
         self.reclaimer.add_if_empty(disk, merged);
-        self.recheck_with_older(merged);
+        self.recheck(merged);
     }
 
     fn apply_markers(&mut self, change: &MarkerChange, seq: u64) {
@@ -215,8 +215,7 @@ impl Store {
             {
                 self.reclaimer.add_entry(disk, extent, marker);
             }
-            self.collector.schedule_if_sealed(&mut self.cx, extent, marker);
-            self.recheck_below(extent, marker);
+            self.recheck_entry(extent, marker);
         }
     }
 
@@ -251,26 +250,18 @@ impl Store {
         self.reclaimer.on_older_removed(disk, extent, newer);
     }
 
-    /// Schedules a check of the older entries in a chain, which a layer may now hide completely.
-    fn recheck_older(&mut self, layer: LayerId) {
-        self.recheck_below(self.cx.disk().table.get(layer).extent.into(), layer);
+    /// Schedules a check of a changed layer, and of the older entries that it may now hide completely.
+    pub(super) fn recheck(&mut self, layer: LayerId) {
+        self.recheck_entry(self.cx.disk().table.get(layer).extent.into(), layer);
     }
 
-    /// Like [`Store::recheck_older`], for any entry in the chain of `extent`.
-    fn recheck_below(&mut self, extent: u32, layer: LayerId) {
+    /// Like [`Store::recheck`], for any entry in the chain of `extent`.
+    fn recheck_entry(&mut self, extent: u32, layer: LayerId) {
         let older = self.cx.disk().table.get(layer).older;
         if older.is_marker() {
             self.reclaimer.add_entry(self.cx.disk(), extent, older);
         }
-        self.collector.schedule_older(&mut self.cx, extent, layer);
-    }
-
-    /// Like [`Store::recheck_older`], for a change that may be in a sealed generation. That generation's view
-    /// may have been withdrawn in the meantime, so `layer` itself may be garbage too.
-    pub(super) fn recheck_with_older(&mut self, layer: LayerId) {
-        let extent = self.cx.disk().table.get(layer).extent.into();
-        self.collector.schedule_if_sealed(&mut self.cx, extent, layer);
-        self.recheck_older(layer);
+        self.collector.on_changed(&mut self.cx, extent, layer);
     }
 }
 

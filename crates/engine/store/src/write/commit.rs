@@ -33,8 +33,8 @@ use proto::message::{Ack, Reply};
 use proto::record::{RECORD_BYTES, RawRecord};
 use proto::{BranchId, List};
 
-/// A batch ends once its discards and deletions affect this many layers, which bounds the time to apply it.
-const AFFECTED_LAYERS_MAX: u64 = 4096;
+/// A batch ends once its entries affect this many layers, which bounds the time to apply it.
+const AFFECTED_LAYERS_MAX: u64 = 128;
 
 /// The size of a batch that is about to be sealed.
 #[derive(Clone, Copy)]
@@ -71,6 +71,8 @@ impl BatchSize {
             let is_deletion = op.slot.is_some() && op.replica != ReplicaIndex::NONE;
             affected += if is_deletion {
                 disk.table.replica_pages(op.replica) / 4
+            } else if matches!(op.raw.kind, entry::KIND_DROP | entry::KIND_MERGE) {
+                entry::selected_extents(&op.raw).count() as u64
             } else {
                 op.zeroed.as_ref().map_or(0, |layers| layers.len() as u64)
             };
@@ -218,7 +220,7 @@ impl Store {
                 Completion::Repaired { token } => {
                     self.reporter.on_repaired();
                     // A merge of this extent's generations may have been waiting for this block.
-                    self.recheck_with_older(op.layer);
+                    self.recheck(op.layer);
                     self.cx.notice(Notice::Repaired { branch, chunk, block: op.raw.first.get() });
                     self.cx.reply(op.reply_to(token), Reply::Done);
                 }

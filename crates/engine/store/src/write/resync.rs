@@ -38,7 +38,7 @@ impl Store {
     /// Ends the matching resync attempts, and reschedules the merges into the head that they held up.
     pub(crate) fn end_attempts(&mut self, matches: impl Fn(ReplicaIndex, &AttemptState) -> bool) {
         for replica in self.cx.disk_mut().records.end_attempts(matches) {
-            self.collector.schedule_if_listed(&mut self.cx, replica);
+            self.collector.on_attempt_ended(&mut self.cx, replica);
         }
     }
 
