@@ -29,6 +29,7 @@ use crate::replica::records::Replica;
 use crate::space::allocator::Allocator;
 use crate::state::Disk;
 use crate::table::{Allocation, Holder, TableEntry};
+use crate::write::intake::ExtentRange;
 use crate::write::op::Completion;
 use proto::bugs::Bug;
 use proto::{Generation, Set, Span, Time};
@@ -345,7 +346,7 @@ impl GarbageCollector {
             }
             has_garbage = true;
             self.expects_garbage = true;
-            if !can_free_now(cx, layer) {
+            if !can_free_now(cx, extent, layer) {
                 has_remainder = true;
             } else if layer.is_marker() {
                 findings
@@ -435,11 +436,14 @@ impl GarbageCollector {
 }
 
 /// Returns true if no pending operation involves this piece of garbage.
-fn can_free_now(cx: &Context, garbage: LayerId) -> bool {
+fn can_free_now(cx: &Context, extent: u32, garbage: LayerId) -> bool {
     let entry = cx.disk().table.get(garbage);
-    matches!(entry.allocation, Allocation::Owned | Allocation::Marker)
-        && !cx.intake.has_pending_write(garbage)
-        && (!garbage.is_marker() || cx.disk().records.replica(entry.replica).pending_marker_changes == 0)
+    if garbage.is_marker() {
+        // A marker that replaces a zeroed layer looks hidden until the drop of that layer is applied.
+        return cx.disk().records.replica(entry.replica).pending_marker_changes == 0
+            && !cx.intake.conflicts(&ExtentRange::single(entry.replica, extent));
+    }
+    entry.allocation == Allocation::Owned && !cx.intake.has_pending_write(garbage)
 }
 
 impl Disk {
