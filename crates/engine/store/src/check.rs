@@ -34,6 +34,7 @@ impl Store {
         check_queued_drops(&self.cx);
         check_bad_blocks(disk);
         self.cx.intake.check();
+        self.cx.check_backlog();
         let credits: u64 = disk.records.branches().map(|branch| branch.credits).sum();
         assert_eq!(credits, self.allocator.credits(), "the branches' credits do not add up to the total");
     }
@@ -140,6 +141,13 @@ fn check_retention(Disk { records, .. }: &Disk) {
         assert!(
             branch.flushed_list <= list.index && list.first_unsealed <= list.head,
             "the retention list went backwards"
+        );
+        let all = || branch.replicas.values().map(|replica| &records.replica(*replica).record);
+        let incomplete = all().filter(|record| !record.is_complete).map(|record| &record.chunk);
+        assert!(incomplete.eq(&branch.incomplete), "the set of incomplete replicas is wrong");
+        assert!(
+            all().all(|record| !record.is_complete || record.incarnation <= branch.newest_complete),
+            "a complete replica exceeds its branch's bound"
         );
         for replica in branch.replicas.values() {
             let complete = records.replica(*replica).record.complete_through;

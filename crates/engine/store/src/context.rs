@@ -8,6 +8,7 @@ use crate::event::{Effect, Failure, IoId, IoOp, IoResult, Notice, Source};
 use crate::format::layout::Page;
 use crate::format::log::LogPoint;
 use crate::state::Disk;
+use crate::write::backlog::Backlog;
 use crate::write::durability::Durability;
 use crate::write::flush::Flusher;
 use crate::write::intake::Intake;
@@ -80,6 +81,7 @@ pub(crate) struct Context {
     /// True once `disk` is complete.
     pub is_replayed: bool,
     pub intake: Intake,
+    pub backlog: Backlog,
     pub flusher: Flusher,
     pub durability: Durability,
     effects: VecDeque<Effect>,
@@ -100,6 +102,7 @@ impl Context {
             disk: None,
             is_replayed: false,
             intake: Intake::default(),
+            backlog: Backlog::default(),
             flusher: Flusher::default(),
             durability: Durability::default(),
             effects: VecDeque::new(),

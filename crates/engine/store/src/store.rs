@@ -205,7 +205,8 @@ impl Store {
             return next;
         }
         if self.can_seal() {
-            next = next.min(if cx.intake.has_queued() { cx.now } else { self.watermarks.deadline() });
+            let has_work = cx.intake.has_queued() || cx.is_backlog_due();
+            next = next.min(if has_work { cx.now } else { self.watermarks.deadline() });
         }
         next.min(cx.flusher.deadline()).min(self.background_timer.deadline())
     }
@@ -433,10 +434,10 @@ impl Store {
         if self.cx.phase != Phase::Draining {
             return;
         }
-        if self.cx.intake.has_queued() && self.can_seal() {
+        if (self.cx.intake.has_queued() || self.cx.is_backlog_due()) && self.can_seal() {
             self.seal_batches();
         }
-        if self.cx.intake.is_empty() && !self.cx.has_io_in_flight() {
+        if self.cx.intake.is_empty() && self.cx.backlog.is_empty() && !self.cx.has_io_in_flight() {
             self.cx.phase = Phase::MarkingClean;
             self.checkpointer.amend().clean = true;
         }

@@ -468,6 +468,7 @@ impl Store {
 
     fn has_background_work(&self, disk: &Disk) -> bool {
         !self.collector.is_idle()
+            || !self.cx.backlog.is_empty()
             || !self.cleaner.is_idle()
             || !self.checkpointer.is_idle()
             || disk.journal.used() > 0

@@ -303,6 +303,10 @@ impl GarbageCollector {
             return;
         }
         let head_is_view = records.branch_of(replica).head_is_view();
+        if cx.backlog.contains(cx.disk().records.replica(replica).record.branch) {
+            // The list that would justify a drop may not be in the journal yet.
+            return;
+        }
         let mut findings = Findings::default();
         while *effort > findings.effort() {
             let Disk { records, table, .. } = cx.disk_mut();

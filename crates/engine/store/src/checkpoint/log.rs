@@ -160,6 +160,11 @@ impl Disk {
         (bytes * 100).div_ceil(log.round_limit())
     }
 
+    /// Returns true if the ring or the round is halfway to the point at which changes must wait.
+    pub(crate) fn is_checkpoint_overdue(&self) -> bool {
+        self.journal.used() * 2 > self.journal.capacity() || self.round_percent() >= 100
+    }
+
     /// Returns true if changes must wait for a checkpoint, so that the ring and the log do not overflow.
     pub(crate) fn awaits_checkpoint(&self) -> bool {
         !self.journal.has_room() || self.round_percent() >= 200

@@ -303,7 +303,6 @@ fn is_urgent(cx: &Context) -> bool {
     let disk = cx.disk();
     cx.phase != Phase::Running
         || cx.intake.lacks_pages()
-        || disk.journal.used() * 2 > disk.journal.capacity()
-        || disk.round_percent() >= 100
+        || disk.is_checkpoint_overdue()
         || disk.space.returning_pages() * 2 > disk.space.free_pages()
 }

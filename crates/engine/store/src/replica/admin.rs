@@ -1,15 +1,15 @@
 //! Requests that change records: fencing, creating and deleting replicas, starting a resync, updating a
 //! configuration, clearing doubt and recording a comparison.
 //!
-//! Each change is made in memory at admission, so that all later requests see it, and its journal entry is
-//! queued at the same time. The response is sent once that entry is flushed, except for a configuration
+//! Each change is made in memory at admission, so that all later requests see it, and its journal entry goes
+//! through the [backlog](crate::write::backlog). The response is sent once that entry is flushed, except for a configuration
 //! update, which is confirmed when it is written.
 
 use crate::context::{Context, Phase};
 use crate::event::{Effect, Source};
 use crate::format::slot::{BranchRecord, ReplicaRecord, RetentionRecord};
 use crate::ids::ReplicaIndex;
-use crate::replica::records::{AttemptState, BlockSet, Branch};
+use crate::replica::records::{AttemptState, BlockSet, Branch, Replica};
 use crate::state::Disk;
 use crate::store::Store;
 use crate::table::TableEntry;
@@ -108,8 +108,7 @@ impl Store {
             }
             _ => return Err(Refusal::Invalid),
         };
-        let slot = branch_mut(&mut self.cx, scope.branch)?.slot;
-        self.cx.queue_slot(scope.branch, slot, Completion::AfterFlush(Box::new(response)));
+        self.cx.respond_after_records(scope.branch, response);
         if is_fence && Bug::CheckBeforeQueue.fires_if(|| self.cx.intake.queued().nth(1).is_some()) {
             self.cx.intake.overtake_queue();
         }
@@ -128,15 +127,17 @@ impl Store {
             return Ok(());
         }
         (branch.record.epoch, branch.record.holder) = (scope.epoch, NodeId(0));
-        let replicas = branch.replica_list();
         self.allocator.revoke_branch_credits(branch);
-        self.allocator.cancel_reservations(&replicas);
+        self.allocator
+            .cancel_reservations(|replica| self.cx.disk().records.belongs_to(replica, scope.branch));
+        self.cx.backlog.of(scope.branch).has_new_epoch = true;
         self.cx.intake.cancel_large(|large| {
-            large.epoch < scope.epoch && replicas.contains(&large.op.replica) && !Bug::ReportUndrained.fires()
+            large.epoch < scope.epoch && large.op.branch() == scope.branch && !Bug::ReportUndrained.fires()
         });
-        self.end_attempts(|replica, _| replicas.contains(&replica));
+        let targets = self.cx.disk().records.attempt_targets(scope.branch);
+        self.end_attempts(|replica, _| targets.contains(&replica));
         self.cx.cancel_blocked(|blocked| {
-            matches!(blocked.request, BlockedRequest::Fetch(_)) && replicas.contains(&blocked.range.replica)
+            matches!(blocked.request, BlockedRequest::Fetch(_)) && blocked.branch() == scope.branch
         });
         Ok(())
     }
@@ -147,10 +148,10 @@ impl Store {
         self.adopt_epoch(scope)?;
         let branch = branch_mut(&mut self.cx, scope.branch)?;
         (branch.record.holder, branch.record.geometry.size) = (holder, size);
-        let replicas = branch.replica_list();
         self.allocator.revoke_branch_credits(branch);
-        self.allocator.cancel_reservations(&replicas);
-        cancel_unordered(&mut self.cx, &replicas);
+        self.allocator
+            .cancel_reservations(|replica| self.cx.disk().records.belongs_to(replica, scope.branch));
+        cancel_unordered(&mut self.cx, |branch, _| branch == scope.branch);
         self.reporter.on_fence(&mut self.cx, scope.branch);
         Ok(())
     }
@@ -228,7 +229,7 @@ impl Store {
         }
         self.adopt_epoch(scope)?;
         let cx = &mut self.cx;
-        cancel_unordered(cx, &[replica]);
+        cancel_unordered(cx, |_, other| other == replica);
         let ResyncAttempt { number, generation, size, .. } = *attempt;
         let records = &mut cx.disk_mut().records;
         records.begin_attempt(
@@ -274,7 +275,7 @@ impl Store {
         for replica in others {
             self.delete_replica(*replica, Completion::None);
         }
-        self.delete_replica(*last, Completion::AfterFlush(Box::new(response)));
+        self.delete_replica(*last, Completion::AfterFlush(vec![response]));
     }
 
     /// Hides a replica from requests immediately. Its layers are freed when its slot entry is applied.
@@ -282,14 +283,16 @@ impl Store {
         let cx = &mut self.cx;
         cx.intake.cancel_large(|large| large.op.replica == replica);
         cx.cancel_blocked(|blocked| blocked.range.replica == replica);
-        self.allocator.cancel_reservations(&[replica]);
-        let records = &mut cx.disk_mut().records;
-        let (branch, own_slot) = (records.replica(replica).record.branch, records.replica(replica).slot);
-        // The branch is deleted with its last replica.
-        if records.branch_of(replica).replicas.len() == 1 {
-            self.allocator.revoke_branch_credits(records.branch_of_mut(replica));
+        self.allocator.cancel_reservations(|other| other == replica);
+        let Replica { slot: own_slot, record: ReplicaRecord { branch, chunk, .. }, .. } =
+            *cx.disk().records.replica(replica);
+        // The branch is deleted with its last replica, and must not take its outstanding responses with it.
+        if cx.disk().records.branch_of(replica).replicas.len() == 1 {
+            cx.queue_whole_backlog(branch);
+            self.allocator.revoke_branch_credits(cx.disk_mut().records.branch_of_mut(replica));
         }
-        for slot in records.delete_replica(replica).into_iter().rev() {
+        cx.backlog.remove(branch, chunk);
+        for slot in cx.disk_mut().records.delete_replica(replica).into_iter().rev() {
             let mut op = cx.slot_op(branch, slot);
             if slot == own_slot {
                 (op.replica, op.completion) = (replica, std::mem::replace(&mut completion, Completion::None));
@@ -299,11 +302,12 @@ impl Store {
     }
 }
 
-/// Cancels the replicas' operations that have no position in the journal yet: large writes in flight, and
+/// Cancels the matching replicas' operations that have no position in the journal yet: large writes in flight, and
 /// blocked requests.
-fn cancel_unordered(cx: &mut Context, replicas: &[ReplicaIndex]) {
-    cx.intake.cancel_large(|large| replicas.contains(&large.op.replica) && !Bug::ReportUndrained.fires());
-    cx.cancel_blocked(|blocked| replicas.contains(&blocked.range.replica));
+fn cancel_unordered(cx: &mut Context, matches: impl Fn(BranchId, ReplicaIndex) -> bool) {
+    cx.intake
+        .cancel_large(|large| matches(large.op.branch(), large.op.replica) && !Bug::ReportUndrained.fires());
+    cx.cancel_blocked(|blocked| matches(blocked.branch(), blocked.range.replica));
 }
 
 /// Updates a branch's record to say that its doubt has ended. The in-memory flag follows after the flush.
@@ -352,21 +356,24 @@ fn upsert_branch(cx: &mut Context, scope: &Scope, info: &BranchInfo) {
     cx.queue_slot(info.branch, slot, Completion::None);
 }
 
-/// Updates a replica's configuration or creates the replica, and journals its record.
+/// Updates a replica's configuration or creates the replica, and journals its record if that has changed.
 fn upsert_replica(cx: &mut Context, branch: BranchId, chunk: &ChunkRecord) {
     let records = &mut cx.disk_mut().records;
-    let slot = match records.replica_index(branch, chunk.chunk) {
-        Some(replica) => records.replica_mut(replica).update_configuration(&chunk.configuration),
-        None => records.add_replica(ReplicaRecord {
+    if let Some(replica) = records.replica_index(branch, chunk.chunk) {
+        if !records.replica_mut(replica).update_configuration(&chunk.configuration) {
+            return;
+        }
+    } else {
+        records.add_replica(ReplicaRecord {
             branch,
             chunk: chunk.chunk,
             incarnation: chunk.incarnation,
             configuration: chunk.configuration.clone(),
             complete_through: Generation(0),
             is_complete: false,
-        }),
-    };
-    cx.queue_slot(branch, slot, Completion::None);
+        });
+    }
+    cx.backlog.of(branch).chunks.insert(chunk.chunk);
 }
 
 /// Stores a chunk configuration if it is newer. A request with token 0 gets no response.
@@ -378,10 +385,14 @@ fn configure(
 ) -> Result<(), Refusal> {
     cx.disk().check_epoch(scope)?;
     let replica = cx.disk().check_replica(scope)?;
-    let slot = cx.disk_mut().records.replica_mut(replica).update_configuration(&configuration);
-    let completion = if to.token == 0 { Completion::None } else { Completion::Done { token: to.token } };
-    let op = cx.slot_op(scope.branch, slot);
-    cx.intake.push(Op { completion, source: to.source, ..op });
+    let has_changed = cx.disk_mut().records.replica_mut(replica).update_configuration(&configuration);
+    if to.token != 0 {
+        let op = cx.slot_op(scope.branch, cx.disk().records.replica(replica).slot);
+        cx.intake.push(Op { completion: Completion::Done { token: to.token }, source: to.source, ..op });
+    } else if has_changed {
+        cx.backlog.of(scope.branch).chunks.insert(scope.chunk);
+        cx.advance_backlog();
+    }
     Ok(())
 }
 

@@ -1,7 +1,7 @@
 //! The in-memory records of the drive's branches and replicas, and the allocation of their record slots.
 //!
 //! The records hold the *admitted* state: a change is made here immediately, and its journal entry is queued
-//! at the same time. A second copy of each slot holds the *applied* state, which is the only state that
+//! at the same time or through the backlog. A second copy of each slot holds the *applied* state, which is the only state that
 //! the table log may show. Callers decide whether a change is permitted; this module does not.
 
 use crate::background::schedule::GcSchedule;
@@ -35,6 +35,10 @@ pub struct Branch {
     pub newest_at_mount: Version,
     /// The branch's replicas on this drive.
     pub replicas: BTreeMap<ChunkIndex, ReplicaIndex>,
+    /// The chunks of those that are not complete. A retention list visits no others, unless it names them.
+    pub incomplete: BTreeSet<ChunkIndex>,
+    /// An upper bound for the incarnations of the complete ones.
+    pub newest_complete: Incarnation,
     /// Extents granted to the branch's session and not used yet.
     pub credits: u64,
     /// The connection and session that hold the credits. The credits are revoked when that connection closes.
@@ -73,11 +77,6 @@ impl Branch {
         let list = self.record.retention;
         let head = (list.has_volume && list.head >= generation).then_some(list.head);
         self.retained.at_or_above(generation).into_iter().chain(head).min()
-    }
-
-    /// Returns the branch's replicas in chunk order.
-    pub fn replica_list(&self) -> Vec<ReplicaIndex> {
-        self.replicas.values().copied().collect()
     }
 
     /// Returns true if the generation is sealed but not retained. Blocks of that view may have been freed.
@@ -120,12 +119,13 @@ pub struct Replica {
     pub pending_marker_changes: u32,
 }
 impl Replica {
-    /// Adopts a configuration if it is newer than the stored one, and returns the slot to journal.
-    pub fn update_configuration(&mut self, configuration: &Configuration) -> SlotIndex {
-        if self.record.configuration.number < configuration.number {
+    /// Adopts a configuration if it is newer than the stored one. Returns whether the record has changed.
+    pub fn update_configuration(&mut self, configuration: &Configuration) -> bool {
+        let is_newer = self.record.configuration.number < configuration.number;
+        if is_newer {
             self.record.configuration.clone_from(configuration);
         }
-        self.slot
+        is_newer
     }
 
     /// Returns true if a zero marker for the extent has been admitted in this generation.
@@ -343,8 +343,15 @@ impl Records {
         for (_, branch) in &mut self.branches {
             branch.in_doubt = branch.record.clear_seq < doubt_at;
             branch.uncompared = branch.record.compared_seq < unclean_at;
-            let written = branch.replicas.values().map(|index| self.replicas[index.index()].newest);
-            branch.newest_at_mount = written.fold(branch.record.watermarks.committed, Version::max);
+            branch.newest_at_mount = branch.record.watermarks.committed;
+            let last_sealed = Generation(branch.record.retention.first_unsealed.0.saturating_sub(1));
+            Unit::Chunk.count(branch.replicas.len());
+            for index in branch.replicas.values() {
+                let Replica { newest, record, .. } = &mut self.replicas[index.index()];
+                branch.newest_at_mount = branch.newest_at_mount.max(*newest);
+                // A crash can leave the replica's record several lists ahead of the branch's.
+                record.complete_through = record.complete_through.min(last_sealed);
+            }
         }
     }
 
@@ -352,6 +359,16 @@ impl Records {
     pub fn begin_attempt(&mut self, replica: ReplicaIndex, attempt: AttemptState) {
         self.attempts.insert(replica);
         self.replica_mut(replica).attempt = Some(attempt);
+    }
+
+    /// Returns true if the replica exists and belongs to the branch.
+    pub fn belongs_to(&self, replica: ReplicaIndex, branch: BranchId) -> bool {
+        self.try_replica(replica).is_some_and(|replica| replica.record.branch == branch)
+    }
+
+    /// Returns a superset of the branch's replicas that are the target of a resync attempt.
+    pub fn attempt_targets(&self, branch: BranchId) -> BTreeSet<ReplicaIndex> {
+        self.attempts.iter().copied().filter(|replica| self.belongs_to(*replica, branch)).collect()
     }
 
     /// Ends the matching resync attempts and returns their replicas.
@@ -409,6 +426,8 @@ impl Records {
             uncompared: false,
             newest_at_mount: Version::ZERO,
             replicas: BTreeMap::new(),
+            incomplete: BTreeSet::new(),
+            newest_complete: Incarnation(0),
             credits: 0,
             credit_holder: (Source(0), Epoch(0)),
             last_credit_request: Time::ZERO,
@@ -422,16 +441,16 @@ impl Records {
         self.by_branch.insert(id, index);
         self.owners[slot.index()] = Owner::Branch(index);
     }
-    /// Adds a replica of a known branch and returns its slot. The caller must have checked that a slot is free.
-    pub fn add_replica(&mut self, record: ReplicaRecord) -> SlotIndex {
+    /// Adds a replica of a known branch. The caller must have checked that a slot is free.
+    pub fn add_replica(&mut self, record: ReplicaRecord) {
         let slot = self.free.pop().expect("the caller checked that a slot is free");
         self.insert_replica(record, slot);
-        slot
     }
     fn insert_replica(&mut self, record: ReplicaRecord, slot: SlotIndex) {
         Unit::Chunk.count(1);
         let branch = self.by_branch[&record.branch];
         let key = (record.branch, record.chunk);
+        let is_complete = record.is_complete;
         let replica = Replica {
             branch,
             record,
@@ -448,6 +467,20 @@ impl Records {
         self.by_chunk.insert(key, index);
         self.branches[branch.index()].replicas.insert(key.1, index);
         self.owners[slot.index()] = Owner::Replica(index);
+        self.set_complete(index, is_complete);
+    }
+
+    /// Sets whether a replica holds every retained view that is sealed.
+    pub fn set_complete(&mut self, index: ReplicaIndex, is_complete: bool) {
+        let Replica { branch, record, .. } = &mut self.replicas[index.index()];
+        let branch = &mut self.branches[branch.index()];
+        record.is_complete = is_complete;
+        if is_complete {
+            branch.incomplete.remove(&record.chunk);
+            branch.newest_complete = branch.newest_complete.max(record.incarnation);
+        } else {
+            branch.incomplete.insert(record.chunk);
+        }
     }
 
     /// Returns the number of additional slots that the branch needs to store this set of retained
@@ -542,6 +575,7 @@ impl Records {
         emptied.push(slot);
         let state = &mut self.branches[branch.index()];
         state.replicas.remove(&key.1);
+        state.incomplete.remove(&key.1);
         if state.replicas.is_empty() {
             emptied.extend(state.windows.values());
             emptied.push(state.slot);

@@ -18,14 +18,17 @@ use crate::context::{Context, Phase};
 use crate::event::Effect;
 use crate::format::slot::RetentionRecord;
 use crate::ids::ReplicaIndex;
-use crate::replica::records::{Branch, Replica};
+use crate::replica::records::Branch;
 use crate::state::Disk;
 use crate::write::op::{Completion, Deferred};
 use proto::bugs::Bug;
 use proto::work::Unit;
-use proto::{ChunkIndex, Generation, Generations, Incarnation, RetentionList};
+use proto::{BranchId, ChunkIndex, Generation, Generations, Incarnation, RetentionList};
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
+
+/// The incomplete replicas that one step examines.
+const PROMOTIONS_PER_STEP: usize = 256;
 
 /// Returns the retained generations after applying `retention`.
 ///
@@ -121,7 +124,6 @@ pub(crate) fn apply(cx: &mut Context, collector: &mut GarbageCollector, list: &R
         return;
     }
     let withdrawn = without(&branch.retained, &retained);
-    let (slot, replicas) = (branch.slot, branch.replica_list());
     let (first_unsealed, head) =
         (previous.first_unsealed.max(list.first_unsealed), previous.head.max(list.head));
     let record = &mut records.branch_mut(id).expect("the branch exists").record;
@@ -137,37 +139,78 @@ pub(crate) fn apply(cx: &mut Context, collector: &mut GarbageCollector, list: &R
     for window in records.set_retained(branch_index, retained) {
         cx.queue_slot(id, window, Completion::None);
     }
-    update_completeness(cx, list, &replicas, previous.first_unsealed);
-    let response = Deferred::RetentionApplied { branch: id, index };
-    cx.queue_slot(id, slot, Completion::AfterFlush(Box::new(response)));
+    demote(cx, list, previous.first_unsealed);
+    cx.backlog.of(id).promotion = Some(Promotion {
+        last_incarnation: list.last_incarnation,
+        behind: list.incomplete.iter().copied().collect(),
+        next: ChunkIndex(0),
+    });
+    cx.respond_after_records(id, Deferred::RetentionApplied { branch: id, index });
     let branch = cx.disk().records.branch(id).expect("the branch exists");
     for generations in affected_generations(branch, previous, &withdrawn) {
         collector.schedule_generations(cx.now, branch_index, generations);
     }
 }
 
-/// Updates which replicas hold every retained view. A replica that falls behind keeps the views that were
-/// sealed by the previous list, which are those below `previous_unsealed`.
-fn update_completeness(
-    cx: &mut Context,
-    list: &RetentionList,
-    replicas: &[ReplicaIndex],
-    previous_unsealed: Generation,
-) {
-    let behind: BTreeSet<(ChunkIndex, Incarnation)> = list.incomplete.iter().copied().collect();
-    for &replica in replicas {
-        let Replica { record, slot, .. } = cx.disk_mut().records.replica_mut(replica);
-        // The list cannot vouch for a replica that was placed later, for example by a restored metad.
-        let complete = record.incarnation <= list.last_incarnation
-            && !behind.contains(&(record.chunk, record.incarnation));
-        if complete != record.is_complete {
-            if !complete {
-                record.complete_through = Generation(previous_unsealed.0.saturating_sub(1));
-            }
-            record.is_complete = complete;
-            let slot = *slot;
-            cx.queue_slot(list.branch, slot, Completion::None);
+/// Marks the replicas as incomplete for which the list does not vouch. They keep the views that were sealed by the
+/// previous list, which are those below `previous_unsealed`.
+fn demote(cx: &mut Context, list: &RetentionList, previous_unsealed: Generation) {
+    let records = &cx.disk().records;
+    let branch = records.branch(list.branch).expect("the branch exists");
+    let named = list
+        .incomplete
+        .iter()
+        .filter_map(|(chunk, incarnation)| records.find_replica(list.branch, *chunk, *incarnation));
+    let mut behind = Vec::from_iter(named);
+    // The list cannot vouch for a replica that was placed later, for example by a restored metad.
+    if branch.newest_complete > list.last_incarnation {
+        let is_later =
+            |replica: &ReplicaIndex| records.replica(*replica).record.incarnation > list.last_incarnation;
+        behind.extend(branch.replicas.values().copied().filter(is_later));
+    }
+    for replica in behind {
+        let records = &mut cx.disk_mut().records;
+        let record = &mut records.replica_mut(replica).record;
+        if record.is_complete {
+            record.complete_through = Generation(previous_unsealed.0.saturating_sub(1));
+            let chunk = record.chunk;
+            records.set_complete(replica, false);
+            cx.backlog.of(list.branch).chunks.insert(chunk);
         }
+    }
+}
+
+/// Marks the replicas as complete for which a list vouches. Unlike the opposite change this can wait, because an
+/// incomplete replica only refuses readers. The first list of a branch promotes all its replicas.
+pub(crate) struct Promotion {
+    last_incarnation: Incarnation,
+    behind: BTreeSet<(ChunkIndex, Incarnation)>,
+    next: ChunkIndex,
+}
+
+impl Promotion {
+    /// Performs one step, and adds the chunks of the promoted replicas to `changed`. Returns true after the last step.
+    pub fn advance(
+        &mut self,
+        Disk { records, .. }: &mut Disk,
+        id: BranchId,
+        changed: &mut BTreeSet<ChunkIndex>,
+    ) -> bool {
+        let branch = records.branch(id).expect("the branch exists");
+        let mut incomplete = branch.incomplete.range(self.next..).copied();
+        let step = Vec::from_iter(
+            incomplete.by_ref().take(PROMOTIONS_PER_STEP).map(|chunk| (chunk, branch.replicas[&chunk])),
+        );
+        let next = incomplete.next();
+        for (chunk, replica) in step {
+            let incarnation = records.replica(replica).record.incarnation;
+            if incarnation <= self.last_incarnation && !self.behind.contains(&(chunk, incarnation)) {
+                records.set_complete(replica, true);
+                changed.insert(chunk);
+            }
+        }
+        self.next = next.unwrap_or(self.next);
+        next.is_none()
     }
 }
 

@@ -374,8 +374,8 @@ impl Allocator {
         self.credits -= std::mem::take(&mut branch.credits);
     }
 
-    pub fn cancel_reservations(&mut self, replicas: &[ReplicaIndex]) {
-        self.reservations.retain(|reservation| !replicas.contains(&reservation.replica));
+    pub fn cancel_reservations(&mut self, matches: impl Fn(ReplicaIndex) -> bool) {
+        self.reservations.retain(|reservation| !matches(reservation.replica));
     }
 
     /// Revokes everything granted on a closed connection. Its session requests credits again after reconnecting.

@@ -93,6 +93,7 @@ impl Store {
 
     /// Seals queued operations into batches, until something is short.
     pub(crate) fn seal_batches(&mut self) {
+        self.cx.advance_backlog();
         while self.cx.disk().journal.can_write() && self.cx.phase != Phase::MarkingClean {
             let has_work = self.cx.intake.has_queued() || self.watermarks.deadline() <= self.cx.now;
             let stall = has_work.then(|| self.shortage()).flatten();
@@ -230,11 +231,13 @@ impl Store {
 
                 Completion::Collected => self.collector.on_drop_applied(),
                 Completion::Merged => self.collector.on_merge_applied(seq),
-                Completion::AfterFlush(response) => {
-                    if matches!(*response, Deferred::Report { .. }) && Bug::EpochUnflushed.fires() {
-                        admin::respond(&mut self.cx, *response);
-                    } else {
-                        self.cx.flusher.defer(seq, *response);
+                Completion::AfterFlush(responses) => {
+                    for response in responses {
+                        if matches!(response, Deferred::Report { .. }) && Bug::EpochUnflushed.fires() {
+                            admin::respond(&mut self.cx, response);
+                        } else {
+                            self.cx.flusher.defer(seq, response);
+                        }
                     }
                 }
             }

@@ -43,6 +43,7 @@ impl Context {
     /// Queues a data operation. During a resync, a session's write also protects its blocks from being
     /// overwritten by older fetched data.
     pub fn queue_data(&mut self, op: Op) {
+        self.queue_records_before_data(op.replica);
         let from_session = matches!(op.raw.kind, KIND_WRITE | KIND_ZERO)
             && !matches!(op.completion, Completion::Fetched { .. });
         if from_session
@@ -154,6 +155,7 @@ impl Context {
     }
 
     fn queue_markers(&mut self, slot: SlotIndex, change: MarkerChange) {
+        self.queue_records_before_data(change.replica);
         let replica = self.disk_mut().records.replica_mut(change.replica);
         replica.pending_marker_changes += 1;
         let branch = replica.record.branch;

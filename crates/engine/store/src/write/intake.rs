@@ -19,7 +19,8 @@ use crate::ids::{LayerId, LockId, ReplicaIndex};
 use crate::write::op::{Completion, Op, ReplyTo, reply_address};
 
 use proto::message::RequestFrame;
-use proto::{Epoch, Generation, List, Map, Pooled, Span, Time, Version};
+use proto::work::Unit;
+use proto::{BranchId, Epoch, Generation, List, Map, Pooled, Span, Time, Version};
 use slab::Slab;
 use std::collections::VecDeque;
 
@@ -89,6 +90,13 @@ pub(crate) struct Blocked {
 }
 
 impl Blocked {
+    pub fn branch(&self) -> BranchId {
+        match &self.request {
+            BlockedRequest::Write(_, frame) => frame.scope.branch,
+            BlockedRequest::Fetch(fetched) => fetched.branch,
+        }
+    }
+
     pub fn source(&self) -> Source {
         match &self.request {
             BlockedRequest::Write(source, _) => *source,
@@ -101,7 +109,9 @@ impl Blocked {
 #[derive(Default)]
 pub(crate) struct Intake {
     last_batch: Time,
-    queue: List<Op>,
+    queue: VecDeque<Op>,
+    /// The number of slot entries in `queue`.
+    queued_records: usize,
     large_writes: Slab<LargeWrite>,
     locks: Vec<(LockId, ExtentRange)>,
     last_lock: u64,
@@ -134,12 +144,18 @@ impl Intake {
 
     /// Returns the queued operations in journal order.
     pub fn queued(&self) -> impl Iterator<Item = &Op> {
-        self.queue.iter()
+        self.queue.iter().inspect(|_| Unit::Item.count(1))
+    }
+
+    pub fn queued_records(&self) -> usize {
+        self.queued_records
     }
 
     /// Appends an operation, which fixes its position in the journal.
     pub fn push(&mut self, op: Op) {
-        self.queue.push(op);
+        Unit::Item.count(1);
+        self.queued_records += usize::from(op.slot.is_some());
+        self.queue.push_back(op);
     }
 
     /// Implements the seeded bug `check_before_queue`: moves the newest operation to the front.
@@ -149,13 +165,15 @@ impl Intake {
 
     pub fn take_batch(&mut self, count: usize, now: Time) -> List<Op> {
         self.last_batch = now;
-        // A batch usually takes the whole queue, so that no operation has to move.
-        let rest = self.queue.drain(count..).collect();
-        std::mem::replace(&mut self.queue, rest)
+        Unit::Item.count(count);
+        let ops: List<Op> = self.queue.drain(..count).collect();
+        self.queued_records -= ops.iter().filter(|op| op.slot.is_some()).count();
+        ops
     }
 
     /// Removes and returns the queued data operations that match.
     pub fn remove_queued(&mut self, matches: impl Fn(&Op) -> bool) -> Vec<Op> {
+        Unit::Item.count(self.queue.len());
         let (removed, rest): (Vec<Op>, Vec<Op>) =
             self.queue.drain(..).partition(|op| op.is_data() && matches(op));
         self.queue = rest.into();
@@ -338,6 +356,7 @@ impl Intake {
                 writes.push(reply_address(source, &frame));
             }
         }
+        self.queued_records = 0;
         let ops = self.queue.drain(..).chain(self.large_writes.drain().map(|large| large.op));
         writes.extend(ops.filter(Op::is_data).map(|op| (op.reply_to(0), version_of(&op.raw))));
         writes
@@ -346,6 +365,8 @@ impl Intake {
     /// Asserts that waiting operations are counted as pending writes, and that only slot entries defer their
     /// response.
     pub fn check(&self) {
+        let records = self.queue.iter().filter(|op| op.slot.is_some()).count();
+        assert_eq!(records, self.queued_records, "the queued records are miscounted");
         let ops = self.queue.iter().chain(self.large_writes.iter().map(|(_, large)| &large.op));
         let counted: usize = self.pending_writes.values().map(|count| *count as usize).sum();
         assert!(ops.filter(|op| op.layer.is_some()).count() <= counted, "a pending write is not counted");

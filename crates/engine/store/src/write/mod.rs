@@ -14,6 +14,7 @@
 
 pub mod admit;
 pub mod apply;
+pub mod backlog;
 pub mod commit;
 pub mod durability;
 pub mod entries;

@@ -74,8 +74,8 @@ pub(crate) enum Completion {
     Collected,
     /// Notify the garbage collector that one of its copying merges has been applied.
     Merged,
-    /// Send a response once the entry is flushed.
-    AfterFlush(Box<Deferred>),
+    /// Send these responses once the entry is flushed.
+    AfterFlush(Vec<Deferred>),
 }
 
 /// A response that must wait until its journal entry is flushed.
@@ -119,12 +119,16 @@ impl Op {
         }
     }
 
+    pub fn branch(&self) -> BranchId {
+        BranchId(self.raw.branch.get())
+    }
+
     pub fn generation(&self) -> Generation {
         Generation(self.raw.generation.get())
     }
 
     pub fn reply_to(&self, token: u64) -> ReplyTo {
-        ReplyTo { source: self.source, token, branch: BranchId(self.raw.branch.get()) }
+        ReplyTo { source: self.source, token, branch: self.branch() }
     }
 
     /// Returns the number of 128-byte units that the entry occupies in the batch header.

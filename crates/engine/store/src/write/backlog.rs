@@ -1,0 +1,153 @@
+//! The backlog: changes to records that have taken effect in memory, but have no place in the journal yet.
+//!
+//! One request can change the records of thousands of replicas. If their entries were queued at once, the writes and
+//! flushes of all guests would wait behind them. The backlog only remembers which records have changed, and queues a few
+//! whenever the intake has room. Branches take turns, and a record that changes again meanwhile needs no second entry.
+//!
+//! # Invariants
+//!
+//! - A replica's record precedes the replica's later writes and zero markers in the journal, and so does a new epoch.
+//! - An update of a branch's record follows all earlier changes to its replicas' records. Each response that waits for a
+//!   flush belongs to such an update, so it never reports a replica or confirms a list that a crash can take back.
+
+use crate::context::{Context, Phase};
+use crate::format::slot::ReplicaRecord;
+use crate::ids::ReplicaIndex;
+use crate::replica::retention::Promotion;
+use crate::write::op::{Completion, Deferred};
+use proto::{BranchId, ChunkIndex};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+
+/// Bulk work queues records only up to this number, which leaves room for writes in the same batch.
+const QUEUED_RECORDS_MAX: usize = 24;
+
+/// The outstanding work for the records of one branch.
+#[derive(Default)]
+pub(crate) struct Pending {
+    /// The chunks whose replicas' records have changed.
+    pub chunks: BTreeSet<ChunkIndex>,
+    /// The part of the newest retention list that has yet to be applied.
+    pub promotion: Option<Promotion>,
+    pub has_new_epoch: bool,
+    /// The responses that wait for the branch's own record.
+    responses: Vec<Deferred>,
+}
+
+/// The outstanding work of all branches.
+#[derive(Default)]
+pub(crate) struct Backlog {
+    branches: BTreeMap<BranchId, Pending>,
+    last_turn: Option<BranchId>,
+}
+
+impl Backlog {
+    pub fn is_empty(&self) -> bool {
+        self.branches.is_empty()
+    }
+
+    /// Returns true if the journal may lack changes to the records of a branch.
+    pub fn contains(&self, branch: BranchId) -> bool {
+        self.branches.contains_key(&branch)
+    }
+
+    /// Returns the work of an existing branch, to which the caller can add.
+    pub fn of(&mut self, branch: BranchId) -> &mut Pending {
+        self.branches.entry(branch).or_default()
+    }
+
+    /// Takes a replica's record out of the backlog. Returns false if it was not there.
+    pub fn remove(&mut self, branch: BranchId, chunk: ChunkIndex) -> bool {
+        self.branches.get_mut(&branch).is_some_and(|pending| pending.chunks.remove(&chunk))
+    }
+
+    fn next_turn(&mut self) -> Option<BranchId> {
+        let after = self.last_turn.map_or(Bound::Unbounded, Bound::Excluded);
+        let next = self.branches.range((after, Bound::Unbounded)).next().or(self.branches.first_key_value());
+        self.last_turn = next.map(|(branch, _)| *branch);
+        self.last_turn
+    }
+}
+
+impl Context {
+    /// Returns the number of records that bulk work may queue now.
+    pub fn room_for_records(&self) -> usize {
+        // Bulk work leaves the rest of the ring and of the round to the guests. A shutdown has no guests, and runs a
+        // checkpoint only when the journal stalls.
+        if self.phase == Phase::Running && self.disk().is_checkpoint_overdue() {
+            return 0;
+        }
+        QUEUED_RECORDS_MAX.saturating_sub(self.intake.queued_records())
+    }
+
+    /// Journals a branch's record after the changed records of its replicas, and responds once it is flushed.
+    pub fn respond_after_records(&mut self, branch: BranchId, response: Deferred) {
+        self.backlog.of(branch).responses.push(response);
+        // The higher limit lets a small request pass while the bulk work of other branches keeps the intake filled.
+        self.queue_backlog(branch, (2 * QUEUED_RECORDS_MAX).saturating_sub(self.intake.queued_records()));
+    }
+
+    /// Returns true if [`Context::advance_backlog`] would make progress.
+    pub fn is_backlog_due(&self) -> bool {
+        !self.backlog.is_empty() && self.room_for_records() > 0
+    }
+
+    /// Gives the next branch its turn.
+    pub fn advance_backlog(&mut self) {
+        if self.is_backlog_due()
+            && let Some(branch) = self.backlog.next_turn()
+        {
+            self.queue_backlog(branch, self.room_for_records());
+        }
+    }
+
+    /// Queues the records that must precede a change to the blocks of a replica.
+    pub fn queue_records_before_data(&mut self, replica: ReplicaIndex) {
+        if self.backlog.is_empty() {
+            return;
+        }
+        let ReplicaRecord { branch, chunk, .. } = self.disk().records.replica(replica).record;
+        if self.backlog.branches.get(&branch).is_some_and(|pending| pending.has_new_epoch) {
+            // This is rare, because a session waits for the response to the request that brought its epoch.
+            self.queue_whole_backlog(branch);
+        } else if self.backlog.remove(branch, chunk) {
+            self.queue_slot(branch, self.disk().records.replica(replica).slot, Completion::None);
+        }
+    }
+
+    pub fn queue_whole_backlog(&mut self, branch: BranchId) {
+        while self.backlog.contains(branch) {
+            self.queue_backlog(branch, usize::MAX);
+        }
+    }
+
+    /// Queues up to `limit` records of a branch's replicas, and then the branch's own record if none is left.
+    fn queue_backlog(&mut self, branch: BranchId, limit: usize) {
+        let mut pending = self.backlog.branches.remove(&branch).expect("the branch has a backlog");
+        pending
+            .promotion
+            .take_if(|promotion| promotion.advance(self.disk_mut(), branch, &mut pending.chunks));
+        for chunk in std::iter::from_fn(|| pending.chunks.pop_first()).take(limit) {
+            let records = &self.disk().records;
+            let replica = records.replica_index(branch, chunk).expect("a deleted replica leaves the backlog");
+            self.queue_slot(branch, records.replica(replica).slot, Completion::None);
+        }
+        if !pending.chunks.is_empty() || pending.promotion.is_some() {
+            self.backlog.branches.insert(branch, pending);
+        } else if pending.has_new_epoch || !pending.responses.is_empty() {
+            let slot = self.disk().records.branch(branch).expect("a deleted branch leaves the backlog").slot;
+            self.queue_slot(branch, slot, Completion::AfterFlush(pending.responses));
+        }
+    }
+
+    /// Asserts that the backlog names only branches and replicas that exist.
+    pub fn check_backlog(&self) {
+        for (id, pending) in &self.backlog.branches {
+            let branch = self.disk().records.branch(*id).expect("the backlog has no deleted branch");
+            assert!(
+                pending.chunks.iter().all(|chunk| branch.replicas.contains_key(chunk)),
+                "the backlog has a deleted replica"
+            );
+        }
+    }
+}
