@@ -35,6 +35,7 @@ impl Store {
         check_bad_blocks(disk);
         self.cx.intake.check();
         self.cx.check_backlog();
+        self.deleter.check(&self.cx);
         let credits: u64 = disk.records.branches().map(|branch| branch.credits).sum();
         assert_eq!(credits, self.allocator.credits(), "the branches' credits do not add up to the total");
     }

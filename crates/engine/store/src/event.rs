@@ -347,7 +347,7 @@ pub enum Effect {
     Grown(Result<u64, LayoutError>),
     /// The shutdown requested by [`Event::Close`] is complete.
     Closed,
-    /// The deletion requested by [`Event::Delete`] is durable.
+    /// The deletion requested by [`Event::Delete`] is durable, and the replicas' space is free.
     Deleted {
         /// The replicas that the order named.
         replicas: Vec<proto::control::StoredReplica>,

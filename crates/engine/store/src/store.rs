@@ -25,6 +25,7 @@ use proto::{Payload, Version};
 use crate::read::{MEDIA_ERRORS, Purpose, ReadJob, Reader};
 use crate::recovery::{MountParams, OnLoss, Recovery};
 use crate::replica::admin::{self, Tombstones};
+use crate::replica::deletion::Deleter;
 use crate::replica::retention;
 use crate::space::allocator::Allocator;
 use crate::space::reclaim::Reclaimer;
@@ -53,6 +54,7 @@ pub struct Store {
     pub(crate) allocator: Allocator,
     pub(crate) reclaimer: Reclaimer,
     pub(crate) tombstones: Tombstones,
+    pub(crate) deleter: Deleter,
     pub(crate) reader: Reader,
     pub(crate) checkpointer: Checkpointer,
     pub(crate) waiting: WaitingRoom,
@@ -99,6 +101,7 @@ impl Store {
             allocator: Allocator::new(),
             reclaimer: Reclaimer::default(),
             tombstones: Tombstones::default(),
+            deleter: Deleter::default(),
             reader: Reader::default(),
             checkpointer: Checkpointer::default(),
             collector: GarbageCollector::default(),
@@ -218,6 +221,7 @@ impl Store {
         if cx.phase == Phase::Running {
             next = next
                 .min(self.collector.deadline())
+                .min(self.deleter.deadline(cx))
                 .min(self.scrubber.deadline())
                 .min(self.reporter.deadline());
         }
@@ -255,9 +259,10 @@ impl Store {
             return;
         }
         self.admit_unblocked();
+        self.advance_deletions();
         let Store { cx, allocator, reader, reporter, .. } = self;
         self.collector.advance(cx, &mut Deps { allocator, reader, reporter });
-        allocator.retry_waiting(cx, self.collector.is_freeing());
+        allocator.retry_waiting(cx, self.collector.is_freeing() || !self.deleter.is_idle());
         if self.scrubber.advance(cx, reader, reporter) {
             // This rewrites both superblocks, which a drive that is only read would otherwise never repair.
             self.checkpointer.request();
@@ -409,7 +414,6 @@ impl Store {
         }
         let disk = cx.disk_mut();
         disk.journal.flush_to(flush.upto);
-        disk.records.on_flushed(flush.upto);
         self.watermarks.on_flushed(disk);
         let flushed = disk.journal.flushed();
         while let Some(response) = cx.flusher.pop_deferred(flushed) {

@@ -26,7 +26,7 @@ use proto::message::{BlockState, View};
 use proto::record::Checksum;
 use proto::{
     BlockRange, BranchId, ChunkIndex, CommitIndex, ConfigNumber, Configuration, DriveId, Epoch, Generation,
-    Generations, Incarnation, Map, NodeId, Payload, Version, Watermarks,
+    Generations, Incarnation, Map, NodeId, Payload, Set, Version, Watermarks,
 };
 use std::collections::BTreeMap;
 
@@ -345,6 +345,12 @@ impl Store {
             let newest = newest.entry(records.replica(replica).branch).or_default();
             *newest = (generation.max(newest.0), epoch.max(newest.1));
         }
+        // The restored metad must not rely on a replica that an order of the lost one is about to delete.
+        let condemned: Set<_> = self
+            .deleter
+            .condemned()
+            .filter_map(|held| records.find_replica(held.branch, held.chunk, held.incarnation))
+            .collect();
         let describe_replica = |index: &ReplicaIndex| {
             let ReplicaRecord { chunk, incarnation, ref configuration, .. } = records.replica(*index).record;
             ReplicaInventory { chunk, incarnation, configuration: configuration.clone() }
@@ -371,10 +377,20 @@ impl Store {
                     retained: branch.retained.clone(),
                     has_volume,
                 },
-                replicas: branch.replicas.values().map(describe_replica).collect(),
+                replicas: branch
+                    .replicas
+                    .values()
+                    .filter(|index| !condemned.contains(*index))
+                    .map(describe_replica)
+                    .collect(),
             }
         };
-        records.sorted().into_iter().map(describe_branch).collect()
+        records
+            .sorted()
+            .into_iter()
+            .map(describe_branch)
+            .filter(|branch| !branch.replicas.is_empty())
+            .collect()
     }
     /// Returns the index of the branch's newest retention list, its first unsealed generation, and the
     /// retained generations.
@@ -468,6 +484,7 @@ impl Store {
 
     fn has_background_work(&self, disk: &Disk) -> bool {
         !self.collector.is_idle()
+            || !self.deleter.is_idle()
             || !self.cx.backlog.is_empty()
             || !self.cleaner.is_idle()
             || !self.checkpointer.is_idle()

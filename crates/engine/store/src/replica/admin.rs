@@ -178,7 +178,7 @@ impl Store {
             if let Some(old) = records.replica_index(info.branch, chunk.chunk)
                 && records.replica(old).record.incarnation < chunk.incarnation
             {
-                self.delete_replica(old, Completion::None);
+                self.delete_replica(old);
             }
         }
         upsert_branch(&mut self.cx, scope, info);
@@ -197,6 +197,7 @@ impl Store {
     ) -> Result<(), Refusal> {
         let records = &self.cx.disk().records;
         let mut slots = usize::from(!branch_exists);
+        let mut replaced = 0;
         for chunk in chunks {
             let stored = records
                 .replica_index(branch, chunk.chunk)
@@ -206,10 +207,12 @@ impl Store {
             {
                 return Err(Refusal::UnknownReplica);
             }
-            // Replacing a replica needs no slot, because the old one's slots are freed first.
             slots += usize::from(stored.is_none());
+            replaced += usize::from(stored.is_some_and(|stored| stored < chunk.incarnation));
         }
-        if slots + records.spare_slots() > records.free_slots() { Err(Refusal::NoSpace) } else { Ok(()) }
+        // A replaced replica keeps its slot only until it is purged, so its successor may borrow a spare one.
+        let needed = slots + if slots > 0 { records.spare_slots().max(replaced) } else { replaced };
+        if needed > records.free_slots() { Err(Refusal::NoSpace) } else { Ok(()) }
     }
 
     /// Makes a replica the target of a resync attempt. Leftovers of earlier attempts and sessions are
@@ -262,24 +265,13 @@ impl Store {
 
     /// Carries out metad's order to delete exactly these incarnations.
     pub(crate) fn on_delete(&mut self, replicas: Vec<StoredReplica>, index: LogIndex) {
-        if self.cx.phase != Phase::Running || !self.tombstones.record(&replicas, index) {
-            return;
+        if self.cx.phase == Phase::Running && self.tombstones.record(&replicas, index) {
+            self.deleter.add_order(self.cx.now, replicas);
         }
-        let records = &self.cx.disk().records;
-        let present: Vec<ReplicaIndex> = replicas
-            .iter()
-            .filter_map(|held| records.find_replica(held.branch, held.chunk, held.incarnation))
-            .collect();
-        let response = Deferred::Deleted { replicas };
-        let Some((last, others)) = present.split_last() else { return respond(&mut self.cx, response) };
-        for replica in others {
-            self.delete_replica(*replica, Completion::None);
-        }
-        self.delete_replica(*last, Completion::AfterFlush(vec![response]));
     }
 
-    /// Hides a replica from requests immediately. Its layers are freed when its slot entry is applied.
-    fn delete_replica(&mut self, replica: ReplicaIndex, mut completion: Completion) {
+    /// Hides a replica from requests immediately. Its layers are freed after its slot entry is flushed.
+    pub(super) fn delete_replica(&mut self, replica: ReplicaIndex) {
         let cx = &mut self.cx;
         cx.intake.cancel_large(|large| large.op.replica == replica);
         cx.cancel_blocked(|blocked| blocked.range.replica == replica);
@@ -295,7 +287,8 @@ impl Store {
         for slot in cx.disk_mut().records.delete_replica(replica).into_iter().rev() {
             let mut op = cx.slot_op(branch, slot);
             if slot == own_slot {
-                (op.replica, op.completion) = (replica, std::mem::replace(&mut completion, Completion::None));
+                op.replica = replica;
+                self.deleter.on_queued(cx, replica);
             }
             cx.intake.push(op);
         }
@@ -400,7 +393,6 @@ fn configure(
 pub(crate) fn respond(cx: &mut Context, response: Deferred) {
     match response {
         Deferred::Done(to) => cx.reply(to, Reply::Done),
-        Deferred::Deleted { replicas } => cx.emit(Effect::Deleted { replicas }),
         Deferred::RetentionApplied { branch, index } => {
             // Replacing its only replica before the flush has recreated the branch without the list.
             if let Ok(branch) = branch_mut(cx, branch)

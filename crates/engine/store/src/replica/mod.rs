@@ -2,6 +2,7 @@
 //! describe a replica's content.
 
 pub mod admin;
+pub mod deletion;
 pub mod manifest;
 pub mod records;
 pub mod retention;

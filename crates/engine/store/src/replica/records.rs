@@ -21,7 +21,7 @@ use proto::{
     Version,
 };
 use slab::Slab;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A branch with at least one replica on this drive.
 pub struct Branch {
@@ -229,9 +229,6 @@ pub struct Records {
     stored: BTreeMap<SlotIndex, Image>,
     /// The slots that have changed since they were last logged.
     dirty: Bitmap,
-    /// Deleted replicas, each with the batch that frees its layers. Its index is not reused until
-    /// that batch is flushed.
-    deleted: VecDeque<(u64, ReplicaIndex)>,
 }
 
 impl Records {
@@ -560,7 +557,7 @@ impl Records {
         Some(slot)
     }
 
-    /// Makes a replica invisible to requests. Its layers remain allocated until the deletion is applied.
+    /// Makes a replica invisible to requests. Its layers and its own slot remain allocated until it is purged.
     ///
     /// Returns the slots that became empty: the replica's marker windows and its own slot, then the branch's
     /// windows and slot if this was its last replica. The caller must journal them in reverse order.
@@ -584,13 +581,15 @@ impl Records {
         }
         for slot in &emptied {
             self.owners[slot.index()] = Owner::Free;
-            self.free.push(*slot);
         }
+        self.free.extend(emptied.iter().filter(|other| **other != slot));
         emptied
     }
-    /// Schedules the removal of a deleted replica for when batch `seq` is flushed.
-    pub fn remove_after_flush(&mut self, index: ReplicaIndex, seq: u64) {
-        self.deleted.push_back((seq, index));
+    /// Frees the index and the slot of a deleted replica that has no layers left.
+    pub fn remove_purged(&mut self, index: ReplicaIndex) {
+        let replica = self.replicas.remove(index.index());
+        assert_eq!(replica.index.entry_count(), 0, "the next owner of the slot would inherit layers");
+        self.free.push(replica.slot);
     }
     /// Records that an applied entry has set a slot.
     pub fn on_slot_applied(&mut self, slot: SlotIndex, image: Image) {
@@ -613,12 +612,6 @@ impl Records {
     /// Returns the first slot from `from` on whose applied content is not empty.
     pub fn next_stored(&self, from: SlotIndex) -> Option<SlotIndex> {
         self.stored.range(from..).next().map(|(slot, _)| *slot)
-    }
-    /// Removes the replicas that the batches up to `flushed` have deleted.
-    pub fn on_flushed(&mut self, flushed: u64) {
-        while let Some((_, index)) = self.deleted.pop_front_if(|d| d.0 <= flushed) {
-            self.replicas.remove(index.index());
-        }
     }
 
     /// Returns the admitted content of a slot, for its journal entry.

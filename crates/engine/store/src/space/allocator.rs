@@ -214,7 +214,7 @@ impl Allocator {
     }
 
     /// Responds to a credit request, or queues it if space is about to be freed. `gc_freeing` is true if the
-    /// garbage collector is working on extents that it will free.
+    /// garbage collector or a deletion is working on extents that it will free.
     pub fn request_credits(
         &mut self,
         cx: &mut Context,

@@ -103,7 +103,11 @@ impl Store {
             Request::Watermarks => cx.disk().check_epoch(&scope)?,
             Request::Credit { wanted, probe } => {
                 let request = CreditRequest::new(to, scope, wanted, probe, cx.now);
-                self.allocator.request_credits(cx, request, self.collector.is_freeing())?;
+                self.allocator.request_credits(
+                    cx,
+                    request,
+                    self.collector.is_freeing() || !self.deleter.is_idle(),
+                )?;
             }
             Request::Read { .. } | Request::Verify { .. } => {
                 let job = ReadJob::for_request(cx, to, &scope, &frame.request)?;

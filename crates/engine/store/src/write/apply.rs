@@ -40,7 +40,7 @@ impl Store {
             KIND_MERGE => entry::selected_extents(&op.raw).for_each(|extent| self.apply_merge(op, extent)),
             KIND_SLOT => {
                 if op.replica != ReplicaIndex::NONE {
-                    self.apply_deletion(op.replica, seq);
+                    self.deleter.on_applied(&mut self.cx, seq);
                 }
                 if let Some(change) = op.markers.take() {
                     self.apply_markers(&change, seq);
@@ -217,23 +217,6 @@ impl Store {
             }
             self.recheck_entry(extent, marker);
         }
-    }
-
-    /// Frees all layers and markers of a deleted replica.
-    fn apply_deletion(&mut self, replica: ReplicaIndex, seq: u64) {
-        let chains: Vec<_> = self.cx.disk().records.replica(replica).index.range(0, u32::MAX).collect();
-        for (extent, mut layer) in chains {
-            while layer.is_some() {
-                let older = self.cx.disk().table.get(layer).older;
-                if layer.is_marker() {
-                    self.free_marker(extent, layer);
-                } else {
-                    self.free_extent(layer);
-                }
-                layer = older;
-            }
-        }
-        self.cx.disk_mut().records.remove_after_flush(replica, seq);
     }
 
     /// Frees a layer. Its pages can be reused after the next checkpoint.

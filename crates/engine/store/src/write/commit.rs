@@ -20,7 +20,6 @@ use crate::context::{Context, Job, Phase};
 use crate::event::{Effect, IoOp, Notice, Source};
 use crate::format::entry::{self, ExtentKey, KIND_WATERMARKS, version_of};
 use crate::format::header::{Header, PAYLOAD_BLOCKS_MAX, UNITS_MAX};
-use crate::ids::ReplicaIndex;
 use crate::journal::{Batch, JournalPoint};
 use crate::replica::admin;
 use crate::state::Disk;
@@ -68,10 +67,7 @@ impl BatchSize {
             {
                 break;
             }
-            let is_deletion = op.slot.is_some() && op.replica != ReplicaIndex::NONE;
-            affected += if is_deletion {
-                disk.table.replica_pages(op.replica) / 4
-            } else if matches!(op.raw.kind, entry::KIND_DROP | entry::KIND_MERGE) {
+            affected += if matches!(op.raw.kind, entry::KIND_DROP | entry::KIND_MERGE) {
                 entry::selected_extents(&op.raw).count() as u64
             } else {
                 op.zeroed.as_ref().map_or(0, |layers| layers.len() as u64)

@@ -4,7 +4,6 @@ use crate::event::Source;
 use crate::format::entry::{self, FLAG_LARGE, KIND_FETCH, SLOT_UNITS};
 use crate::format::slot::{RECORD_SLOT, ZeroBits};
 use crate::ids::{LayerId, LockId, ReplicaIndex};
-use proto::control::StoredReplica;
 use proto::message::{Request, RequestFrame};
 use proto::record::{KIND_WRITE, KIND_ZERO, RawRecord};
 use proto::{BranchId, Generation, Payload, Time, Version};
@@ -92,9 +91,6 @@ pub(crate) enum Deferred {
         replicas: Vec<(proto::ChunkIndex, proto::Incarnation)>,
     },
     DoubtEnded(ReplyTo),
-    Deleted {
-        replicas: Vec<StoredReplica>,
-    },
     RetentionApplied {
         branch: BranchId,
         index: proto::CommitIndex,
