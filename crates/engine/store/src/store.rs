@@ -221,6 +221,7 @@ impl Store {
         if cx.phase == Phase::Running {
             next = next
                 .min(self.collector.deadline())
+                .min(self.reclaimer.deadline())
                 .min(self.deleter.deadline(cx))
                 .min(self.scrubber.deadline())
                 .min(self.reporter.deadline());
@@ -258,6 +259,7 @@ impl Store {
         if !self.cx.phase.is_mounted() || self.on_loss == OnLoss::Skip {
             return;
         }
+        self.reclaimer.advance(&mut self.cx, &self.allocator);
         self.admit_unblocked();
         self.advance_deletions();
         let Store { cx, allocator, reader, reporter, .. } = self;
@@ -390,7 +392,6 @@ impl Store {
         recovery.finish(cx);
         self.trusted = cx.disk().superblock.trusted;
         cx.disk_mut().set_memory(self.map_memory);
-        self.reclaimer.scan_markers(cx.disk());
         self.collector.on_mounted(cx);
     }
 
@@ -422,7 +423,7 @@ impl Store {
         for layer in self.cleaner.empty_homes.drain(..) {
             self.reclaimer.add_if_empty(cx.disk(), layer);
         }
-        self.reclaimer.run(cx, &self.allocator);
+        self.reclaimer.on_flushed(cx);
     }
 
     fn on_close(&mut self) {

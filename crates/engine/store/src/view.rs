@@ -484,6 +484,7 @@ impl Store {
 
     fn has_background_work(&self, disk: &Disk) -> bool {
         !self.collector.is_idle()
+            || !self.reclaimer.is_idle()
             || !self.deleter.is_idle()
             || !self.cx.backlog.is_empty()
             || !self.cleaner.is_idle()

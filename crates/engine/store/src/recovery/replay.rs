@@ -1,7 +1,7 @@
 //! Rebuilds the in-memory state from the last checkpoint and the journal, in bounded steps.
 //!
 //! The record slots are replayed first, so layers and entries of deleted replicas can be skipped. The checkpoint's
-//! layers are then linked into their chains, and the other entries go through [`crate::write::apply`] again.
+//! layers and the zero markers are then linked into their chains, and the other entries go through [`crate::write::apply`] again.
 
 use crate::event::{Failure, Source};
 use crate::format::entry::{self, Entry, FLAG_LARGE, FLAG_LAYER, KIND_SLOT, KIND_WATERMARKS};
@@ -10,15 +10,18 @@ use crate::format::slot::Slot;
 use crate::ids::{LayerId, ReplicaIndex, SlotIndex};
 use crate::recovery::chain::Link;
 use crate::replica::records::Records;
+use crate::space::markers::extents_in_window;
 use crate::store::Store;
-use crate::table::Filter;
+use crate::table::{Filter, MarkerState};
 use arrayvec::ArrayVec;
 use proto::record::RawRecord;
-use proto::{Map, Watermarks};
+use proto::{Generation, Map, Watermarks};
 use std::collections::BTreeMap;
 
-/// The layers and entries per step, which takes about a millisecond.
-const STEP: usize = 4096;
+/// The effort of one step, which takes about a millisecond. The first entry of a chain costs 1.
+const STEP: usize = 2048;
+/// The effort for an entry whose place in its chain must be searched.
+const SEARCH_EFFORT: usize = 3;
 
 /// The position of an entry: its batch, and its index there.
 type EntryId = (u64, usize);
@@ -28,6 +31,8 @@ pub(crate) struct Replay {
     /// For each slot whose replica the journal has created, the entry that did so. Anything older belongs to another replica.
     created_by: Map<SlotIndex, EntryId>,
     next_layer: LayerId,
+    /// The replica, generation and number of each window of zero markers that is not in the table yet.
+    windows: std::vec::IntoIter<(ReplicaIndex, Generation, u32)>,
     links: std::vec::IntoIter<Link>,
 }
 
@@ -65,7 +70,11 @@ impl Replay {
         }
         let mut records = Records::restore(slots, count);
         changed.into_iter().for_each(|slot| records.mark_dirty(slot));
-        (Replay { created_by, next_layer: LayerId(0), links: links.into_iter() }, records)
+        let windows = records.replicas().flat_map(|(index, replica)| {
+            replica.markers.keys().map(move |(generation, number)| (index, *generation, *number))
+        });
+        let windows = Vec::from_iter(windows).into_iter();
+        (Replay { created_by, next_layer: LayerId(0), windows, links: links.into_iter() }, records)
     }
 
     /// Performs one step, and returns true after the last. Salvage may continue after a failure.
@@ -74,12 +83,13 @@ impl Replay {
         while work < STEP {
             if let Some(layer) = store.cx.disk().table.next(self.next_layer, Filter::Any) {
                 self.next_layer = layer.successor();
-                self.link(store, layer)?;
-                work += 1;
+                work += self.link(store, layer)?;
                 continue;
             }
-            if std::mem::replace(&mut self.next_layer, LayerId::NONE).is_some() {
-                store.cx.disk_mut().load_markers();
+            self.next_layer = LayerId::NONE;
+            if let Some((replica, generation, number)) = self.windows.next() {
+                work += SEARCH_EFFORT * load_markers(store, replica, generation, number);
+                continue;
             }
             let Some(link) = self.links.next() else { return Ok(true) };
             let mut payload = link.payload.iter().flat_map(|pages| pages.iter());
@@ -88,14 +98,19 @@ impl Replay {
             {
                 let pages = ArrayVec::<_, 16>::from_iter(payload.by_ref().take(entry::payload_blocks(raw)));
                 self.apply(store, (link.header.seq, index), raw, &pages)?;
-                work += 2 + raw.count.get() as usize / 16;
+                work += 2
+                    * SEARCH_EFFORT
+                    * match raw.kind {
+                        entry::KIND_DROP | entry::KIND_MERGE => 2 * entry::selected_extents(raw).count(),
+                        _ => 1 + raw.count.get() as usize / 16,
+                    };
             }
         }
         Ok(false)
     }
 
-    /// Gives a layer of the checkpoint its replica and its pages, or removes it if the replica is gone.
-    fn link(&self, store: &mut Store, layer: LayerId) -> Result<(), Failure> {
+    /// Gives a layer of the checkpoint its replica and its pages, or removes it if the replica is gone. Returns the effort.
+    fn link(&self, store: &mut Store, layer: LayerId) -> Result<usize, Failure> {
         let disk = store.cx.disk_mut();
         let entry = disk.table.get(layer);
         let slot = SlotIndex(entry.replica.0);
@@ -105,19 +120,20 @@ impl Replay {
             let home = layer.has_home().then(|| Pages::whole(layer.0));
             let loose = disk.table.loose(&entry).filter_map(|(loose, _)| loose.page.map(Pages::from));
             let has_pages = loose.chain(home).all(|pages| disk.space.claim(pages));
+            let is_first = disk.newest(replica, entry.extent.into()).is_none();
             if has_pages && disk.try_link(layer) {
                 if disk.rows.new_row(layer).is_some() {
                     // Only the newest round's rows count.
                     disk.table.update(layer, |_| ());
                 }
                 store.reclaimer.add_if_empty(disk, layer);
-                return Ok(());
+                return Ok(if is_first { 1 } else { SEARCH_EFFORT });
             }
         }
         disk.table.load(layer, None);
         disk.table.update(layer, |_| ());
         disk.rows.remove(layer);
-        replica.map_or(Ok(()), |_| Err(Failure::Inconsistent))
+        replica.map_or(Ok(1), |_| Err(Failure::Inconsistent))
     }
 
     fn apply(&self, store: &mut Store, id: EntryId, raw: &RawRecord, pages: &[Page]) -> Result<(), Failure> {
@@ -149,6 +165,25 @@ impl Replay {
         store.apply(&mut op, id.0, &mut pages.iter().copied());
         Ok(())
     }
+}
+
+/// Adds one window of zero markers from the records to the table, and returns their number.
+fn load_markers(store: &mut Store, replica: ReplicaIndex, generation: Generation, number: u32) -> usize {
+    let disk = store.cx.disk_mut();
+    let window = disk.records.replica(replica).markers[&(generation, number)].clone();
+    let state = MarkerState { replica, generation, version: window.version, seq: 0 };
+    let has_parent = disk.has_parent(replica);
+    let mut shared = None;
+    let mut count = 0;
+    for extent in extents_in_window(number, &window.bits) {
+        let marker = disk.set_marker(extent, state, &mut shared);
+        // A clone may have very many markers, and needs all that have nothing above them.
+        if !has_parent || disk.newest(replica, extent) != marker {
+            store.reclaimer.add_entry(disk, extent, marker);
+        }
+        count += 1;
+    }
+    count
 }
 
 fn is_record(raw: &RawRecord) -> bool {

@@ -40,19 +40,6 @@ pub(crate) struct ZeroPlan {
 }
 
 impl Disk {
-    /// Adds the markers from the records to the table, after a mount.
-    pub(crate) fn load_markers(&mut self) {
-        for replica in self.records.replicas().map(|(index, _)| index).collect::<Vec<_>>() {
-            for ((generation, number), window) in self.records.replica(replica).markers.clone() {
-                let state = MarkerState { replica, generation, version: window.version, seq: 0 };
-                let mut shared = None;
-                for extent in extents_in_window(number, &window.bits) {
-                    self.set_marker(extent, state, &mut shared);
-                }
-            }
-        }
-    }
-
     /// Enters a marker into the chain of a logical extent. See `Table::set_marker` for `shared`.
     pub(crate) fn set_marker(
         &mut self,

@@ -15,13 +15,16 @@ use crate::table::{Allocation, TableEntry};
 use crate::write::intake::ExtentRange;
 use crate::write::op::Completion;
 use proto::bugs::Bug;
-use proto::{Generation, Set, Version};
+use proto::{Generation, Set, Span, Time, Version};
 use std::collections::{BTreeMap, VecDeque};
 
 /// Candidates examined after a flush while guests are writing.
 const CANDIDATES_PER_FLUSH: usize = 1024;
 /// Candidates examined after a flush that no guest write is waiting behind.
 const CANDIDATES_PER_IDLE_FLUSH: usize = 16_384;
+/// Candidates examined in one step, and the delay between steps.
+const CANDIDATES_PER_STEP: usize = 512;
+const STEP_INTERVAL: Span = Span::micros(500);
 
 /// The decision about a candidate.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -61,6 +64,9 @@ pub(crate) struct Reclaimer {
     queue: VecDeque<Candidate>,
     /// The members of `queue`. Without this set, a guest that repeats a discard would grow the queue forever.
     queued: Set<Candidate>,
+    /// The number of leading candidates to examine without another flush.
+    due: usize,
+    next_step: Time,
 }
 
 impl Reclaimer {
@@ -87,20 +93,6 @@ impl Reclaimer {
         }
     }
 
-    /// Finds the candidates among the markers after a mount.
-    pub fn scan_markers(&mut self, disk: &Disk) {
-        for (index, replica) in disk.records.replicas().filter(|(_, replica)| !replica.markers.is_empty()) {
-            // A clone may have very many markers, and needs all that have nothing above them.
-            let has_parent = disk.has_parent(index);
-            for (extent, newest) in replica.index.range(0, u32::MAX) {
-                let chain = disk.table.walk(newest).skip(usize::from(has_parent));
-                for (marker, _) in chain.filter(|(layer, _)| layer.is_marker()) {
-                    self.add_entry(disk, extent, marker);
-                }
-            }
-        }
-    }
-
     /// Reconsiders `newer` after the entry below it was removed, because it may have nothing left to hide.
     pub fn on_older_removed(&mut self, disk: &Disk, extent: u32, newer: Option<LayerId>) {
         if let Some(newer) = newer.filter(|newer| !disk.table.get(*newer).states.any_data()) {
@@ -108,18 +100,35 @@ impl Reclaimer {
         }
     }
 
+    /// Makes candidates due, because the flush may have raised a stored watermark.
+    pub fn on_flushed(&mut self, cx: &Context) {
+        let limit =
+            if cx.intake.guests_paused(cx.now) { CANDIDATES_PER_IDLE_FLUSH } else { CANDIDATES_PER_FLUSH };
+        self.due = self.due.max(self.queue.len().min(limit));
+        self.next_step = cx.now;
+    }
+
+    pub fn is_idle(&self) -> bool {
+        self.due == 0
+    }
+
+    pub fn deadline(&self) -> Time {
+        if self.is_idle() { Time::NEVER } else { self.next_step }
+    }
+
     /// Examines a bounded number of candidates, and queues the entries that free or convert them.
-    pub fn run(&mut self, cx: &mut Context, allocator: &Allocator) {
-        if cx.phase != Phase::Running {
+    pub fn advance(&mut self, cx: &mut Context, allocator: &Allocator) {
+        if cx.phase != Phase::Running || cx.now < self.deadline() {
             return;
         }
         let out_of_space = cx.disk().free_extents() <= allocator.committed(cx.now);
         // Extents are grouped so that one drop entry can free each group.
         let mut groups: BTreeMap<(ReplicaIndex, Generation, u32, Verdict), Vec<u32>> = BTreeMap::new();
         let mut markers: BTreeMap<ReplicaIndex, Vec<(Generation, u32)>> = BTreeMap::new();
-        let limit =
-            if cx.intake.guests_paused(cx.now) { CANDIDATES_PER_IDLE_FLUSH } else { CANDIDATES_PER_FLUSH };
-        for _ in 0..self.queue.len().min(limit) {
+        let count = self.due.min(CANDIDATES_PER_STEP);
+        self.due -= count;
+        self.next_step = cx.now + STEP_INTERVAL;
+        for _ in 0..count {
             let Some(candidate) = self.queue.pop_front() else { break };
             self.queued.remove(&candidate);
             let Some((extent, layer)) = candidate.resolve(cx.disk()) else { continue };
