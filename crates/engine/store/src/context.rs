@@ -208,6 +208,11 @@ impl Context {
         !self.in_flight.is_empty()
     }
 
+    /// Returns the number of I/Os that have completed so far.
+    pub fn completed_ios(&self) -> u64 {
+        self.next_io - 1 - self.in_flight.len() as u64
+    }
+
     /// Returns the I/O that has been in flight for the longest time.
     pub fn oldest_io(&self) -> Option<IoId> {
         self.in_flight.keys().min().copied()

@@ -63,7 +63,7 @@ pub struct DiscardPolicy {
 /// flushes make writes durable.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct DeviceSettings {
-    /// The store fails if an I/O takes longer than this. Zero disables the timeout.
+    /// The store fails if no I/O completes for this long, or if one takes four times as long. Zero disables the timeout.
     pub io_timeout: Span,
     /// `None` disables discards.
     pub discard: Option<DiscardPolicy>,
