@@ -7,6 +7,7 @@ use super::Drives;
 use crate::metad::MetadClient;
 use crate::outbox::Outbox;
 use proto::control::MetaRequest;
+use proto::message::Usage;
 use proto::space::{MeasureId, MeasureRequest, MeasureResult, MeasuredReplica, UsageTotals};
 use proto::{NodeId, Span, Time};
 use std::collections::VecDeque;
@@ -16,6 +17,8 @@ use store::UsageCounter;
 const SLICE_EXTENTS: usize = 1024;
 /// The fixed cost of visiting a replica, in extents, so that many empty replicas also fill a slice.
 const REPLICA_COST: usize = 16;
+/// Adding up this many views of a replica costs as much as examining one extent.
+const VIEWS_PER_EXTENT: usize = 4;
 /// The pause between slices, which limits scans to about a tenth of the time.
 const SLICE_INTERVAL: Span = Span::millis(1);
 /// The maximum number of queued scans. Further requests are dropped, and metad repeats them.
@@ -46,19 +49,24 @@ impl Scan {
                 return;
             }
             Some(Ok(None)) => {
-                let usage = self.take_counter().usage();
+                let usage = self.take_usage(budget);
                 self.totals.add_replica(&usage, replica.count_views);
             }
-            Some(Err(_)) | None => drop(self.take_counter()),
+            Some(Err(_)) | None => drop(self.take_usage(budget)),
         }
-        (self.replica, self.next_extent) = (self.replica + 1, 0);
+        self.replica += 1;
+        self.next_extent = 0;
     }
 
-    fn take_counter(&mut self) -> UsageCounter {
-        std::mem::replace(
-            &mut self.counter,
-            UsageCounter::new(&self.request.retained, self.request.has_volume),
-        )
+    /// Resets the counter and returns its result. That visits every view, unless the replica is empty.
+    fn take_usage(&mut self, budget: &mut usize) -> Usage {
+        if self.counter.is_empty() {
+            return Usage::default();
+        }
+        let next = UsageCounter::new(&self.request.retained, self.request.has_volume);
+        let usage = std::mem::replace(&mut self.counter, next).usage();
+        *budget = budget.saturating_sub(usage.views.len() / VIEWS_PER_EXTENT);
+        usage
     }
 }
 

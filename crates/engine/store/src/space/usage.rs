@@ -4,6 +4,7 @@
 use crate::ids::{LayerId, ReplicaIndex};
 use crate::state::Disk;
 use crate::store::Store;
+use crate::table::TableEntry;
 use proto::control::{LARGEST_REPLICAS_MAX, ReplicaSize};
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT};
 use proto::message::{Usage, ViewUsage};
@@ -38,6 +39,10 @@ impl UsageCounter {
             deltas: vec![0; retained.len() + 1],
             retained,
         }
+    }
+    /// Returns true if nothing has been counted, so that the counter is as good as a new one.
+    pub fn is_empty(&self) -> bool {
+        self.usage.total == 0
     }
     /// Counts pages of `generation` that are entirely hidden from generation `hidden` on. `None`
     /// means that the head still references them.
@@ -164,28 +169,27 @@ impl Disk {
         budget: &mut usize,
         counter: &mut UsageCounter,
     ) -> Option<u32> {
-        let mut chain = Vec::new();
         for (extent, newest) in self.records.replica(replica).index.range(from, u32::MAX) {
             if *budget == 0 {
                 return Some(extent);
             }
-            self.collect_chain(newest, &mut chain);
-            *budget = budget.saturating_sub(chain.len());
-            self.count_chain(&chain, counter);
+            *budget = budget.saturating_sub(self.count_chain(newest, counter));
         }
         None
     }
-    /// Counts the entries of one chain, which is given oldest first.
-    fn count_chain(&self, chain: &[LayerId], counter: &mut UsageCounter) {
+    /// Counts the entries of the chain that starts at `newest`, and returns their number.
+    fn count_chain(&self, newest: LayerId, counter: &mut UsageCounter) -> usize {
+        let mut length = 0;
         // For each block, the oldest generation visited so far that has it. That generation hides the block
         // in older ones.
         let mut hidden_by = [None; BLOCKS_PER_EXTENT as usize];
-        for layer in chain.iter().rev() {
-            let (present, generation) = (self.present_mask(*layer), self.table.get(*layer).generation);
+        for (layer, TableEntry { states, generation, .. }) in self.table.walk(newest) {
+            length += 1;
+            let present = states.present_mask();
             // A layer without any block is hidden from its own generation on.
             let mut hidden = Some(generation);
             // A hidden block of a home counts by itself, because a merge lets its successor take the place.
-            let stored = if layer.has_home() { present } else { self.table.get(*layer).states.data_mask() };
+            let stored = if layer.has_home() { present } else { states.data_mask() };
             for (block, by) in hidden_by.iter_mut().enumerate().filter(|(block, _)| present >> block & 1 == 1)
             {
                 if stored >> block & 1 == 1 {
@@ -199,5 +203,6 @@ impl Disk {
                 counter.add_pages(present.count_zeros(), generation, hidden);
             }
         }
+        length
     }
 }
