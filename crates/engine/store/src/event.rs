@@ -150,7 +150,7 @@ pub enum Event {
     Damage(DamageQuery),
     /// Configures the scrub, which is disabled until this event arrives.
     Scrub {
-        /// Time for one pass over the whole data zone. Zero disables the scrub.
+        /// Time for one pass over all stored data. Zero disables the scrub.
         period: Span,
     },
     /// Sets the memory for the block map and the cache of checksums. It may arrive at any time.

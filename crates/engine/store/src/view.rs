@@ -116,8 +116,8 @@ pub struct Usage {
     pub blocks_repaired: u64,
     /// Bytes that the scrub has read since the mount.
     pub scrubbed_bytes: u64,
-    /// The extent that the scrub reads next. It equals `extents` while the scrub reads the sparse layers.
-    pub scrub_position: u32,
+    /// The approximate progress of the scrub's current pass, from 0 to 100.
+    pub scrub_percent: u64,
 }
 
 impl Store {
@@ -463,7 +463,9 @@ impl Store {
             bad_blocks_found: found,
             blocks_repaired: repaired,
             scrubbed_bytes: self.scrubber.bytes_read(),
-            scrub_position: self.scrubber.position().min(disk.layout.usable_extents()),
+            scrub_percent: disk
+                .table
+                .percent_before(LayerId(self.scrubber.position()), disk.space.high_water()),
         }
     }
 

@@ -526,8 +526,7 @@ impl Drive {
             status.largest = self.store.largest_replicas(round);
             status.damage = self.store.damage_reports();
             (status.free_replica_slots, status.bad_blocks) = (usage.replicas_left, self.store.damage());
-            let scrub_percent = u64::from(usage.scrub_position) * 100 / u64::from(usage.extents.max(1));
-            status.scrub_percent = u8::try_from(scrub_percent).unwrap_or(100);
+            status.scrub_percent = u8::try_from(usage.scrub_percent).unwrap_or(100);
         }
         Some(status)
     }

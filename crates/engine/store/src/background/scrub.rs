@@ -1,4 +1,4 @@
-//! The scrub, which periodically reads the whole data zone to find corruption before a guest does.
+//! The scrub, which periodically reads all stored data to find corruption before a guest does.
 //!
 //! The scrubber reads the layers in order, one slice at a time and with one slice in flight. On a
 //! busy drive it falls behind and does not catch up. Its position is saved whenever the superblock is written
@@ -15,25 +15,36 @@ use crate::format::log::LogPoint;
 use crate::ids::LayerId;
 use crate::read::{Purpose, ReadJob, Reader, ResolvedBlock};
 use crate::table::Allocation;
+use crate::table::rows::page_of;
 
 use proto::limits::{BLOCK, BLOCKS_PER_EXTENT};
 use proto::{Span, Time};
 
 /// Layers per slice (1 MiB).
 const SLICE_EXTENTS: u32 = 16;
+/// The fewest slices in a pass. A nearly empty drive thus adapts its pace soon after it has received data.
+const SLICES_MIN: u64 = 8;
 
 /// The schedule and position of the scrub.
 #[derive(Default)]
 pub(crate) struct Scrubber {
     /// The time for one pass, or `None` if the scrub is disabled.
     period: Option<Span>,
-    /// The number of the first layer of the next slice.
+    /// The number of the layer from which the next slice is taken, or that of [`LayerId::NONE`] after the last one.
     position: u32,
+    /// The number of slices for which the pass continues even without layers, to cover the table log.
+    slices_left: u64,
     next_slice_at: Time,
     in_flight: bool,
     /// The position of the next page of the table log.
     next_log_page: u64,
     bytes_read: u64,
+}
+
+/// Returns the slices that a pass needs even without any layer. Each slice checks one page of the table log.
+fn log_slices(cx: &Context) -> u64 {
+    let superblock = &cx.disk().superblock;
+    (superblock.log_end.position - superblock.log_tail.position).max(SLICES_MIN)
 }
 
 impl Scrubber {
@@ -59,8 +70,8 @@ impl Scrubber {
     }
 
     fn schedule_next_slice(&mut self, cx: &Context) {
-        let slices = (u64::from(cx.disk().layout.extents) + cx.disk().table.census().sparse_layers)
-            .div_ceil(SLICE_EXTENTS.into());
+        let census = cx.disk().table.census();
+        let slices = (census.homes + census.sparse_layers).div_ceil(SLICE_EXTENTS.into()).max(log_slices(cx));
         self.next_slice_at = cx.now + Span(self.period.map_or(0, |period| period.0 / slices));
     }
 
@@ -104,29 +115,26 @@ impl Scrubber {
         self.in_flight = false;
     }
 
-    /// Returns the next layers: first those with a home, at an even pace over the drive, and then the sparse ones.
+    /// Returns the next layers: first those with a home, and then the sparse ones.
     fn next_slice(&mut self, cx: &mut Context) -> Vec<LayerId> {
         let first = self.position;
+        if first == 0 {
+            self.slices_left = log_slices(cx);
+        }
+        self.slices_left = self.slices_left.saturating_sub(1);
         let table = &cx.disk().table;
-        let (slice, next): (Vec<_>, _) = if first < cx.disk().layout.extents {
-            ((first..first + SLICE_EXTENTS).map(LayerId).collect(), LayerId(first + SLICE_EXTENTS))
-        } else {
-            let slice = Vec::from_iter(table.layers(LayerId(first)).take(SLICE_EXTENTS as usize));
-            let next = slice.last().map_or(LayerId::NONE, |last| last.successor());
-            (slice, next)
+        let slice = Vec::from_iter(table.layers(LayerId(first)).take(SLICE_EXTENTS as usize));
+        let next =
+            slice.last().map(|last| last.successor()).filter(|next| table.layers(*next).next().is_some());
+        self.position = match next {
+            Some(next) => next.0,
+            None if self.slices_left > 0 => LayerId::NONE.0,
+            None => 0,
         };
-        self.position = if next.0 < cx.disk().layout.extents {
-            next.0
-        } else {
-            table.layers(next).next().map_or(0, |layer| layer.0)
-        };
-        if first % ROWS_PER_PAGE < SLICE_EXTENTS
-            && table
-                .layers(LayerId(first))
-                .next()
-                .is_some_and(|layer| layer.has_home() && layer.0 < first + ROWS_PER_PAGE)
-        {
-            cx.load_checksums(first / ROWS_PER_PAGE, true);
+        // The previous slice has checked the page in which it ended.
+        let pages = slice.iter().filter(|layer| layer.has_home()).map(|layer| page_of(*layer));
+        for page in pages.filter(|page| page * ROWS_PER_PAGE >= first) {
+            cx.load_checksums(page, true);
         }
         slice
     }

@@ -222,6 +222,18 @@ impl Table {
         std::iter::successors(self.next(from, Filter::Any), |layer| self.next(layer.successor(), Filter::Any))
     }
 
+    /// Estimates the percentage of the layers that precede `layer`, given that all homes are below `homes_end`.
+    pub fn percent_before(&self, layer: LayerId, homes_end: u32) -> u64 {
+        let share = |count: u64, position: u32, end: u32| {
+            count * u64::from(position.min(end)) / u64::from(end.max(1))
+        };
+        let Census { homes, sparse_layers, .. } = self.census;
+        let sparse_position = layer.0.saturating_sub(LayerId::FIRST_SPARSE.0);
+        let before =
+            share(homes, layer.0, homes_end) + share(sparse_layers, sparse_position, self.sparse_end);
+        before * 100 / (homes + sparse_layers).max(1)
+    }
+
     pub fn has_dense(&self) -> bool {
         self.entries.any(Filter::Dense)
     }

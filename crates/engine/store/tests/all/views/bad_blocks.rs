@@ -199,15 +199,15 @@ fn reports_repeat_with_backoff_and_request_a_session_until_one_fences() {
 #[test]
 fn the_scrub_resumes_at_its_position_after_a_restart() {
     let mut bench = written();
-    let extents = bench.store.usage().extents;
+    (4..132).for_each(|extent| assert_eq!(bench.write_filler(1, 9, extent), []));
     bench.event(Event::Scrub { period: SCRUB_PERIOD });
     bench.advance(Span::secs(30));
     bench.event(Event::Close);
     bench.advance(Span::secs(1));
-    let half = bench.store.usage().scrub_position;
-    assert!(half > extents / 3 && half < extents, "{half} of {extents}");
+    let half = bench.store.usage().scrub_percent;
+    assert!((33..67).contains(&half), "{half} %");
     bench.restart(false);
-    assert_eq!(bench.store.usage().scrub_position, half);
+    assert_eq!(bench.store.usage().scrub_percent, half);
 }
 
 /// The target receives the other blocks and the checksum of the missing one. The chunk regains its
