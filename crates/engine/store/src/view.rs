@@ -8,7 +8,7 @@ use crate::format::checksums::{Row, digest, row_at};
 use crate::format::layout::Page;
 use crate::format::slot::{ReplicaRecord, RetentionRecord};
 use crate::format::states::blocks_in;
-use crate::ids::{BranchIndex, LayerId, ReplicaIndex};
+use crate::ids::{LayerId, ReplicaIndex};
 use crate::read::ResolvedBlock;
 use crate::replica::manifest::newest_generation;
 use crate::replica::records::{Branch, Replica};
@@ -26,7 +26,7 @@ use proto::message::{BlockState, View};
 use proto::record::Checksum;
 use proto::{
     BlockRange, BranchId, ChunkIndex, CommitIndex, ConfigNumber, Configuration, DriveId, Epoch, Generation,
-    Generations, Incarnation, Map, NodeId, Payload, Set, Version, Watermarks,
+    Generations, Incarnation, NodeId, Payload, Set, Version, Watermarks,
 };
 use std::collections::BTreeMap;
 
@@ -337,14 +337,7 @@ impl Store {
     }
     /// Returns the drive's inventory for a metad that was restored from a backup, sorted by branch and chunk.
     pub fn inventory(&self) -> Vec<BranchInventory> {
-        let Some(Disk { table, records, .. }) = self.cx.replayed() else { return Vec::new() };
-        // The records learn of a new generation late or never, so take it from the layers. Otherwise the
-        // restored head could be older than existing data.
-        let mut newest: Map<BranchIndex, (Generation, Epoch)> = Map::default();
-        for (replica, generation, epoch) in table.owners().filter(|(replica, ..)| records.is_live(*replica)) {
-            let newest = newest.entry(records.replica(replica).branch).or_default();
-            *newest = (generation.max(newest.0), epoch.max(newest.1));
-        }
+        let Some(Disk { records, .. }) = self.cx.replayed() else { return Vec::new() };
         // The restored metad must not rely on a replica that an order of the lost one is about to delete.
         let condemned: Set<_> = self
             .deleter
@@ -358,8 +351,14 @@ impl Store {
         let describe_branch = |branch: &Branch| {
             let record = &branch.record;
             let RetentionRecord { index, first_unsealed, head, has_volume, .. } = record.retention;
-            let newest = records.branch_index(record.branch).and_then(|index| newest.get(&index));
-            let (written, served) = newest.copied().unwrap_or_default();
+            // The records learn of a new generation late or never, so take it from the layers. Otherwise the
+            // restored head could be older than existing data.
+            let mut written = Generation(0);
+            let mut served = Epoch(0);
+            for replica in branch.replicas.values().map(|index| records.replica(*index)) {
+                written = written.max(replica.index.newest_generation());
+                served = served.max(replica.newest.epoch);
+            }
             BranchInventory {
                 branch: record.branch,
                 label: record.label.clone(),

@@ -238,9 +238,8 @@ impl Entries {
         }
     }
 
-    /// Returns every combination of a replica, a generation and a version's epoch that some layer has.
-    pub fn owners(&self) -> impl ExactSizeIterator<Item = (ReplicaIndex, Generation, Epoch)> {
-        self.owner_keys.keys().map(|&(replica, generation, epoch, _)| (replica, generation, epoch))
+    pub fn owner_count(&self) -> usize {
+        self.owners.len()
     }
 
     /// Returns the first matching layer from `from` on. It examines at most two segments.

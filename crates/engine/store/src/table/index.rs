@@ -110,6 +110,11 @@ impl ExtentIndex {
             .inspect(|_| Unit::Layer.count(1))
     }
 
+    /// Returns the newest generation that has had an entry since the mount, or 0.
+    pub fn newest_generation(&self) -> Generation {
+        self.recent[0].0
+    }
+
     /// Returns a generation below which no entry has a version above `version`.
     pub fn first_generation_after(&self, version: Version) -> Generation {
         if self.earlier > version {

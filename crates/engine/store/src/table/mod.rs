@@ -23,8 +23,8 @@ use entries::{ENTRY_BYTES, Entries, OWNER_BYTES};
 pub use index::ExtentIndex;
 pub use levels::LevelSet;
 use map::{BLOCK_BYTES, BlockMap};
+use proto::Generation;
 use proto::work::Unit;
-use proto::{Epoch, Generation};
 use slab::Slab;
 use std::collections::BTreeSet;
 
@@ -238,16 +238,6 @@ impl Table {
         self.entries.any(Filter::Dense)
     }
 
-    /// Returns every combination of a replica, a generation and a version's epoch that a layer or marker has.
-    pub fn owners(&self) -> impl Iterator<Item = (ReplicaIndex, Generation, Epoch)> {
-        Unit::Layer.count(self.entries.owners().len() + self.markers.len());
-        self.entries.owners().chain(
-            self.markers.iter().map(|(_, chain::Marker { entry, .. })| {
-                (entry.replica, entry.generation, entry.version.epoch)
-            }),
-        )
-    }
-
     pub fn census(&self) -> &Census {
         &self.census
     }
@@ -261,7 +251,7 @@ impl Table {
         let Census { sparse_layers, sparse_blocks, .. } = self.census;
         sparse_layers * ENTRY_BYTES
             + sparse_blocks * BLOCK_BYTES
-            + sparse_layers.min(self.entries.owners().len() as u64) * OWNER_BYTES
+            + sparse_layers.min(self.entries.owner_count() as u64) * OWNER_BYTES
     }
 
     /// Returns the bytes of the map that settling in place frees.
