@@ -25,6 +25,10 @@ pub struct Bench {
     pub stalls: bool,
     /// While this is `Some`, flushes are collected here instead of being submitted.
     pub held_flushes: Option<Vec<store::IoId>>,
+    /// The most work that one event has taken.
+    pub peak_work: u64,
+    /// The number of writes that the store has submitted.
+    pub writes: u64,
     boot: u8,
     mounts: u64,
     seen: Vec<Effect>,
@@ -34,6 +38,15 @@ pub struct Bench {
 /// Abbreviates `Generation(n)`.
 pub fn g(n: u32) -> Generation {
     Generation(n)
+}
+/// Returns the scope of a replica that [`Bench::submit_create`] has created.
+pub fn scope_of(branch: u64, chunk: u32) -> Scope {
+    Scope {
+        branch: BranchId(branch),
+        chunk: ChunkIndex(chunk),
+        incarnation: Incarnation(branch << 20 | u64::from(chunk)),
+        ..scope()
+    }
 }
 pub fn set(all: &[u32]) -> Generations {
     all.iter().map(|n| g(*n)).collect()
@@ -51,6 +64,8 @@ impl Bench {
             checks: true,
             stalls: false,
             held_flushes: None,
+            peak_work: 0,
+            writes: 0,
             boot: 1,
             mounts: 1,
             seen: Vec::new(),
@@ -69,6 +84,7 @@ impl Bench {
     pub fn settle(&mut self) {
         loop {
             while let Some(e) = self.store.poll() {
+                self.writes += u64::from(matches!(e, Effect::Io { op: store::IoOp::Write { .. }, .. }));
                 match e {
                     Effect::Io { io, op } => match (&mut self.held_flushes, op) {
                         (Some(held), store::IoOp::Flush) => held.push(io),
@@ -79,11 +95,47 @@ impl Bench {
             }
             let Some(io) = self.medium.in_flight().next().filter(|_| !self.stalls) else { break };
             let result = self.medium.complete(io);
-            self.store.handle(self.now, Event::Io { io, result });
+            self.handle(Event::Io { io, result });
         }
     }
+    fn handle(&mut self, event: Event) {
+        let ((), work) = work::Work::measure(|| self.store.handle(self.now, event));
+        self.peak_work = self.peak_work.max(work.total());
+    }
+    /// Passes a request to the store without ending the iteration, so that no batch is sealed.
+    pub fn submit(&mut self, token: u64, scope: Scope, request: Request) {
+        self.event(Event::Request { source: SESSION, frame: RequestFrame { token, scope, request }.into() });
+    }
+    /// Submits a write of one block, whose value is `seq`.
+    pub fn submit_write(&mut self, scope: Scope, generation: u32, seq: u64, block: u32) {
+        let payload = pages(&[seq]);
+        let Scope { branch, chunk, incarnation, .. } = scope;
+        let record = Record {
+            branch,
+            chunk,
+            incarnation,
+            ..record(RecordKind::Write, generation, seq, BlockRange::new(block, 1), &payload)
+        };
+        self.submit(0, scope, Request::Write { record, payload, has_credit: true });
+    }
+    /// Submits a request for the first `chunks` replicas of a branch. [`scope_of`] addresses them.
+    pub fn submit_create(&mut self, token: u64, branch: u64, chunks: u32) {
+        let geometry = Geometry { size: u64::from(chunks) << 24, chunk_shift: 24 };
+        let incarnations = Vec::from_iter((0..chunks).map(|chunk| scope_of(branch, chunk).incarnation.0));
+        let mut request = common::create(geometry, None, 1, &incarnations);
+        if let Request::Create { info, .. } = &mut request {
+            info.branch = BranchId(branch);
+        }
+        self.submit(token, scope_of(branch, 0), request);
+    }
+    /// Orders the deletion of all replicas of a branch.
+    pub fn delete(&mut self, branch: BranchId) {
+        let mut replicas = self.store.replicas();
+        replicas.retain(|replica| replica.branch == branch);
+        self.event(Event::Delete { replicas, index: LogIndex(1) });
+    }
     pub fn event(&mut self, e: Event) {
-        self.store.handle(self.now, e);
+        self.handle(e);
         self.settle();
     }
     pub fn effects(&mut self) -> Vec<Effect> {

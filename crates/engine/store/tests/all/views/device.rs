@@ -164,3 +164,15 @@ fn a_pause_of_the_process_does_not_count_as_a_hung_io() {
     bench.advance(Span::secs(1));
     assert!(!has_hung(&mut bench));
 }
+
+#[test]
+fn a_drive_that_completes_other_ios_gets_four_timeouts() {
+    let mut bench = written(0);
+    bench.held_flushes = Some(Vec::new());
+    for seconds in (0..270).step_by(5) {
+        assert!(seconds >= 240 || !has_hung(&mut bench), "failed after {seconds} s");
+        bench.write(1, 100 + seconds, 0, &[1]);
+        bench.advance(Span::secs(5));
+    }
+    assert!(has_hung(&mut bench));
+}

@@ -1,6 +1,6 @@
 //! Tests of zero markers, and of discards and overwrites on a full drive.
 
-use super::bench::{BRANCH, Bench, CHUNK, EXTENTS, checksum, extents, g, list, set};
+use super::bench::{BRANCH, Bench, CHUNK, EXTENTS, checksum, extents, g, list, scope, set};
 use proto::message::*;
 use proto::record::Checksum;
 use proto::*;
@@ -389,4 +389,35 @@ fn a_full_drive_tells_whether_only_a_view_prevents_a_write() {
     }
     bench.apply_list(list(2, 2, 2, &[]));
     assert!(may_write(&mut bench, 0).0);
+}
+
+/// One of the numbers of other writes ends a batch between the new marker and the drop of the layer that it replaces.
+#[test]
+fn a_marker_is_not_collected_while_the_drop_of_its_layer_is_in_flight() {
+    for others in 100..125 {
+        let mut bench = Bench::new(false);
+        bench.write_filler(1, 1, 0);
+        bench.write(2, 2, 0, &[2]);
+        bench.held_flushes = Some(Vec::new());
+        bench.zero(2, 3, 0, 16);
+        bench.apply_list(list(1, 3, 3, &[1, 2]));
+        bench.advance(Span::millis(100));
+        (0..others).for_each(|seq| bench.submit_write(scope(), 3, 4 + seq, 16));
+        // The flush starts the conversion.
+        bench.stalls = true;
+        for io in bench.held_flushes.take().unwrap() {
+            bench.event(store::Event::Io { io, result: store::IoResult::Flushed });
+        }
+        bench.event(store::Event::IterationEnd);
+        while bench.store.zero_extents(BRANCH, CHUNK).is_empty() {
+            let io = bench.medium.in_flight().min().unwrap();
+            let result = bench.medium.complete(io);
+            bench.event(store::Event::Io { io, result });
+        }
+        bench.advance(Span::millis(100));
+        bench.stalls = false;
+        bench.settle();
+        bench.advance(Span::secs(5));
+        assert_eq!(bench.at(2, false)[..16], [None; 16], "{others} other writes");
+    }
 }

@@ -3,7 +3,8 @@
 //! This file has the property test for resync, and the random histories that other modules share.
 
 mod bad_blocks;
-mod bench;
+pub mod bench;
+mod bulk;
 mod checksums;
 mod device;
 mod markers;
