@@ -61,6 +61,11 @@ impl ResolvedBlock {
 }
 
 impl Disk {
+    /// Returns the entry from which a view reads each block of an extent, or [`LayerId::NONE`] for an absent block.
+    pub(crate) fn providers(&self, replica: ReplicaIndex, extent: u32, view: View) -> [LayerId; 16] {
+        self.table.providers(&self.records.replica(replica).index, extent, newest_generation(view), u16::MAX)
+    }
+
     /// Resolves a block of a replica in a view. `block` is relative to the chunk.
     pub(crate) fn lookup(&self, replica: ReplicaIndex, block: u32, view: View) -> ResolvedBlock {
         self.lookup_range(replica, BlockRange::new(block, 1), view).next().expect("the range has one block")

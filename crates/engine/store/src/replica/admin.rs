@@ -427,7 +427,7 @@ fn occupancy(disk: &Disk, branch: BranchId, (chunk, incarnation): (ChunkIndex, I
         return Occupancy::Missing;
     };
     let replica = disk.records.replica(index);
-    let is_empty = replica.index.range(0, u32::MAX).next().is_none() && replica.markers.is_empty();
+    let is_empty = replica.index.entry_count() == 0 && replica.markers.is_empty();
     if is_empty { Occupancy::Empty } else { Occupancy::Occupied }
 }
 

@@ -5,6 +5,7 @@ use super::levels::LevelSet;
 use crate::ids::{BranchIndex, LayerId};
 use proto::work::Unit;
 use proto::{Generation, Map, Version};
+use std::ops::RangeInclusive;
 
 /// The logical extents of one leaf.
 const LEAF: u32 = 64;
@@ -54,6 +55,11 @@ impl ExtentIndex {
     /// Returns the generation and logical extent of all entries.
     pub fn levels(&self) -> &LevelSet {
         &self.levels
+    }
+
+    /// Returns the generations in `range` that have an entry, in ascending order.
+    pub fn generations(&self, range: RangeInclusive<Generation>) -> impl Iterator<Item = Generation> {
+        self.levels.generations(*range.start()).take_while(move |generation| generation <= range.end())
     }
 
     /// Returns the newest entry of the extent's chain, or [`LayerId::NONE`].
