@@ -657,8 +657,8 @@ pub enum Reply {
     /// It is also sent with token 0. The branch's session should then keep few writes in
     /// flight, because they delay the small requests of other volumes.
     Busy,
-    /// The read with this token waits behind other reads on this connection, and its drive is not at fault. The
-    /// requester restarts the read's timeout. The message is repeated while the read waits.
+    /// The request with this token waits behind other reads on this connection, or for long work of a drive that makes
+    /// progress. The requester restarts its timeout. The message is repeated while the request waits.
     Queued,
 }
 

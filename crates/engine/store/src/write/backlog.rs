@@ -15,12 +15,15 @@ use crate::format::slot::ReplicaRecord;
 use crate::ids::ReplicaIndex;
 use crate::replica::retention::Promotion;
 use crate::write::op::{Completion, Deferred};
-use proto::{BranchId, ChunkIndex};
+use proto::message::Reply;
+use proto::{BranchId, ChunkIndex, Span, Time};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 /// Bulk work queues records only up to this number, which leaves room for writes in the same batch.
 const QUEUED_RECORDS_MAX: usize = 24;
+/// The interval between two [`Reply::Queued`] for a request that waits for the backlog.
+const NOTICE_INTERVAL: Span = Span::millis(500);
 
 /// The outstanding work for the records of one branch.
 #[derive(Default)]
@@ -39,6 +42,8 @@ pub(crate) struct Pending {
 pub(crate) struct Backlog {
     branches: BTreeMap<BranchId, Pending>,
     last_turn: Option<BranchId>,
+    /// When the waiting requests are next told of the progress. The first turn of a backlog sets it.
+    next_notice: Option<Time>,
 }
 
 impl Backlog {
@@ -98,6 +103,34 @@ impl Context {
             && let Some(branch) = self.backlog.next_turn()
         {
             self.queue_backlog(branch, self.room_for_records());
+            self.report_progress();
+        }
+    }
+
+    /// Keeps the waiting requests from timing out. A drive that hangs takes no turns, and so sends nothing.
+    fn report_progress(&mut self) {
+        if self.backlog.is_empty() {
+            self.backlog.next_notice = None;
+            return;
+        }
+        if self.now < *self.backlog.next_notice.get_or_insert(self.now + NOTICE_INTERVAL) {
+            return;
+        }
+        self.backlog.next_notice = Some(self.now + NOTICE_INTERVAL);
+        let responses = self.backlog.branches.values().flat_map(|pending| &pending.responses);
+        let waiting = Vec::from_iter(responses.filter_map(|response| match response {
+            Deferred::Done(to)
+            | Deferred::DoubtEnded(to)
+            | Deferred::Report { to, .. }
+            | Deferred::Surveyed { to, .. }
+                if to.token != 0 =>
+            {
+                Some(*to)
+            }
+            _ => None,
+        }));
+        for to in waiting {
+            self.reply(to, Reply::Queued);
         }
     }
 
