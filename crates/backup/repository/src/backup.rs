@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, HashSet};
 use std::io;
 use std::ops::Range;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
@@ -17,6 +17,7 @@ use crate::error::split_damage;
 use crate::format::index::{Counted, Ref, encode_counted, encode_page, page_at};
 use crate::format::lists::Condemned;
 use crate::format::pack::Packs;
+use crate::format::patch::{Mask, PageEntry};
 use crate::format::seal::Domain;
 use crate::format::{DAMAGED, DATA, PACKS, path};
 use crate::object_lock::{NewIndex, expiry_ms};
@@ -169,6 +170,8 @@ struct Upload<'a> {
     packer: Packer<'a>,
     /// Whether a chunk was added to a pack. The index is then new too, so it is not looked for.
     has_new_chunks: AtomicBool,
+    /// See [`Manifest::bytes_omitted`].
+    bytes_omitted: AtomicU64,
     /// The damaged chunks that were added to a pack.
     repaired: Mutex<Vec<Ref>>,
     /// Objects that must be written again although they may exist.
@@ -200,6 +203,7 @@ impl<'a> Upload<'a> {
             packs: OnceCell::new(),
             packer: Packer::new(repository, control),
             has_new_chunks: AtomicBool::new(false),
+            bytes_omitted: AtomicU64::new(0),
             repaired: Mutex::default(),
             damaged: Mutex::new(damaged.iter().filter_map(|name| Ref::parse(name)).collect()),
             unsynced: Mutex::default(),
@@ -264,6 +268,7 @@ impl<'a> Upload<'a> {
             base: self.base.as_ref().map(|base| base.id.clone()),
             data_bytes: (chunks * geometry.chunk_size).min(request.size),
             bytes_read: progress.processed,
+            bytes_omitted: self.bytes_omitted.load(Ordering::Relaxed),
             bytes_uploaded: progress.transferred,
             properties: request.properties,
             root: root_ref.file_name(),
@@ -328,7 +333,11 @@ impl<'a> Upload<'a> {
         } else {
             !self.condemned.contains(object)
         };
-        object.is_zero() || (is_safe && !lock(&self.damaged).contains(&object))
+        object.is_zero() || (is_safe && !self.is_damaged(object))
+    }
+
+    fn can_inherit_entry(&self, entry: &PageEntry) -> bool {
+        entry.objects().all(|object| self.can_inherit(object))
     }
 
     /// Stores one index page and its chunks.
@@ -337,25 +346,23 @@ impl<'a> Upload<'a> {
         let start = number * geometry.page_span();
         let range = start..(start + geometry.page_span()).min(self.request.size);
         let old = self.base.as_ref().map_or(Counted::ZERO, |base| page_at(&base.root, number));
-        let mut stale = self.chunks_in(&range, &self.changes(range.clone()).await?);
+        let changes = self.changes(range.clone()).await?;
         let inherit_all =
             old.object.is_zero() || (self.condemned.is_empty() && lock(&self.damaged).is_empty());
-        if inherit_all && !stale.contains(&true) {
+        if inherit_all && changes.is_empty() {
             self.control.update(|progress| progress.done += range.end - range.start);
             return Ok(old);
         }
-        let mut entries = vec![Ref::ZERO; to_usize(geometry.page_entries)];
+        let mut changed = Mask::of_chunks(geometry, &range, &changes);
+        let mut entries = vec![PageEntry::ZERO; to_usize(geometry.page_entries)];
         match split_damage(self.repository.load_page(old.object, &Control::default()).await)? {
-            Ok(inherited) => entries[..stale.len()].copy_from_slice(&inherited[..stale.len()]),
+            Ok(inherited) => entries[..changed.len()].clone_from_slice(&inherited[..changed.len()]),
             Err(_) => {
                 lock(&self.damaged).insert(old.object);
-                stale.fill(true);
+                changed.fill(Mask::ALL);
             }
         }
-        for (stale, &entry) in stale.iter_mut().zip(&entries) {
-            *stale |= !self.can_inherit(entry);
-        }
-        self.refresh(range, &stale, &mut entries).await?;
+        self.refresh(range, &changed, &mut entries).await?;
         match entries.iter().filter(|entry| !entry.is_zero()).count() {
             0 => Ok(Counted::ZERO),
             count => {
@@ -371,70 +378,63 @@ impl<'a> Upload<'a> {
         let mut changes = self.source.changed(range.clone()).await.map_err(source_error(range.start))?;
         if base.size != self.request.size {
             // After a resize, the last common chunk has another end, and everything beyond it is new.
-            changes.push(base.size.min(self.request.size).saturating_sub(1)..u64::MAX);
+            let chunk_size = self.repository.geometry.chunk_size;
+            let last_common = base.size.min(self.request.size).saturating_sub(1) / chunk_size;
+            changes.push(last_common * chunk_size..u64::MAX);
         }
+        changes.retain(|part| part.start < range.end && range.start < part.end);
         Ok(changes)
     }
 
-    /// For each chunk of `range`, whether any of `parts` overlaps it.
-    fn chunks_in(&self, range: &Range<u64>, parts: &[Range<u64>]) -> Vec<bool> {
-        let size = self.repository.geometry.chunk_size;
-        let mut chunks = vec![false; to_usize((range.end - range.start).div_ceil(size))];
-        for part in parts {
-            let (start, end) = (part.start.max(range.start), part.end.min(range.end));
-            if start < end {
-                let (first, last) = ((start - range.start) / size, (end - 1 - range.start) / size);
-                chunks[to_usize(first)..=to_usize(last)].fill(true);
-            }
-        }
-        chunks
-    }
-
-    /// Replaces the stale entries of a page with the source's current chunks.
-    async fn refresh(&self, range: Range<u64>, stale: &[bool], entries: &mut [Ref]) -> Result<()> {
-        let size = self.repository.geometry.chunk_size;
+    /// Reads those entries of a page from the source that have `changed` blocks, or that cannot be inherited.
+    async fn refresh(&self, range: Range<u64>, changed: &[Mask], entries: &mut [PageEntry]) -> Result<()> {
+        let geometry = self.repository.geometry;
+        let mut stale = Vec::from_iter(0..changed.len());
+        stale.retain(|&slot| !changed[slot].is_empty() || !self.can_inherit_entry(&entries[slot]));
         let mut allocated = Vec::new();
-        if stale.contains(&true) {
-            allocated = self.source.allocated(range.clone()).await.map_err(source_error(range.start))?;
+        if !stale.is_empty() {
+            let parts = self.source.allocated(range.clone()).await.map_err(source_error(range.start))?;
+            allocated = Mask::of_chunks(geometry, &range, &parts);
         }
-        let (mut reads, mut skipped) = (Vec::new(), range.end - range.start);
-        for (slot, allocated) in self.chunks_in(&range, &allocated).into_iter().enumerate() {
-            if stale[slot] && allocated {
-                let offset = range.start + slot as u64 * size;
-                let length = size.min(range.end - offset);
+        let mut reads = Vec::new();
+        let mut skipped = range.end - range.start;
+        for slot in stale {
+            let old = std::mem::replace(&mut entries[slot], PageEntry::ZERO);
+            if !allocated[slot].is_empty() {
+                let offset = range.start + slot as u64 * geometry.chunk_size;
+                let length = geometry.chunk_size.min(range.end - offset);
                 skipped -= length;
-                reads.push((slot, offset, length, entries[slot]));
-            } else if stale[slot] {
-                entries[slot] = Ref::ZERO;
+                reads.push((slot, offset, length, old));
             }
         }
         self.control.update(|progress| progress.done += skipped);
-        let store = |(slot, offset, length, old): (usize, u64, u64, Ref)| async move {
-            self.chunk(offset, length, old).await.map(|chunk| (slot, chunk))
+        let store = |(slot, offset, length, old): (usize, u64, u64, PageEntry)| async move {
+            self.chunk(offset, length, old, changed[slot]).await.map(|entry| (slot, entry))
         };
         let mut chunks = stream::iter(reads).map(store).buffer_unordered(CONCURRENCY);
-        while let Some((slot, chunk)) = chunks.try_next().await? {
-            entries[slot] = chunk;
+        while let Some((slot, entry)) = chunks.try_next().await? {
+            entries[slot] = entry;
         }
         Ok(())
     }
 
-    async fn chunk(&self, offset: u64, length: u64, old: Ref) -> Result<Ref> {
+    async fn chunk(&self, offset: u64, length: u64, old: PageEntry, changed: Mask) -> Result<PageEntry> {
         let _buffer = self.buffers.acquire().await.map_err(|_| Error::Cancelled)?;
-        let chunk = if self.repository.format == Format::Packed {
+        let entry = if self.repository.format >= Format::Packed {
             // Queuing before the read keeps the chunks in the order of the image, so that a restore reads long ranges.
             let turn = async { Ok(self.packer.turn().await) };
-            let prepare = async { self.prepare_chunk(self.read(offset, length).await?, old).await };
-            let (turn, (chunk, sealed)) = futures_util::future::try_join(turn, prepare).await?;
-            if let Some(sealed) = sealed {
-                self.packer.add(turn, chunk, sealed).await?;
-            }
-            chunk
+            let mut sealed = Vec::new();
+            let prepare = async {
+                self.prepare_entry(self.read(offset, length).await?, old, changed, &mut sealed).await
+            };
+            let (turn, entry) = futures_util::future::try_join(turn, prepare).await?;
+            self.packer.add(turn, sealed).await?;
+            entry
         } else {
-            self.store(Domain::Chunk, self.read(offset, length).await?, old).await?
+            PageEntry::whole(self.store(Domain::Chunk, self.read(offset, length).await?, old.chunk).await?)
         };
         self.control.update(|progress| progress.done += length);
-        Ok(chunk)
+        Ok(entry)
     }
 
     /// Reads a chunk from the source, and pads it.
@@ -464,28 +464,68 @@ impl<'a> Upload<'a> {
         .await
     }
 
-    /// Returns the reference for a chunk, and the sealed chunk if it must be added to a pack.
-    async fn prepare_chunk(&self, data: Bytes, old: Ref) -> Result<(Ref, Option<Bytes>)> {
-        let Some(id) = self.identify(Domain::Chunk, data.clone()).await? else {
-            return Ok((Ref::ZERO, None));
-        };
-        if id == old.id && self.can_inherit(old) {
-            return Ok((old, None));
+    /// Returns the entry for a chunk. The objects that must be added to a pack are appended to `sealed`.
+    async fn prepare_entry(
+        &self,
+        data: Bytes,
+        old: PageEntry,
+        changed: Mask,
+        sealed: &mut Vec<(Ref, Bytes)>,
+    ) -> Result<PageEntry> {
+        let keys = &self.repository.keys;
+        let Some(id) = self.identify(Domain::Chunk, data.clone()).await? else { return Ok(PageEntry::ZERO) };
+        if id == old.chunk.id && self.can_inherit(old.chunk) {
+            return Ok(PageEntry::whole(old.chunk));
         }
-        let loose = if id == old.id && !old.is_packed() { old } else { Ref { id, generation: 0 } };
-        if lock(&self.damaged).contains(&loose) {
+        let mut may_patch = self.repository.format >= Format::Patched && self.can_inherit(old.chunk);
+        if let Some(patch) = &old.patch {
+            let same = patch.recreate(keys, id, &data);
+            if same.is_some() && self.can_inherit_entry(&old) {
+                return Ok(old);
+            }
+            if self.is_damaged(patch.object) {
+                // The patch may lack a changed block, and its successor would lack that too.
+                may_patch = false;
+                if let Some(content) = same {
+                    // Only the older backups need this copy.
+                    sealed.extend(self.seal_unless_stored(patch.object, content).await?);
+                }
+            }
+        }
+        let loose =
+            if id == old.chunk.id && !old.chunk.is_packed() { old.chunk } else { Ref { id, generation: 0 } };
+        if self.is_damaged(loose) {
             // Only an object of its own repairs the backups from before the upgrade of the format.
-            return Ok((self.store(Domain::Chunk, data, loose).await?, None));
+            return self.store(Domain::Chunk, data, loose).await.map(PageEntry::whole);
         }
-        let chunk = Ref::packed(id);
-        let is_damaged = lock(&self.damaged).contains(&chunk);
-        if is_damaged {
-            lock(&self.repaired).push(chunk);
-        } else if self.has_safe_copy(self.packs().await?, chunk) {
-            return Ok((chunk, None));
+        let whole = Ref::packed(id);
+        // A whole chunk is better if the repository has it already, or if it repairs other backups.
+        if may_patch
+            && !self.is_damaged(whole)
+            && !self.has_safe_copy(self.packs().await?, whole)
+            && let Some((entry, content)) = old.patched(keys, id, &data, changed)
+        {
+            self.bytes_omitted.fetch_add((data.len() - content.len()) as u64, Ordering::Relaxed);
+            sealed.extend(self.seal_unless_stored(entry.identity(), content).await?);
+            return Ok(entry);
+        }
+        sealed.extend(self.seal_unless_stored(whole, data).await?);
+        Ok(PageEntry::whole(whole))
+    }
+
+    fn is_damaged(&self, object: Ref) -> bool {
+        lock(&self.damaged).contains(&object)
+    }
+
+    /// Seals a chunk or a patch for a new pack, unless the backup may rely on an existing copy.
+    async fn seal_unless_stored(&self, object: Ref, content: Bytes) -> Result<Option<(Ref, Bytes)>> {
+        if self.is_damaged(object) {
+            lock(&self.repaired).push(object);
+        } else if self.has_safe_copy(self.packs().await?, object) {
+            return Ok(None);
         }
         self.has_new_chunks.store(true, Ordering::Relaxed);
-        Ok((chunk, Some(self.repository.seal(&chunk.name(), data).await?)))
+        Ok(Some((object, self.repository.seal(&object.name(), content).await?)))
     }
 
     /// Makes sure that the repository holds `content`. `old` is the base's object in the same position.
@@ -500,7 +540,8 @@ impl<'a> Upload<'a> {
         while self.condemned.contains(object) {
             object.generation += 1;
         }
-        let (name, damaged) = (object.name(), lock(&self.damaged).contains(&object));
+        let name = object.name();
+        let damaged = self.is_damaged(object);
         if !damaged
             && !self.has_new_chunks.load(Ordering::Relaxed)
             && repository.storage.exists(&name).await?

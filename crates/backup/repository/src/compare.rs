@@ -1,4 +1,4 @@
-//! Comparing an image with a backup. Only the index is downloaded, because it has the hash of every chunk.
+//! Comparing an image with a backup. Only the index is downloaded, because its hashes determine the content.
 
 use std::ops::Range;
 
@@ -7,6 +7,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use crate::backup::is_zero;
 use crate::error::split_damage;
 use crate::format::index::{Ref, page_at};
+use crate::format::patch::PageEntry;
 use crate::format::seal::Domain;
 use crate::{CONCURRENCY, Control, Error, Manifest, Repository, Result, Source, blocking, to_usize};
 
@@ -69,17 +70,23 @@ impl Repository {
             has_data[to_usize(start / size)..to_usize(end.div_ceil(size))].fill(true);
         }
         let is_suspect = |slot: &usize| {
-            has_data[*slot] && old.as_ref().is_none_or(|old| old[*slot].id != chunks[*slot].id)
+            has_data[*slot]
+                && old.as_ref().is_none_or(|old| old[*slot].identity().id != chunks[*slot].identity().id)
         };
         let slots = (0..to_usize((range.end - range.start).div_ceil(size))).filter(is_suspect);
-        let suspects = Vec::from_iter(slots.map(|slot| (range.start + slot as u64 * size, chunks[slot])));
-        let check = |(offset, chunk): (u64, Ref)| async move {
+        let suspects =
+            Vec::from_iter(slots.map(|slot| (range.start + slot as u64 * size, chunks[slot].clone())));
+        let check = |(offset, chunk): (u64, PageEntry)| async move {
             let data = image.read(offset, to_usize(size.min(range.end - offset))).await;
             let mut data = Vec::from(data.map_err(|error| unreadable(offset, error))?);
             data.extend_from_slice(&vec![0; to_usize(size).saturating_sub(data.len())]);
             let keys = self.keys.clone();
             let is_equal = move || {
-                Ok(if chunk.is_zero() { is_zero(&data) } else { keys.hash(Domain::Chunk, &data) == chunk.id })
+                Ok(if chunk.is_zero() {
+                    is_zero(&data)
+                } else {
+                    chunk.describes(&keys, keys.hash(Domain::Chunk, &data), &data)
+                })
             };
             blocking(is_equal).await.map(|is_equal| (offset, is_equal))
         };

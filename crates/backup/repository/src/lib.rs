@@ -101,7 +101,7 @@ impl Repository {
     /// [`Error::AlreadyExists`] if the location holds a repository, and [`Error::NotEmpty`] if it holds
     /// anything else.
     pub async fn init(location: &Location, key: &Key) -> Result<Self> {
-        Self::init_with(location, key, Geometry::default(), Format::Packed).await
+        Self::init_with(location, key, Geometry::default(), Format::Patched).await
     }
 
     /// Like [`Repository::init`], with another format or other sizes of chunks and index pages.
@@ -183,7 +183,7 @@ impl Repository {
         self.format
     }
 
-    /// Changes the format to [`Format::Packed`] for the handles that are opened from now on.
+    /// Changes the format to [`Format::Patched`] for the handles that are opened from now on.
     /// The existing backups stay as they are. The call may be repeated.
     ///
     /// # Errors
@@ -194,7 +194,7 @@ impl Repository {
         let key = key.clone();
         let config = blocking(move || Ok(config.upgraded(&key))).await?;
         let config = config.ok_or_else(|| Error::WrongKey { location: self.url().to_owned() })?;
-        // A reader falls back to the copy, so the copy must have changed before any pack is written.
+        // A reader falls back to the copy, so the copy must have changed before any pack or patch is written.
         self.storage.put(&config::copy_name(&config.id), config.to_json()).await?;
         self.storage.put(config::NAME, config.to_json()).await
     }

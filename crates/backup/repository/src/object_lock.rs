@@ -8,6 +8,7 @@ use crate::error::split_damage;
 use crate::format::config;
 use crate::format::index::{Counted, Ref, page_at};
 use crate::format::lists::Condemned;
+use crate::format::patch::PageEntry;
 use crate::{CONCURRENCY, Control, Error, Repository, Result};
 
 /// When the lock of a backup that ends at `now_ms` expires.
@@ -50,10 +51,11 @@ impl Repository {
             }
             objects.insert(page.object);
             let old = split_damage(self.load_page(old, &control).await)?.unwrap_or_default();
-            for (slot, chunk) in self.load_page(page.object, &control).await?.into_iter().enumerate() {
-                if chunk.is_zero() || old.get(slot) == Some(&chunk) {
-                    continue;
-                }
+            let locked: HashSet<Ref> = old.iter().flat_map(PageEntry::objects).collect();
+            let entries = self.load_page(page.object, &control).await?;
+            let mut chunks = Vec::from_iter(entries.iter().flat_map(PageEntry::objects));
+            chunks.retain(|chunk| !locked.contains(chunk));
+            for chunk in chunks {
                 if !chunk.is_packed() {
                     objects.insert(chunk);
                     continue;

@@ -46,17 +46,19 @@ impl<'a> Packer<'a> {
         self.filling.lock().await
     }
 
-    /// Adds a chunk, unless it was added before. It is durable only after [`Packer::finish`].
-    pub async fn add(&self, mut turn: MutexGuard<'_, Filling>, chunk: Ref, sealed: Bytes) -> Result<()> {
-        if !turn.added.insert(chunk.short_name()) {
-            return Ok(());
-        }
-        let start = Instant::now();
-        self.control.transfer(sealed.len()).await;
-        turn.waited += start.elapsed();
+    /// Adds the sealed objects of one entry of a page, unless they were added before. They are durable only after
+    /// [`Packer::finish`].
+    pub async fn add(&self, mut turn: MutexGuard<'_, Filling>, objects: Vec<(Ref, Bytes)>) -> Result<()> {
         let geometry = self.repository.geometry;
-        turn.pack.reserve(geometry.pack_capacity());
-        turn.pack.push(chunk, &sealed);
+        for (object, sealed) in objects {
+            if turn.added.insert(object.short_name()) {
+                let start = Instant::now();
+                self.control.transfer(sealed.len()).await;
+                turn.waited += start.elapsed();
+                turn.pack.reserve(geometry.pack_capacity());
+                turn.pack.push(object, &sealed);
+            }
+        }
         if turn.pack.size() >= geometry.pack_size() || turn.waited >= BURST {
             self.upload(turn).await?;
         }

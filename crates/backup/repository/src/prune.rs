@@ -18,6 +18,7 @@ use crate::error::split_damage;
 use crate::format::index::{Counted, Ref};
 use crate::format::lists::{Condemned, List};
 use crate::format::pack::{NewPack, Pack, Packs};
+use crate::format::patch::PageEntry;
 use crate::format::{
     BATCHES, DAMAGED, DATA, DELETIONS, GARBAGE, HEARTBEATS, MANIFESTS, PACKS, RUNS, WAITS, path, unique,
 };
@@ -187,7 +188,7 @@ impl Prune<'_> {
             |page: Ref| async move { repository.load_page(page, control).await.map(|chunks| (page, chunks)) };
         let mut pages = stream::iter(pages).map(load).buffer_unordered(CONCURRENCY);
         while let Some((page, chunks)) = pages.try_next().await? {
-            self.live.extend(chunks.into_iter().map(Ref::fingerprint));
+            self.live.extend(chunks.iter().flat_map(PageEntry::objects).map(Ref::fingerprint));
             self.live.insert(page.fingerprint());
             self.marked_pages.insert(page);
         }

@@ -5,16 +5,18 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
+use futures_util::future::try_join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use crate::format::chunks::Chunk;
 use crate::format::index::{Counted, Ref, page_at};
+use crate::format::patch::PageEntry;
 use crate::{BoxFuture, CONCURRENCY, Control, Error, Manifest, Repository, Result, lock, to_usize};
 
-/// The number of index pages that a reader keeps: 9 MiB, which cover 256 GiB by default.
+/// The number of index pages that a reader keeps: 12 MiB without patches, which cover 256 GiB by default.
 const CACHED_PAGES: usize = 256;
 
-type Page = Arc<Vec<Ref>>;
+type Page = Arc<Vec<PageEntry>>;
 
 /// Caches the chunks that a [`Reader`] fetches. A key is printable ASCII, is unique across repositories, reveals
 /// nothing about the data, and always stands for the same plaintext.
@@ -159,27 +161,27 @@ impl Reader {
         let (start, length) = (to_usize(range.start % self.chunk_size()), to_usize(range.end - range.start));
         let read = async {
             match self.locate(range.start).await? {
-                Ref::ZERO => Ok(vec![0; length].into()),
-                chunk => Ok(self.chunk(chunk).await?.slice(start..start + length)),
+                entry if entry.is_zero() => Ok(vec![0; length].into()),
+                entry => Ok(self.content(entry).await?.slice(start..start + length)),
             }
         };
         self.repository.attribute(&self.manifest.id, read.await).await
     }
 
     /// The chunk that contains `offset`.
-    async fn locate(&self, offset: u64) -> Result<Ref> {
+    async fn locate(&self, offset: u64) -> Result<PageEntry> {
         let geometry = self.repository.geometry;
         let page = page_at(&self.root, offset / geometry.page_span()).object;
         let slot = to_usize(offset / geometry.chunk_size % geometry.page_entries);
         if page.is_zero() {
-            return Ok(Ref::ZERO);
+            return Ok(PageEntry::ZERO);
         }
         if let Some(entries) = self.cached_page(page) {
-            return Ok(entries[slot]);
+            return Ok(entries[slot].clone());
         }
         let _fetching = self.fetching[usize::from(page.id[0])].lock().await;
         if let Some(entries) = self.cached_page(page) {
-            return Ok(entries[slot]);
+            return Ok(entries[slot].clone());
         }
         let entries = Arc::new(self.repository.load_page(page, &self.control).await?);
         let mut pages = lock(&self.pages);
@@ -187,7 +189,7 @@ impl Reader {
             pages.pop_front();
         }
         pages.push_back((page, entries.clone()));
-        Ok(entries[slot])
+        Ok(entries[slot].clone())
     }
 
     fn cached_page(&self, page: Ref) -> Option<Page> {
@@ -198,25 +200,40 @@ impl Reader {
         Some(entries)
     }
 
-    async fn chunk(&self, chunk: Ref) -> Result<Bytes> {
-        let repository = &self.repository;
-        let Some(cache) = &self.cache else {
-            return repository.load_chunk(chunk, &self.control).await.map(|chunk| chunk.data);
-        };
-        let key = format!("{}/{}", repository.id, chunk.file_name());
-        let _fetching = self.fetching[usize::from(chunk.id[0])].lock().await;
+    fn cache_key(&self, object: Ref) -> String {
+        format!("{}/{}", self.repository.id, object.file_name())
+    }
+
+    async fn content(&self, entry: PageEntry) -> Result<Bytes> {
+        let Some(cache) = &self.cache else { return self.fetch(entry).await };
+        let key = self.cache_key(entry.identity());
+        let _fetching = self.fetching[usize::from(entry.identity().id[0])].lock().await;
         if let Some(data) = cache.get_decoded(&key).filter(|data| data.len() as u64 == self.chunk_size()) {
             return Ok(data);
         }
-        if let Some(sealed) = cache.get_sealed(&key).await
-            && let Ok(data) = repository.unseal_chunk(chunk, sealed).await
+        let data = self.fetch(entry).await?;
+        cache.put_decoded(&key, data.clone());
+        Ok(data)
+    }
+
+    async fn fetch(&self, entry: PageEntry) -> Result<Bytes> {
+        let parts = try_join_all(entry.objects().map(|object| self.fetch_object(object))).await?;
+        self.repository.assemble(entry, parts).await
+    }
+
+    /// Gets a chunk or a patch from the shared cache, or else from the repository.
+    async fn fetch_object(&self, object: Ref) -> Result<Bytes> {
+        let key = self.cache_key(object);
+        if let Some(cache) = &self.cache
+            && let Some(sealed) = cache.get_sealed(&key).await
+            && let Ok(data) = self.repository.unseal_chunk(object, sealed).await
         {
-            cache.put_decoded(&key, data.clone());
             return Ok(data);
         }
-        let Chunk { sealed, data } = repository.load_chunk(chunk, &self.control).await?;
-        cache.put_decoded(&key, data.clone());
-        cache.put_sealed(&key, sealed).await;
+        let Chunk { sealed, data } = self.repository.load_chunk(object, &self.control).await?;
+        if let Some(cache) = &self.cache {
+            cache.put_sealed(&key, sealed).await;
+        }
         Ok(data)
     }
 }

@@ -11,6 +11,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use crate::error::split_damage;
 use crate::format::index::Ref;
 use crate::format::pack::Packs;
+use crate::format::patch::PageEntry;
 use crate::format::{COMMITS, LOCKS, MANIFESTS, PINS, path};
 use crate::object_lock::expiry_ms;
 use crate::{CONCURRENCY, Control, Damage, Error, Manifest, Problem, Repository, Result};
@@ -137,7 +138,9 @@ impl Renewal<'_> {
         repository.storage.lock(&page.name(), self.until_ms).await?;
         let mut objects = HashSet::new();
         let mut outcome = Ok(());
-        for chunk in repository.load_page(page, &Control::default()).await? {
+        let entries = repository.load_page(page, &Control::default()).await?;
+        let chunks = Vec::from_iter(entries.iter().flat_map(PageEntry::objects));
+        for chunk in chunks {
             if chunk.is_packed() {
                 if self.packs.is_none() {
                     self.packs = Some(repository.list_packs().await?);
@@ -147,7 +150,7 @@ impl Renewal<'_> {
                     outcome = Err(Damage { object: chunk.name(), problem: Problem::Missing });
                 }
                 objects.extend(places.iter().map(|place| place.pack));
-            } else if !chunk.is_zero() {
+            } else {
                 objects.insert(chunk);
             }
         }

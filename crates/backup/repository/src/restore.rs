@@ -15,6 +15,7 @@ use crate::backup::is_zero;
 use crate::error::split_damage;
 use crate::format::chunks::GROUP_CONCURRENCY;
 use crate::format::index::{Counted, Ref, page_at};
+use crate::format::patch::{PageEntry, Patch};
 use crate::format::unique;
 use crate::{BoxFuture, Control, Error, Manifest, Repository, Result, blocking, to_usize};
 
@@ -52,10 +53,26 @@ pub struct RestoreOptions {
 /// Brings a range of the sink up to date.
 enum Step {
     /// A group of chunks, which are read together.
-    Write(Vec<(Range<u64>, Ref)>),
+    Write(Vec<(Range<u64>, Update)>),
     Zero(Range<u64>),
     /// Everything below this offset needs no further step.
     Reached(u64),
+}
+
+/// The data that one chunk of the sink needs.
+enum Update {
+    Whole(PageEntry),
+    /// The sink already has all other blocks.
+    Blocks(Arc<Patch>),
+}
+
+impl Update {
+    fn objects(&self) -> Vec<Ref> {
+        match self {
+            Self::Whole(entry) => entry.objects().collect(),
+            Self::Blocks(patch) => vec![patch.object],
+        }
+    }
 }
 
 struct Restore<'a> {
@@ -165,30 +182,47 @@ impl Restore<'_> {
         };
         let mut steps = Vec::new();
         let group_length = repository.group_length(self.control);
-        for (slot, chunk) in repository.load_page(new, self.control).await?.into_iter().enumerate() {
+        for (slot, entry) in repository.load_page(new, self.control).await?.into_iter().enumerate() {
             let offset = start + slot as u64 * geometry.chunk_size;
             let range = offset..(offset + geometry.chunk_size).min(end);
-            let present = old.as_ref().is_some_and(|old| old[slot].id == chunk.id);
+            let present = old.as_ref().is_some_and(|old| old[slot].identity().id == entry.identity().id);
             if present || range.is_empty() || range.end <= self.range.start {
                 continue;
             }
-            match steps.last_mut() {
-                Some(Step::Write(group)) if !chunk.is_zero() && group.len() < group_length => {
-                    group.push((range, chunk));
+            if entry.is_zero() {
+                match steps.last_mut() {
+                    Some(Step::Zero(last)) if last.end == range.start => last.end = range.end,
+                    _ => steps.push(Step::Zero(range)),
                 }
-                _ if !chunk.is_zero() => steps.push(Step::Write(vec![(range, chunk)])),
-                Some(Step::Zero(last)) if last.end == range.start => last.end = range.end,
-                _ => steps.push(Step::Zero(range)),
+                continue;
+            }
+            let patch = old.as_ref().and_then(|old| entry.patch_over(&old[slot]));
+            let update = patch.map_or(Update::Whole(entry), Update::Blocks);
+            match steps.last_mut() {
+                Some(Step::Write(group)) if group.len() < group_length => group.push((range, update)),
+                _ => steps.push(Step::Write(vec![(range, update)])),
             }
         }
         steps.push(Step::Reached(end));
         Ok(steps)
     }
 
-    async fn write(&self, range: Range<u64>, chunk: Bytes) -> Result<u64> {
-        let length = range.end - range.start;
-        self.sink.write(range.start, chunk.slice(..to_usize(length))).await.map_err(sink_error)?;
-        self.control.update(|progress| progress.processed += length);
+    /// `parts` are the contents of [`Update::objects`].
+    async fn write(&self, range: Range<u64>, update: Update, parts: Vec<Bytes>) -> Result<u64> {
+        let pieces = match update {
+            Update::Whole(entry) => vec![(0, self.repository.assemble(entry, parts).await?)],
+            Update::Blocks(patch) => patch.pieces(self.repository.geometry, &parts[0])?,
+        };
+        for (within_chunk, mut data) in pieces {
+            let offset = range.start + within_chunk as u64;
+            // The last chunk may extend beyond the image.
+            data.truncate(to_usize(range.end.saturating_sub(offset)));
+            let length = data.len() as u64;
+            if length > 0 {
+                self.sink.write(offset, data).await.map_err(sink_error)?;
+                self.control.update(|progress| progress.processed += length);
+            }
+        }
         Ok(range.end)
     }
 
@@ -196,12 +230,15 @@ impl Restore<'_> {
     async fn apply(&self, step: Step) -> Result<u64> {
         match step {
             Step::Write(group) => {
-                let (ranges, chunks): (Vec<_>, Vec<_>) = group.into_iter().unzip();
+                let objects = Vec::from_iter(group.iter().flat_map(|(_, update)| update.objects()));
+                let mut found = self.repository.load_chunks(&objects, self.control).await?.into_iter();
                 let mut writes = Vec::new();
-                for (range, found) in
-                    ranges.into_iter().zip(self.repository.load_chunks(&chunks, self.control).await?)
-                {
-                    writes.push(self.write(range, found.map_err(Error::Damaged)?.data));
+                for (range, update) in group {
+                    let mut parts = Vec::new();
+                    for part in found.by_ref().take(update.objects().len()) {
+                        parts.push(part.map_err(Error::Damaged)?.data);
+                    }
+                    writes.push(self.write(range, update, parts));
                 }
                 Ok(try_join_all(writes).await?.pop().unwrap_or(0))
             }

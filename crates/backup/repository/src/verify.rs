@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::error::split_damage;
 use crate::format::chunks::GROUP_CONCURRENCY;
 use crate::format::index::Ref;
+use crate::format::patch::PageEntry;
 use crate::format::seal::Domain;
 use crate::format::{COMMITS, DAMAGED, DATA, MANIFESTS, config, path};
 use crate::storage::Entry;
@@ -19,7 +20,8 @@ use crate::{CONCURRENCY, Control, Damage, Error, Manifest, Problem, Repository, 
 pub enum Depth {
     /// Checks that each chunk exists. It also reads the chunks that were found damaged before.
     Existence,
-    /// Downloads and authenticates each chunk, and compares its content with its ID.
+    /// Downloads and authenticates each chunk, and compares its content with its ID. It applies the patches of
+    /// the given backups to their chunks. For a whole repository, it applies only the newest patch of each chunk.
     Data,
 }
 
@@ -72,6 +74,8 @@ impl Repository {
             repository: &repository,
             control,
             depth,
+            applies_all: ids.is_some(),
+            applied: HashSet::new(),
             suspects: HashSet::new(),
             good: HashSet::new(),
             bad: HashMap::new(),
@@ -85,6 +89,10 @@ struct Verify<'a> {
     repository: &'a Repository,
     control: &'a Control,
     depth: Depth,
+    /// Whether a chunk is downloaded again for each of its patches.
+    applies_all: bool,
+    /// The chunks and the patches that were checked together, by [`Ref::short_name`].
+    applied: HashSet<[u128; 2]>,
     /// The objects that are marked as damaged in the repository.
     suspects: HashSet<Ref>,
     /// The chunks that passed, by [`Ref::short_name`].
@@ -106,7 +114,12 @@ impl Verify<'_> {
                 result => report.config.extend(split_damage(result)?.err()),
             }
         }
-        let manifests = self.manifests(selection).await?;
+        let mut manifests = self.manifests(selection).await?;
+        if !self.applies_all {
+            // The first patch that is met is applied, and the newest one matters most.
+            manifests
+                .sort_by_key(|(_, manifest)| std::cmp::Reverse(manifest.as_ref().ok().map(Manifest::order)));
+        }
         self.control
             .start(manifests.iter().flat_map(|(_, manifest)| manifest).map(|manifest| manifest.size).sum());
         let suspects = repository.storage.names(DAMAGED, "").await?;
@@ -189,20 +202,13 @@ impl Verify<'_> {
 
     async fn page(&mut self, page: Ref) -> Result<Vec<Damage>> {
         let (repository, control) = (self.repository, self.control);
-        // The chunks stay in the order of the image, which is also their order in the packs.
-        let mut distinct = HashSet::from([Ref::ZERO]);
-        let chunks: Vec<Ref> = match split_damage(repository.load_page(page, control).await)? {
-            Ok(chunks) => chunks.into_iter().filter(|&chunk| distinct.insert(chunk)).collect(),
+        let entries = match split_damage(repository.load_page(page, control).await)? {
+            Ok(entries) => entries,
             Err(damage) => return Ok(vec![damage]),
         };
         self.clear_suspicion(page).await;
-        let unchecked: Vec<(Ref, bool)> = chunks
-            .iter()
-            .filter(|&&chunk| !self.good.contains(&chunk.short_name()) && !self.bad.contains_key(&chunk))
-            .map(|&chunk| (chunk, self.depth == Depth::Data || self.suspects.contains(&chunk)))
-            .collect();
-        let check = |group: Vec<(Ref, bool)>| check_group(repository, group, control);
-        let groups = stream::iter(unchecked).chunks(repository.group_length(control));
+        let check = |group: Vec<Check>| check_group(repository, group, control);
+        let groups = stream::iter(self.plan(&entries)).chunks(repository.group_length(control));
         let outcomes = groups.map(check).buffer_unordered(GROUP_CONCURRENCY).try_concat().await?;
         for (chunk, outcome) in outcomes {
             if let Err(damage) = outcome {
@@ -212,7 +218,38 @@ impl Verify<'_> {
                 self.clear_suspicion(chunk).await;
             }
         }
-        Ok(chunks.iter().filter_map(|chunk| self.bad.get(chunk)).cloned().collect())
+        let objects = entries.iter().flat_map(PageEntry::objects);
+        Ok(objects.filter_map(|object| self.bad.get(&object)).cloned().collect())
+    }
+
+    fn is_checked(&self, object: Ref) -> bool {
+        self.good.contains(&object.short_name()) || self.bad.contains_key(&object)
+    }
+
+    /// The checks that a page still needs. They stay in the order of the image, which is also that of the packs.
+    fn plan(&mut self, entries: &[PageEntry]) -> Vec<Check> {
+        let reads_all = self.depth == Depth::Data;
+        let mut planned = HashSet::new();
+        let mut checks = Vec::new();
+        for entry in entries {
+            if let Some(patch) = &entry.patch {
+                let is_due = reads_all && (self.applies_all || !self.is_checked(entry.chunk));
+                // A patch may have been marked because of its result, so reading it alone would not clear it.
+                if (is_due || self.suspects.contains(&patch.object))
+                    && self.applied.insert([entry.chunk, patch.object].map(Ref::short_name))
+                {
+                    planned.extend(entry.objects());
+                    checks.push(Check::Apply(entry.clone()));
+                }
+            }
+            for object in entry.objects() {
+                if !self.is_checked(object) && planned.insert(object) {
+                    let must_read = reads_all || self.suspects.contains(&object);
+                    checks.push(if must_read { Check::Read(object) } else { Check::Find(object) });
+                }
+            }
+        }
+        checks
     }
 
     /// Removes the damage marker of an object that was read successfully.
@@ -225,36 +262,57 @@ impl Verify<'_> {
     }
 }
 
-/// Checks a group of chunks, each with whether it must be read.
+enum Check {
+    /// A chunk or a patch exists.
+    Find(Ref),
+    /// A chunk or a patch has the content that its ID names.
+    Read(Ref),
+    /// Like `Read` for a chunk and its patch, which must also produce the content that was backed up.
+    Apply(PageEntry),
+}
+
+/// Returns the outcome for each object of a group of checks.
 async fn check_group(
     repository: &Repository,
-    group: Vec<(Ref, bool)>,
+    group: Vec<Check>,
     control: &Control,
 ) -> Result<Vec<(Ref, Result<(), Damage>)>> {
     let mut outcomes = Vec::new();
     let mut reads = Vec::new();
-    for (chunk, must_read) in group {
-        // Reading a chunk that seems absent looks for it more thoroughly, and names the problem.
-        if must_read || !is_present(repository, chunk).await? {
-            reads.push(chunk);
-        } else {
-            outcomes.push((chunk, Ok(())));
+    // Each entry is given with the position of its chunk in `reads`. Its patch follows there.
+    let mut patched = Vec::new();
+    for check in group {
+        match check {
+            Check::Find(object) if is_present(repository, object).await? => outcomes.push((object, Ok(()))),
+            // Reading a chunk that seems absent looks for it more thoroughly, and names the problem.
+            Check::Find(object) | Check::Read(object) => reads.push(object),
+            Check::Apply(entry) => {
+                let position = reads.len();
+                reads.extend(entry.objects());
+                patched.push((position, entry));
+            }
         }
     }
-    let found = repository.load_chunks(&reads, control).await?;
+    let mut found = repository.load_chunks(&reads, control).await?;
     let bytes: usize = found.iter().flatten().map(|chunk| chunk.data.len()).sum();
     control.update(|progress| progress.processed += bytes as u64);
     let keys = repository.keys.clone();
+    let geometry = repository.geometry;
     blocking(move || {
-        for (chunk, found) in reads.into_iter().zip(found) {
-            let outcome = match found {
-                Ok(found) if keys.hash(Domain::Chunk, &found.data) != chunk.id => {
-                    Err(Damage { object: chunk.name(), problem: Problem::Corrupt })
-                }
-                found => found.map(drop),
-            };
-            outcomes.push((chunk, outcome));
+        for (object, found) in reads.iter().zip(&mut found) {
+            if found.as_ref().is_ok_and(|found| keys.hash(Domain::Chunk, &found.data) != object.id) {
+                *found = Err(Damage { object: object.name(), problem: Problem::Corrupt });
+            }
         }
+        for (position, entry) in patched {
+            if let [Ok(chunk), Ok(patch), ..] = &found[position..] {
+                let parts = vec![chunk.data.clone(), patch.data.clone()];
+                if let Err(damage) = split_damage(entry.assemble(&keys, geometry, parts))? {
+                    found[position + 1] = Err(damage);
+                }
+            }
+        }
+        outcomes.extend(reads.into_iter().zip(found).map(|(object, found)| (object, found.map(drop))));
         Ok(outcomes)
     })
     .await

@@ -1,13 +1,14 @@
-//! Reading chunks, wherever they are stored. Neighbours in a pack are read with one request.
+//! Reading chunks and patches, wherever they are stored. Neighbours in a pack are read with one request.
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 
 use super::index::Ref;
 use super::pack::Place;
+use super::patch::PageEntry;
 use super::seal::Domain;
 use crate::error::split_damage;
-use crate::{Control, Damage, Error, Problem, Repository, Result, to_usize};
+use crate::{Control, Damage, Error, Problem, Repository, Result, blocking, to_usize};
 
 /// The most chunks that are read together.
 const GROUP_MAX: u64 = 8;
@@ -17,7 +18,7 @@ pub const GROUP_CONCURRENCY: usize = 4;
 /// and a listing that overlaps the move can miss both packs.
 const LISTINGS: usize = 3;
 
-/// A chunk that was authenticated.
+/// A chunk or a patch that was authenticated.
 pub struct Chunk {
     pub sealed: Bytes,
     pub data: Bytes,
@@ -39,6 +40,15 @@ impl Repository {
 
     pub(crate) async fn load_chunk(&self, chunk: Ref, control: &Control) -> Result<Chunk> {
         self.load_chunks(&[chunk], control).await?.remove(0).map_err(Error::Damaged)
+    }
+
+    /// Calls [`PageEntry::assemble`] off the async threads, if there is a patch to apply.
+    pub(crate) async fn assemble(&self, entry: PageEntry, parts: Vec<Bytes>) -> Result<Bytes> {
+        let keys = self.keys.clone();
+        let geometry = self.geometry;
+        let has_patch = entry.patch.is_some();
+        let work = move || entry.assemble(&keys, geometry, parts);
+        if has_patch { blocking(work).await } else { work() }
     }
 
     /// Reads a group of chunks, and returns the outcomes in the same order.

@@ -65,12 +65,14 @@ impl std::fmt::Debug for Key {
 }
 
 /// How new backups store their chunks.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Format {
     /// Each chunk is an object. Version 0.2.0 could write such backups, so they must stay restorable.
     Loose = 1,
     /// Many chunks share an object.
     Packed = 2,
+    /// Like [`Format::Packed`], and a small change is stored without the rest of its chunk.
+    Patched = 3,
 }
 
 /// How a repository divides images. It is fixed when the repository is created.
@@ -160,13 +162,17 @@ impl Config {
     }
 
     pub fn format(&self) -> Format {
-        if self.format == Format::Packed as u64 { Format::Packed } else { Format::Loose }
+        match self.format {
+            3 => Format::Patched,
+            2 => Format::Packed,
+            _ => Format::Loose,
+        }
     }
 
     /// The same configuration with the newest format. Returns `None` if the key is wrong.
     pub fn upgraded(mut self, key: &Key) -> Option<Self> {
         let master_key = self.master_key(key)?;
-        self.format = Format::Packed as u64;
+        self.format = Format::Patched as u64;
         self.wrap(key, &master_key);
         Some(self)
     }
@@ -286,7 +292,7 @@ pub async fn read_one(storage: &Storage, name: &str) -> Result<Config> {
 async fn read_version(storage: &Storage, name: &str, version: usize) -> Result<Config> {
     let json = storage.get_version(name, version).await?.ok_or_else(|| Error::missing(name))?;
     let value: serde_json::Value = serde_json::from_slice(&json).map_err(|_| Error::corrupt(name))?;
-    if let Some(format) = value["format"].as_u64().filter(|&format| format > Format::Packed as u64) {
+    if let Some(format) = value["format"].as_u64().filter(|&format| format > Format::Patched as u64) {
         return Err(Error::UnsupportedFormat { location: storage.url().to_owned(), format });
     }
     serde_json::from_value(value).ok().filter(Config::is_intact).ok_or_else(|| Error::corrupt(name))

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 
+use super::patch::{PageEntry, Patch};
 use super::seal::Domain;
 use super::{DATA, PACKS, is_hex};
 use crate::error::split_damage;
@@ -116,12 +117,38 @@ impl Counted {
     pub const ZERO: Self = Self { object: Ref::ZERO, count: 0 };
 }
 
-pub fn encode_page(entries: &[Ref]) -> Bytes {
+pub fn encode_page(entries: &[PageEntry]) -> Bytes {
     let mut out = Vec::with_capacity(entries.len() * REF_SIZE);
     for entry in entries {
-        entry.encode(&mut out);
+        entry.chunk.encode(&mut out);
+    }
+    for (slot, entry) in (0..=u16::MAX).zip(entries) {
+        if let Some(patch) = &entry.patch {
+            out.extend_from_slice(&slot.to_le_bytes());
+            patch.encode(&mut out);
+        }
     }
     out.into()
+}
+
+/// Decodes a page of `length` entries.
+pub fn decode_page(bytes: &[u8], length: usize) -> Option<Vec<PageEntry>> {
+    let (chunks, mut patches) = bytes.split_at_checked(length * REF_SIZE)?;
+    let whole = |bytes| Ref::decode(bytes).map(PageEntry::whole);
+    let mut entries: Vec<PageEntry> = chunks.chunks(REF_SIZE).map(whole).collect::<Option<_>>()?;
+    let mut lowest_slot = 0;
+    while !patches.is_empty() {
+        let (slot, rest) = patches.split_first_chunk()?;
+        let slot = usize::from(u16::from_le_bytes(*slot));
+        let (patch, rest) = Patch::decode(rest)?;
+        if slot < lowest_slot || entries.get(slot)?.is_zero() {
+            return None;
+        }
+        entries[slot].patch = Some(patch.into());
+        lowest_slot = slot + 1;
+        patches = rest;
+    }
+    Some(entries)
 }
 
 pub fn encode_counted(entries: &[Counted]) -> Bytes {
@@ -170,28 +197,28 @@ impl Repository {
     async fn unseal_data(&self, object: Ref, domain: Domain, sealed: Bytes) -> Result<Bytes> {
         let name = object.name();
         let content = self.unseal(&name, sealed).await?;
-        let mut is_intact = domain != Domain::Chunk || content.len() as u64 == self.geometry.chunk_size;
         // An attacker with the key can seal any content, but cannot give it the same hash.
         if self.storage.is_past() {
             let keys = self.keys.clone();
             let content = content.clone();
-            is_intact &= blocking(move || Ok(keys.hash(domain, &content))).await? == object.id;
+            if blocking(move || Ok(keys.hash(domain, &content))).await? != object.id {
+                return Err(Error::corrupt(&name));
+            }
         }
-        if is_intact { Ok(content) } else { Err(Error::corrupt(&name)) }
+        Ok(content)
     }
 
     pub(crate) async fn unseal_chunk(&self, chunk: Ref, sealed: Bytes) -> Result<Bytes> {
         self.unseal_data(chunk, Domain::Chunk, sealed).await
     }
 
-    pub(crate) async fn load_page(&self, page: Ref, control: &Control) -> Result<Vec<Ref>> {
+    pub(crate) async fn load_page(&self, page: Ref, control: &Control) -> Result<Vec<PageEntry>> {
         let length = to_usize(self.geometry.page_entries);
         if page.is_zero() {
-            return Ok(vec![Ref::ZERO; length]);
+            return Ok(vec![PageEntry::ZERO; length]);
         }
-        let entries: Option<Vec<Ref>> =
-            self.download(page, Domain::Page, control).await?.1.chunks(REF_SIZE).map(Ref::decode).collect();
-        entries.filter(|entries| entries.len() == length).ok_or_else(|| Error::corrupt(&page.name()))
+        let (_, content) = self.download(page, Domain::Page, control).await?;
+        decode_page(&content, length).ok_or_else(|| Error::corrupt(&page.name()))
     }
 
     pub(crate) async fn load_root(&self, manifest: &Manifest, control: &Control) -> Result<Vec<Counted>> {

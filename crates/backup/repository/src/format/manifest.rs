@@ -56,6 +56,9 @@ pub struct Manifest {
     pub data_bytes: u64,
     /// The bytes that were read from the source.
     pub bytes_read: u64,
+    /// The bytes that the new patches have left out of their chunks, because they had not changed.
+    #[serde(default)]
+    pub bytes_omitted: u64,
     /// The bytes that were uploaded, including the index.
     pub bytes_uploaded: u64,
     /// The caller's own data, such as the volume's properties and labels.

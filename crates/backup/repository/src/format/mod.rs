@@ -7,6 +7,7 @@ pub mod lists;
 pub mod manifest;
 mod objects;
 pub mod pack;
+pub mod patch;
 pub mod seal;
 
 /// Chunks, index pages and index roots.

@@ -18,7 +18,9 @@ async fn objects(repository: &Repository, backup: &Manifest) -> Vec<String> {
     let mut objects = vec![backup.root_ref().unwrap()];
     for page in repository.load_root(backup, &control).await.unwrap() {
         objects.push(page.object);
-        objects.extend(repository.load_page(page.object, &control).await.unwrap());
+        objects.extend(
+            repository.load_page(page.object, &control).await.unwrap().iter().map(|entry| entry.chunk),
+        );
     }
     objects.into_iter().filter(|object| !object.is_zero()).map(|object| object.name()).collect()
 }

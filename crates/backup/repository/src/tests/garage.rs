@@ -170,7 +170,7 @@ async fn keep_pruning(repository: &Repository, seed: u64, stop: &AtomicBool) -> 
 async fn killing_the_s3_server_damages_no_backup() {
     let mut garage = Garage::new();
     let repository =
-        Repository::init_with(&garage.location("s3://backups"), &Key::generate(), SMALL, Format::Packed)
+        Repository::init_with(&garage.location("s3://backups"), &Key::generate(), SMALL, Format::Patched)
             .await
             .unwrap();
     let stop = std::sync::Arc::new(AtomicBool::new(false));

@@ -1,9 +1,11 @@
 //! Tests of the whole crate, and what they share.
 
+mod costs;
 mod damage;
 mod garage;
 mod operations;
 mod packs;
+mod patches;
 mod races;
 mod stepper;
 
@@ -61,7 +63,7 @@ impl Rng {
     }
 }
 
-/// A source that reports its allocation and its changes exactly, in sectors.
+/// A source that reports its allocation and its changes exactly, in sectors of 128 bytes.
 struct Image {
     data: Bytes,
     base: Bytes,
@@ -75,7 +77,7 @@ impl Image {
     }
 
     fn sectors(range: Range<u64>, test: impl Fn(Range<usize>) -> bool) -> Vec<Range<u64>> {
-        let sectors = range.clone().step_by(512).map(|start| start..(start + 512).min(range.end));
+        let sectors = range.clone().step_by(128).map(|start| start..(start + 128).min(range.end));
         sectors.filter(|sector| test(to_usize(sector.start)..to_usize(sector.end))).collect()
     }
 }
@@ -179,7 +181,7 @@ struct Fixture {
 
 impl Fixture {
     async fn new() -> Self {
-        Self::with(Format::Packed).await
+        Self::with(Format::Patched).await
     }
 
     async fn with(format: Format) -> Self {

@@ -9,7 +9,7 @@ use super::*;
 
 #[tokio::test]
 async fn survivors_of_twenty_pruned_backups_restore_exactly() {
-    for format in [Format::Loose, Format::Packed] {
+    for format in [Format::Loose, Format::Packed, Format::Patched] {
         twenty_backups(&Fixture::with(format).await.repository, 60).await;
     }
 }

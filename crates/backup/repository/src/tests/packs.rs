@@ -7,16 +7,16 @@ use object_store::memory::InMemory;
 use super::stepper::{Fate, Process, complete, count_requests, single_stepped};
 use super::*;
 
-async fn pack_files(fixture: &Fixture) -> Vec<PathBuf> {
+pub async fn pack_files(fixture: &Fixture) -> Vec<PathBuf> {
     let names = fixture.repository.storage.names(format::PACKS, "").await.unwrap();
     names.iter().map(|name| fixture.file(format::PACKS).join(name)).collect()
 }
 
-fn in_memory() -> (Repository, Arc<InMemory>) {
+pub fn in_memory() -> (Repository, Arc<InMemory>) {
     let memory = Arc::new(InMemory::new());
     let storage = Storage::new(memory.clone(), "memory");
     let geometry = Geometry { chunk_size: 512, page_entries: 1024 };
-    (complete(Repository::init_on(storage, &Key::generate(), geometry, Format::Packed)).unwrap(), memory)
+    (complete(Repository::init_on(storage, &Key::generate(), geometry, Format::Patched)).unwrap(), memory)
 }
 
 #[test]
@@ -167,10 +167,10 @@ async fn packs_are_written_only_after_an_upgrade_of_the_format() {
     fixture.repository.upgrade(&fixture.key).await.unwrap();
     let repository = open().await;
     for name in [config::NAME.to_owned(), config::copy_name(repository.id())] {
-        assert!(std::fs::read_to_string(fixture.file(&name)).unwrap().contains("\"format\": 2"));
+        assert!(std::fs::read_to_string(fixture.file(&name)).unwrap().contains("\"format\": 3"));
     }
     let mut new = old.clone();
-    new[CHUNK] ^= 1;
+    new[CHUNK..2 * CHUNK].reverse();
     let second = back_up(&repository, "v", &new, Some((&first, &old))).await;
     assert_eq!((pack_files(&fixture).await.len(), second.bytes_read), (1, CHUNK as u64));
     assert!(restored(&repository, &first).await.unwrap() == old);

@@ -17,7 +17,8 @@ use super::*;
 
 const TINY: Geometry = Geometry { chunk_size: 512, page_entries: 2 };
 
-/// Each digit of an image is the value of one chunk. There are few values, so backups share many chunks.
+/// Each digit of an image is the value of one chunk. There are few values, so backups share many chunks. The
+/// letters `a` to `d` stand for chunk 1 with a change in one of its quarters, which is stored as a patch.
 #[derive(Debug, Clone, Copy)]
 enum Operation {
     /// Backs up an image for a cluster, based on the newest backup.
@@ -33,7 +34,13 @@ enum Operation {
 use Operation::{Backup, Pin, Promote, Prune};
 
 fn expand(image: &str) -> Vec<u8> {
-    image.bytes().map(|digit| [digit - b'0'; 512]).collect::<Vec<_>>().concat()
+    let chunk = |symbol: u8| {
+        let Some(quarter) = symbol.checked_sub(b'a') else { return [symbol - b'0'; 512] };
+        let mut chunk = [1; 512];
+        chunk[usize::from(quarter) * 128] = symbol;
+        chunk
+    };
+    image.bytes().map(chunk).collect::<Vec<_>>().concat()
 }
 
 /// The requests of the operations, and their acknowledged results.
@@ -96,7 +103,7 @@ struct World {
 
 impl World {
     fn new(seed: u64) -> Self {
-        Self::with(seed, Format::Packed)
+        Self::with(seed, Format::Patched)
     }
 
     fn with(seed: u64, format: Format) -> Self {
@@ -190,7 +197,7 @@ impl Drop for World {
 
 /// Stops `victim` before each of its requests in turn, runs `meanwhile`, and then resumes or kills it.
 fn interrupt_at_every_step(victim: Operation, meanwhile: &[Operation]) {
-    for format in [Format::Loose, Format::Packed] {
+    for format in [Format::Loose, Format::Patched] {
         let prepare = |seed| {
             let mut world = World::with(seed, format);
             world.run(Backup("a", "123"));
@@ -274,6 +281,26 @@ fn the_rewriting_of_a_pack_may_stop_at_any_step() {
     });
 }
 
+/// Only a patch of the newest backup keeps chunk 1 in use. The packs of both are wasteful.
+fn with_patch(seed: u64) -> World {
+    let mut world = World::new(seed);
+    world.run(Backup("a", "12"));
+    world.run(Backup("a", "a3"));
+    assert!(complete(world.observer.latest("v")).unwrap().unwrap().bytes_omitted > 0);
+    world.run(Backup("a", "a4"));
+    world
+}
+
+#[test]
+fn a_patch_and_its_chunk_survive_a_prune_at_any_step() {
+    single_stepped(|| {
+        interrupt(with_patch, Backup("a", "b4"), &[KEEP_ONE, PRUNE_ALL]);
+        for image in ["a4", "b4"] {
+            interrupt(with_patch, KEEP_ONE, &[Backup("a", image)]);
+        }
+    });
+}
+
 /// Two packs hold chunk 1. Each of two prunes is about to delete one of them.
 #[test]
 fn two_prunes_do_not_rely_on_each_others_copy() {
@@ -341,7 +368,7 @@ fn a_prune_on_full_storage_may_stop_at_any_step() {
 #[test]
 fn freeing_space_needs_neither_bytes_nor_objects() {
     single_stepped(|| {
-        for format in [Format::Loose, Format::Packed] {
+        for format in [Format::Loose, Format::Patched] {
             let mut world = World::with(0, format);
             world.run(Backup("a", "1234567"));
             let mut interrupted = world.start(Backup("a", "89"));
@@ -371,10 +398,13 @@ fn next_millisecond() {
 /// just before it deletes them, and another finishes the list.
 #[test]
 fn a_backup_avoids_condemned_objects_even_in_its_base() {
-    [Format::Loose, Format::Packed].into_iter().for_each(avoid_condemned_objects);
+    avoid_condemned_objects(Format::Loose, "12");
+    avoid_condemned_objects(Format::Patched, "12");
+    // A condemned chunk must not get a patch either.
+    avoid_condemned_objects(Format::Patched, "a2");
 }
 
-fn avoid_condemned_objects(format: Format) {
+fn avoid_condemned_objects(format: Format, image: &'static str) {
     single_stepped(|| {
         for steps in 0.. {
             let mut world = World::with(steps, format);
@@ -385,7 +415,7 @@ fn avoid_condemned_objects(format: Format) {
             world.run(PRUNE_ALL);
             world.advance(0, &mut base, None);
 
-            let mut backup = world.start(Backup("a", "12"));
+            let mut backup = world.start(Backup("a", image));
             for _ in 0..steps {
                 if backup.is_finished() {
                     return;
@@ -426,7 +456,7 @@ fn space_is_freed_although_some_backup_is_always_running() {
 }
 
 fn random_operation(rng: &mut Rng, promoted: bool) -> Operation {
-    const IMAGES: [&str; 6] = ["12", "120", "13", "21", "123", "03"];
+    const IMAGES: [&str; 10] = ["12", "120", "13", "21", "123", "03", "a2", "b2", "a23", "c23"];
     match rng.below(32) {
         0 => Promote,
         1 | 2 => Pin,
@@ -437,7 +467,7 @@ fn random_operation(rng: &mut Rng, promoted: bool) -> Operation {
 
 /// Keeps up to four processes alive. Each runs for a while and then pauses, most often just before a write.
 fn interleave(seed: u64) {
-    let mut world = World::with(seed, if seed.is_multiple_of(3) { Format::Loose } else { Format::Packed });
+    let mut world = World::with(seed, if seed.is_multiple_of(3) { Format::Loose } else { Format::Patched });
     world.run(Backup("a", "123"));
     let mut processes: Vec<(usize, Process)> = Vec::new();
     let (mut started, burst) = (0, 2 + world.rng.below(8));
@@ -449,7 +479,7 @@ fn interleave(seed: u64) {
             }
             if world.rng.one_in(20) {
                 // The format is upgraded under the running processes.
-                world.observer.format = Format::Packed;
+                world.observer.format = Format::Patched;
             }
             let operation = random_operation(&mut world.rng, world.facts.borrow().promoted);
             world.trace.push(format!("{started}: {operation:?}"));
