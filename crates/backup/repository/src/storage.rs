@@ -5,14 +5,16 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use object_store::aws::{AmazonS3Builder, AwsCredential};
+use object_store::aws::{AmazonS3, AmazonS3Builder, AwsCredential};
 use object_store::client::{HttpConnector, ReqwestConnector};
+use object_store::list::{PaginatedListOptions, PaginatedListStore};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
@@ -78,7 +80,7 @@ impl Location {
             .ok_or_else(|| self.invalid("give s3://BUCKET/PREFIX or the absolute path of a directory"))
     }
 
-    fn s3(&self, bucket_and_prefix: &str) -> Result<(Arc<dyn ObjectStore>, Option<Bucket>)> {
+    fn s3(&self, bucket_and_prefix: &str) -> Result<Storage> {
         let (bucket, prefix) = bucket_and_prefix.split_once('/').unwrap_or((bucket_and_prefix, ""));
         if bucket.is_empty() || !bucket.bytes().all(|c| c.is_ascii_alphanumeric() || b".-_".contains(&c)) {
             return Err(self.invalid("the bucket name is not valid. Give s3://BUCKET/PREFIX"));
@@ -132,7 +134,8 @@ impl Location {
             prefix: prefix.clone(),
             location: self.url.clone(),
         });
-        Ok((Arc::new(PrefixStore::new(store, prefix)), bucket))
+        let storage = Storage::new(Arc::new(PrefixStore::new(store.clone(), prefix.clone())), &self.url);
+        Ok(Storage { s3: Some((store, prefix)), bucket, lock_ms: self.lock_ms, ..storage })
     }
 
     fn needs_versions(&self) -> bool {
@@ -190,11 +193,37 @@ impl From<ObjectMeta> for Entry {
     }
 }
 
+/// The files in `folder` whose names start with `prefix`. The others are not examined, which would take a request
+/// each on NFS.
+fn files_starting_with(folder: &std::path::Path, prefix: &str) -> std::io::Result<Vec<Entry>> {
+    let files = match std::fs::read_dir(folder) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
+        result => result?,
+    };
+    let mut entries = Vec::new();
+    for file in files {
+        let name = file?.file_name().to_string_lossy().into_owned();
+        if !name.starts_with(prefix) {
+            continue;
+        }
+        let metadata = match folder.join(&name).metadata() {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
+            result => result?,
+        };
+        let modified_ms =
+            metadata.mtime().saturating_mul(1000).saturating_add(metadata.mtime_nsec() / 1_000_000);
+        entries.push(Entry { name, size: metadata.len(), modified_ms });
+    }
+    Ok(entries)
+}
+
 /// The objects of one repository.
 pub(crate) struct Storage {
     store: Arc<dyn ObjectStore>,
     url: String,
     directory: Option<PathBuf>,
+    /// The bucket behind `store`, and the repository's prefix in it. `store` can list only whole folders.
+    s3: Option<(AmazonS3, Path)>,
     /// Files of which at least one exists while the directory is mounted.
     sentinels: Vec<PathBuf>,
     /// Present if the location asks for a lock or for an earlier time.
@@ -210,6 +239,7 @@ impl Storage {
             store,
             url: url.to_owned(),
             directory: None,
+            s3: None,
             sentinels: Vec::new(),
             bucket: None,
             lock_ms: None,
@@ -235,8 +265,7 @@ impl Storage {
     async fn connect_current(location: Location, create: bool) -> Result<Self> {
         blocking(move || {
             if let Some(rest) = location.url.strip_prefix("s3://") {
-                let (store, bucket) = location.s3(rest)?;
-                return Ok(Self { bucket, lock_ms: location.lock_ms, ..Self::new(store, &location.url) });
+                return location.s3(rest);
             }
             if location.needs_versions() {
                 return Err(location.invalid("a directory has neither locks nor versions. Use an S3 bucket"));
@@ -516,6 +545,42 @@ impl Storage {
     pub async fn list(&self, folder: &str) -> Result<Vec<Entry>> {
         let mut entries = Vec::new();
         self.scan(folder, |entry| entries.push(entry)).await?;
+        entries.sort_by(|a, b| a.name.cmp(&b.name));
+        Ok(entries)
+    }
+
+    /// The objects in a folder whose names start with `prefix`, sorted by name. The storage skips the other objects.
+    /// In a directory, the result includes temporary files.
+    pub async fn list_starting_with(&self, folder: &str, prefix: &str) -> Result<Vec<Entry>> {
+        let mut entries = Vec::new();
+        if let Some((s3, root)) = self.s3.as_ref().filter(|_| !self.is_past()) {
+            let start = format!("{root}/{folder}/{prefix}");
+            let mut options = PaginatedListOptions::default();
+            loop {
+                let page = s3.list_paginated(Some(start.trim_start_matches('/')), options.clone()).await;
+                let page = page.map_err(|error| self.error("list", folder, &error))?;
+                entries.extend(page.result.objects.into_iter().map(Entry::from));
+                options.page_token = page.page_token.filter(|token| !token.is_empty());
+                if options.page_token.is_none() {
+                    break;
+                }
+            }
+        } else if let Some(directory) = &self.directory {
+            let path = directory.join(folder);
+            let prefix = prefix.to_owned();
+            self.check_mounted().await?;
+            let files = blocking(move || Ok(files_starting_with(&path, &prefix))).await?;
+            self.check_mounted().await?;
+            entries = files.map_err(|error| Error::Storage {
+                location: self.url.clone(),
+                action: "list",
+                object: folder.into(),
+                reason: error.to_string(),
+            })?;
+        } else {
+            entries = self.list(folder).await?;
+            entries.retain(|entry| entry.name.starts_with(prefix));
+        }
         entries.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(entries)
     }

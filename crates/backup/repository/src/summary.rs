@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use crate::error::split_damage;
-use crate::format::manifest::{Copied, PREFIX_LENGTH, Summary};
+use crate::format::manifest::{Copied, PREFIX_LENGTH, Summary, is_id};
 use crate::format::{COMMITS, MANIFESTS, SUMMARIES, path};
 use crate::storage::Entry;
 use crate::{CONCURRENCY, Damage, Manifest, Repository, Result, lock};
@@ -25,11 +25,13 @@ fn copy_of<'a>(summary: &'a Summary, entry: &Entry) -> Option<&'a Copied> {
 impl Repository {
     /// The manifests of the backups whose IDs start with `prefix`.
     pub(crate) async fn committed_manifests(&self, prefix: &str) -> Result<Outcomes> {
-        let commits = self.ids(COMMITS, prefix).await?;
+        let commits = self.storage.list_starting_with(COMMITS, prefix).await?;
         let mut groups = BTreeMap::<String, Vec<Entry>>::new();
         if !commits.is_empty() {
-            for entry in self.storage.list(MANIFESTS).await? {
-                if commits.binary_search(&entry.name).is_ok() {
+            for entry in self.storage.list_starting_with(MANIFESTS, prefix).await? {
+                if is_id(&entry.name)
+                    && commits.binary_search_by(|commit| commit.name.cmp(&entry.name)).is_ok()
+                {
                     groups.entry(entry.name[..PREFIX_LENGTH].into()).or_default().push(entry);
                 }
             }
