@@ -103,10 +103,20 @@ pub struct Packs {
 }
 
 impl Packs {
-    fn new(mut all: Vec<Pack>, unsaved: [usize; SHARDS]) -> Self {
+    /// Takes over the sorted rows of `old`, because each backup lists the packs and finds only a few new ones.
+    fn new(mut all: Vec<Pack>, unsaved: [usize; SHARDS], old: &Self) -> Self {
         all.sort_by_key(|pack| (std::cmp::Reverse(pack.modified_ms), pack.object));
+        // The versions of a pack share its name, so only the address shows that a table is the same.
+        let key = |pack: &Pack| (pack.object, pack.size, pack.table.as_ptr());
+        let mut added: HashMap<_, _> =
+            all.iter().enumerate().map(|(index, pack)| (key(pack), index)).collect();
+        let new_indexes = Vec::from_iter(old.all.iter().map(|pack| added.remove(&key(pack))));
         let mut rows = Vec::with_capacity(all.iter().map(|pack| pack.table.len() / ROW_SIZE).sum());
-        for (index, pack) in all.iter().enumerate() {
+        for &[id, pack, row] in &old.rows {
+            rows.extend(new_indexes[pack as usize].map(|index| [id, to_u32(index), row]));
+        }
+        for index in added.into_values() {
+            let pack = &all[index];
             for (row, (chunk, place)) in pack.chunks().enumerate() {
                 // A truncated pack has lost its last chunks.
                 if place.range.end <= pack.size {
@@ -114,7 +124,8 @@ impl Packs {
                 }
             }
         }
-        rows.sort_unstable();
+        // Unlike the unstable sort, this takes linear time for the part that is sorted already.
+        rows.sort();
         Self { all, rows, unsaved }
     }
 
@@ -237,7 +248,7 @@ impl Repository {
             }
             all.extend(packs);
         }
-        let packs = Arc::new(blocking(move || Ok(Packs::new(all, unsaved))).await?);
+        let packs = Arc::new(blocking(move || Ok(Packs::new(all, unsaved, &old))).await?);
         *lock(&self.tables.packs) = packs.clone();
         Ok(packs)
     }
