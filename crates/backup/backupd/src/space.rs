@@ -17,23 +17,41 @@ use tokio::sync::Mutex;
 /// The key in [`Manifest::properties`] of the bytes that one copy of the snapshot occupied.
 pub const ALLOCATED: &str = "allocated_bytes";
 /// The bytes whose block status is requested at once.
-const WINDOW: u64 = 1 << 30;
+pub const WINDOW: u64 = 1 << 30;
 /// The extents in a repository's chunk of the default size.
 const EXTENTS_PER_CHUNK: u64 = 16;
 
+/// Returns the byte range of the window `index` of an export.
+pub fn window(connection: &Connection, index: u64) -> Range<u64> {
+    index * WINDOW..connection.size.min((index + 1) * WINDOW)
+}
+
+pub fn status_error(volume: &str, error: &io::Error) -> Error {
+    Error::new(ErrorCode::TRANSFER_FAILED, format!("cannot read the block status of volume {volume}"))
+        .cause(error.to_string())
+        .fix("blockctl status")
+        .temporary()
+}
+
+/// Returns the property [`ALLOCATED`] of a backup.
+pub fn recorded(manifest: &Manifest) -> Option<u64> {
+    manifest.properties.get(ALLOCATED)?.parse().ok()
+}
+
 /// Returns the bytes in those extents of an export of `volume` that hold data.
 pub async fn allocated(connection: &Connection, volume: &str) -> Result<u64> {
+    allocated_in(connection, volume, &Vec::from_iter(0..connection.size.div_ceil(WINDOW))).await
+}
+
+/// Like [`allocated`], for the windows with these indexes.
+pub async fn allocated_in(connection: &Connection, volume: &str, windows: &[u64]) -> Result<u64> {
     let extent = EXTENT as u64;
     let mut bytes = 0;
-    for index in 0..connection.size.div_ceil(WINDOW) {
-        let window = index * WINDOW..connection.size.min((index + 1) * WINDOW);
-        let ranges = connection.ranges(window, |flags| flags & u64::from(allocation::ZERO) == 0).await;
-        let ranges = ranges.map_err(|error| {
-            Error::new(ErrorCode::TRANSFER_FAILED, format!("cannot read the block status of volume {volume}"))
-                .cause(error.to_string())
-                .fix("blockctl status")
-                .temporary()
-        })?;
+    for &index in windows {
+        let ranges = connection
+            .ranges(window(connection, index), |flags| flags & u64::from(allocation::ZERO) == 0)
+            .await;
+        let ranges = ranges.map_err(|error| status_error(volume, &error))?;
         let mut counted_to = 0;
         for range in ranges {
             let end = range.end.next_multiple_of(extent);
@@ -48,13 +66,14 @@ pub async fn allocated(connection: &Connection, volume: &str) -> Result<u64> {
 /// `base` if that is given. In doubt the estimate is low, so that a backup that fits is not refused. The renewals
 /// then stop a job that does not fit.
 fn estimate(manifest: &Manifest, present: u64, base: Option<&str>) -> u64 {
-    let recorded = manifest.properties.get(ALLOCATED).and_then(|bytes| bytes.parse::<u64>().ok());
-    // Without that property, the manifest shows only that each of its chunks has at least one extent.
-    let whole = recorded.unwrap_or(manifest.data_bytes / EXTENTS_PER_CHUNK).min(manifest.data_bytes);
+    // Without a recorded value, the manifest shows only that each of its chunks has at least one extent.
+    let whole =
+        recorded(manifest).unwrap_or(manifest.data_bytes / EXTENTS_PER_CHUNK).min(manifest.data_bytes);
     // The volume keeps a snapshot of the base, so changed data takes new space too.
     let is_next = base.is_some() && base == manifest.base.as_deref();
     let sparseness = manifest.data_bytes.div_ceil(whole.max(1)).max(1);
-    let changed = if is_next { (manifest.bytes_read / sparseness).min(whole) } else { 0 };
+    let stored = manifest.bytes_read.saturating_sub(manifest.bytes_omitted);
+    let changed = if is_next { (stored / sparseness).min(whole) } else { 0 };
     whole.saturating_sub(present).max(changed)
 }
 
@@ -84,21 +103,24 @@ pub struct Reservation {
 
 impl Reservation {
     /// Reserves the space for making a volume with these `contents` equal to the backup, from the offset `start` on.
+    /// `base` is the backup that `contents` names, if it still exists.
     pub async fn new(
         daemon: &Daemon,
         volume: &str,
         connection: &Connection,
         manifest: &Manifest,
         contents: &Start,
+        base: Option<&Manifest>,
         start: u64,
     ) -> Result<Reservation> {
-        let base = match contents {
-            Start::Backup(id) if start == 0 => Some(id.as_str()),
-            _ => None,
-        };
+        let base = base.filter(|_| start == 0);
         let is_blank = *contents == Start::Zeroes;
-        let present = if is_blank && start == 0 { 0 } else { allocated(connection, volume).await? };
-        let bytes = estimate(manifest, present, base);
+        let present = match base.and_then(recorded) {
+            Some(bytes) => bytes,
+            None if is_blank && start == 0 => 0,
+            None => allocated(connection, volume).await?,
+        };
+        let bytes = estimate(manifest, present, base.map(|base| base.id.as_str()));
         space::reserve(&daemon.control, volume, bytes).await?;
         Ok(Reservation { volume: volume.into(), is_blank, remaining: Mutex::new(bytes) })
     }
@@ -165,5 +187,7 @@ mod tests {
         assert_eq!(estimate(&manifest, 0, None), 400);
         assert_eq!(estimate(&manifest, 300, None), 100);
         assert_eq!(estimate(&manifest, 400, Some("a")), 20);
+        manifest.bytes_omitted = 72;
+        assert_eq!(estimate(&manifest, 400, Some("a")), 2);
     }
 }

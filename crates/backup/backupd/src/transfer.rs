@@ -76,13 +76,13 @@ async fn find_base(
     daemon: &Daemon,
     repo: &Repo,
     snapshot: &v1::Snapshot,
-) -> Result<Option<(v1::Snapshot, String)>> {
+) -> Result<Option<(v1::Snapshot, Manifest)>> {
     for earlier in volumes::snapshots(daemon, volumes::names(snapshot).0).await?.into_iter().rev() {
         if earlier.branch == snapshot.branch
             && earlier.generation < snapshot.generation
             && let Some(manifest) = backup_of(repo, &earlier).await?
         {
-            return Ok(Some((earlier, manifest.id)));
+            return Ok(Some((earlier, manifest)));
         }
     }
     Ok(None)
@@ -142,7 +142,7 @@ pub async fn back_up(
     }
     job.step(format!("backing up {volume}"));
     let base = if options.full { None } else { find_base(daemon, repo, snapshot).await? };
-    let (source, base) = SnapshotSource::open(daemon, snapshot, base).await?;
+    let source = SnapshotSource::open(daemon, snapshot, base).await?;
     let spec = volumes::describe(daemon, volume).await?;
     let id = volumes::show(daemon, volume).await?.id;
     let history = History::extend(job, repo, id, volume).await?;
@@ -152,7 +152,7 @@ pub async fn back_up(
         (CLUSTER_NAME.to_owned(), repo.cluster_name.clone()),
         (VOLUME_ID.to_owned(), id.to_string()),
         (VOLUME_SPEC.to_owned(), serde_json::json!(spec).to_string()),
-        (space::ALLOCATED.to_owned(), space::allocated(&source.data, volume).await?.to_string()),
+        (space::ALLOCATED.to_owned(), source.allocated_bytes(daemon, volume).await?.to_string()),
     ]);
     properties.extend(spec.encrypted.then(|| (ENCRYPTED.to_owned(), "true".to_owned())));
     properties
@@ -168,7 +168,7 @@ pub async fn back_up(
         policy: options.policy.clone(),
         group: (snapshot.group != 0).then(|| name.to_owned()),
         properties,
-        base,
+        base: source.changes.as_ref().map(|changes| changes.backup.id.clone()),
         resume: Some(job.tag()),
         historical: !options.is_current
             && is_outdated(daemon, repo, snapshot, history.backups.last()).await?,
@@ -195,28 +195,63 @@ pub fn spec_of(manifest: &Manifest) -> VolumeSpec {
     VolumeSpec { encrypted: manifest.properties.contains_key(ENCRYPTED), ..spec.unwrap_or_default() }
 }
 
-/// A connection has only one metadata context, so the changes need a second one.
+/// The differences of a snapshot from an earlier one that has a backup.
+struct Changes {
+    /// A connection has only one metadata context, so the changes need their own.
+    connection: Connection,
+    /// The name of the earlier snapshot, and its backup.
+    base: String,
+    backup: Manifest,
+    /// The sorted indexes of the windows that have changes. The ranges themselves could take gigabytes of memory.
+    windows: Vec<u64>,
+}
+
+fn is_changed(flags: u64) -> bool {
+    flags & u64::from(changed::CHANGED) != 0
+}
+
+impl Changes {
+    async fn scan(connection: Connection, base: &str, backup: Manifest) -> io::Result<Changes> {
+        let mut windows = Vec::new();
+        for index in 0..connection.size.div_ceil(space::WINDOW) {
+            if !connection.ranges(space::window(&connection, index), is_changed).await?.is_empty() {
+                windows.push(index);
+            }
+        }
+        Ok(Changes { connection, base: base.into(), backup, windows })
+    }
+
+    async fn ranges(&self, range: Range<u64>) -> io::Result<Vec<Range<u64>>> {
+        let mut windows = range.start / space::WINDOW..range.end.div_ceil(space::WINDOW);
+        if windows.all(|index| self.windows.binary_search(&index).is_err()) {
+            return Ok(Vec::new());
+        }
+        self.connection.ranges(range, is_changed).await
+    }
+}
+
 struct SnapshotSource {
     data: Connection,
-    changes: Option<Connection>,
+    /// Present if there is a usable base.
+    changes: Option<Changes>,
 }
 
 impl SnapshotSource {
-    /// Also returns the ID of the base's backup, if the base is usable.
     async fn open(
         daemon: &Daemon,
         snapshot: &v1::Snapshot,
-        base: Option<(v1::Snapshot, String)>,
-    ) -> Result<(SnapshotSource, Option<String>)> {
+        base: Option<(v1::Snapshot, Manifest)>,
+    ) -> Result<SnapshotSource> {
         let (volume, name) = volumes::names(snapshot);
         let export = format!("{volume}@{name}");
         let data = Connection::open(daemon, &export, allocation::NAME).await?;
-        let (mut changes, mut base_id) = (None, None);
-        if let Some((base, id)) = base {
+        let mut changes = None;
+        if let Some((base, backup)) = base {
             let context = format!("{}{}", changed::PREFIX, volumes::names(&base).1);
             let connection = Connection::open(daemon, &export, &context).await?;
             if connection.has_context && is_unchanged(daemon, &base).await? {
-                (changes, base_id) = (Some(connection), Some(id));
+                let scanned = Changes::scan(connection, volumes::names(&base).1, backup).await;
+                changes = Some(scanned.map_err(|error| space::status_error(volume, &error))?);
             }
         }
         if !is_unchanged(daemon, snapshot).await? || data.size != snapshot.size {
@@ -225,7 +260,25 @@ impl SnapshotSource {
                 .with_exit(exit::CONFLICT)
                 .fix("run the backup again"));
         }
-        Ok((SnapshotSource { data, changes }, base_id))
+        Ok(SnapshotSource { data, changes })
+    }
+
+    /// Returns the value for [`space::ALLOCATED`]. If few windows have changed, it examines only those, in both snapshots.
+    async fn allocated_bytes(&self, daemon: &Daemon, volume: &str) -> Result<u64> {
+        if let Some(Changes { base, backup, windows, .. }) = &self.changes
+            && 2 * (windows.len() as u64) < self.data.size / space::WINDOW
+            && backup.size == self.data.size
+            && let Some(total) = space::recorded(backup)
+        {
+            if windows.is_empty() {
+                return Ok(total);
+            }
+            let base = Connection::open(daemon, &format!("{volume}@{base}"), allocation::NAME).await?;
+            let before = space::allocated_in(&base, volume, windows).await?;
+            let after = space::allocated_in(&self.data, volume, windows).await?;
+            return Ok(total.saturating_sub(before) + after);
+        }
+        space::allocated(&self.data, volume).await
     }
 }
 
@@ -240,9 +293,7 @@ impl Source for SnapshotSource {
 
     fn changed(&self, range: Range<u64>) -> BoxFuture<'_, io::Result<Vec<Range<u64>>>> {
         match &self.changes {
-            Some(changes) => {
-                Box::pin(changes.ranges(range, |flags| flags & u64::from(changed::CHANGED) != 0))
-            }
+            Some(changes) => Box::pin(changes.ranges(range)),
             None => Box::pin(async move { Ok(vec![range]) }),
         }
     }
@@ -309,10 +360,15 @@ pub async fn apply(
         let message = format!("volume {} is smaller than backup {}", volume.name, manifest.id);
         return Err(Error::new(ErrorCode::UNUSABLE_RESTORE_TARGET, message).temporary());
     }
-    let space = Reservation::new(daemon, &volume.name, &connection, manifest, contents, start).await?;
+    let base = match contents {
+        Start::Backup(id) => repo.usable_manifest(id).await?,
+        _ => None,
+    };
+    let space =
+        Reservation::new(daemon, &volume.name, &connection, manifest, contents, base.as_ref(), start).await?;
     let sink = VolumeSink { connection, space };
-    let base = if let Start::Backup(id) = contents { Some(id.to_owned()) } else { None };
-    let options = RestoreOptions { base, overwrite: *contents == Start::Unknown, start };
+    let base_id = if let Start::Backup(id) = contents { Some(id.to_owned()) } else { None };
+    let options = RestoreOptions { base: base_id, overwrite: *contents == Start::Unknown, start };
     let control = repo.control(bwlimit);
     let checkpoints = async {
         loop {
