@@ -202,6 +202,12 @@ impl Watcher {
         };
         let ids = repo.backup_ids().await?;
         self.manifests.retain(|id, _| ids.binary_search(id).is_ok());
+        if self.manifests.is_empty() && !ids.is_empty() {
+            // A listing takes two reads for each volume, and the loop below two for each backup. It gets its own
+            // handle, because a handle keeps a second copy of the manifests that it has listed.
+            let listing = repositories::open(daemon, &source.name).await?.list(None).await?;
+            self.manifests.extend(listing.backups.into_iter().map(|backup| (backup.id.clone(), backup)));
+        }
         for id in ids {
             if let Entry::Vacant(entry) = self.manifests.entry(id)
                 && let Some(manifest) = repo.usable_manifest(entry.key()).await?
