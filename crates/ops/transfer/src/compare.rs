@@ -34,10 +34,14 @@ impl View {
         Ok(bytes)
     }
 
-    /// Returns the ranges of the first `size` bytes that are known to be zero.
-    fn zeroes(&mut self, size: u64) -> Result<Ranges> {
+    /// Returns ranges that are known to be zero. It examines only the windows that overlap `wanted`.
+    fn zeroes(&mut self, wanted: &Ranges) -> Result<Ranges> {
+        let size = wanted.iter().last().map_or(0, |(offset, len)| offset + len);
         let mut zeroes = Ranges::default();
         for window in windows(self.size.min(size)) {
+            if Ranges::single(window.0, window.1).intersection(wanted).bytes() == 0 {
+                continue;
+            }
             zeroes.extend(&ranges_with_flag(&mut self.client, &self.export, window, allocation::ZERO)?);
         }
         zeroes.extend(&Ranges::single(self.size, size.saturating_sub(self.size)));
@@ -46,8 +50,7 @@ impl View {
 
     /// Returns the parts of `suspect` in which the two exports differ, in steps of `unit` bytes.
     pub fn differences(&mut self, other: &mut View, suspect: &Ranges, unit: usize) -> Result<Ranges> {
-        let end = suspect.iter().last().map_or(0, |(offset, len)| offset + len);
-        let suspect = suspect.without(&self.zeroes(end)?.intersection(&other.zeroes(end)?));
+        let suspect = suspect.without(&self.zeroes(suspect)?.intersection(&other.zeroes(suspect)?));
         let mut differences = Ranges::default();
         for (offset, len) in reads(&suspect) {
             interrupt::check()?;

@@ -39,7 +39,9 @@ impl Ranges {
     /// Returns the set difference: the bytes that are in `self` but not in `other`.
     pub fn without(&self, other: &Ranges) -> Ranges {
         let mut difference = Ranges::default();
-        let mut rest = &other.0[..];
+        // Callers intersect each window of a volume with all of its changes, so the earlier ones must not be visited.
+        let first = self.0.first().map_or(0, |(start, _)| *start);
+        let mut rest = &other.0[other.0.partition_point(|(start, len)| start + len <= first)..];
         for (mut start, len) in self.iter() {
             let end = start + len;
             while let Some(((other_start, other_len), tail)) = rest.split_first() {

@@ -258,12 +258,14 @@ impl Source {
         let mut buffer = Vec::new();
         let resume_offset = writer.position();
         for window in windows(self.size).filter(|(offset, len)| offset + len > resume_offset) {
+            let whole = Ranges::single(window.0, window.1);
+            let changed = self.changes.as_ref().map(|changes| whole.intersection(changes));
+            if changed.as_ref().is_some_and(|changed| changed.bytes() == 0) {
+                continue;
+            }
             let holes = ranges_with_flag(&mut self.data, &self.export, window, allocation::ZERO)?;
-            let wanted = match &self.changes {
-                Some(changes) => Ranges::single(window.0, window.1).intersection(changes),
-                // In a full stream, ranges that are left out are zero.
-                None => Ranges::single(window.0, window.1).without(&holes),
-            };
+            // In a full stream, ranges that are left out are zero.
+            let wanted = changed.unwrap_or_else(|| whole.without(&holes));
             let wanted = wanted.without(&Ranges::single(0, resume_offset));
             for batch in pieces(&wanted, &holes).chunks(QUEUE_DEPTH) {
                 let data = self.read(batch).map_err(nbd_error(&self.export))?;
