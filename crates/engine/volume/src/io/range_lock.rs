@@ -94,6 +94,10 @@ impl RangeLock {
     /// Queues an operation on a range. Returns the number of extents on which it must wait. Later calls
     /// report the operation in `granted` once for each of them.
     pub fn lock(&mut self, op: OpId, chunk: ChunkIndex, range: BlockRange, exclusive: bool) -> u32 {
+        // A block status request covers thousands of extents.
+        if !exclusive && self.is_empty() {
+            return 0;
+        }
         let mut waits = 0;
         for (key, blocks) in extents(chunk, range) {
             let blocking = self.extents.get(&key).into_iter().flatten().filter(|e| e.blocks_later(exclusive));

@@ -77,10 +77,12 @@ pub(crate) fn to_usize(value: u64) -> usize {
 /// two chunks.
 const READ_MAX: u64 = 1 << 20;
 const ZERO_MAX: u64 = 1 << 24;
-const MAP_MAX: u64 = 1 << 24;
 const VERIFY_MAX: u64 = 1 << 20;
 const _: () = assert!(READ_MAX <= proto::limits::FRAME_PAYLOAD_MAX as u64);
-const _: () = assert!(ZERO_MAX <= 1 << CHUNK_SHIFT_MIN && MAP_MAX <= 1 << CHUNK_SHIFT_MIN);
+const _: () = assert!(ZERO_MAX <= 1 << CHUNK_SHIFT_MIN);
+/// The largest piece of a block status request in bytes, unless the chunks are smaller. Backups and exports ask for
+/// the status of whole volumes, and each piece costs a message.
+const MAP_MAX: u64 = 1 << 28;
 
 /// Yields the pieces of a range in order, on demand.
 #[derive(Clone, Copy, Debug)]
@@ -125,7 +127,9 @@ impl Splitter {
             PieceKind::Zero => (PieceKind::Zero, next_boundary(ZERO_MAX) / extent * extent),
             PieceKind::Write => (self.kind, next_boundary(EXTENT as u64)),
             PieceKind::Read => (self.kind, next_boundary(READ_MAX)),
-            PieceKind::Map | PieceKind::Changes(_) => (self.kind, next_boundary(MAP_MAX)),
+            PieceKind::Map | PieceKind::Changes(_) => {
+                (self.kind, next_boundary(MAP_MAX.min(1 << geometry.chunk_shift)))
+            }
             PieceKind::Verify => (self.kind, next_boundary(VERIFY_MAX)),
             PieceKind::ZeroEdge => unreachable!("a splitter is never created for ZeroEdge"),
         };
@@ -182,6 +186,15 @@ mod tests {
         let pieces = all_pieces(Splitter::new(PieceKind::Zero, (16 << 20) - extent, 2 * extent));
         let blocks: Vec<_> = pieces.iter().map(|piece| (piece.chunk.0, piece.range.count)).collect();
         assert_eq!(blocks, [(0, 16), (1, 16)]);
+    }
+
+    #[test]
+    fn the_block_status_of_a_default_chunk_is_one_piece() {
+        let geometry = Geometry { size: 1 << 30, chunk_shift: proto::limits::CHUNK_SHIFT_DEFAULT };
+        for kind in [PieceKind::Map, PieceKind::Changes(Generation(1))] {
+            let mut splitter = Splitter::new(kind, 0, geometry.size);
+            assert_eq!(std::iter::from_fn(|| splitter.next(geometry)).count(), 4);
+        }
     }
 
     #[test]
