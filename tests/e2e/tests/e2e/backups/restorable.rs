@@ -48,6 +48,10 @@ fn backups_and_archived_volumes_of_0_2_0_are_restored() -> Result<()> {
 
     let continued = back_up(&cluster, "backup create plain --take-over --yes")?;
     check_restore(&cluster, &continued, &read_uri(&cluster.uri("n1", "plain"))?)?;
+
+    cluster.ctl("repository upgrade nas --yes")?;
+    cluster.ctl("backup restore secret --as upgraded")?;
+    check_contents(&cluster, "upgraded", "secret")?;
     cluster.ctl("backup verify")?;
     cluster.destroy()
 }

@@ -45,6 +45,43 @@ fn overwrite(cluster: &Cluster, volume: &str, byte: u8) -> Result<Vec<u8>> {
 }
 
 #[test]
+fn scattered_changes_of_an_encrypted_volume_reach_the_repository_and_a_standby_as_patches() -> Result<()> {
+    let first = Host::shared()?.cluster(1).start()?;
+    first.ctl("dev up --backup")?;
+    first.ctl("key generate")?;
+    add_repository(&first, &first.path("repo").display().to_string())?;
+    let second = second_site(&first, 1)?;
+    second.ctl("key generate")?;
+    let mut db = Guest::start(&first, "n1", "db", 16, "--copies 1 --encrypt")?;
+    // Most of the volume then has no changes.
+    first.ctl("volume resize db 8GiB")?;
+    first.wait("db", "ready")?;
+    first.ctl("backup create db")?;
+    second.ctl("standby add db --interval 1s")?;
+    for round in 0..2 {
+        (0..16).try_for_each(|chunk| db.write(chunk * CHUNK + round * 81920, 8192))?;
+        let hole = CHUNK / 2 + round * 4096;
+        db.client.call(nbd::client::Command::Trim { offset: hole as u64, len: 4096, fua: true })?;
+        db.image[hole..hole + 4096].fill(0);
+        let made = first.json("backup create db")?;
+        ensure!(made.uint("backups/0/uploaded_bytes")? < MIB / 2, "{made}");
+        wait_for_standbys(&second, &made.strings("backups", "id")?)?;
+    }
+    first.ctl("backup prune db --keep-last 1 --yes")?;
+    first.ctl("backup verify db")?;
+    first.ctl("backup restore db --as restored")?;
+    second.ctl("standby promote db --yes")?;
+    for uri in [first.uri("n1", "restored"), first.ctl("backup show --uri db")?, second.uri("n1", "db")] {
+        let mut client = Client::connect(&uri.trim().parse()?, Settings::default())?;
+        ensure!(client.read(0, db.image.len())? == db.image, "{uri} has other data");
+        client.disconnect();
+    }
+    db.client.disconnect();
+    second.destroy()?;
+    first.destroy()
+}
+
+#[test]
 #[ignore = "takes two minutes"]
 fn a_standby_holds_the_last_shipped_snapshot_and_the_way_back_is_incremental() -> Result<()> {
     let first = Host::shared()?.cluster(3).start()?;
