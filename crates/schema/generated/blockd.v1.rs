@@ -2581,7 +2581,7 @@ pub struct PruneBackupsRequest {
     /// Request id, 16 random bytes. A retry with the same id returns the original response.
     #[prost(bytes = "vec", tag = "4")]
     pub request_id: ::prost::alloc::vec::Vec<u8>,
-    /// Whether to upgrade the repository first to format 2, which has packs.
+    /// Whether to upgrade the repository first to format 3, which has packs and patches.
     #[prost(bool, tag = "11")]
     pub upgrade_format: bool,
 }

@@ -44,6 +44,12 @@ pub async fn connect(job: &Job, name: &str, create: bool) -> Result<Outcome> {
         true => format!("Created repository {name} at {}", config.url),
         false => format!("Added repository {name} at {}, which holds {}", config.url, count(found, "backup")),
     };
+    if repo.format() < repository::Format::Patched {
+        message += &format!(
+            "\nIts format stores 1 MiB for each changed block. Once no cluster with blockd 0.2.0 uses it, run: \
+             blockctl repository upgrade {name}"
+        );
+    }
     if let Some(warning) = crate::checks::wait_for_nodes(daemon, name).await? {
         message += &format!("\nWarning: {}\nFix: {}", warning.text, warning.action);
     }
@@ -210,7 +216,7 @@ pub async fn prune(job: &Job, work: &PruneWork) -> Result<Outcome> {
         );
     }
     if work.upgrade_format {
-        message += "\nThe repository now has format 2, so new backups are packed";
+        message += "\nThe repository now has format 3, so new backups store small changes as patches";
     }
     deleted.truncate(LISTED_MAX);
     let result = json!({"deleted": deleted, "freed_bytes": report.freed_bytes, "deferred_bytes": report.deferred_bytes});

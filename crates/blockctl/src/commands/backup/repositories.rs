@@ -20,9 +20,9 @@ pub enum Command {
         print_key: bool,
     },
     Set(Set),
-    /// Let a repository of format 1 pack new chunks into large objects, and prune it.
+    /// Give a repository format 3, which makes incremental backups smaller, and prune it.
     ///
-    /// A new repository already has format 2. The existing backups stay as they are.
+    /// A new repository already has it. The existing backups stay, but blockd 0.2.0 can no longer read them.
     #[command(after_help = examples!("repository upgrade offsite"))]
     Upgrade {
         /// Name of the repository.
@@ -189,7 +189,7 @@ impl Set {
 }
 
 async fn upgrade(context: &Context, name: String) -> Result<Output> {
-    let action = format!("upgrade repository {name} to format 2");
+    let action = format!("upgrade repository {name} to format 3, which blockd 0.2.0 cannot read");
     let change = context.destructive_change(&action, &name)?;
     let request = v1::PruneBackupsRequest {
         repository: Some(name),
