@@ -7,6 +7,7 @@ use crate::lifecycle::close::{CloseAction, Closer};
 use crate::lifecycle::seal;
 use crate::recovery::fence::DoubtOutcome;
 use crate::recovery::reconcile::Reconciler;
+use crate::recovery::resync::Step;
 use crate::rpc::MetaPurpose;
 use proto::bugs::Bug;
 use proto::control::MetaRequest;
@@ -106,10 +107,10 @@ impl Session {
         self.seal.contact_metad(&mut self.cx);
     }
 
-    /// No attempt may continue across a change of generation, because it would copy blocks into the wrong
-    /// one.
+    /// No attempt may copy across a change of generation, because it would put blocks into the wrong one. A target
+    /// whose copy is complete is required, so it takes part in the seal like an in-sync replica.
     fn abort_attempts_for_seal(&mut self) {
-        self.abort_attempts(|_, _| !Bug::SealLeavesAttempt.fires());
+        self.abort_attempts(|_, attempt| attempt.step < Step::Copied && !Bug::SealLeavesAttempt.fires());
     }
 
     /// Tells metad whether the volume still equals a rewind point. No drive takes part.
