@@ -195,13 +195,15 @@ pub struct FetchedExtent {
     pub extent: u32,
     /// The generation to store into: the view's own, or for the head the generation that the session writes.
     pub generation: Generation,
-    /// The previously fetched view, or 0 if there is none. Generations between that view and `generation`
+    /// The previous view, which is already equal, or 0 if there is none. Generations between that view and `generation`
     /// hold only the target's own unacknowledged writes. Their blocks are removed wherever the source has no
     /// block.
     pub previous_view: Generation,
     /// The version of the extent on the source.
     pub version: Version,
-    /// The states of the extent's 16 blocks, as runs. An `Absent` block is removed from the target.
+    /// The blocks to store, as one bit each. The others stay as they are.
+    pub blocks: u16,
+    /// The states from the first of `blocks` to the last, as runs. An `Absent` block is removed from the target.
     pub runs: List<Run>,
     /// Checksums of the `Data` blocks in order, followed by the expected checksums of the `Bad` blocks.
     pub checksums: List<Checksum>,

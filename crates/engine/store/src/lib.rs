@@ -41,6 +41,7 @@ mod bitmap;
 mod check;
 mod checkpoint;
 mod context;
+pub mod differences;
 pub mod event;
 pub mod format;
 mod ids;

@@ -18,9 +18,10 @@ use crate::background::watchdog::Watchdog;
 use crate::checkpoint::Checkpointer;
 use crate::context::{Context, Job, Phase};
 use crate::event::{Effect, Event, Failure, IoId, IoResult, MetadataKind, Notice};
+use crate::replica::describe::Describer;
 use crate::replica::waiting::{Postponed, WaitingRoom};
 use crate::table::rows::Loaded;
-use proto::{Payload, Version};
+use proto::Payload;
 
 use crate::read::{MEDIA_ERRORS, Purpose, ReadJob, Reader};
 use crate::recovery::{MountParams, OnLoss, Recovery};
@@ -58,6 +59,7 @@ pub struct Store {
     pub(crate) reader: Reader,
     pub(crate) checkpointer: Checkpointer,
     pub(crate) waiting: WaitingRoom,
+    pub(crate) describer: Describer,
     pub(crate) cleaner: Cleaner,
     pub(crate) collector: GarbageCollector,
     pub(crate) scrubber: Scrubber,
@@ -96,6 +98,7 @@ impl Store {
             mount_read_bytes: 0,
             map_memory: proto::limits::MAP_BYTES_DEFAULT,
             waiting: WaitingRoom::default(),
+            describer: Describer::default(),
             cleaner: Cleaner::default(),
             watermarks: WatermarkWriter::default(),
             allocator: Allocator::new(),
@@ -226,7 +229,7 @@ impl Store {
                 .min(self.scrubber.deadline())
                 .min(self.reporter.deadline());
         }
-        next.min(self.checkpointer.deadline(cx)).min(self.allocator.deadline())
+        next.min(self.checkpointer.deadline(cx)).min(self.allocator.deadline()).min(self.describer.deadline())
     }
 
     /// Returns whether a request, a repair, a mount or a shutdown waits for the background parts.
@@ -262,6 +265,7 @@ impl Store {
         self.reclaimer.advance(&mut self.cx, &self.allocator);
         self.admit_unblocked();
         self.advance_deletions();
+        self.advance_descriptions();
         let Store { cx, allocator, reader, reporter, .. } = self;
         self.collector.advance(cx, &mut Deps { allocator, reader, reporter });
         allocator.retry_waiting(cx, self.collector.is_freeing() || !self.deleter.is_idle());
@@ -361,11 +365,7 @@ impl Store {
         for (request, rows) in self.waiting.take_ready(&mut self.cx) {
             match request {
                 Postponed::Fetch(fetched) => self.on_fetch(fetched, rows),
-                Postponed::Describe(to, request) => {
-                    if let Err(refusal) = self.describe(to, request.0, request.1, rows) {
-                        self.cx.refuse(to, refusal, Version::ZERO);
-                    }
-                }
+                Postponed::Describe(description) => self.queue_description(description, rows),
             }
         }
     }

@@ -106,6 +106,21 @@ impl Generations {
     pub fn last(&self) -> Option<Generation> {
         self.0.last().map(|(_, last)| *last)
     }
+    /// Returns whether every generation is also in `other`.
+    pub fn is_subset(&self, other: &Generations) -> bool {
+        Unit::View.count(self.0.len());
+        self.0.iter().all(|(first, last)| {
+            let at = other.0.partition_point(|(_, end)| end < last);
+            other.0.get(at).is_some_and(|(start, _)| start <= first)
+        })
+    }
+    /// Returns the subset of generations above `g`.
+    #[must_use]
+    pub fn above(&self, g: Generation) -> Generations {
+        let higher = &self.0[self.0.partition_point(|(_, last)| *last <= g)..];
+        Unit::View.count(higher.len());
+        Generations(higher.iter().map(|(first, last)| ((*first).max(Generation(g.0 + 1)), *last)).collect())
+    }
     /// Returns the subset of generations below `g`.
     #[must_use]
     pub fn below(&self, g: Generation) -> Generations {
@@ -175,6 +190,9 @@ mod tests {
             prop_assert_eq!(set.last().map(|g| g.0), model.last().copied());
             let below: Vec<u32> = model.range(..probe).copied().collect();
             prop_assert_eq!(set.below(p).iter().map(|g| g.0).collect::<Vec<_>>(), below);
+            prop_assert!(set.above(p).iter().map(|g| g.0).eq(model.range(probe + 1..).copied()));
+            prop_assert!(set.above(p).is_subset(&set));
+            prop_assert_eq!(set.is_subset(&set.below(p)), set.last() < Some(p));
             let bytes = postcard::to_stdvec(&set).unwrap();
             prop_assert_eq!(postcard::from_bytes::<Generations>(&bytes).unwrap(), set.clone());
             prop_assert_eq!(model.into_iter().map(Generation).collect::<Generations>(), set);

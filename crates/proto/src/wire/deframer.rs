@@ -13,8 +13,8 @@ use crate::limits::{
     BLOCK, BLOCKS_PER_EXTENT, CHUNK_BLOCKS_MAX, FRAME_HEADER, FRAME_PAYLOAD_MAX, VOLUME_SIZE_MAX,
 };
 use crate::message::{
-    BadBlock, BlockState, BranchInfo, FenceReport, Hello, ManifestEntry, Reply, ReplyFrame, ReportedRun,
-    Request, RequestFrame, ResyncAttempt, Run, SpaceProbe, View,
+    BadBlock, BlockState, BranchInfo, FenceReport, Hello, ManifestEntry, ManifestQuery, Reply, ReplyFrame,
+    ReportedRun, Request, RequestFrame, ResyncAttempt, Run, SpaceProbe, View, ViewEntry,
 };
 use crate::payload::{PageBuf, Payload};
 use crate::record::{Checksum, RECORD_BYTES, Record};
@@ -316,14 +316,10 @@ fn query(header: &Header, body: &[u8]) -> Result<Request, FrameError> {
             Request::Read { view, range, bypass_cache, source_process }
         }
         Kind::Manifest => {
-            let (view, after, first_extent, source_process): (View, Generation, _, _) =
-                decode_body(header, body)?;
-            require(header, first_extent <= EXTENTS_MAX && view_follows(view, after))?;
-            Request::Manifest { view, after, first_extent, source_process }
-        }
-        Kind::Digest => {
-            let (views, include_head, source_process) = decode_body(header, body)?;
-            Request::Digest { views, include_head, source_process }
+            let query: Box<ManifestQuery> = decode_body(header, body)?;
+            require(header, !query.extents.is_empty() && query.extents.end <= EXTENTS_MAX)?;
+            require(header, query.views.iter().next().is_none_or(|oldest| query.base < oldest))?;
+            Request::Manifest(query)
         }
         Kind::Fingerprint => {
             let (views, include_head, first_unsealed) = decode_body(header, body)?;
@@ -436,13 +432,9 @@ fn reply(cluster: ClusterId, header: &Header, body: &[u8], payload: Payload) -> 
             Reply::ResyncFailed { number, refusal: refusal(header, code)? }
         }
         Kind::ManifestPage => {
-            let (entries, next): (Vec<ManifestEntry>, _) = decode_body(header, body)?;
+            let (entries, end): (Vec<ViewEntry>, _) = decode_body(header, body)?;
             require(header, entries.iter().all(|e| e.extent < EXTENTS_MAX))?;
-            Reply::Manifest { entries, next }
-        }
-        Kind::DigestDone => {
-            let (hash, extents) = decode_body(header, body)?;
-            Reply::Digest { hash, extents }
+            Reply::Manifest { entries, end }
         }
         Kind::FingerprintDone => Reply::Fingerprint(decode_body(header, body)?),
         Kind::Surveyed => Reply::Surveyed(decode_body(header, body)?),

@@ -94,13 +94,13 @@ kinds! {
     // Requests, mostly from a session (the only writer of a volume) to a replica. See `Request`.
     Write = 16; Flush = 17; Watermarks = 18; Configure = 19; Fence = 20; Create = 21;
     ResyncBegin = 22; ResyncFetch = 23; ResyncEnd = 24; ClearDoubt = 25; Read = 26; Manifest = 27;
-    Digest = 28; Repair = 29; Credit = 30; Map = 31; Verify = 32; Lease = 33; LeaseReturn = 34; Ping = 35;
+    Repair = 29; Credit = 30; Map = 31; Verify = 32; Lease = 33; LeaseReturn = 34; Ping = 35;
     Changes = 36; FindAbsent = 37; Usage = 38; GuestRead = 39; HandOver = 40; HandOverWhenIdle = 41;
     Fingerprint = 44; MarkCompared = 45; Survey = 46;
     // Replies. See `Reply`. `FlushBegun` and `FlushDone` announce each flush of a drive, whatever caused it,
     // whereas `Flushed` completes one `Flush` request.
     Acks = 64; Refused = 65; FlushBegun = 66; FlushDone = 67; Flushed = 68; FenceReport = 69; Done = 70;
-    ResyncProgress = 71; ResyncFetched = 72; ResyncFailed = 73; ReadDone = 74; ManifestPage = 75; DigestDone = 76;
+    ResyncProgress = 71; ResyncFetched = 72; ResyncFailed = 73; ReadDone = 74; ManifestPage = 75;
     CreditGranted = 77; MapDone = 78; Verified = 79; Leased = 80; Revoke = 81; DriveState = 82;
     AbsenceDone = 83; UsageDone = 84; BadBlocks = 85; Busy = 86; Queued = 87; FingerprintDone = 89; Surveyed = 90;
 }
@@ -540,12 +540,7 @@ pub(super) fn encode_request_head(out: &mut Vec<u8>, frame: &RequestFrame) {
         Request::Read { view, range, bypass_cache, source_process } => {
             builder.postcard(Kind::Read, (view, range, bypass_cache, source_process))
         }
-        Request::Manifest { view, after, first_extent, source_process } => {
-            builder.postcard(Kind::Manifest, (view, after, first_extent, source_process))
-        }
-        Request::Digest { views, include_head, source_process } => {
-            builder.postcard(Kind::Digest, (views, include_head, source_process))
-        }
+        Request::Manifest(query) => builder.postcard(Kind::Manifest, query),
         Request::Changes { view, after, range } => builder.postcard(Kind::Changes, (view, after, range)),
         Request::FindAbsent { views, include_head, ranges } => {
             builder.postcard(Kind::FindAbsent, (views, include_head, ranges))
@@ -622,8 +617,7 @@ pub(super) fn encode_reply_head(out: &mut Vec<u8>, frame: &ReplyFrame) {
         Reply::ResyncFailed { number, refusal } => {
             builder.postcard(Kind::ResyncFailed, (number, refusal.code()))
         }
-        Reply::Manifest { entries, next } => builder.postcard(Kind::ManifestPage, (entries, next)),
-        Reply::Digest { hash, extents } => builder.postcard(Kind::DigestDone, (hash, extents)),
+        Reply::Manifest { entries, end } => builder.postcard(Kind::ManifestPage, (entries, end)),
         Reply::Fingerprint(fingerprint) => builder.postcard(Kind::FingerprintDone, fingerprint),
         Reply::Surveyed(findings) => builder.postcard(Kind::Surveyed, findings),
         Reply::Credit { granted, allocated, pinned } => {

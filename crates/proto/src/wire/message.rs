@@ -2,7 +2,7 @@
 //!
 //! A connection is *directed*. The node that runs sessions connects and sends [`Request`]s, and the node that
 //! stores replicas sends [`Reply`]s. Frames on one connection stay in order, and the replica side processes
-//! them in that order, except that it may delay a read.
+//! them in that order, except that it may delay a read or a description of a replica.
 //!
 //! The [`frame`](crate::frame) module encodes these types, and `docs/internals/protocol.md` specifies the
 //! encoding. Most are encoded by position, so fields and variants must never be reordered.
@@ -20,6 +20,7 @@ use crate::units::{BlockRange, Geometry};
 use crate::views::{CommitIndex, Relink};
 use crate::watermarks::{Version, Watermarks};
 use serde::{Deserialize, Serialize};
+use std::ops::Range;
 
 /// The addressing and session state that the header of every request carries.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -113,6 +114,9 @@ pub struct ResyncAttempt {
     pub target_process: ProcessNumber,
     /// Whether the target accepts the source's bad blocks as bad, because no replica could repair them.
     pub accept_bad_blocks: bool,
+    /// Whether the target must also compare the views that it held while it was in-sync, because the session has
+    /// found it to differ from its peers.
+    pub compare_all: bool,
     /// The volume's size in bytes, as in [`Request::Fence`].
     pub size: u64,
 }
@@ -126,6 +130,24 @@ pub enum Occupancy {
     Empty,
     /// The replica may have data or zeroes.
     Occupied,
+}
+
+/// Selects one page of a manifest.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct ManifestQuery {
+    /// The *base*: a view that both replicas hold, or 0 if there is none.
+    pub base: Generation,
+    /// The retained generations to list. All are above `base`.
+    pub views: Generations,
+    /// Whether to list the head too.
+    pub include_head: bool,
+    /// The extents to list, as indexes within the chunk. The range is not empty.
+    pub extents: Range<u32>,
+    /// The digest of the requester's own entries for all of `extents`.
+    pub known: Option<u64>,
+    /// If set, any other process refuses the request with [`Refusal::ResyncAborted`]. This keeps a resync
+    /// from continuing with a source that has restarted.
+    pub source_process: Option<ProcessNumber>,
 }
 
 /// Asks whether specific blocks need new space, before the session sends the write.
@@ -241,28 +263,9 @@ pub enum Request {
         /// from continuing with a source that has restarted.
         source_process: Option<ProcessNumber>,
     },
-    /// Lists the extents whose content differs between two views. The reply is [`Reply::Manifest`].
-    Manifest {
-        /// The view to examine.
-        view: View,
-        /// The generation of the older view, or 0 to compare with an empty chunk.
-        after: Generation,
-        /// The index of the first extent to list.
-        first_extent: u32,
-        /// If set, any other process refuses the request with [`Refusal::ResyncAborted`]. This keeps a resync
-        /// from continuing with a source that has restarted.
-        source_process: Option<ProcessNumber>,
-    },
-    /// Computes one hash over the manifests of several views. The reply is [`Reply::Digest`].
-    Digest {
-        /// The retained generations to include.
-        views: Generations,
-        /// Whether to include the head.
-        include_head: bool,
-        /// If set, any other process refuses the request with [`Refusal::ResyncAborted`]. This keeps a resync
-        /// from continuing with a source that has restarted.
-        source_process: Option<ProcessNumber>,
-    },
+    /// Lists the views in which each extent was written. The reply is [`Reply::Manifest`], or [`Reply::Done`] if the
+    /// entries have the digest [`ManifestQuery::known`].
+    Manifest(Box<ManifestQuery>),
     /// Rewrites a bad block (`docs/internals/consistency.md#corruption-and-repair`). The reply is
     /// [`Reply::Done`].
     ///
@@ -412,7 +415,25 @@ pub struct BadBlock {
     pub version: Version,
 }
 
-/// One extent in a manifest.
+/// One extent in one view, as a manifest lists it.
+///
+/// An extent has an entry for each view in which it was written. If it has data in the base, it also has an entry for
+/// that view, with only a version.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ViewEntry {
+    /// The extent's index within the chunk.
+    pub extent: u32,
+    /// The view.
+    pub view: View,
+    /// The blocks that were written or zeroed since the previous view, as one bit each.
+    pub blocks: u16,
+    /// A non-cryptographic hash of the blocks that the view sees above the base, or 0 if they are as if unwritten.
+    pub hash: u64,
+    /// The highest version among these blocks, or zero if none of them holds data.
+    pub version: Version,
+}
+
+/// One extent in the reply to [`Request::Verify`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ManifestEntry {
     /// The extent's index within the chunk.
@@ -573,17 +594,10 @@ pub enum Reply {
     },
     /// One page of a manifest.
     Manifest {
-        /// The extents that differ.
-        entries: Vec<ManifestEntry>,
-        /// The extent at which the next page starts, or `None` on the last page.
-        next: Option<u32>,
-    },
-    /// The reply to [`Request::Digest`].
-    Digest {
-        /// The hash over all manifests.
-        hash: u64,
-        /// The number of extents that the hash covers.
-        extents: u64,
+        /// The entries by ascending extent, and for each extent from the oldest view to the head.
+        entries: Vec<ViewEntry>,
+        /// The page covers the requested extents below this one. A full page may end before the query does.
+        end: u32,
     },
     /// The reply to [`Request::Survey`], in the order of its replicas.
     Surveyed(Vec<Occupancy>),
@@ -659,6 +673,8 @@ pub enum Reply {
     Busy,
     /// The request with this token waits behind other reads on this connection, or for long work of a drive that makes
     /// progress. The requester restarts its timeout. The message is repeated while the request waits.
+    ///
+    /// It is also sent while a description of a replica takes many steps.
     Queued,
 }
 

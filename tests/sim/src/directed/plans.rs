@@ -158,8 +158,31 @@ impl Plan {
                 .then(&[Wait(100, 200), StartWriting, Wait(200, 300), PauseGuest, SETTLE, SETTLE]),
             Bug::KeepAbsent => resync(&[Discards, LargeRequests]).then(&[SETTLE]),
             // More extents differ than the target fetches at once, and the snapshot aborts the attempt.
-            Bug::KeepAttempt => {
-                resync(&[Extents(128), Busy]).then(&[SlowDrive(All, 1200), Wait(400, 900), Snapshot, SETTLE])
+            Bug::KeepAttempt | Bug::ResumePastUnfetched => missed_snapshot(&[Extents(128), Busy]).then(&[
+                SlowDrive(All, 2000),
+                Wait(700, 1300),
+                Snapshot,
+                Wait(2000, 2000),
+            ]),
+            // The source frees a discarded extent, and the guest then writes a part of it again.
+            Bug::FetchOnlyChanged => warm(&[Discards, LargeRequests, Flushes, Extents(32)]).then(&[
+                Kill(Peer, 4500),
+                Wait(3500, 4000),
+                Snapshot,
+                Until(ResyncStarted),
+                SETTLE,
+            ]),
+            // A false claim does harm only if its versions are not checked, and the check matters only for a false claim.
+            Bug::ClaimMissedViews => {
+                Plan { masked_by: Some(Bug::TrustResyncBase), ..snapshot_during_partition() }
+            }
+            Bug::TrustResyncBase => {
+                Plan { masked_by: Some(Bug::ClaimMissedViews), ..snapshot_during_partition() }
+            }
+            Bug::ClaimUncomparedViews => {
+                Plan { masked_by: Some(Bug::TrustResyncBase), ..warm(&[Flushes, Extents(16)]) }
+                    .then(&[IgnoreFlushes, Wait(500, 800), Snapshot, Wait(300, 500)])
+                    .then(&[LoseFlushedWrites { everywhere: true }, Until(ResyncStarted), SETTLE])
             }
             Bug::PromoteEarly => resync(&[NoFlushes])
                 .then(&[Until(SwitchReached), StallFlushes(All, 500)])
@@ -289,6 +312,16 @@ fn warm(workload: &'static [Feature]) -> Plan {
 /// Starts a plan in which `Peer` is down until its replica is stale. Further steps follow when its resync has started.
 fn resync(workload: &'static [Feature]) -> Plan {
     warm(workload).then(&[Kill(Peer, 1500), Until(ResyncStarted)])
+}
+
+/// Like [`resync`], with a snapshot while `Peer` is down.
+fn missed_snapshot(workload: &'static [Feature]) -> Plan {
+    warm(workload).then(&[Kill(Peer, 2000), Wait(1200, 1400), Snapshot, Until(ResyncStarted)])
+}
+
+/// `Peer` misses writes and a snapshot, but stays mounted and receives the retention list.
+fn snapshot_during_partition() -> Plan {
+    warm(&[]).then(&[Partition(Peer, 4500), Wait(3000, 3500), Snapshot, Until(ResyncStarted), SETTLE])
 }
 
 /// All hosts lose power at most `within` milliseconds after the switch was reached. No new flush completes in between.

@@ -518,7 +518,7 @@ impl Node {
     }
 
     /// Returns the resync attempts whose target is on this node, each with its branch and the number of extents
-    /// left to fetch in its current view.
+    /// left to compare or fetch.
     pub fn attempts(&self) -> impl Iterator<Item = (BranchId, &ResyncAttempt, usize)> {
         self.resyncs.attempts()
     }

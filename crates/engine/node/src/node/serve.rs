@@ -46,9 +46,12 @@ impl Node {
                 attempt: proto::message::ResyncAttempt { target_process: process, .. },
             }
             | Request::Read { source_process: Some(process), .. }
-            | Request::Manifest { source_process: Some(process), .. }
-            | Request::Digest { source_process: Some(process), .. }
                 if *process != self.params.process =>
+            {
+                self.refuse(now, source, &frame, Refusal::ResyncAborted);
+            }
+            Request::Manifest(query)
+                if query.source_process.is_some_and(|process| process != self.params.process) =>
             {
                 self.refuse(now, source, &frame, Refusal::ResyncAborted);
             }
@@ -60,7 +63,9 @@ impl Node {
                 self.submit_with_holder(now, source, node, frame)
             }
             Request::ResyncFetch { number } => {
-                self.resyncs.compare(source, scope.branch, scope.drive, *number, token)
+                let store = self.drives.serving_store(scope.drive);
+                let start = store.and_then(|store| store.resync_start(scope.branch, scope.chunk));
+                self.resyncs.compare(source, &scope, *number, token, start);
             }
             Request::ResyncEnd { number } => {
                 self.resyncs.end(source, scope.branch, *number);
@@ -231,7 +236,7 @@ impl Node {
                 Mounted(mount) => self.on_drive_mounted(now, index, *mount),
                 Failed(failure) => {
                     drive.on_failed(now, &mut self.outbox, failure);
-                    self.resyncs.on_drive_failed(drive.id().unwrap_or(DriveId(0)));
+                    self.resyncs.forget_drive(drive.id().unwrap_or(DriveId(0)));
                     self.metad.expedite_heartbeat(now);
                 }
                 Grown(result) => {
@@ -258,6 +263,7 @@ impl Node {
         if !self.drives.on_mounted(now, index, mount, &mut self.leases, &mut self.outbox) {
             return;
         }
+        self.resyncs.forget_drive(self.drives[index].id().unwrap_or(DriveId(0)));
         if self.shutdown.is_some_and(Shutdown::has_reached_drives) {
             return self.drives[index].send(&mut self.outbox, store::Event::Close);
         }

@@ -4,14 +4,17 @@
 //! the source node to this one. Each attempt goes through these steps:
 //!
 //! 1. `ResyncBegin` registers the attempt. Nothing happens until the session sends `ResyncFetch`.
-//! 2. Both replicas compute a digest. If the digests match, the attempt is done.
-//! 3. For each view, oldest first, both replicas list their manifest. Every extent that differs is read from
-//!    the source and handed to the local store. The next view is listed only after that, because a manifest
-//!    is relative to the previous view.
-//! 4. `ResyncFetched` reports completion to the session.
+//! 2. The target lists a page of its manifest, above the newest view that it already holds. The source lists the same
+//!    extents, or only confirms that they are equal.
+//! 3. The blocks that differ are read from the source and handed to the local store: several extents at once, but the
+//!    views of each extent in order. The next page follows.
+//! 4. After the last page, `ResyncFetched` reports completion to the session.
+//!
+//! Each seal aborts the attempts of its branch, and so does the expiry of a view that they need. The next attempt takes
+//! over their [`Progress`].
 //!
 //! Guest writes continue during the attempt. The store, not this module, skips the blocks that they have
-//! overwritten. It does not matter when a replica evaluates a digest or manifest, or whether writes overtake that
+//! overwritten. It does not matter when a replica evaluates a manifest, or whether writes overtake that
 //! request: both replicas receive those writes, and all other blocks stay as they are until they are fetched.
 //!
 //! # Invariants
@@ -19,26 +22,31 @@
 //! - `ResyncFetched` is sent only after the store has applied every extent that differed.
 //! - An attempt is dropped silently when the session's connection closes.
 //! - An attempt fails when the source restarts or the connection to it is lost.
+//! - Progress covers only sealed views, and does not outlast the epoch, the configuration or the target's mount.
 
 mod latency;
 mod pacer;
+mod progress;
 
 use crate::token;
 use pacer::Pacer;
+use progress::Progress;
 use proto::bugs::Bug;
 use proto::control::rebuild::RebuildSchedule;
-use proto::limits::{BLOCKS_PER_EXTENT, EXTENT};
+use proto::limits::EXTENT;
 use proto::message::{
-    BlockState, ManifestEntry, Reply, ReplyFrame, Request, RequestFrame, ResyncAttempt, Run, Scope, View,
+    BlockState, ManifestQuery, Reply, ReplyFrame, Request, RequestFrame, ResyncAttempt, Run, Scope, View,
+    ViewEntry,
 };
 use proto::record::Checksum;
 use proto::{
-    BlockRange, BranchId, ChunkIndex, DriveId, Generation, List, NodeId, Payload, Refusal, Span, Time,
-    Version,
+    BranchId, ChunkIndex, ConfigNumber, DriveId, Epoch, Generation, List, NodeId, Payload, Refusal, Span,
+    Time, Version,
 };
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound::{Excluded, Unbounded};
 use store::Source;
+use store::differences::{self, Fetch};
 
 /// The maximum number of extents in flight, across all attempts.
 const WINDOW: usize = 32;
@@ -58,10 +66,6 @@ pub(crate) enum Output {
     Reply { source: Source, frame: ReplyFrame },
 }
 
-/// The hash and version of an extent. Equal versions do not imply equal data, so the hash is needed. The hash
-/// is built from 32-bit checksums and can collide, so extents with different versions are always fetched.
-type ExtentState = (u64, Version);
-
 /// Identifies an attempt on this node.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct AttemptKey {
@@ -72,14 +76,13 @@ struct AttemptKey {
     number: u64,
 }
 
-/// The purpose of an outstanding request. `Read` and `Apply` carry the extent's index in the chunk.
+/// The purpose of an outstanding request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Purpose {
-    SourceDigest,
-    TargetDigest,
-    SourcePage,
     TargetPage,
-    Read(u32),
+    SourcePage,
+    Read(Fetch),
+    /// The application of a fetch to the extent with this index.
     Apply(u32),
 }
 
@@ -88,36 +91,15 @@ enum Purpose {
 enum Stage {
     /// Waiting for `ResyncFetch`.
     Begun,
-    /// Waiting for the (hash, extent count) digests of both replicas.
-    Digests { source: Option<(u64, u64)>, target: Option<(u64, u64)> },
-    /// Collecting both manifests of the current view.
-    Comparing { source: BTreeMap<u32, ExtentState>, target: BTreeMap<u32, ExtentState>, incomplete: u8 },
-    /// Fetching the extents that differ in the current view.
-    Fetching { queued: VecDeque<u32>, in_flight: usize },
-}
-
-/// One view to synchronize.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Step {
-    view: View,
-    /// The generation of the previous view, which the manifests are relative to.
-    after: Generation,
-    /// The generation that fetched extents are written into.
-    into: Generation,
-}
-
-/// Lists the views of an attempt in the order in which they are synchronized.
-fn steps_of(attempt: &ResyncAttempt) -> Vec<Step> {
-    let mut after = Generation(0);
-    let mut steps: Vec<Step> = Vec::new();
-    for generation in attempt.views.iter() {
-        steps.push(Step { view: View::At(generation), after, into: generation });
-        after = generation;
-    }
-    if attempt.include_head {
-        steps.push(Step { view: View::Head, after, into: attempt.generation });
-    }
-    steps
+    /// Waiting for the target's page, and then for the source's.
+    Comparing { query: Box<ManifestQuery>, target: Vec<ViewEntry> },
+    /// Fetching the differences of a page.
+    Fetching {
+        /// The extents that are not equal yet, each with the fetches that have not been started.
+        unfinished: BTreeMap<u32, VecDeque<Fetch>>,
+        /// The unfinished extents without a fetch in flight.
+        queued: VecDeque<u32>,
+    },
 }
 
 /// The state of one attempt.
@@ -127,9 +109,10 @@ struct Resync {
     /// The token of `ResyncFetch`, which all replies about the attempt carry.
     token: u64,
     stage: Stage,
-    steps: Vec<Step>,
-    /// The index in `steps` of the view being synchronized.
-    step: usize,
+    /// The views that the target held before this attempt. It is empty until `ResyncFetch`.
+    progress: Progress,
+    /// The extents below this one have been compared.
+    compared: u32,
     /// Bytes of the extents that have been applied, including their unwritten blocks.
     bytes_done: u64,
     /// Payload bytes received from the source.
@@ -138,15 +121,41 @@ struct Resync {
 }
 
 impl Resync {
-    /// Returns the number of extents that the current view still needs, or `None` until it has been compared.
-    fn extents_left(&self) -> Option<usize> {
-        let Stage::Fetching { queued, in_flight } = &self.stage else { return None };
-        Some(queued.len() + in_flight)
+    /// Returns the number of extents that are still to be compared or fetched.
+    fn extents_left(&self) -> usize {
+        let unfinished =
+            if let Stage::Fetching { unfinished, .. } = &self.stage { unfinished.len() } else { 0 };
+        unfinished + (self.progress.extents() - self.compared) as usize
     }
     /// Returns whether an extent is waiting to be read.
     fn has_queued(&self) -> bool {
         matches!(&self.stage, Stage::Fetching { queued, .. } if !queued.is_empty())
     }
+    /// Returns the progress that the next attempt may rely on, if there is any.
+    fn into_progress(mut self) -> Option<Progress> {
+        let finished = match &self.stage {
+            Stage::Begun => return None,
+            Stage::Fetching { unfinished, .. } if !Bug::ResumePastUnfetched.fires() => {
+                *unfinished.keys().next()?
+            }
+            _ => self.compared,
+        };
+        // The target misses the writes between two attempts, so its head does not count.
+        let held = match Bug::KeepAttempt.fires_if(|| finished > 0) {
+            true => self.attempt.generation,
+            false => self.attempt.views.last()?,
+        };
+        self.progress.record(finished, held);
+        Some(self.progress)
+    }
+}
+
+/// The progress of an aborted attempt, with the conditions under which it holds.
+struct Interrupted {
+    session: Source,
+    epoch: Epoch,
+    configuration: ConfigNumber,
+    progress: Progress,
 }
 
 /// All resync attempts whose target replica is on this node.
@@ -162,8 +171,8 @@ pub(crate) struct Resyncs {
     last_read: Option<AttemptKey>,
     pacer: Pacer,
     out: VecDeque<Output>,
-    /// The step and remaining extents of aborted attempts. Used only by the seeded bug `keep_attempt`.
-    aborted: BTreeMap<(BranchId, ChunkIndex), (usize, VecDeque<u32>)>,
+    /// The last aborted attempt of each target.
+    interrupted: BTreeMap<(DriveId, BranchId, ChunkIndex), Interrupted>,
 }
 
 impl Resyncs {
@@ -195,11 +204,9 @@ impl Resyncs {
     pub fn serves_guests(&self, now: Time) -> bool {
         self.pacer.must_report_busy(now)
     }
-    /// Returns the branch and parameters of each attempt, and the extents left in its current view.
+    /// Returns the branch and parameters of each attempt, and its number of extents to compare or fetch.
     pub fn attempts(&self) -> impl Iterator<Item = (BranchId, &ResyncAttempt, usize)> + '_ {
-        self.attempts
-            .iter()
-            .map(|(key, resync)| (key.branch, &resync.attempt, resync.extents_left().unwrap_or(0)))
+        self.attempts.iter().map(|(key, resync)| (key.branch, &resync.attempt, resync.extents_left()))
     }
 
     /// Registers an attempt on `ResyncBegin`.
@@ -219,8 +226,8 @@ impl Resyncs {
         older.into_iter().for_each(|key| self.remove(key));
         let number = attempt.number;
         let resync = Resync {
-            steps: steps_of(&attempt),
-            step: 0,
+            progress: Progress::default(),
+            compared: 0,
             attempt,
             token: 0,
             stage: Stage::Begun,
@@ -230,29 +237,37 @@ impl Resyncs {
         };
         self.attempts.insert(AttemptKey { session, branch, number }, resync);
     }
-    /// Starts the comparison on `ResyncFetch` by requesting both digests.
-    pub fn compare(&mut self, session: Source, branch: BranchId, drive: DriveId, number: u64, token: u64) {
+    /// Starts the comparison on `ResyncFetch`. `start` is the result of [`store::Store::resync_start`] for the target.
+    pub fn compare(
+        &mut self,
+        session: Source,
+        scope: &Scope,
+        number: u64,
+        token: u64,
+        start: Option<(u32, Generation)>,
+    ) {
+        let Scope { drive, branch, chunk, .. } = *scope;
         let key = AttemptKey { session, branch, number };
-        let Some(resync) = self.attempts.get_mut(&key).filter(|resync| matches!(resync.stage, Stage::Begun))
-        else {
+        let begun = self.attempts.get_mut(&key).filter(|resync| matches!(resync.stage, Stage::Begun));
+        let Some((resync, (extents, claimed))) = begun.zip(start) else {
             let reply = Reply::ResyncFailed { number, refusal: Refusal::ResyncAborted };
             let frame = ReplyFrame { token, branch, drive, reply };
             self.out.push_back(Output::Reply { source: session, frame });
             return;
         };
         resync.token = token;
-        if let Some((step, queued)) = self.aborted.remove(&(branch, resync.attempt.chunk))
-            && Bug::KeepAttempt.fires()
-        {
-            resync.step = step.min(resync.steps.len() - 1);
-            resync.stage = Stage::Fetching { queued, in_flight: 0 };
-            return;
-        }
-        resync.stage = Stage::Digests { source: None, target: None };
-        let ResyncAttempt { views, include_head, source_process, .. } = resync.attempt.clone();
-        let digest = |source_process| Request::Digest { views: views.clone(), include_head, source_process };
-        self.request(key, Purpose::SourceDigest, digest(Some(source_process)));
-        self.request(key, Purpose::TargetDigest, digest(None));
+        let ResyncAttempt { epoch, configuration, compare_all, .. } = resync.attempt;
+        resync.progress = match self.interrupted.remove(&(drive, branch, chunk)) {
+            // Otherwise the earlier source may have been found outdated, or a stale replica may have been accepted.
+            Some(earlier) if earlier.epoch == epoch && earlier.configuration == configuration => {
+                earlier.progress
+            }
+            _ if compare_all && !Bug::ClaimUncomparedViews.is_enabled() => {
+                Progress::new(extents, Generation(0))
+            }
+            _ => Progress::new(extents, claimed),
+        };
+        self.list_page(key);
     }
     /// Drops an attempt on `ResyncEnd`.
     pub fn end(&mut self, session: Source, branch: BranchId, number: u64) {
@@ -261,6 +276,7 @@ impl Resyncs {
     /// Drops the attempts that were begun on a connection that has closed.
     pub fn on_connection_closed(&mut self, session: Source) {
         self.matching(|key, _| key.session == session).into_iter().for_each(|key| self.remove(key));
+        self.interrupted.retain(|_, earlier| earlier.session != session);
     }
     /// Fails the running attempts that fetch from `node`, which has become unreachable.
     pub fn on_source_lost(&mut self, node: NodeId) {
@@ -268,9 +284,11 @@ impl Resyncs {
             resync.attempt.source.node == node && !matches!(resync.stage, Stage::Begun)
         });
     }
-    /// Fails the attempts whose target is on a drive that has failed.
-    pub fn on_drive_failed(&mut self, drive: DriveId) {
+    /// Fails the attempts and discards the progress on a drive that has failed or was mounted again, because it may
+    /// have lost the fetched blocks.
+    pub fn forget_drive(&mut self, drive: DriveId) {
         self.fail_matching(Refusal::DriveFailed, |resync| resync.attempt.target.drive == drive);
+        self.interrupted.retain(|(target, ..), _| *target != drive);
     }
 
     fn fail_matching(&mut self, refusal: Refusal, filter: impl Fn(&Resync) -> bool) {
@@ -281,16 +299,18 @@ impl Resyncs {
     fn matching(&self, filter: impl Fn(&AttemptKey, &Resync) -> bool) -> Vec<AttemptKey> {
         self.attempts.iter().filter(|(key, resync)| filter(key, resync)).map(|(key, _)| *key).collect()
     }
+    /// Drops an unfinished attempt, and keeps its progress.
     fn remove(&mut self, key: AttemptKey) {
-        if let Some(Resync { stage: Stage::Fetching { in_flight, queued }, attempt, step, .. }) =
-            self.attempts.remove(&key)
-        {
-            self.in_flight -= in_flight;
-            if !queued.is_empty() && Bug::KeepAttempt.is_enabled() {
-                self.aborted.insert((key.branch, attempt.chunk), (step, queued));
-            }
-        }
+        let Some(resync) = self.attempts.remove(&key) else { return };
         self.tokens.retain(|_, (owner, _)| *owner != key);
+        if let Stage::Fetching { unfinished, queued } = &resync.stage {
+            self.in_flight -= unfinished.len() - queued.len();
+        }
+        let ResyncAttempt { epoch, configuration, chunk, target, .. } = resync.attempt;
+        if let Some(progress) = resync.into_progress() {
+            let interrupted = Interrupted { session: key.session, epoch, configuration, progress };
+            self.interrupted.insert((target.drive, key.branch, chunk), interrupted);
+        }
     }
     fn fail(&mut self, key: AttemptKey, refusal: Refusal) {
         self.reply_to_session(key, Reply::ResyncFailed { number: key.number, refusal });
@@ -311,7 +331,7 @@ impl Resyncs {
     fn request(&mut self, key: AttemptKey, purpose: Purpose, request: Request) {
         let token = self.token(key, purpose);
         let Some(Resync { attempt, .. }) = self.attempts.get(&key) else { return };
-        let is_target = matches!(purpose, Purpose::TargetDigest | Purpose::TargetPage);
+        let is_target = purpose == Purpose::TargetPage;
         let location = if is_target { attempt.target } else { attempt.source };
         let scope = Scope {
             drive: location.drive,
@@ -328,108 +348,108 @@ impl Resyncs {
             false => Output::Source { node: location.node, frame },
         });
     }
-    fn request_page(&mut self, key: AttemptKey, purpose: Purpose, first_extent: u32) {
-        let Some(resync) = self.attempts.get(&key) else { return };
-        let source_process = (purpose == Purpose::SourcePage).then_some(resync.attempt.source_process);
-        let Step { view, after, .. } = resync.steps[resync.step];
-        self.request(key, purpose, Request::Manifest { view, after, first_extent, source_process });
-    }
 
     /// Returns whether the outstanding request `token` was sent to `node` as the source of its attempt.
     pub fn is_source(&self, node: NodeId, token: u64) -> bool {
         self.tokens.get(&token).is_some_and(|(key, purpose)| {
-            matches!(purpose, Purpose::SourceDigest | Purpose::SourcePage | Purpose::Read(_))
+            matches!(purpose, Purpose::SourcePage | Purpose::Read(_))
                 && self.attempts.get(key).is_some_and(|resync| resync.attempt.source.node == node)
         })
     }
-    /// Handles a reply from the source or the local store. `Busy` precedes the real reply and only affects
-    /// pacing.
+    /// Handles a reply from the source or the local store. `Busy` and `Queued` precede the real reply.
     pub fn on_reply(&mut self, now: Time, token: u64, reply: Reply) {
-        if matches!(reply, Reply::Busy) {
-            return self.pacer.on_source_busy(now);
+        match reply {
+            Reply::Busy => return self.pacer.on_source_busy(now),
+            Reply::Queued => return,
+            _ => {}
         }
         let Some((key, purpose)) = self.tokens.remove(&token) else { return };
         match (purpose, reply) {
-            (Purpose::SourceDigest | Purpose::TargetDigest, Reply::Digest { hash, extents }) => {
-                self.report_progress(now, key);
-                self.on_digest(key, purpose, (hash, extents));
+            (Purpose::TargetPage, Reply::Manifest { entries, end }) => self.on_target_page(key, entries, end),
+            (Purpose::SourcePage, Reply::Manifest { entries, end }) => {
+                self.on_source_page(now, key, &entries, end)
             }
-            (Purpose::SourcePage | Purpose::TargetPage, Reply::Manifest { entries, next }) => {
-                self.on_page(now, key, purpose, &entries, next);
-            }
-            (Purpose::Read(extent), Reply::ReadDone { runs, checksums, payload }) => {
-                self.on_read(key, extent, runs, checksums, payload);
+            (Purpose::SourcePage, Reply::Done) => self.on_equal_page(now, key),
+            (Purpose::Read(fetch), Reply::ReadDone { runs, checksums, payload }) => {
+                self.on_read(key, fetch, runs, checksums, payload);
             }
             (_, Reply::Refused { refusal, .. }) => self.fail(key, refusal),
             _ => self.fail(key, Refusal::Invalid),
         }
     }
-    fn on_digest(&mut self, key: AttemptKey, purpose: Purpose, value: (u64, u64)) {
-        let Some(Resync { stage: Stage::Digests { source, target }, .. }) = self.attempts.get_mut(&key)
-        else {
-            return;
-        };
-        *(if purpose == Purpose::TargetDigest { &mut *target } else { &mut *source }) = Some(value);
-        match (*source, *target) {
-            (Some(source), Some(target)) if source == target => self.finish(key),
-            (Some(_), Some(_)) => self.list_view(key, 0),
-            _ => {}
-        }
-    }
-    /// Requests both manifests of view number `step`, or finishes the attempt if no view is left.
-    fn list_view(&mut self, key: AttemptKey, step: usize) {
+    /// Requests the target's next page, or finishes the attempt if no extent is left.
+    fn list_page(&mut self, key: AttemptKey) {
         let resync = self.attempts.get_mut(&key).expect("the attempt exists");
-        if step == resync.steps.len() {
-            return self.finish(key);
-        }
-        resync.step = step;
-        resync.stage = Stage::Comparing { source: BTreeMap::new(), target: BTreeMap::new(), incomplete: 2 };
-        self.request_page(key, Purpose::SourcePage, 0);
-        self.request_page(key, Purpose::TargetPage, 0);
+        let Some((end, held)) = resync.progress.range_of(resync.compared) else { return self.finish(key) };
+        let ResyncAttempt { ref views, include_head, .. } = resync.attempt;
+        // The newest view that the target has held may have been deleted since.
+        let base = views.before(Generation(held.0.saturating_add(1))).unwrap_or(Generation(0));
+        let query = Box::new(ManifestQuery {
+            base,
+            views: views.above(base),
+            include_head,
+            extents: resync.compared..end,
+            known: None,
+            source_process: None,
+        });
+        resync.stage = Stage::Comparing { query: query.clone(), target: Vec::new() };
+        self.request(key, Purpose::TargetPage, Request::Manifest(query));
     }
-    /// Adds a manifest page. Once both manifests are complete, starts fetching the extents that differ.
-    fn on_page(
-        &mut self,
-        now: Time,
-        key: AttemptKey,
-        purpose: Purpose,
-        entries: &[ManifestEntry],
-        next: Option<u32>,
-    ) {
-        self.report_progress(now, key);
+    /// Asks the source for the extents that the target's page covers.
+    fn on_target_page(&mut self, key: AttemptKey, entries: Vec<ViewEntry>, end: u32) {
         let Some(resync) = self.attempts.get_mut(&key) else { return };
-        let Stage::Comparing { source, target, incomplete } = &mut resync.stage else { return };
-        let manifest = if purpose == Purpose::TargetPage { &mut *target } else { &mut *source };
-        manifest.extend(entries.iter().map(|e| (e.extent, (e.hash, e.version))));
-        // A cursor that does not advance would cause an endless series of requests.
-        let last = entries.last().map(|e| e.extent);
-        if let Some(from) = next {
-            return match last.is_some_and(|l| from > l) {
-                true => self.request_page(key, purpose, from),
-                false => self.fail(key, Refusal::Invalid),
-            };
+        let Stage::Comparing { query, target } = &mut resync.stage else { return };
+        query.extents.end = end;
+        query.known = Some(differences::digest(&entries));
+        query.source_process = Some(resync.attempt.source_process);
+        *target = entries;
+        let request = Request::Manifest(query.clone());
+        self.request(key, Purpose::SourcePage, request);
+    }
+    fn on_equal_page(&mut self, now: Time, key: AttemptKey) {
+        let Some(resync) = self.attempts.get_mut(&key) else { return };
+        let Stage::Comparing { query, .. } = &resync.stage else { return };
+        resync.compared = query.extents.end;
+        self.list_page(key);
+        self.report_progress(now, key);
+    }
+    /// Starts fetching the differences below `end`. The rest of the target's page will be listed again.
+    fn on_source_page(&mut self, now: Time, key: AttemptKey, source: &[ViewEntry], end: u32) {
+        let Some(resync) = self.attempts.get_mut(&key) else { return };
+        let Stage::Comparing { query, target } = &resync.stage else { return };
+        let covered = query.extents.start..end;
+        // A page that does not advance would cause an endless series of requests.
+        if covered.is_empty()
+            || end > query.extents.end
+            || source.iter().any(|entry| !covered.contains(&entry.extent))
+        {
+            return self.fail(key, Refusal::Invalid);
         }
-        *incomplete -= 1;
-        if *incomplete > 0 {
-            return;
+        let target = &target[..target.partition_point(|entry| entry.extent < end)];
+        if resync.progress.rests_on_claim()
+            && !differences::have_same_base(source, target, query.base)
+            && !Bug::TrustResyncBase.fires()
+        {
+            // The in-sync replicas no longer have the history that the target once shared with them.
+            resync.progress = Progress::new(resync.progress.extents(), Generation(0));
+            resync.compared = 0;
+            return self.list_page(key);
         }
-        let is_equal = |extent, state: &(_, _)| {
-            target
-                .get(extent)
-                .is_some_and(|own| own == state || Bug::EqualVersions.fires_if(|| own.1 == state.1))
-        };
-        let mut differing: Vec<u32> =
-            source.iter().filter(|(e, state)| !is_equal(*e, state)).map(|(e, _)| *e).collect();
-        differing.extend(target.keys().filter(|e| !source.contains_key(e) && !Bug::KeepAbsent.fires()));
-        differing.sort_unstable();
-        resync.stage = Stage::Fetching { queued: differing.into(), in_flight: 0 };
+        let unfinished = differences::plan(source, target, query.base);
+        resync.compared = end;
+        if unfinished.is_empty() {
+            self.list_page(key);
+        } else {
+            resync.stage = Stage::Fetching { queued: unfinished.keys().copied().collect(), unfinished };
+        }
+        self.report_progress(now, key);
         self.advance(now);
     }
-    /// Validates an extent read from the source and passes it to the local store.
+    /// Validates the blocks read from the source and passes them to the local store.
     fn on_read(
         &mut self,
         key: AttemptKey,
-        extent: u32,
+        fetch: Fetch,
         runs: List<Run>,
         checksums: List<Checksum>,
         payload: Payload,
@@ -438,12 +458,17 @@ impl Resyncs {
         if !lossy && runs.iter().any(|r| r.state == BlockState::Bad) {
             return self.fail(key, Refusal::BadBlock);
         }
-        if runs.iter().map(|r| u64::from(r.count)).sum::<u64>() != u64::from(BLOCKS_PER_EXTENT) {
+        if runs.iter().map(|r| u64::from(r.count)).sum::<u64>() != u64::from(fetch.range().count) {
             return self.fail(key, Refusal::Invalid);
         }
+        let Fetch { extent, view, blocks } = fetch;
         let token = self.token(key, Purpose::Apply(extent));
         let Some(resync) = self.attempts.get_mut(&key) else { return };
         resync.bytes_moved += payload.len() as u64;
+        let generation = match view {
+            View::At(generation) => generation,
+            View::Head => resync.attempt.generation,
+        };
         let fetched = store::event::FetchedExtent {
             token,
             attempt: key.number,
@@ -452,8 +477,9 @@ impl Resyncs {
             branch: key.branch,
             chunk: resync.attempt.chunk,
             extent,
-            generation: resync.steps[resync.step].into,
-            previous_view: resync.steps[resync.step].after,
+            generation,
+            previous_view: resync.attempt.views.before(generation).unwrap_or(Generation(0)),
+            blocks,
             version: runs.iter().map(|r| r.version).max().unwrap_or(Version::ZERO),
             runs,
             checksums,
@@ -463,25 +489,29 @@ impl Resyncs {
     }
     /// Handles the store's result for a fetched extent.
     pub fn on_applied(&mut self, now: Time, token: u64, result: Result<u32, Refusal>) {
-        let Some((key, _)) = self.tokens.remove(&token) else { return };
+        let Some((key, Purpose::Apply(extent))) = self.tokens.remove(&token) else { return };
         if let Err(refusal) = result {
             return self.fail(key, refusal);
         }
         let Some(resync) = self.attempts.get_mut(&key) else { return };
-        let Stage::Fetching { queued, in_flight } = &mut resync.stage else { return };
-        *in_flight -= 1;
+        let Stage::Fetching { unfinished, queued } = &mut resync.stage else { return };
         self.in_flight -= 1;
         resync.bytes_done += EXTENT as u64;
-        if queued.len() + *in_flight > 0 {
-            self.report_progress(now, key);
+        if unfinished[&extent].is_empty() {
+            unfinished.remove(&extent);
+        } else {
+            // The progress ends at the first unfinished extent, so an extent that was begun goes first.
+            queued.push_front(extent);
         }
+        if unfinished.is_empty() {
+            self.list_page(key);
+        }
+        self.report_progress(now, key);
         self.advance(now);
     }
     /// Reports progress to the session, at most once per `PROGRESS_INTERVAL`.
     ///
-    /// Progress is also reported while comparing identical views. That takes a while for a volume with many
-    /// snapshots, and the session aborts an attempt that stays silent. Each view not yet compared counts as
-    /// one extent.
+    /// Progress is also reported while comparing equal pages, because the session aborts an attempt that stays silent.
     fn report_progress(&mut self, now: Time, key: AttemptKey) {
         let Some(resync) = self.attempts.get_mut(&key) else { return };
         if resync.progress_at == Time::ZERO {
@@ -490,11 +520,9 @@ impl Resyncs {
         if now < resync.progress_at {
             return;
         }
-        let views = resync.steps.len() - resync.step;
-        let extents = resync.extents_left().map_or(views, |left| left + views - 1);
         resync.progress_at = now + PROGRESS_INTERVAL;
         let Resync { bytes_done, bytes_moved, .. } = *resync;
-        let bytes_left = (extents * EXTENT) as u64;
+        let bytes_left = (resync.extents_left() * EXTENT) as u64;
         let progress = Reply::ResyncProgress { number: key.number, bytes_done, bytes_left, bytes_moved };
         self.reply_to_session(key, progress);
     }
@@ -505,31 +533,24 @@ impl Resyncs {
         let next = later.chain(&self.attempts).find(|(_, resync)| resync.has_queued());
         let Some((&key, _)) = next else { return false };
         let resync = self.attempts.get_mut(&key).expect("the attempt exists");
-        let Stage::Fetching { queued, in_flight } = &mut resync.stage else { return false };
+        let Stage::Fetching { unfinished, queued } = &mut resync.stage else { return false };
         let Some(extent) = queued.pop_front() else { return false };
-        *in_flight += 1;
+        let fetch =
+            unfinished.get_mut(&extent).and_then(VecDeque::pop_front).expect("a queued extent has a fetch");
         self.in_flight += 1;
         self.last_read = Some(key);
-        let range = BlockRange::new(extent * BLOCKS_PER_EXTENT, BLOCKS_PER_EXTENT);
-        let (view, source_process) = (resync.steps[resync.step].view, Some(resync.attempt.source_process));
-        self.request(
-            key,
-            Purpose::Read(extent),
-            Request::Read { view, range, bypass_cache: false, source_process },
-        );
+        let source_process = Some(resync.attempt.source_process);
+        let read =
+            Request::Read { view: fetch.view, range: fetch.range(), bypass_cache: false, source_process };
+        self.request(key, Purpose::Read(fetch), read);
         true
     }
-    /// Starts as many reads as the window and the pacer allow, and advances attempts whose current view is complete.
+    /// Starts as many reads as the window and the pacer allow.
     pub fn advance(&mut self, now: Time) {
         if self.pacer.may_copy(now) {
             while self.in_flight < WINDOW && self.start_read() {
                 self.pacer.on_reads_started(now);
             }
-        }
-        let finished = self.matching(|_, resync| resync.extents_left() == Some(0));
-        for key in finished {
-            let next = self.attempts[&key].step + 1;
-            self.list_view(key, next);
         }
     }
     /// Returns when the pause ends, if reads are waiting for that. Otherwise completions drive the resync and no
@@ -544,7 +565,7 @@ impl Resyncs {
     fn finish(&mut self, key: AttemptKey) {
         let Some(&Resync { bytes_moved, .. }) = self.attempts.get(&key) else { return };
         self.reply_to_session(key, Reply::ResyncFetched { number: key.number, bytes_moved });
-        self.remove(key);
+        self.attempts.remove(&key);
     }
 }
 

@@ -14,6 +14,7 @@ mod drives;
 mod failures;
 mod harness;
 mod health;
+mod history;
 mod lending;
 mod lost_writes;
 mod membership_costs;

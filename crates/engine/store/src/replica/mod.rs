@@ -3,6 +3,7 @@
 
 pub mod admin;
 pub mod deletion;
+pub mod describe;
 pub mod manifest;
 pub mod records;
 pub mod retention;

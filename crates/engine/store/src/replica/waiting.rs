@@ -1,18 +1,17 @@
 //! Requests that need rows of checksums which are not in memory.
 //!
-//! Such a request is evaluated once to learn which rows it lacks, and again when it has collected them. It keeps its own
-//! copies, so it does not depend on the size of the cache. Its result describes the moment of the last evaluation.
+//! A fetch, or one step of a description, is evaluated once to learn which rows it lacks, and again when it has them. It
+//! keeps copies, so it does not depend on the size of the cache. Its result describes the moment of the last evaluation.
 
 use crate::context::Context;
 use crate::event::{FetchedExtent, Source};
 use crate::format::checksums::Row;
 use crate::ids::LayerId;
+use crate::replica::describe::Description;
 use crate::state::Disk;
 use crate::table::Allocation;
 use crate::table::rows::{extents_of, page_of};
-use crate::write::op::ReplyTo;
 use proto::Map;
-use proto::message::{Request, Scope};
 use std::collections::BTreeSet;
 
 /// The pages that one request loads at a time.
@@ -70,7 +69,7 @@ impl Collected {
 
 /// A request to evaluate again.
 pub(crate) enum Postponed {
-    Describe(ReplyTo, Box<(Scope, Request)>),
+    Describe(Box<Description>),
     Fetch(FetchedExtent),
 }
 
@@ -94,7 +93,8 @@ impl WaitingRoom {
 
     /// Forgets the requests whose response cannot be sent. Fetches stay, because the node counts them.
     pub fn on_source_closed(&mut self, source: Source) {
-        self.requests
-            .retain(|(request, _)| !matches!(request, Postponed::Describe(to, _) if to.source == source));
+        self.requests.retain(
+            |(request, _)| !matches!(request, Postponed::Describe(waiting) if waiting.to.source == source),
+        );
     }
 }

@@ -9,7 +9,7 @@ use crate::event::Source;
 use crate::format::states::mask_of;
 use crate::ids::{LayerId, ReplicaIndex};
 use crate::read::ReadJob;
-use crate::replica::waiting::{Collected, Postponed};
+use crate::replica::waiting::Collected;
 use crate::space::allocator::{Budget, CreditRequest};
 use crate::space::markers::ZeroPlan;
 use crate::store::Store;
@@ -57,7 +57,7 @@ impl Store {
         }
     }
 
-    pub(super) fn check_serving(&self) -> Result<(), Refusal> {
+    pub(crate) fn check_serving(&self) -> Result<(), Refusal> {
         match self.cx.phase {
             Phase::Failed => Err(Refusal::DriveFailed),
             Phase::Draining | Phase::MarkingClean | Phase::Closed => Err(Refusal::ShuttingDown),
@@ -115,35 +115,16 @@ impl Store {
                     self.finish_read(&job);
                 }
             }
-            Request::Manifest { .. }
-            | Request::Digest { .. }
+            Request::Manifest(_)
             | Request::Fingerprint { .. }
             | Request::Map { .. }
             | Request::Changes { .. }
             | Request::FindAbsent { .. }
-            | Request::Usage => self.describe(to, scope, frame.into_inner().request, Collected::default())?,
+            | Request::Usage => self.describe(to, scope, frame.into_inner().request),
             Request::Lease { .. } | Request::LeaseReturn { .. } | Request::Ping => {
                 return Err(Refusal::Invalid);
             }
             _ => self.on_record_request(to, &scope, frame.into_inner().request)?,
-        }
-        Ok(())
-    }
-
-    /// Responds to a request that describes a replica, or postpones it until it has the checksums that it needs.
-    pub(crate) fn describe(
-        &mut self,
-        to: ReplyTo,
-        scope: Scope,
-        request: Request,
-        mut rows: Collected,
-    ) -> Result<(), Refusal> {
-        self.check_serving()?;
-        let reply = self.cx.disk().describe(&scope, &request, &mut rows)?;
-        if rows.is_complete() {
-            self.cx.reply(to, reply);
-        } else {
-            self.waiting.add(&mut self.cx, Postponed::Describe(to, Box::new((scope, request))), rows);
         }
         Ok(())
     }
@@ -294,6 +275,7 @@ impl Store {
         }
         cx.cancel_blocked(|blocked| blocked.source() == source);
         self.waiting.on_source_closed(source);
+        self.describer.on_source_closed(source);
         self.allocator.on_source_closed(cx, source);
         self.end_attempts(|_, attempt| attempt.source == source);
     }

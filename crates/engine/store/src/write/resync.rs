@@ -1,6 +1,6 @@
 //! Admission of the extents that a resync target has fetched from its source.
 //!
-//! A resync fetches the retained views oldest first and then the head, each into its own generation. After a
+//! A resync fetches the views of an extent from the oldest to the head, each into its own generation. After a
 //! fetch, the target's view of that extent equals the source's, except for blocks that the session has
 //! written since the attempt began. Those are newer and are never overwritten. See
 //! `docs/internals/consistency.md#resync`.
@@ -10,7 +10,6 @@ use crate::event::{Effect, FetchedExtent};
 use crate::format::entry::{self, ExtentKey, FetchMasks};
 use crate::format::states::blocks_in;
 use crate::ids::{LayerId, ReplicaIndex};
-use crate::replica::manifest::mask_of_present;
 use crate::replica::records::AttemptState;
 use crate::replica::waiting::{Collected, Postponed};
 use crate::space::allocator::{Allocator, Budget};
@@ -22,12 +21,31 @@ use proto::bugs::Bug;
 use proto::limits::BLOCKS_PER_EXTENT;
 use proto::message::{BlockState, Run, View};
 use proto::record::Checksum;
-use proto::{BlockRange, Generation, KeyId, Payload, Record, RecordKind, Refusal, Version};
+use proto::{
+    BlockRange, BranchId, ChunkIndex, Generation, KeyId, Payload, Record, RecordKind, Refusal, Version,
+};
 
 /// One checksum per block of an extent.
 type Checksums = [Checksum; 16];
 
 impl Store {
+    /// Returns the number of extents in a replica's chunk, and the generation up to which a resync may take the
+    /// replica's views to be complete. That is 0 if the drive may have lost writes. Returns `None` without the replica.
+    pub fn resync_start(&self, branch: BranchId, chunk: ChunkIndex) -> Option<(u32, Generation)> {
+        let disk = self.cx.replayed()?;
+        let replica = disk.records.replica_index(branch, chunk)?;
+        let branch = disk.records.branch_of(replica);
+        let mut complete = disk.complete_through(replica);
+        let sealed = Generation(branch.record.retention.first_unsealed.0.saturating_sub(1));
+        if Bug::ClaimMissedViews.fires_if(|| sealed > complete) {
+            complete = sealed;
+        }
+        if (branch.uncompared || branch.in_doubt) && !Bug::ClaimUncomparedViews.fires_if(|| complete.0 > 0) {
+            complete = Generation(0);
+        }
+        Some((disk.chunk_blocks(replica) / BLOCKS_PER_EXTENT, complete))
+    }
+
     pub(crate) fn on_fetch(&mut self, fetched: FetchedExtent, rows: Collected) {
         let token = fetched.token;
         if let Err(refusal) = self.check_serving().and_then(|()| self.admit_fetch(fetched, rows)) {
@@ -61,21 +79,20 @@ impl Store {
         let (mut masks, checksums) = decode(cx.cluster, disk, replica, &fetched)?;
         // Since the manifests were compared, the source may have freed the previous view and with it the
         // zeroes that hid that view. Here the view still exists, so such absent blocks must become zeroes.
-        let previous = disk.visible_blocks(disk.newest(replica, extent), View::At(fetched.previous_view));
-        let hidden = masks.absent & mask_of_present(&previous);
+        let hidden = present_in(disk, replica, extent, fetched.previous_view, masks.absent & fetched.blocks);
         // Writes since the attempt began belong to the head, so they do not affect fetches of older views.
         let newer = if generation == attempt.generation { attempt.written.of_extent(extent) } else { 0 };
         let overwrites = newer != 0 && (Bug::FetchOverNewer.fires() || Bug::ReplayFetchOverNewer.fires());
-        let newer = if overwrites { 0 } else { newer };
-        let inherited = inherited(cx, replica, &fetched, &checksums, &mut rows) & !newer;
-        let payload = without_blocks(&fetched.payload, masks.data, newer | inherited);
+        let kept = !fetched.blocks | if overwrites { 0 } else { newer };
+        let inherited = inherited(cx, replica, &fetched, &checksums, &mut rows) & !kept;
+        let payload = without_blocks(&fetched.payload, masks.data, kept | inherited);
         masks = FetchMasks {
-            data: masks.data & !newer & !inherited,
-            zero: (masks.zero | hidden) & !newer & !inherited,
-            absent: masks.absent & !hidden & !newer | inherited,
+            data: masks.data & !kept & !inherited,
+            zero: (masks.zero | hidden) & !kept & !inherited,
+            absent: masks.absent & !hidden & !kept | inherited,
             // A block that is corrupt on the source may still be intact here.
             bad: masks.bad
-                & !newer
+                & !kept
                 & !already_present(disk, replica, &fetched, masks.bad, &checksums, &mut rows),
         };
         if !rows.is_complete() {
@@ -140,7 +157,9 @@ fn decode(
     let mut masks = FetchMasks::default();
     let mut checksums = [Checksum(0); 16];
     // The checksums of bad blocks follow those of the data blocks.
-    let (mut block, mut next_data, mut next_bad) = (0, 0, fetched.payload.blocks());
+    let mut next_data = 0;
+    let mut next_bad = fetched.payload.blocks();
+    let mut block = fetched.blocks.trailing_zeros() as usize;
     for state in fetched.runs.iter().flat_map(|run| (0..run.count).map(|_| run.state)) {
         let checksum = checksums.get_mut(block).ok_or(Refusal::Invalid)?;
         let bit = 1u16 << block;
@@ -165,8 +184,20 @@ fn decode(
         }
         block += 1;
     }
-    let complete = block == checksums.len() && next_data == fetched.payload.blocks();
+    let end = checksums.len() - fetched.blocks.leading_zeros() as usize;
+    let complete = block == end && next_data == fetched.payload.blocks();
     if complete { Ok((masks, checksums)) } else { Err(Refusal::Invalid) }
+}
+
+/// Returns the blocks in `mask` that are not absent in a view of the target.
+fn present_in(disk: &Disk, replica: ReplicaIndex, extent: u32, view: Generation, mask: u16) -> u16 {
+    if mask == 0 {
+        return 0;
+    }
+    let providers = disk.providers(replica, extent, View::At(view));
+    blocks_in(mask)
+        .filter(|block| providers[*block as usize].is_some())
+        .fold(0, |present, block| present | 1 << block)
 }
 
 /// Returns the blocks in `mask` for which the target's view already has data with the expected checksum.
@@ -197,12 +228,16 @@ fn inherited(
     rows: &mut Collected,
 ) -> u16 {
     let disk = cx.disk();
+    let is_old = |run: &Run| run.generation <= fetched.previous_view;
+    // A partial fetch has only changed blocks. And without a block of its own, the generation could not carry the
+    // fetched version.
+    if fetched.blocks != u16::MAX || !fetched.runs.iter().any(is_old) || fetched.runs.iter().all(is_old) {
+        return 0;
+    }
+    // The previous view is finished, so only the layers above it can still change.
     let is_changing = disk.records.replica(replica).pending_marker_changes > 0
-        || disk.table.walk(disk.newest(replica, fetched.extent)).any(|(layer, entry)| {
-            entry.generation <= fetched.generation && cx.intake.has_pending_write(layer)
-        });
-    // Without a block of its own, the generation could not carry the fetched version.
-    if is_changing || fetched.runs.iter().all(|run| run.generation <= fetched.previous_view) {
+        || layers_since_previous_view(disk, replica, fetched).any(|layer| cx.intake.has_pending_write(layer));
+    if is_changing {
         return 0;
     }
     let is_inherited = |&(block, run): &(u32, &Run)| {
@@ -218,6 +253,16 @@ fn inherited(
     };
     let blocks = (0..).zip(fetched.runs.iter().flat_map(|run| std::iter::repeat_n(run, run.count as usize)));
     blocks.filter(is_inherited).fold(0, |mask, (block, _)| mask | 1 << block)
+}
+
+/// Returns the extent's layers and markers that the fetched view has and the previous one lacks, newest first.
+fn layers_since_previous_view(
+    disk: &Disk,
+    replica: ReplicaIndex,
+    fetched: &FetchedExtent,
+) -> impl Iterator<Item = LayerId> {
+    let chain = disk.walk_from(replica, fetched.extent, fetched.generation);
+    chain.take_while(|(_, entry)| entry.generation > fetched.previous_view).map(|(layer, _)| layer)
 }
 
 /// Finds or reserves the layer for fetched blocks. Returns [`LayerId::NONE`] if there is
@@ -266,10 +311,10 @@ fn clear_intermediate_generations(
     for marked in cx.disk().records.replica(replica).markers_between(previous_view, generation, extent) {
         cx.clear_markers(replica, marked, &[extent]);
     }
-    for layer in cx.disk().chain(cx.disk().newest(replica, extent)) {
+    for layer in Vec::from_iter(layers_since_previous_view(cx.disk(), replica, fetched)).into_iter().rev() {
         let disk = cx.disk();
         let own = disk.table.get(layer).generation;
-        if own <= previous_view || own >= generation || layer.is_marker() {
+        if own == generation || layer.is_marker() {
             continue;
         }
         // A pending write may add any block.

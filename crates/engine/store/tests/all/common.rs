@@ -4,7 +4,7 @@
 #![allow(dead_code, reason = "the example and the fuzzer use only some of the builders")]
 
 use medium::Medium;
-use proto::message::{BranchInfo, ChunkRecord, Request, ResyncAttempt, Run, Scope, View};
+use proto::message::{BranchInfo, ChunkRecord, ManifestQuery, Request, ResyncAttempt, Run, Scope, View};
 use proto::record::Checksum;
 use proto::*;
 use store::event::FetchedExtent;
@@ -106,6 +106,7 @@ pub fn attempt(scope: Scope, number: u64, generation: u32, views: Generations) -
         target: ReplicaLocation { node: NODE, drive: scope.drive, incarnation: scope.incarnation },
         target_process: ProcessNumber(1),
         accept_bad_blocks: false,
+        compare_all: false,
         size: 64 << 20,
     }
 }
@@ -123,8 +124,22 @@ pub fn fetched(token: u64, attempt: u64, extent: u32, runs: Vec<Run>, payload: P
         generation: Generation(1),
         previous_view: Generation(0),
         version: runs.iter().map(|run| run.version).max().expect("an extent has a run"),
+        blocks: u16::MAX,
         runs: runs.into(),
         checksums: (0..payload.blocks()).map(|block| Checksum::of(CLUSTER, payload.block(block))).collect(),
         payload,
     }
+}
+
+/// Requests the manifest of the head and of those `views` that are above `base`.
+pub fn manifest(base: u32, views: &Generations) -> Request {
+    let base = Generation(base);
+    let query = ManifestQuery {
+        base,
+        views: views.above(base),
+        include_head: true,
+        extents: 0..1 << 16,
+        ..ManifestQuery::default()
+    };
+    Request::Manifest(query.into())
 }

@@ -8,7 +8,8 @@
 //! Invariants:
 //!
 //! - A chunk has at most one attempt. Any change to something it depends on aborts it: the configuration, the
-//!   generation, either side's process, or either side's doubt. The next attempt compares everything again.
+//!   generation until the copy is complete, either side's process, or either side's doubt. The target decides where
+//!   the next attempt continues.
 //! - Every write reaches the target, either directly or through the source's listing.
 //! - The target is required, leased and flushed before the session proposes it as in-sync. From then on only
 //!   metad's decision ends the attempt.
@@ -421,6 +422,7 @@ impl Resync {
             target: attempt.location,
             target_process,
             accept_bad_blocks,
+            compare_all: cx.members[chunk][attempt.target].lost_durable,
             size: provisioner.geometry_to_record(cx).size,
         };
         // A new size counts as recorded only once the drive has confirmed it.

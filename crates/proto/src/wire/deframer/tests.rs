@@ -110,6 +110,19 @@ fn info() -> impl Strategy<Value = BranchInfo> {
         },
     )
 }
+fn manifest_query() -> impl Strategy<Value = ManifestQuery> {
+    (generations(), 0..65536u32, any::<(bool, Option<u64>)>(), process()).prop_map(
+        |(views, first, (include_head, known), source_process)| {
+            let base = Generation(views.iter().next().map_or(0, |oldest| oldest.0 - 1));
+            ManifestQuery { base, views, include_head, extents: first..65536, known, source_process }
+        },
+    )
+}
+fn view_entry() -> impl Strategy<Value = ViewEntry> {
+    (0..65536u32, view_after(), any::<(u16, u64)>(), version()).prop_map(
+        |(extent, (view, _), (blocks, hash), version)| ViewEntry { extent, view, blocks, hash, version },
+    )
+}
 fn attempt() -> impl Strategy<Value = ResyncAttempt> {
     (any::<u64>(), generations(), location(), location()).prop_map(|(n, views, source, target)| {
         ResyncAttempt {
@@ -125,6 +138,7 @@ fn attempt() -> impl Strategy<Value = ResyncAttempt> {
             target,
             target_process: ProcessNumber(n ^ 7),
             accept_bad_blocks: false,
+            compare_all: n % 3 == 0,
             size: n >> 20,
         }
     })
@@ -181,12 +195,7 @@ fn request_of() -> impl Strategy<Value = Request> {
                 Request::Read { view, range, bypass_cache, source_process }
             }
         ),
-        (view_after(), 0..65536u32, process()).prop_map(|((view, after), first_extent, source_process)| {
-            Request::Manifest { view, after, first_extent, source_process }
-        }),
-        (generations(), any::<bool>(), process()).prop_map(|(views, include_head, source_process)| {
-            Request::Digest { views, include_head, source_process }
-        }),
+        manifest_query().prop_map(|query| Request::Manifest(query.into())),
         (view_after(), range()).prop_map(|((view, after), range)| Request::Changes { view, after, range }),
         (generations(), any::<bool>(), range()).prop_map(|(views, include_head, range)| {
             Request::FindAbsent { views, include_head, ranges: vec![range] }
@@ -278,11 +287,6 @@ fn usage() -> impl Strategy<Value = Usage> {
 #[expect(clippy::too_many_lines, reason = "one strategy per reply")]
 fn reply_of() -> impl Strategy<Value = Reply> {
     let (n, d) = (any::<u64>(), any::<u64>().prop_map(DriveId));
-    let entry = (0..1u32 << 16, version(), n).prop_map(|(extent, version, hash)| ManifestEntry {
-        extent,
-        version,
-        hash,
-    });
     let bad_block = (0..65_536_u32, view(), version()).prop_map(|(block, view, version)| BadBlock {
         block,
         view,
@@ -320,9 +324,8 @@ fn reply_of() -> impl Strategy<Value = Reply> {
         any::<[u64; 2]>().prop_map(|[number, bytes_moved]| Reply::ResyncFetched { number, bytes_moved }),
         (any::<u64>(), refusal_of()).prop_map(|(number, refusal)| Reply::ResyncFailed { number, refusal }),
         read_done(),
-        (prop::collection::vec(entry, 0..9), any::<Option<u32>>())
-            .prop_map(|(entries, next)| Reply::Manifest { entries, next }),
-        any::<[u64; 2]>().prop_map(|[hash, extents]| Reply::Digest { hash, extents }),
+        (prop::collection::vec(view_entry(), 0..9), any::<u32>())
+            .prop_map(|(entries, end)| Reply::Manifest { entries, end }),
         (any::<[u64; 2]>(), version(), version()).prop_map(|([hash, extents], flushed, newest)| {
             Reply::Fingerprint(crate::message::Fingerprint { hash, extents, flushed, newest })
         }),
@@ -591,8 +594,10 @@ fn invalid_ranges_and_geometries_are_rejected() {
         relink: None,
         generation: Generation(1),
     };
-    let manifest =
-        |view, after, first_extent| Request::Manifest { view, after, first_extent, source_process: None };
+    let manifest = |base, extents| {
+        let views = Generations::from_iter([Generation(3)]);
+        Request::Manifest(ManifestQuery { base, views, extents, ..ManifestQuery::default() }.into())
+    };
     let changes = |view, range| Request::Changes { view, after: Generation(5), range };
     let probe =
         Some(SpaceProbe { generation: Generation(1), range: overflowing, zero: false, optional: false });
@@ -601,8 +606,8 @@ fn invalid_ranges_and_geometries_are_rejected() {
         (Request::Map { view: View::Head, range: BlockRange::new(1, 0) }, Kind::Map),
         (Request::Credit { wanted: 1, probe }, Kind::Credit),
         (Request::Verify { view: View::Head, first_extent: u32::MAX, extents: 1 }, Kind::Verify),
-        (manifest(View::Head, Generation(0), u32::MAX), Kind::Manifest),
-        (manifest(View::At(Generation(3)), Generation(3), 0), Kind::Manifest),
+        (manifest(Generation(0), 0..u32::MAX), Kind::Manifest),
+        (manifest(Generation(3), 0..1), Kind::Manifest),
         (changes(View::At(Generation(2)), BlockRange::new(0, 1)), Kind::Changes),
         (changes(View::Head, overflowing), Kind::Changes),
         (Request::Create { info, chunks: vec![] }, Kind::Create),

@@ -2,11 +2,12 @@
 
 use super::pacer::FALLBACK_CYCLE;
 use super::*;
-use proto::{ConfigNumber, Epoch, Incarnation, ProcessNumber, ReplicaLocation};
+use proto::{BlockRange, Incarnation, ProcessNumber, ReplicaLocation};
 
 const SESSION: Source = Source(5);
 const BRANCH: BranchId = BranchId(3);
 const NOW: Time = Time(1_000_000_000);
+const EXTENTS: u32 = 256;
 
 fn location(n: u32) -> ReplicaLocation {
     ReplicaLocation {
@@ -29,6 +30,7 @@ fn attempt(number: u64) -> ResyncAttempt {
         target: location(2),
         target_process: ProcessNumber(12),
         accept_bad_blocks: false,
+        compare_all: false,
         size: 64 << 20,
     }
 }
@@ -36,11 +38,16 @@ fn attempt(number: u64) -> ResyncAttempt {
 fn drain(resyncs: &mut Resyncs) -> Vec<Output> {
     std::iter::from_fn(|| resyncs.poll()).collect()
 }
+/// Delivers `ResyncFetch` for a target that claims to hold the views up to `claimed`.
+fn compare(resyncs: &mut Resyncs, session: Source, number: u64, claimed: u32) {
+    let scope = Scope { drive: location(2).drive, branch: BRANCH, chunk: ChunkIndex(2), ..Scope::default() };
+    resyncs.compare(session, &scope, number, 77, Some((EXTENTS, Generation(claimed))));
+}
 fn started(attempt: ResyncAttempt) -> Resyncs {
     let mut resyncs = Resyncs::default();
     resyncs.begin(SESSION, BRANCH, attempt);
     assert!(drain(&mut resyncs).is_empty(), "nothing is requested before `ResyncFetch`");
-    resyncs.compare(SESSION, BRANCH, location(2).drive, 7, 77);
+    compare(&mut resyncs, SESSION, 7, 0);
     resyncs
 }
 /// Returns the tokens of the requests to the source and to the local store.
@@ -92,20 +99,50 @@ fn apply(resyncs: &mut Resyncs, now: Time, blocks: u32) -> Box<store::event::Fet
     resyncs.on_applied(now, fetched.token, Ok(blocks));
     fetched
 }
-fn digests(resyncs: &mut Resyncs, source_hash: u64, target_hash: u64) {
-    let (source, target) = tokens(&drain(resyncs));
-    resyncs.on_reply(NOW, source[0], Reply::Digest { hash: source_hash, extents: 1 });
-    resyncs.on_reply(NOW, target[0], Reply::Digest { hash: target_hash, extents: 1 });
+/// Answers the requests for one page, and returns the query that the source received.
+fn answer(resyncs: &mut Resyncs, on_source: Reply, on_target: Vec<ViewEntry>) -> ManifestQuery {
+    let Some(Output::Target(RequestFrame { token, request: Request::Manifest(query), .. })) = resyncs.poll()
+    else {
+        panic!("expected a query for the target")
+    };
+    resyncs.on_reply(NOW, token, Reply::Queued);
+    resyncs.on_reply(NOW, token, page(on_target, query.extents.end));
+    let Some(Output::Source { frame, .. }) = resyncs.poll() else {
+        panic!("expected a query for the source")
+    };
+    let Request::Manifest(query) = frame.request else { panic!("{frame:?}") };
+    resyncs.on_reply(NOW, frame.token, on_source);
+    *query
 }
-fn entry(extent: u32, hash: u64) -> ManifestEntry {
-    ManifestEntry { extent, version: Version::new(Epoch(1), 1), hash }
+fn page(entries: Vec<ViewEntry>, end: u32) -> Reply {
+    Reply::Manifest { entries, end }
 }
-fn listed(on_source: Vec<ManifestEntry>, on_target: Vec<ManifestEntry>) -> Resyncs {
+fn entry(extent: u32, hash: u64) -> ViewEntry {
+    ViewEntry { extent, view: View::Head, blocks: u16::MAX, version: Version::new(Epoch(1), 1), hash }
+}
+fn at(generation: u32) -> View {
+    View::At(Generation(generation))
+}
+/// Returns an attempt that writes generation 99.
+fn with_views(views: &[u32]) -> ResyncAttempt {
+    ResyncAttempt {
+        generation: Generation(99),
+        views: views.iter().copied().map(Generation).collect(),
+        ..attempt(7)
+    }
+}
+/// Finishes an attempt with equal pages, and returns the base and the end of each.
+fn remaining_pages(resyncs: &mut Resyncs) -> Vec<(u32, u32)> {
+    let mut pages = Vec::new();
+    while resyncs.attempts().count() > 0 {
+        let query = answer(resyncs, Reply::Done, vec![]);
+        pages.push((query.base.0, query.extents.end));
+    }
+    pages
+}
+fn listed(on_source: Vec<ViewEntry>, on_target: Vec<ViewEntry>) -> Resyncs {
     let mut resyncs = started(attempt(7));
-    digests(&mut resyncs, 1, 2);
-    let (source, target) = tokens(&drain(&mut resyncs));
-    resyncs.on_reply(NOW, source[0], Reply::Manifest { entries: on_source, next: None });
-    resyncs.on_reply(NOW, target[0], Reply::Manifest { entries: on_target, next: None });
+    answer(&mut resyncs, page(on_source, EXTENTS), on_target);
     resyncs
 }
 fn data(seq: u64) -> Reply {
@@ -120,9 +157,11 @@ fn data(seq: u64) -> Reply {
 }
 
 #[test]
-fn equal_digests_skip_the_manifests() {
+fn an_equal_chunk_takes_one_request_to_the_source() {
     let mut resyncs = started(attempt(7));
-    digests(&mut resyncs, 5, 5);
+    let query = answer(&mut resyncs, Reply::Done, vec![entry(1, 5)]);
+    assert_eq!(query.known, Some(differences::digest(&[entry(1, 5)])));
+    assert_eq!(query.source_process, Some(ProcessNumber(11)));
     assert_eq!(session_replies(drain(&mut resyncs)), [Reply::ResyncFetched { number: 7, bytes_moved: 0 }]);
     assert_eq!(resyncs.attempts().count(), 0);
 }
@@ -159,7 +198,7 @@ fn differing_extents_are_fetched_before_completion_is_reported() {
 /// Hashes are built from 32-bit checksums and can collide. The versions then still differ.
 #[test]
 fn extent_with_another_version_is_fetched_despite_an_equal_hash() {
-    let newer = ManifestEntry { version: Version::new(Epoch(1), 2), ..entry(2, 6) };
+    let newer = ViewEntry { version: Version::new(Epoch(1), 2), ..entry(2, 6) };
     let mut resyncs = listed(vec![entry(1, 5), newer], vec![entry(1, 5), entry(2, 6)]);
     let reads = drain(&mut resyncs);
     assert_eq!(reads.len(), 1, "{reads:?}");
@@ -168,13 +207,8 @@ fn extent_with_another_version_is_fetched_despite_an_equal_hash() {
 #[test]
 fn manifest_is_paged_and_a_stalled_cursor_fails_the_attempt() {
     let mut resyncs = started(attempt(7));
-    digests(&mut resyncs, 1, 2);
-    let (source, _) = tokens(&drain(&mut resyncs));
-    resyncs.on_reply(NOW, source[0], Reply::Manifest { entries: vec![entry(3, 1)], next: Some(10) });
-    let outs = drain(&mut resyncs);
-    let [Output::Source { frame, .. }] = &outs[..] else { panic!("{outs:?}") };
-    assert!(matches!(frame.request, Request::Manifest { first_extent: 10, .. }), "{frame:?}");
-    resyncs.on_reply(NOW, frame.token, Reply::Manifest { entries: vec![entry(12, 1)], next: Some(12) });
+    answer(&mut resyncs, page(vec![entry(3, 1)], 10), vec![entry(3, 1), entry(12, 1)]);
+    assert_eq!(answer(&mut resyncs, page(vec![], 10), vec![entry(12, 1)]).extents, 10..EXTENTS);
     assert_failed(&mut resyncs, Refusal::Invalid);
 }
 
@@ -219,7 +253,7 @@ fn comparing_an_unknown_attempt_fails() {
     let mut resyncs = started(attempt(7));
     drain(&mut resyncs);
     resyncs.end(SESSION, BRANCH, 7);
-    resyncs.compare(SESSION, BRANCH, location(2).drive, 7, 77);
+    compare(&mut resyncs, SESSION, 7, 0);
     assert_failed(&mut resyncs, Refusal::ResyncAborted);
 }
 
@@ -254,11 +288,8 @@ fn attempts_take_turns_in_a_full_window() {
     let mut resyncs = listed(many(), vec![]);
     let (window, _) = tokens(&drain(&mut resyncs));
     resyncs.begin(SESSION, BRANCH, ResyncAttempt { chunk: ChunkIndex(3), ..attempt(8) });
-    resyncs.compare(SESSION, BRANCH, location(2).drive, 8, 78);
-    digests(&mut resyncs, 1, 2);
-    let (source, target) = tokens(&drain(&mut resyncs));
-    resyncs.on_reply(NOW, source[0], Reply::Manifest { entries: many(), next: None });
-    resyncs.on_reply(NOW, target[0], Reply::Manifest { entries: vec![], next: None });
+    compare(&mut resyncs, SESSION, 8, 0);
+    answer(&mut resyncs, page(many(), EXTENTS), vec![]);
     let mut chunks = Vec::new();
     for &token in &window[..4] {
         resyncs.on_reply(NOW, token, data(1));
@@ -286,7 +317,7 @@ fn late_attempt_of_an_older_session_does_not_abort_the_current_one() {
     let (requests, _) = tokens(&drain(&mut resyncs));
     let old = Source(4);
     resyncs.begin(old, BRANCH, ResyncAttempt { epoch: Epoch(3), ..attempt(7) });
-    resyncs.compare(old, BRANCH, location(2).drive, 7, 78);
+    compare(&mut resyncs, old, 7, 0);
     let refused = Reply::ResyncFailed { number: 7, refusal: Refusal::ResyncAborted };
     let outs = drain(&mut resyncs);
     assert!(
@@ -300,79 +331,104 @@ fn late_attempt_of_an_older_session_does_not_abort_the_current_one() {
 }
 
 #[test]
-fn views_are_synchronized_one_at_a_time_oldest_first() {
-    let views: proto::Generations = [Generation(2), Generation(5)].into_iter().collect();
-    let mut resyncs =
-        started(ResyncAttempt { generation: Generation(7), views: views.clone(), ..attempt(7) });
-    let requests = drain(&mut resyncs);
-    assert!(requests.iter().all(|output| matches!(output,
-        Output::Source { frame, .. } | Output::Target(frame)
-            if matches!(&frame.request, Request::Digest { views: v, include_head: true, .. } if *v == views))));
-    let (source, target) = tokens(&requests);
-    resyncs.on_reply(NOW, source[0], Reply::Digest { hash: 1, extents: 1 });
-    resyncs.on_reply(NOW, target[0], Reply::Digest { hash: 2, extents: 1 });
-    let mut last_output = vec![];
-    let at = |g| View::At(Generation(g));
-    for (view, after, into) in [(at(2), 0, 2), (at(5), 2, 5), (View::Head, 5, 7)] {
-        let lists = drain(&mut resyncs);
-        let is_manifest_request = |output: &Output| match output {
-            Output::Source { frame, .. } | Output::Target(frame) => {
-                matches!(frame.request, Request::Manifest { view: v, after: a, first_extent: 0, .. } if (v, a) == (view, Generation(after)))
-            }
-            _ => false,
-        };
-        assert!(lists.len() == 2 && lists.iter().all(is_manifest_request), "{lists:?}");
-        let (source, target) = tokens(&lists);
-        resyncs.on_reply(NOW, target[0], Reply::Manifest { entries: vec![], next: None });
-        assert!(drain(&mut resyncs).is_empty(), "one manifest is not enough");
-        resyncs.on_reply(NOW, source[0], Reply::Manifest { entries: vec![entry(3, 9)], next: None });
+fn an_extent_is_fetched_in_the_written_views_from_the_first_that_differs() {
+    let mut resyncs = started(with_views(&[1, 2, 4, 5, 6]));
+    let in_view = |view, hash| ViewEntry { view: at(view), ..entry(3, hash) };
+    let on_source = vec![in_view(1, 1), in_view(2, 2), entry(3, 3)];
+    answer(&mut resyncs, page(on_source, EXTENTS), vec![in_view(1, 1), in_view(5, 2), entry(3, 3)]);
+    for (view, after, into) in [(at(2), 1, 2), (at(5), 4, 5), (View::Head, 6, 99)] {
         let reads = drain(&mut resyncs);
         let [Output::Source { frame, .. }] = &reads[..] else { panic!("{reads:?}") };
         assert!(matches!(frame.request, Request::Read { view: v, .. } if v == view));
         resyncs.on_reply(NOW, frame.token, data(1));
         let fetched = apply(&mut resyncs, NOW, 1);
         assert_eq!((fetched.generation, fetched.previous_view), (Generation(into), Generation(after)));
-
-        if view == View::Head {
-            last_output = drain(&mut resyncs);
-        }
     }
-    assert_eq!(session_replies(last_output), [Reply::ResyncFetched { number: 7, bytes_moved: 3 * 4096 }]);
+    assert_eq!(
+        session_replies(drain(&mut resyncs)),
+        [Reply::ResyncFetched { number: 7, bytes_moved: 3 * 4096 }]
+    );
     assert_eq!((resyncs.in_flight, resyncs.attempts().count()), (0, 0));
 }
 
 #[test]
-fn attempt_without_views_fetches_nothing() {
-    let mut resyncs = started(ResyncAttempt { include_head: false, ..attempt(7) });
-    digests(&mut resyncs, 1, 2);
-    assert_eq!(session_replies(drain(&mut resyncs)), [Reply::ResyncFetched { number: 7, bytes_moved: 0 }]);
+fn only_the_changed_blocks_are_read_unless_the_target_has_its_own() {
+    let changed = |hash| vec![ViewEntry { view: at(1), blocks: 0b1100, ..entry(1, hash) }];
+    for (on_target, expected) in [(vec![], BlockRange::new(18, 2)), (changed(2), BlockRange::new(16, 16))] {
+        let mut resyncs = started(with_views(&[1]));
+        answer(&mut resyncs, page(changed(1), EXTENTS), on_target);
+        let Some(Output::Source { frame, .. }) = resyncs.poll() else { panic!("expected a read") };
+        assert!(matches!(frame.request, Request::Read { range, .. } if range == expected), "{frame:?}");
+    }
 }
 
 #[test]
-fn comparing_many_views_reports_progress() {
-    let views = (1..=50).map(Generation).collect();
-    let mut resyncs = started(ResyncAttempt { views, generation: Generation(51), ..attempt(7) });
-    digests(&mut resyncs, 1, 2);
+fn the_base_is_the_newest_claimed_view_unless_the_target_is_known_to_differ() {
+    for (claimed, compare_all, base) in [(5, false, 5), (4, false, 2), (1, false, 0), (5, true, 0)] {
+        let mut resyncs = Resyncs::default();
+        resyncs.begin(SESSION, BRANCH, ResyncAttempt { compare_all, ..with_views(&[2, 5, 6]) });
+        compare(&mut resyncs, SESSION, 7, claimed);
+        assert_eq!(remaining_pages(&mut resyncs), [(base, EXTENTS)]);
+    }
+}
+
+#[test]
+fn another_version_in_the_base_makes_the_attempt_compare_everything() {
+    let mut resyncs = Resyncs::default();
+    resyncs.begin(SESSION, BRANCH, with_views(&[2, 5]));
+    compare(&mut resyncs, SESSION, 7, 5);
+    answer(&mut resyncs, page(vec![], 10), vec![]);
+    let in_base = |seq| vec![ViewEntry { view: at(5), version: Version::new(Epoch(1), seq), ..entry(20, 0) }];
+    answer(&mut resyncs, page(in_base(1), EXTENTS), in_base(2));
+    let query = answer(&mut resyncs, Reply::Done, vec![]);
+    assert_eq!((query.base, query.extents), (Generation(0), 0..EXTENTS));
+}
+
+#[test]
+fn the_next_attempt_continues_only_under_the_same_epoch_configuration_and_mount() {
+    let next = || with_views(&[2, 3]);
+    for (next, is_remounted, pages) in [
+        (next(), false, &[(2, 40), (0, EXTENTS)][..]),
+        (next(), true, &[(0, EXTENTS)]),
+        (ResyncAttempt { epoch: Epoch(5), ..next() }, false, &[(0, EXTENTS)]),
+        (ResyncAttempt { configuration: ConfigNumber(10), ..next() }, false, &[(0, EXTENTS)]),
+    ] {
+        let mut resyncs = started(with_views(&[1, 2]));
+        answer(&mut resyncs, page(vec![entry(40, 1)], 100), vec![]);
+        drain(&mut resyncs);
+        resyncs.end(SESSION, BRANCH, 7);
+        if is_remounted {
+            resyncs.forget_drive(location(2).drive);
+        }
+        resyncs.begin(SESSION, BRANCH, next);
+        compare(&mut resyncs, SESSION, 7, 0);
+        assert_eq!(remaining_pages(&mut resyncs), pages);
+    }
+}
+
+#[test]
+fn comparing_many_equal_pages_reports_progress() {
+    let mut resyncs = started(attempt(7));
     let mut left = vec![];
-    for step in 0..51 {
-        let now = NOW + Span::millis(50 * step);
-        for output in drain(&mut resyncs) {
-            match output {
-                Output::Source { frame, .. } | Output::Target(frame) => {
-                    let manifest = Reply::Manifest { entries: vec![entry(1, 5)], next: None };
-                    resyncs.on_reply(now, frame.token, manifest);
-                }
-                Output::Reply { frame, .. } => {
-                    if let Reply::ResyncProgress { bytes_left, .. } = frame.reply {
-                        left.push(bytes_left);
-                    }
-                }
-                other => panic!("{other:?}"),
+    let mut end = 0;
+    while let Some(output) = resyncs.poll() {
+        let now = NOW + Span::millis(u64::from(10 * end));
+        match output {
+            Output::Target(frame) => {
+                end += 1;
+                resyncs.on_reply(now, frame.token, page(vec![], end));
+            }
+            Output::Source { frame, .. } => resyncs.on_reply(now, frame.token, Reply::Done),
+            Output::Reply {
+                frame: ReplyFrame { reply: Reply::ResyncProgress { bytes_left, .. }, .. },
+                ..
+            } => left.push(bytes_left),
+            last => {
+                assert_eq!(session_replies(vec![last]), [Reply::ResyncFetched { number: 7, bytes_moved: 0 }])
             }
         }
     }
     assert!(left.len() >= 10 && left.is_sorted_by(|a, b| a > b), "{left:?}");
-    assert_eq!(session_replies(drain(&mut resyncs)), [Reply::ResyncFetched { number: 7, bytes_moved: 0 }]);
 }
 
 #[test]

@@ -369,8 +369,13 @@ fn deletion_matches_the_incarnation_and_frees_its_extents() {
 
 #[test]
 fn digests_depend_on_content_and_version_but_not_on_layout() {
-    let request = Request::Digest { views: Generations::new(), include_head: true, source_process: None };
-    let digest = |bench: &mut Bench| bench.request(3, scope(), request.clone());
+    let digest =
+        |bench: &mut Bench| match &bench.request(3, scope(), crate::common::manifest(0, &Generations::new()))
+            [..]
+        {
+            [Reply::Manifest { entries, .. }] => store::differences::digest(entries),
+            other => panic!("{other:?}"),
+        };
     let mut reference = Bench::with_replica();
     reference.write(16, 0, 7, 16);
     reference.write(19, 20, 8, 1);

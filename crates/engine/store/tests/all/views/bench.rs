@@ -7,6 +7,7 @@ use medium::Medium;
 use proto::message::*;
 use proto::record::Checksum;
 use proto::*;
+use store::differences::{self, Fetch};
 use store::event::FetchedExtent;
 use store::view::BlockView;
 use store::{Effect, Event, MountParams, Store};
@@ -268,42 +269,50 @@ impl Bench {
     pub fn head(&self, parent: bool) -> Vec<Option<Checksum>> {
         self.content(View::Head, parent)
     }
-    pub fn digest(&mut self, views: &Generations) -> Reply {
-        let request = Request::Digest { views: views.clone(), include_head: true, source_process: None };
-        self.request(request).remove(0)
+    /// Returns the entries of the manifest in which an extent's content or version changes, as a digest.
+    pub fn digest(&mut self, views: &Generations) -> u64 {
+        let mut entries = self.manifest(0, views).unwrap();
+        let mut latest = std::collections::BTreeMap::new();
+        entries.retain(|entry| {
+            let state = (entry.hash, entry.version);
+            latest.insert(entry.extent, state).unwrap_or_default() != state
+        });
+        differences::digest(&entries)
     }
     /// Makes this replica the target of a resync attempt.
     pub fn begin_attempt(&mut self, number: u64, generation: u32, views: &Generations) {
         let attempt = common::attempt(scope(), number, generation, views.clone());
         assert_eq!(self.request(Request::ResyncBegin { attempt }), [Reply::Done]);
     }
-    fn manifest(&mut self, view: View, after: Generation) -> Option<Vec<ManifestEntry>> {
-        let request = Request::Manifest { view, after, first_extent: 0, source_process: None };
-        match self.request(request).remove(0) {
-            Reply::Manifest { entries, next: None } => Some(entries),
+    /// Returns the manifest, or `None` if a view is withdrawn.
+    pub fn manifest(&mut self, base: u32, views: &Generations) -> Option<Vec<ViewEntry>> {
+        match self.request(common::manifest(base, views)).remove(0) {
+            Reply::Manifest { entries, .. } => Some(entries),
             Reply::Refused { refusal: Refusal::UnknownView, .. } => None,
             other => panic!("{other:?}"),
         }
     }
-    /// Returns the extents whose manifest entries differ, or `None` if either side has withdrawn a view.
-    pub fn differing_extents(
-        &mut self,
-        source: &mut Bench,
-        view: View,
-        after: Generation,
-    ) -> Option<Vec<u32>> {
-        let (theirs, ours) = (source.manifest(view, after)?, self.manifest(view, after)?);
-        let missing = theirs.iter().filter(|e| !ours.contains(e)).map(|e| e.extent);
-        let ours = ours.iter().map(|e| e.extent).filter(|x| theirs.iter().all(|e| e.extent != *x));
-        let mut all: Vec<u32> = missing.chain(ours).collect();
-        all.sort_unstable();
-        Some(all)
+    /// Returns the fetches that make this replica equal to `source`.
+    pub fn plan(&mut self, source: &mut Bench, base: u32, views: &Generations) -> Vec<Fetch> {
+        let [source, target] = [source, self].map(|bench| bench.manifest(base, views).unwrap());
+        differences::plan(&source, &target, g(base)).into_values().flatten().collect()
     }
     /// Fetches one extent from `source`. `step` is an element of [`resync_steps`]. Returns false if the
     /// source has withdrawn the view.
     pub fn fetch(&mut self, source: &mut Bench, attempt: u64, step: (View, u32, u32), extent: u32) -> bool {
-        let (view, after, into) = step;
-        let range = BlockRange::new(extent * 16, 16);
+        self.fetch_blocks(source, attempt, step, Fetch { extent, view: step.0, blocks: u16::MAX })
+    }
+    /// Like [`Bench::fetch`], for some blocks of an extent.
+    pub fn fetch_blocks(
+        &mut self,
+        source: &mut Bench,
+        attempt: u64,
+        step: (View, u32, u32),
+        fetch: Fetch,
+    ) -> bool {
+        let (_, after, into) = step;
+        let Fetch { extent, view, blocks } = fetch;
+        let range = fetch.range();
         let read = Request::Read { view, range, bypass_cache: false, source_process: Some(ProcessNumber(1)) };
         let (runs, checksums, payload) = match source.request(read).remove(0) {
             Reply::ReadDone { runs, checksums, payload } => (runs, checksums, payload),
@@ -313,7 +322,8 @@ impl Bench {
         self.token += 1;
         let token = self.token;
         let fetch = common::fetched(token, attempt, extent, runs.into(), payload);
-        let fetch = FetchedExtent { generation: g(into), previous_view: g(after), checksums, ..fetch };
+        let fetch =
+            FetchedExtent { generation: g(into), previous_view: g(after), blocks, checksums, ..fetch };
         self.event(Event::ResyncFetch(fetch));
         self.event(Event::IterationEnd);
         self.advance(Span::micros(1));

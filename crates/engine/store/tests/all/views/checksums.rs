@@ -1,19 +1,17 @@
 //! Tests of reads, manifests and fetches whose checksums are not in memory.
 
 use super::bench::{Bench, checksum, g, list, read, refused, set};
-use crate::common::pages;
-use proto::message::{ManifestEntry, Reply, Request, View};
+use crate::common::{manifest, pages};
+use proto::message::{Reply, Request, View, ViewEntry};
 use proto::{Epoch, Refusal, Span, Version};
 use store::Event;
 
 /// The homes need three checksum pages.
 const HOMES: u32 = 130;
-const MANIFEST: Request = Request::Manifest {
-    view: View::Head,
-    after: proto::Generation(0),
-    first_extent: 0,
-    source_process: None,
-};
+
+fn head_manifest() -> Request {
+    manifest(0, &set(&[]))
+}
 
 fn values(extent: u32) -> [u64; 16] {
     std::array::from_fn(|block| u64::from(extent) * 16 + block as u64 + 1)
@@ -28,8 +26,14 @@ fn data_word(value: u64) -> u64 {
     1 << 32 | u64::from(checksum(value).unwrap().0)
 }
 
-fn entry(extent: u32, seq: u64, words: [u64; 16]) -> ManifestEntry {
-    ManifestEntry { extent, version: Version::new(Epoch(1), seq), hash: hash(words) }
+fn entry(extent: u32, seq: u64, words: [u64; 16]) -> ViewEntry {
+    ViewEntry {
+        extent,
+        view: View::Head,
+        blocks: u16::MAX,
+        version: Version::new(Epoch(1), seq),
+        hash: hash(words),
+    }
 }
 
 fn homes(parent: bool) -> Bench {
@@ -39,7 +43,7 @@ fn homes(parent: bool) -> Bench {
 }
 
 /// Returns a store with extents in every representation, and the manifest of its head.
-fn mixed(parent: bool) -> (Bench, Vec<ManifestEntry>) {
+fn mixed(parent: bool) -> (Bench, Vec<ViewEntry>) {
     let mut bench = homes(parent);
     let mut entries = Vec::new();
     for extent in 0..HOMES {
@@ -59,7 +63,8 @@ fn mixed(parent: bool) -> (Bench, Vec<ManifestEntry>) {
         entries.push(entry(extent, if words == values(extent).map(data_word) { 1 } else { 2 }, words));
     }
     bench.write(2, 3, HOMES * 16, &[7]);
-    entries.push(entry(HOMES, 3, std::array::from_fn(|block| if block == 0 { data_word(7) } else { 0 })));
+    let words = std::array::from_fn(|block| if block == 0 { data_word(7) } else { 0 });
+    entries.push(ViewEntry { blocks: 1, ..entry(HOMES, 3, words) });
     // The cleaner gives this extent its home.
     bench.write(2, 4, (HOMES + 1) * 16, &values(0)[..8]);
     bench.write(2, 5, (HOMES + 1) * 16 + 8, &values(0)[8..]);
@@ -98,19 +103,16 @@ fn the_manifest_of_whole_homes_needs_no_checksum_pages() {
     let mut bench = homes(false);
     bench.empty_cache();
     let entries = (0..HOMES).map(|extent| entry(extent, 1, values(extent).map(data_word))).collect();
-    assert_eq!(bench.request(MANIFEST), [Reply::Manifest { entries, next: None }]);
+    assert_eq!(bench.request(head_manifest()), [Reply::Manifest { entries, end: 1 << 16 }]);
     assert_eq!(bench.store.usage().checksum_reads, 0);
 }
 
 #[test]
-fn manifests_and_digests_have_the_reference_hashes_with_any_cache() {
+fn manifests_and_fingerprints_have_the_reference_hashes_with_any_cache() {
     for parent in [false, true] {
         let (mut bench, entries) = mixed(parent);
-        let digest = |versioned: u64| {
-            hash(entries.iter().flat_map(|entry| {
-                [entry.extent.into(), u32::MAX.into(), entry.hash, versioned, versioned * entry.version.seq]
-            }))
-        };
+        let fingerprint =
+            hash(entries.iter().flat_map(|entry| [entry.extent.into(), u32::MAX.into(), entry.hash]));
         for memory in [None, Some(1 << 20), Some(16 << 10)] {
             let mut ask = |request| {
                 if let Some(bytes) = memory {
@@ -121,12 +123,10 @@ fn manifests_and_digests_have_the_reference_hashes_with_any_cache() {
                 assert!(memory.is_none() || bench.store.usage().checksum_reads == 3);
                 replies
             };
-            assert_eq!(ask(MANIFEST), [Reply::Manifest { entries: entries.clone(), next: None }]);
-            let replies = ask(Request::Digest { views: set(&[]), include_head: true, source_process: None });
-            assert_eq!(replies, [Reply::Digest { hash: digest(1), extents: entries.len() as u64 }]);
+            assert_eq!(ask(head_manifest()), [Reply::Manifest { entries: entries.clone(), end: 1 << 16 }]);
             let replies =
                 ask(Request::Fingerprint { views: set(&[]), include_head: true, first_unsealed: g(1) });
-            assert!(matches!(&replies[..], [Reply::Fingerprint(found)] if found.hash == digest(0)));
+            assert!(matches!(&replies[..], [Reply::Fingerprint(found)] if found.hash == fingerprint));
         }
     }
 }
@@ -140,7 +140,7 @@ fn a_manifest_uses_the_second_copies_if_the_first_are_unreadable() {
         for page in 0..3 {
             bench.medium.make_unreadable(bench.store.layout().unwrap().checksum_page(page, 0));
         }
-        assert_eq!(bench.request(MANIFEST), [Reply::Manifest { entries, next: None }]);
+        assert_eq!(bench.request(head_manifest()), [Reply::Manifest { entries, end: 1 << 16 }]);
     }
 }
 
@@ -150,9 +150,7 @@ fn a_manifest_is_refused_if_its_view_is_withdrawn_while_it_waits() {
     bench.apply_list(list(1, 2, 2, &[1]));
     bench.empty_cache();
     bench.stalls = true;
-    let request =
-        Request::Manifest { view: View::At(g(1)), after: g(0), first_extent: 0, source_process: None };
-    assert_eq!(bench.request(request), []);
+    assert_eq!(bench.request(manifest(0, &set(&[1]))), []);
     bench.apply_list(list(2, 2, 2, &[]));
     bench.stalls = false;
     bench.settle();

@@ -6,6 +6,7 @@ mod bad_blocks;
 pub mod bench;
 mod bulk;
 mod checksums;
+mod descriptions;
 mod device;
 mod markers;
 mod merges;
@@ -17,6 +18,7 @@ use proptest::prelude::*;
 use proto::message::{Reply, Request, Usage, View, ViewUsage};
 use proto::{Generations, RetentionList, Span};
 use std::collections::BTreeSet;
+use store::differences;
 
 #[derive(Clone, Debug)]
 enum Op {
@@ -101,33 +103,35 @@ impl History {
     }
 }
 
-/// Resyncs all views in order, interleaved with the operations in `concurrent`. Returns false if the attempt
+/// Resyncs the views above `held`, interleaved with the operations in `concurrent`. Returns false if the attempt
 /// was aborted, because a view was withdrawn or `stop` extents had been fetched.
 fn resync(
     source: &mut Bench,
     target: &mut Bench,
     history: &mut History,
     (number, stop): (u64, usize),
+    held: u32,
     concurrent: &mut Vec<Op>,
 ) -> bool {
     let views: Generations = history.kept.iter().map(|n| g(*n)).collect();
     target.begin_attempt(number, history.generation, &views);
-    let mut fetches = 0;
-    for step in resync_steps(&views, history.generation) {
+    let base = views.before(g(held + 1)).unwrap_or(g(0));
+    let steps = resync_steps(&views, history.generation);
+    let mut interleave = |source: &mut Bench, target: &mut Bench| {
         if let Some(op) = concurrent.pop().filter(|op| !matches!(op, Op::Seal(_))) {
             history.apply(&op, &mut [source, target]);
         }
-        let Some(differing_extents) = target.differing_extents(source, step.0, g(step.1)) else {
+    };
+    interleave(source, target);
+    let Some(on_target) = target.manifest(base.0, &views) else { return false };
+    interleave(source, target);
+    let Some(on_source) = source.manifest(base.0, &views) else { return false };
+    assert!(differences::have_same_base(&on_source, &on_target, base), "{on_source:?} {on_target:?}");
+    for (done, fetch) in differences::plan(&on_source, &on_target, base).into_values().flatten().enumerate() {
+        interleave(source, target);
+        let step = *steps.iter().find(|step| step.0 == fetch.view).unwrap();
+        if done == stop || !target.fetch_blocks(source, number, step, fetch) {
             return false;
-        };
-        for extent in differing_extents {
-            if fetches == stop || !target.fetch(source, number, step, extent) {
-                return false;
-            }
-            fetches += 1;
-            if let Some(op) = concurrent.pop().filter(|op| !matches!(op, Op::Seal(_))) {
-                history.apply(&op, &mut [source, target]);
-            }
         }
     }
     true
@@ -203,6 +207,7 @@ proptest! {
         missed in prop::collection::vec(op(), 0..14),
         concurrent in prop::collection::vec(op(), 0..8),
         stop in 0usize..6,
+        uses_base: bool,
         (parent, crash, power, drop_last, deliver_list) in any::<(bool, bool, bool, bool, bool)>(),
     ) {
         let (mut source, mut target) = (Bench::new(parent), Bench::new(parent));
@@ -210,6 +215,7 @@ proptest! {
         for op in &before {
             history.apply(op, &mut [&mut source, &mut target]);
         }
+        let held = if uses_base { history.generation - 1 } else { 0 };
         let mut target_only = History { kept: Vec::new(), generation: history.generation, seq: history.seq, index: 0 };
         for op in unacknowledged.iter().filter(|op| !matches!(op, Op::Seal(_) | Op::Withdraw(..))) {
             target_only.apply(op, &mut [&mut target]);
@@ -224,20 +230,20 @@ proptest! {
             target.advance(Span::millis(30));
         }
         let mut concurrent = concurrent;
-        if !resync(&mut source, &mut target, &mut history, (1, stop), &mut concurrent) {
+        if !resync(&mut source, &mut target, &mut history, (1, stop), held, &mut concurrent) {
             if crash {
                 target.restart(power);
             }
             // Each withdrawn view can abort one more attempt.
-            let mut again = (11..19).map(|n| resync(&mut source, &mut target, &mut history, (n, usize::MAX), &mut concurrent));
+            let mut again = (11..19).map(|n| resync(&mut source, &mut target, &mut history, (n, usize::MAX), held, &mut concurrent));
             prop_assert!(again.any(|finished| finished));
         }
         prop_assert_eq!(all_views(&source, &history, parent), all_views(&target, &history, parent));
         // One more attempt covers the concurrent writes. After it, nothing differs.
-        prop_assert!(resync(&mut source, &mut target, &mut history, (3, usize::MAX), &mut Vec::new()));
+        prop_assert!(resync(&mut source, &mut target, &mut history, (3, usize::MAX), 0, &mut Vec::new()));
         let views: Generations = history.kept.iter().map(|n| g(*n)).collect();
         prop_assert_eq!(source.digest(&views), target.digest(&views));
-        prop_assert!(resync(&mut source, &mut target, &mut history, (4, 0), &mut Vec::new()));
+        prop_assert!(resync(&mut source, &mut target, &mut history, (4, 0), 0, &mut Vec::new()));
         target.request(Request::ResyncEnd { number: 4 });
 
         if drop_last {

@@ -1,7 +1,9 @@
 //! Tests of individual rules for resync and for access to views.
 
 use super::bench::{BLOCKS, BRANCH, Bench, CHUNK, checksum, g, list, refused, set};
+use crate::common::manifest;
 use proto::message::*;
+use store::differences::Fetch;
 
 use proto::*;
 
@@ -71,7 +73,10 @@ fn zeroes_freed_on_the_source_still_hide_a_previously_fetched_view() {
     source.apply_list(list(1, 3, 3, &[1, 2]));
     target.begin_attempt(1, 3, &set(&[1, 2]));
     assert!(target.fetch(&mut source, 1, (View::At(g(1)), 0, 1), 0));
-    assert_eq!(source.differing_extents(&mut target, View::At(g(2)), g(1)), Some(vec![0]));
+    assert_eq!(
+        target.plan(&mut source, 1, &set(&[2])),
+        [Fetch { extent: 0, view: View::At(g(2)), blocks: u16::MAX }]
+    );
     source.apply_list(list(2, 3, 3, &[2]));
     source.advance(Span::secs(40));
     assert_eq!(source.store.extents(BRANCH, CHUNK), []);
@@ -87,9 +92,11 @@ fn an_unchanged_view_has_an_empty_manifest() {
     first.write(1, 1, 0, &[1, 2]);
     second.write(1, 1, 0, &[1, 2]);
     first.write(3, 3, 17, &[3]);
-    assert_eq!(first.differing_extents(&mut second, View::At(g(1)), g(0)), Some(vec![]));
-    assert_eq!(first.differing_extents(&mut second, View::At(g(2)), g(1)), Some(vec![]));
-    assert_eq!(first.differing_extents(&mut second, View::At(g(3)), g(1)), Some(vec![1]));
+    let missed = Fetch { extent: 1, view: View::At(g(3)), blocks: 0b10 };
+    for base in 0..3 {
+        assert_eq!(second.plan(&mut first, base, &set(&[1, 2, 3])), [missed]);
+    }
+    assert_eq!(first.manifest(0, &set(&[1, 2, 3])).unwrap().len(), 2);
     let equal = |first: &mut Bench, second: &mut Bench, views| first.digest(&views) == second.digest(&views);
     assert!(!equal(&mut first, &mut second, set(&[1])));
     second.write(2, 3, 17, &[3]);
@@ -139,8 +146,9 @@ fn a_withdrawn_view_is_refused_before_it_is_freed() {
     );
     let changes = Request::Changes { view: View::Head, after: g(1), range: BlockRange::new(0, 4) };
     assert_eq!(bench.request(changes), refused(Refusal::BaseViewDeleted));
-    let digest = Request::Digest { views: set(&[1, 2]), include_head: true, source_process: None };
-    assert_eq!(bench.request(digest), refused(Refusal::UnknownView));
+    for base in [0, 1] {
+        assert_eq!(bench.request(manifest(base, &set(&[1, 2]))), refused(Refusal::UnknownView));
+    }
     bench.advance(Span::secs(3));
     assert_eq!(bench.store.extents(BRANCH, CHUNK), [(0, g(2)), (0, g(3))]);
     assert_eq!((bench.at(2, false)[0], bench.head(false)[0]), (checksum(2), checksum(3)));
@@ -168,8 +176,7 @@ fn a_reader_without_a_session_gets_only_sealed_retained_complete_views() {
     assert_eq!(map(&done), [(BlockState::Data, 1), (BlockState::Absent, 1)]);
     let written = bench.write(2, 9, 0, &[7]);
     assert_eq!(written, [Reply::Refused { refusal: Refusal::Invalid, version: Version::new(Epoch(1), 9) }]);
-    let digest = Request::Digest { views: set(&[]), include_head: true, source_process: None };
-    assert_eq!(bench.request_without_session(digest), refused(Refusal::OldEpoch));
+    assert_eq!(bench.request_without_session(manifest(0, &set(&[]))), refused(Refusal::OldEpoch));
 }
 
 #[test]
