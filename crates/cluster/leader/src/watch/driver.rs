@@ -22,8 +22,8 @@ const DELETE_RETRY: Span = Span::secs(10);
 /// The maximum number of retention lists in one update.
 const LIST_BATCH: usize = 64;
 
-/// A step builds no further retention list once its lists name this many incomplete replicas.
-const BEHIND_BATCH: usize = 4096;
+/// A step builds no further retention list once its lists name this many ranges of views and incomplete replicas.
+const LIST_ENTRIES_PER_STEP: usize = 4096;
 
 /// The next list for a drive and branch waits this long for each 1,024 incomplete replicas in the previous one. Each
 /// batch of promotions changes the list, so a resync would otherwise cost the square of the volume's size.
@@ -188,7 +188,7 @@ impl Service {
         let mut named = 0;
         while let Some((due, drive, branch)) = self.watch.lists.queue.first().copied() {
             // The lists that are left stay due, and follow in the next step.
-            if due > self.now || named >= BEHIND_BATCH {
+            if due > self.now || named >= LIST_ENTRIES_PER_STEP {
                 break;
             }
             let node = state.drives().get(&drive).map(|d| d.node);
@@ -207,7 +207,7 @@ impl Service {
             if watched && let Some(list) = state.retention_list(branch, drive) {
                 let pause = Span(LIST_PACE.0 * (list.incomplete.len() / 1024) as u64);
                 self.watch.lists.earliest.insert((drive, branch), self.now + pause);
-                named += list.incomplete.len();
+                named += list.retained.ranges().len() + list.incomplete.len();
                 lists.entry(drive).or_default().push(list);
             }
         }

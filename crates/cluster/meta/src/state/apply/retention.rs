@@ -15,8 +15,8 @@ use crate::state::rows::Key;
 use proto::control::{MetaRefusal, MetaResponse};
 use proto::work::Unit;
 use proto::{
-    BranchId, BranchViews, ChunkIndex, CommitIndex, DriveId, Generation, Generations, Incarnation,
-    RetentionList, Sealing, VolumeLabel,
+    BranchId, BranchViews, ChunkIndex, CommitIndex, Configuration, DriveId, Generation, Generations,
+    Incarnation, RetentionList, Sealing, VolumeLabel,
 };
 use std::collections::BTreeSet;
 
@@ -96,11 +96,6 @@ impl MetaState {
     /// Computes the current retention list of a branch for one drive.
     pub fn retention_list(&self, branch: BranchId, drive: DriveId) -> Option<RetentionList> {
         let row = self.branches.get(&branch)?;
-        // A stale replica makes its chunk unhealthy, so only unhealthy chunks need to be scanned.
-        let behind = |(chunk, c): (ChunkIndex, proto::Configuration)| {
-            let m = c.member(drive).filter(|m| !m.in_sync())?;
-            Some((chunk, m.location.incarnation))
-        };
         // A discarded replica may still be on the drive. It must not look complete to a reader with outdated
         // locations.
         let pages = self.garbage.range((drive, branch, 0)..=(drive, branch, u32::MAX));
@@ -116,16 +111,33 @@ impl MetaState {
             head: row.generation,
             has_volume: self.is_named(branch),
             retained: self.retained(branch),
-            incomplete: self
-                .chunks
-                .get(&branch)?
-                .iter_unhealthy()
-                .filter_map(behind)
-                .chain(discarded)
-                .collect(),
+            incomplete: self.stale_replicas_on(branch, drive).into_iter().chain(discarded).collect(),
             label: self.label(branch),
             size: if row.pending_placement().is_none() { row.geometry.size } else { 0 },
         })
+    }
+
+    fn stale_replicas_on(&self, branch: BranchId, drive: DriveId) -> Vec<(ChunkIndex, Incarnation)> {
+        let stale = |configuration: &Configuration| {
+            configuration
+                .member(drive)
+                .filter(|member| !member.in_sync())
+                .map(|member| member.location.incarnation)
+        };
+        let mut replicas = Vec::new();
+        // While one node is away, the lists of all other drives need no look at the chunks.
+        if self.index.layouts.of(branch).all(|(layout, _)| stale(&layout.example()).is_none()) {
+            return replicas;
+        }
+        let mut first = 0;
+        for run in self.chunks[&branch].runs() {
+            if stale(&run.first).is_some() {
+                let replica = |offset| Some((ChunkIndex(first + offset), stale(&run.at(offset))?));
+                replicas.extend((0..run.chunks).filter_map(replica));
+            }
+            first += run.chunks;
+        }
+        replicas
     }
 
     /// Returns the unacknowledged lists in drive order, each with the index at which it last changed.
