@@ -17,6 +17,8 @@ use std::collections::BTreeMap;
 
 /// The maximum number of concurrent measurements. Further requests wait.
 const CONCURRENT_MAX: usize = 8;
+/// The most measurements that start a batch in one step. The others stay due.
+const BATCHES_PER_STEP: usize = 8;
 
 impl Service {
     /// Starts the measurement with this request ID, or returns its progress.
@@ -77,7 +79,14 @@ impl Service {
         };
         self.spaces.all.retain(|_, m| live(m));
         let mut out = Vec::new();
+        let mut batches = 0;
         for m in self.spaces.all.values_mut() {
+            if m.pending.is_empty() && !m.is_done() {
+                batches += 1;
+                if batches > BATCHES_PER_STEP {
+                    continue;
+                }
+            }
             m.step(state, now, &mut out);
         }
         for (node, update) in out {

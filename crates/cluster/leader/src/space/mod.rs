@@ -80,6 +80,8 @@ struct Measurement {
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct BranchUsage {
     branch: BranchId,
+    /// The views that are counted. The rewind points are left out, so that the nodes report their space as
+    /// unreferenced, and a measurement does not restart every minute.
     kept: Generations,
     /// This branch holds the volume's head.
     named: bool,
@@ -109,7 +111,7 @@ impl BranchUsage {
     fn new(state: &MetaState, branch: BranchId) -> BranchUsage {
         BranchUsage {
             branch,
-            kept: counted_views(state, branch),
+            kept: state.retained_without_history(branch),
             named: state.is_named(branch),
             views: Usage::default(),
             taken: 0,
@@ -150,7 +152,7 @@ impl Measurement {
     /// Returns whether the volume still has the branches and views that this measurement counts.
     fn matches_views(&self, state: &MetaState) -> bool {
         let same = |c: &BranchUsage, b| {
-            c.branch == b && c.named == state.is_named(b) && c.kept == counted_views(state, b)
+            c.branch == b && c.named == state.is_named(b) && c.kept == state.retained_without_history(b)
         };
         let mut now = state.branches_of(self.volume);
         self.branches.iter().all(|c| now.next().is_some_and(|b| same(c, b))) && now.next().is_none()
@@ -205,9 +207,11 @@ impl Measurement {
         self.len = left.min(batch_chunks(row, self.chunk, counted.taken));
         self.part += 1;
         let id = MeasureId { request: self.request, started_at: self.begun, part: self.part };
-        for chunk in (self.chunk..self.chunk + self.len).map(ChunkIndex) {
+        for (chunk, c) in chunks.range(self.chunk..self.chunk + self.len) {
             // A chunk whose records do not exist yet uses no space.
-            let Some(c) = chunks.get(chunk).filter(|c| c.number.0 > 0) else { continue };
+            if c.number.0 == 0 {
+                continue;
+            }
             let representative = representative(state, chunk, &c);
             counted.add_missing(u32::from(representative.is_none()), 0);
             for m in c.members.iter().filter(|m| self.only.is_none_or(|drive| drive == m.location.drive)) {
@@ -250,12 +254,6 @@ impl Measurement {
         counted.unseen += sums.unreferenced;
         counted.replicas += counted_there;
     }
-}
-
-/// Returns the views that would remain without the rewind history. The nodes then report the history's space as
-/// unreferenced, and a measurement does not restart every minute.
-fn counted_views(state: &MetaState, branch: BranchId) -> Generations {
-    state.retained_without_history(branch)
 }
 
 /// Returns the number of chunks in the next full batch, after `extents` have been found in `chunks_done` chunks.
