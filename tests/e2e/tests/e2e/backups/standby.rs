@@ -54,7 +54,7 @@ fn scattered_changes_of_an_encrypted_volume_reach_the_repository_and_a_standby_a
     second.ctl("key generate")?;
     let mut db = Guest::start(&first, "n1", "db", 16, "--copies 1 --encrypt")?;
     // Most of the volume then has no changes.
-    first.ctl("volume resize db 8GiB")?;
+    first.ctl("volume resize db --size 8GiB")?;
     first.wait("db", "ready")?;
     first.ctl("backup create db")?;
     second.ctl("standby add db --interval 1s")?;
