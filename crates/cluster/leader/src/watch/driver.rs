@@ -29,6 +29,9 @@ const LIST_ENTRIES_PER_STEP: usize = 4096;
 /// batch of promotions changes the list, so a resync would otherwise cost the square of the volume's size.
 const LIST_PACE: Span = Span::millis(50);
 
+/// The maximum number of acknowledgements of retention lists in one command.
+const ACK_BATCH: usize = 2048;
+
 /// The delay before an unacknowledged retention list is sent again.
 const LIST_RETRY: Span = Span::secs(10);
 
