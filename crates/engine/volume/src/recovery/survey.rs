@@ -155,11 +155,12 @@ impl Surveyor {
 
     /// Notes a write, which the responses may not show, and which a stale replica does not receive.
     pub fn write_sent(&mut self, chunk: ChunkIndex, has_data: bool) {
+        if self.survey.as_ref().is_some_and(|survey| survey.ignores_writes) {
+            return;
+        }
         // A later survey would only delay the resync. Zeroes prove nothing, because guests discard whole disks.
         self.excluded[chunk] |= has_data;
-        if self.survey.as_ref().is_some_and(|survey| !survey.ignores_writes) {
-            self.exclude(chunk);
-        }
+        self.exclude(chunk);
     }
 
     pub fn configuration_changed(&mut self, cx: &Context, chunk: ChunkIndex) {
