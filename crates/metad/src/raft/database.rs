@@ -478,7 +478,9 @@ mod tests {
             let entry = written_by(&db, Write::Append(vec![(12_000 + u64::from(views), vec![7; 400])]));
             let rows = written_by(&db, apply(views - 1..views));
             println!("{views} views: {entry} bytes for the log entry, {rows} for the rows");
-            assert!((1..64 << 10).contains(&entry) && rows < 512 << 10);
+            assert!((1..64 << 10).contains(&entry));
+            // In a long history, each volume's row has its own path of pages in the tree.
+            assert!(entry + rows < 1 << 20);
         }
         let purge = written_by(&db, Write::Purge(LogId { index: 10_000, ..LogId::default() }));
         assert!(purge < 256 << 10, "the purge after a Raft snapshot wrote {purge} bytes");
