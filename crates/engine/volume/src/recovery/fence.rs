@@ -251,15 +251,16 @@ impl Recovery {
         if in_doubt.is_empty() {
             return self.confirm_reports(cx);
         }
-        // No scan is needed if every chunk has more copies than there are drives in doubt.
+        // No scan is needed if the loss is already recorded, which never happens under guests that continue, or if
+        // every chunk has more copies than there are drives in doubt.
         let doubted = u8::try_from(in_doubt.len()).unwrap_or(u8::MAX);
-        let may_have_lost =
-            in_doubt.iter().any(|&drive| !cx.members.census().has_copies_elsewhere(drive, doubted))
-                && chunks_in_doubt(cx).any(|c| c.replicas(c.in_sync).all(|r| cx.peers.is_in_doubt(r)));
+        let may_have_lost = !self.loss_recorded
+            && in_doubt.iter().any(|&drive| !cx.members.census().has_copies_elsewhere(drive, doubted))
+            && chunks_in_doubt(cx).any(|c| c.replicas(c.in_sync).all(|r| cx.peers.is_in_doubt(r)));
         if may_have_lost && self.guests_continue {
             return DoubtOutcome::GuestLostWrites;
         }
-        if may_have_lost && !self.loss_recorded {
+        if may_have_lost {
             let reporting = cx.rpc.metad_calls().any(|purpose| matches!(purpose, MetaPurpose::DataLoss));
             if !reporting && cx.now >= self.report_loss_after {
                 let request = MetaRequest::WritesLost { branch: cx.branch, epoch: cx.epoch };
