@@ -1,14 +1,14 @@
 //! What creation, growth, takeover and jobs cost a session, by the size of the volume, and how it treats busy drives.
 
 use crate::world::ancestors::Ancestors;
-use crate::world::guest::{run, sent, state};
+use crate::world::guest::{read, result_of, run, sent, state};
 use crate::world::metad::{Metad, configuration};
 use crate::world::newest::{read_and_wait, write_and_wait};
 use crate::world::{BRANCH, CHUNK, Rng, World};
 use proto::control::{JobAssignment, JobWork, SessionKind};
 use proto::limits::CREATION_WINDOW;
 use proto::message::{Reply, ReplyFrame, Request};
-use proto::{DriveId, Geometry, Incarnation, JobId, MemberState, NodeId};
+use proto::{DriveId, Geometry, Incarnation, JobId, MemberState, NodeId, Span};
 use volume::{CloseReason, Event};
 
 /// The chunks of 24 GiB, 1.5 TiB and 16 TiB at the default chunk size.
@@ -194,4 +194,34 @@ fn a_shrink_passes_over_an_empty_chunk_with_one_request() {
         assert!(rounds <= chunks + 24, "{chunks} chunks: {rounds} rounds");
         assert_eq!(world.metad.last_written, Some(50_001 * 4096 - 1));
     }
+}
+
+#[test]
+fn a_read_from_a_busy_parent_completes() {
+    let mut world = World::new(1, 3, Metad::with_chunks(1));
+    let mut ancestors = Ancestors::new(&mut Rng::seeded(1), 24, &[CHUNK], &[], 3);
+    ancestors.contents[0].insert((0, 5), 7);
+    world.set_ancestors(ancestors);
+    world.start_guest(1);
+    let ticket = read(&mut world, 0, 5);
+    // Every replica of the parent takes three seconds.
+    let mut delayed = Vec::new();
+    for _ in 0..3000 {
+        for (&node, link) in &mut world.hosts[0].links {
+            for frame in link.to_replica.iter().filter(|frame| frame.scope.branch != BRANCH) {
+                let reply = world.ancestors.as_mut().unwrap().handle(node, frame);
+                delayed.push((world.now + Span::secs(3), node, reply));
+            }
+            link.to_replica.retain(|frame| frame.scope.branch == BRANCH);
+        }
+        let now = world.now;
+        for (_, node, reply) in delayed.extract_if(.., |(due, ..)| *due <= now) {
+            world.queue_reply(0, node, reply);
+        }
+        (1..=3).for_each(|node| while world.deliver_to_replica(0, NodeId(node)) {});
+        (1..=3).for_each(|node| while world.deliver_to_session(0, NodeId(node)) {});
+        world.metad_step(false);
+        world.advance(Span::millis(5));
+    }
+    assert_eq!(result_of(&world, ticket), Some(Ok(vec![7])));
 }
