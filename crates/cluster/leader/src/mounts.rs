@@ -4,6 +4,7 @@
 //! retention lists that follow the confirmation must name the orphans as incomplete.
 
 use crate::ids::Token;
+use meta::chunks::Cursor;
 use meta::{MetaState, Op};
 use proto::Time;
 use proto::control::StoredReplica;
@@ -40,13 +41,15 @@ impl MountChecks {
         let Op::DriveMounted { drive, orphans, unknown, .. } = &mut check.op else {
             unreachable!("only mounts are checked")
         };
+        let mut cursor = Cursor::default();
         for replica in check.remaining.by_ref().take(STEP_REPLICAS) {
             // A drive that has missed the deletion of large volumes would otherwise make the command as large.
             let is_known = orphans.len() >= STEP_REPLICAS && state.is_discarded(*drive, &replica);
-            if !is_known && state.is_orphan(*drive, &replica) {
+            if !is_known && state.is_orphan(&mut cursor, *drive, &replica) {
                 orphans.push(replica);
             }
-            *unknown += u32::from(!state.was_placed(&replica) && !state.is_member(*drive, &replica));
+            *unknown +=
+                u32::from(!state.was_placed(&replica) && !state.is_member(&mut cursor, *drive, &replica));
         }
         if check.remaining.as_slice().is_empty() {
             return Some((check.token, check.op));

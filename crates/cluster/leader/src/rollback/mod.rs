@@ -9,6 +9,7 @@ mod driver;
 use crate::admin::AdminRequest;
 use crate::closing::Arrival;
 use meta::MetaState;
+use meta::chunks::Cursor;
 use proto::control::{MetaRequest, WatchUpdate};
 use proto::inventory::BranchInventory;
 use proto::{BranchId, CommitIndex, DriveId, MountId, NodeId, Span, Time};
@@ -187,7 +188,8 @@ impl RollbackCheck {
             MetaRequest::RetentionStored { drive, .. } => self.is_unchecked(state, *drive),
             // Guest writes wait for this request. A session that agrees with the metadata has no evidence to hide.
             MetaRequest::Propose { branch, epoch, changes } if self.is_in_doubt(now, state, *branch) => {
-                let number = |chunk| state.configuration(*branch, chunk).map(|known| known.number);
+                let mut cursor = Cursor::default();
+                let mut number = |chunk| cursor.get(state, *branch, chunk).map(|known| known.number);
                 state.branches().get(branch).is_none_or(|row| row.epoch != *epoch)
                     || changes.iter().any(|change| number(change.chunk) != Some(change.from))
             }
@@ -283,8 +285,9 @@ fn unknown_change(
         return Some("a new replica");
     }
     let row = state.branches().get(&stored.branch).filter(|_| !state.is_frozen(stored.branch))?;
+    let mut cursor = Cursor::default();
     stored.replicas.iter().find_map(|replica| {
-        let known = state.configuration(stored.branch, replica.chunk)?;
+        let known = cursor.get(state, stored.branch, replica.chunk)?;
         // A leftover may stem from metadata that was lost before a restore.
         if known.member(drive)?.location.incarnation != replica.incarnation {
             None

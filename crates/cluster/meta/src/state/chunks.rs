@@ -3,9 +3,10 @@
 //! A cluster can have 16 million chunks, and all must fit in memory. They therefore stay in the encoding of
 //! [`proto::pages`], and are decoded on each access.
 
+use crate::state::MetaState;
 use crate::state::layouts::LayoutRuns;
 use proto::pages::{ChunkPage, ChunkRun};
-use proto::{ChunkIndex, ConfigNumber, Configuration, DriveId, MemberState};
+use proto::{BranchId, ChunkIndex, ConfigNumber, Configuration, DriveId, MemberState};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
@@ -247,6 +248,35 @@ impl Chunks {
     }
 }
 
+/// Looks up many chunks, and decodes a page only once for consecutive chunks in it.
+///
+/// After a rebuild, each chunk of a page can be a run of its own. [`Chunks::get`] then decodes half a page per call.
+#[derive(Debug, Default)]
+pub struct Cursor {
+    /// The page of the previous lookup. Pages are immutable, so the same buffer has the same contents.
+    page: Option<ChunkPage>,
+    /// Its configurations. They are decoded at the second lookup, so that scattered lookups cost nothing extra.
+    decoded: Option<Vec<Configuration>>,
+}
+
+impl Cursor {
+    /// Returns the same as [`MetaState::configuration`].
+    pub fn get(&mut self, state: &MetaState, branch: BranchId, chunk: ChunkIndex) -> Option<Configuration> {
+        self.get_in(state.chunks(branch)?, chunk)
+    }
+
+    pub(crate) fn get_in(&mut self, chunks: &Chunks, chunk: ChunkIndex) -> Option<Configuration> {
+        let page = &chunks.pages.get((chunk.0 / PAGE_CHUNKS) as usize)?.encoded;
+        let position = chunk.0 % PAGE_CHUNKS;
+        if self.page.as_ref().is_some_and(|previous| Arc::ptr_eq(&previous.0, &page.0)) {
+            proto::work::Unit::Chunk.count(1);
+            return self.decoded.get_or_insert_with(|| page.iter().collect()).get(position as usize).cloned();
+        }
+        *self = Cursor { page: Some(page.clone()), decoded: None };
+        page.get(position)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -288,7 +318,11 @@ mod tests {
             let changes: BTreeMap<ChunkIndex, Configuration> =
                 changes.into_iter().map(|(c, v)| (ChunkIndex(c % n), v)).collect();
             for (c, v) in &changes { model[c.0 as usize] = v.clone(); }
+            let mut cursor = Cursor::default();
+            for _ in 0..2 { prop_assert_eq!(cursor.get_in(&chunks, ChunkIndex(0)), configs.first().cloned()); }
             chunks.set(&changes);
+            let looked_up = Vec::from_iter((0..=n).filter_map(|c| cursor.get_in(&chunks, ChunkIndex(c))));
+            prop_assert_eq!(&looked_up, &model);
             let got: Vec<Configuration> = chunks.iter().map(|(_, c)| c).collect();
             prop_assert_eq!(&got, &model);
             prop_assert_eq!(chunks.unhealthy() as usize, model.iter().filter(|c| !is_healthy(c, 3)).count());

@@ -9,7 +9,7 @@
 
 use crate::state::MetaState;
 use crate::state::changelog::Change;
-use crate::state::chunks::Chunks;
+use crate::state::chunks::{Chunks, Cursor};
 use crate::state::model::GarbageKey;
 use crate::state::rows::{Key, page_of};
 use proto::control::StoredReplica;
@@ -136,14 +136,14 @@ impl MetaState {
     }
 
     /// Returns whether this metadata placed the replica and no configuration contains it any more.
-    pub fn is_orphan(&self, drive: DriveId, r: &StoredReplica) -> bool {
+    pub fn is_orphan(&self, cursor: &mut Cursor, drive: DriveId, r: &StoredReplica) -> bool {
         // It is not yet known which replicas a frozen branch needs.
-        self.was_placed(r) && !self.is_member(drive, r) && !self.is_frozen(r.branch)
+        self.was_placed(r) && !self.is_member(cursor, drive, r) && !self.is_frozen(r.branch)
     }
 
     /// Returns whether the replica on `drive` is a member of its chunk's configuration.
-    pub fn is_member(&self, drive: DriveId, r: &StoredReplica) -> bool {
-        self.configuration(r.branch, r.chunk).is_some_and(|c| {
+    pub fn is_member(&self, cursor: &mut Cursor, drive: DriveId, r: &StoredReplica) -> bool {
+        cursor.get(self, r.branch, r.chunk).is_some_and(|c| {
             c.members.iter().any(|m| m.location.drive == drive && m.location.incarnation == r.incarnation)
         })
     }

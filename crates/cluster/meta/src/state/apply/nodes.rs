@@ -10,6 +10,7 @@ use crate::api::validate::check_name;
 use crate::state::MetaState;
 use crate::state::apply::Decision;
 use crate::state::changelog::Change;
+use crate::state::chunks::Cursor;
 use crate::state::model::{Cluster, Drive, JobKind, JobState, Node};
 use crate::state::rows::Key;
 use crate::state::settings::Setting;
@@ -424,8 +425,9 @@ impl MetaState {
     /// Queues for deletion those of the reported replicas that are still orphans.
     fn collect_orphans(&mut self, drive: DriveId, orphans: &[StoredReplica]) {
         let node = self.drives[&drive].node;
+        let mut cursor = Cursor::default();
         for r in orphans.iter().filter(|r| r.incarnation.0 != 0) {
-            if self.is_orphan(drive, r) {
+            if self.is_orphan(&mut cursor, drive, r) {
                 self.discard(
                     r.branch,
                     r.chunk,

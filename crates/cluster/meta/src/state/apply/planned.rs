@@ -7,6 +7,7 @@
 use crate::api::command::{PlaceItem, PruneItem};
 use crate::state::MetaState;
 use crate::state::changelog::Change;
+use crate::state::chunks::Cursor;
 use proto::limits::MEMBERS_MAX;
 use proto::{BranchId, ChunkIndex, ConfigNumber, Configuration, Epoch, Member, MemberState, NodeId};
 use schema::event::EventKind;
@@ -40,8 +41,9 @@ impl MetaState {
         let Some(copies) = self.copies_if_current(branch, epoch) else { return false };
         let mut new: BTreeMap<ChunkIndex, Configuration> = BTreeMap::new();
         let placement = self.branch_placement(branch);
+        let mut cursor = Cursor::default();
         for item in items {
-            let Some(mut config) = self.configuration(branch, item.chunk) else { continue };
+            let Some(mut config) = cursor.get(self, branch, item.chunk) else { continue };
             let usable = self.drives.get(&item.drive).is_some_and(|d| !d.rolled_back && !d.retired)
                 && (config.member(item.drive).is_some() || self.allows(&placement, item.drive));
             if config.number != item.from
@@ -109,8 +111,9 @@ impl MetaState {
     ) -> bool {
         let Some(copies) = self.copies_if_current(branch, epoch) else { return false };
         let mut new: BTreeMap<ChunkIndex, Configuration> = BTreeMap::new();
+        let mut cursor = Cursor::default();
         for item in items {
-            let Some(mut config) = self.configuration(branch, item.chunk) else { continue };
+            let Some(mut config) = cursor.get(self, branch, item.chunk) else { continue };
             if config.number != item.from || config.number == ConfigNumber(0) || new.contains_key(&item.chunk)
             {
                 continue;

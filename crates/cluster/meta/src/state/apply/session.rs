@@ -13,6 +13,7 @@ use crate::state::MetaState;
 use crate::state::apply::jobs::shrink::NO_NODE;
 use crate::state::apply::volume::uncreated;
 use crate::state::changelog::Change;
+use crate::state::chunks::Cursor;
 use crate::state::model::{Phase, Session};
 use crate::state::rows::Key;
 use proto::bugs::Bug;
@@ -428,7 +429,8 @@ impl MetaState {
         chunks: impl IntoIterator<Item = ChunkIndex>,
     ) -> MetaResponse {
         let Some(row) = self.branches.get(&branch) else { return refused(MetaRefusal::NoSuchVolume) };
-        let chunks = chunks.into_iter().filter_map(|c| Some((c, self.configuration(branch, c)?))).collect();
+        let mut cursor = Cursor::default();
+        let chunks = chunks.into_iter().filter_map(|c| Some((c, cursor.get(self, branch, c)?))).collect();
         let (epoch, loss_accepted, settings) = (row.epoch, row.loss_accepted, row.session_settings());
         MetaResponse::Configurations { epoch, chunks, down: self.drives_down(), loss_accepted, settings }
     }
@@ -447,8 +449,9 @@ impl MetaState {
         let mut decided: BTreeMap<ChunkIndex, Configuration> = BTreeMap::new();
         let mut tally = Tally::default();
         if current || Bug::ApplyOldEpoch.fires() {
+            let mut cursor = Cursor::default();
             for change in changes {
-                let Some(old) = self.configuration(branch, change.chunk) else { continue };
+                let Some(old) = cursor.get(self, branch, change.chunk) else { continue };
                 if decided.contains_key(&change.chunk) || !self.is_acceptable(&old, change, copies) {
                     continue;
                 }

@@ -12,7 +12,7 @@ use crate::state::MetaState;
 use crate::state::apply::Decision;
 use crate::state::apply::nodes::confirm_mounts;
 use crate::state::changelog::Change;
-use crate::state::chunks::Chunks;
+use crate::state::chunks::{Chunks, Cursor};
 use crate::state::model::{Node, Phase, Snapshot, SnapshotState};
 use crate::state::rows::Key;
 use proto::control::{MetaRefusal, MetaResponse};
@@ -348,10 +348,11 @@ impl MetaState {
         for drive in drives {
             let row = self.found.get_mut(&(branch, drive)).expect("listed above");
             let before = row.replicas.len();
+            let mut cursor = Cursor::default();
             row.replicas.retain(|r| {
                 let matches =
                     |m: &proto::Member| m.location.drive == drive && m.location.incarnation == r.incarnation;
-                !chunks.get(r.chunk).is_some_and(|c| c.members.iter().any(matches))
+                !cursor.get_in(chunks, r.chunk).is_some_and(|c| c.members.iter().any(matches))
             });
             if row.replicas.is_empty() {
                 self.found.remove(&(branch, drive));
