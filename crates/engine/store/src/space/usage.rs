@@ -96,13 +96,13 @@ impl Store {
         let first = usize::try_from(round % stride as u64).unwrap_or(0);
         let size = |index: usize| {
             let index = ReplicaIndex::new(index);
-            let replica = disk.records.try_replica(index).filter(|_| disk.records.is_live(index))?;
             let bytes = disk.table.replica_pages(index) * BLOCK as u64;
-            (bytes > 0).then_some(ReplicaSize {
-                branch: replica.record.branch,
-                chunk: replica.record.chunk,
-                bytes,
-            })
+            // Most replicas of a thin volume are empty, and every heartbeat asks.
+            if bytes == 0 {
+                return None;
+            }
+            let replica = disk.records.try_replica(index).filter(|_| disk.records.is_live(index))?;
+            Some(ReplicaSize { branch: replica.record.branch, chunk: replica.record.chunk, bytes })
         };
         let mut sizes: Vec<ReplicaSize> = (first..end).step_by(stride).filter_map(size).collect();
         let rank = |size: &ReplicaSize| {
