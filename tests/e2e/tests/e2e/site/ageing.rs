@@ -24,7 +24,7 @@ const CATCH_UP_MS: u64 = 5 * MINUTE_MS;
 const RECORDED_WITHIN_MS: u64 = 20_000;
 /// One of the idle guests writes at this interval, so each does about every three hours.
 const IDLE_WRITE_MINUTES: u64 = 4;
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// How much history the site keeps.
 #[derive(Clone, Copy)]
@@ -34,13 +34,9 @@ pub struct Age {
 }
 
 impl Age {
-    pub fn from_environment() -> Result<Age> {
-        let percent =
-            std::env::var("BLOCKD_SITE_AGE_PERCENT").map_or(Some(100_u64), |text| text.parse().ok());
-        // A shorter history would expire before the test samples it.
-        let percent = percent.filter(|percent| (5..=100).contains(percent));
-        let percent = percent.context("BLOCKD_SITE_AGE_PERCENT must be a number from 5 to 100")?;
-        Ok(Age { kept_hours: 720 * percent / 100, kept_minutes: 1440 * percent / 100 })
+    /// Returns this part of a month of snapshots and of a day of rewind.
+    pub fn percent(percent: u64) -> Age {
+        Age { kept_hours: 720 * percent / 100, kept_minutes: 1440 * percent / 100 }
     }
 
     /// Returns the number of hours that pass, which is enough for the first snapshots to expire.
@@ -284,6 +280,6 @@ fn snapshots_by_hour(cluster: &Cluster, volume: &str) -> Result<BTreeMap<u64, St
 /// Picks [`SAMPLES`] items at even distances, including the first and the last.
 fn spread<T: Copy>(items: Vec<T>) -> Result<Vec<T>> {
     let count = usize::try_from(SAMPLES)?;
-    ensure!(items.len() >= count, "too little history is left to sample; raise BLOCKD_SITE_AGE_PERCENT");
+    ensure!(items.len() >= count, "too little history is left to sample; raise BLOCKD_SITE_PERCENT");
     Ok((0..count).map(|index| items[index * (items.len() - 1) / (count - 1)]).collect())
 }

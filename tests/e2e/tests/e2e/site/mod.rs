@@ -10,7 +10,7 @@ mod observer;
 mod operations;
 
 use ageing::{Age, Calendar};
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use e2e::clock::Clock;
 use e2e::site::{self, Disk};
 use e2e::{Cluster, Host};
@@ -27,12 +27,12 @@ const BUSY_REGION_PAGES: u64 = 512;
 const IDLE_REGION_PAGES: u64 = 8;
 
 // The site has 47,000 chunks, and each drive 20,000 replicas. Work for each of them exceeds these budgets.
-const CREATION: Budget = Budget { raft_entries: 1000, metad_mib: 100 };
-const HOUR: Budget = Budget { raft_entries: 100, metad_mib: 5 };
-const MINUTE: Budget = Budget { raft_entries: 60, metad_mib: 4 };
+const CREATION: Budget = Budget { raft_entries: 600, metad_mib: 50 };
+const HOUR: Budget = Budget { raft_entries: 40, metad_mib: 3 };
+const MINUTE: Budget = Budget { raft_entries: 40, metad_mib: 3 };
 const OPERATION: Budget = Budget { raft_entries: 500, metad_mib: 25 };
-const RETURN: Budget = Budget { raft_entries: 1000, metad_mib: 25 };
-const EVACUATION: Budget = Budget { raft_entries: 10_000, metad_mib: 500 };
+const RETURN: Budget = Budget { raft_entries: 600, metad_mib: 50 };
+const EVACUATION: Budget = Budget { raft_entries: 3000, metad_mib: 250 };
 
 struct Site<'a, 'o> {
     cluster: &'a Cluster,
@@ -76,17 +76,33 @@ impl Site<'_, '_> {
     }
 }
 
+/// Returns the part of the site's size and age that the test builds.
+fn chosen_percent() -> Result<u64> {
+    let percent = std::env::var("BLOCKD_SITE_PERCENT").map_or(Some(100_u64), |text| text.parse().ok());
+    // A shorter history would expire before the test samples it.
+    percent
+        .filter(|percent| (5..=100).contains(percent))
+        .context("BLOCKD_SITE_PERCENT must be a number from 5 to 100")
+}
+
+/// Returns fewer and smaller disks. The first twelve always stay, because they form the rewind groups.
+fn scaled_disks(percent: u64) -> Vec<Disk> {
+    let kept = site::disks().into_iter().zip(0..12 + 36 * percent / 100);
+    kept.map(|(disk, _)| Disk { gib: disk.gib * percent / 100, ..disk }).collect()
+}
+
 #[test]
 #[ignore = "ages a cluster of seven nodes by a month"]
 fn the_aged_site_serves_its_guests_through_every_operation_and_failure() -> Result<()> {
-    let age = Age::from_environment()?;
+    let percent = chosen_percent()?;
     let mut host = Host::optimized()?;
     let clock = Clock::install(&mut host)?;
     let cluster = site::start(&host)?;
+    let mut calendar = Calendar::new(&cluster, &clock, Age::percent(percent))?;
     let record = Record::default();
 
     // This disk is a 49th, because its guest must already run while the others are created.
-    let disk = Disk { name: "verified".into(), gib: 1024, node: "n1".into() };
+    let disk = Disk { name: "verified".into(), gib: 1024 * percent / 100, node: "n1".into() };
     cluster.create_disks(std::slice::from_ref(&disk))?;
     let verified = Layout { disk, number: VolumeNumber(0), region_pages: BUSY_REGION_PAGES };
     let mut guest = Guest::new(verified.clone(), &cluster, &record);
@@ -97,7 +113,7 @@ fn the_aged_site_serves_its_guests_through_every_operation_and_failure() -> Resu
         let (running, stop) = std::sync::mpsc::channel();
         let guest = scope.spawn(move || observer.run_guest(&stop));
         let mut site = Site { cluster: &cluster, record: &record, observer, guests: Vec::new(), verified };
-        let result = run_steps(&mut site, &mut Calendar::new(&cluster, &clock, age)?);
+        let result = run_steps(&mut site, &mut calendar, &scaled_disks(percent));
         drop(running);
         // A failed step can leave the guest's node stopped, so each error may be the cause of the other.
         let served =
@@ -114,16 +130,18 @@ fn the_aged_site_serves_its_guests_through_every_operation_and_failure() -> Resu
     cluster.destroy()
 }
 
-fn run_steps(site: &mut Site, calendar: &mut Calendar) -> Result<()> {
+fn run_steps(site: &mut Site, calendar: &mut Calendar, disks: &[Disk]) -> Result<()> {
     let observer = site.observer;
     let age = calendar.age;
-    observer.step("create 48 disks at once", None, CREATION, || site.cluster.create_disks(&site::disks()))?;
-    observer.step("attach", None, OPERATION, || operations::attach(site))?;
+    observer.step("create all disks at once", None, CREATION, || site.cluster.create_disks(disks))?;
+    observer.step("attach", None, OPERATION, || operations::attach(site, disks))?;
     observer.step("age by hours", None, HOUR.times(age.hours()), || calendar.pass_hours(site))?;
     observer.step("age by minutes", None, MINUTE.times(age.minutes()), || calendar.pass_minutes(site))?;
 
     observer.step("read", None, OPERATION, || site.guests.iter_mut().try_for_each(Guest::read_all))?;
-    observer.step("create", None, OPERATION, || site.cluster.create_volume("new", "1536GiB"))?;
+    observer.step("create", None, OPERATION, || {
+        site.cluster.create_volume("new", &format!("{}GiB", disks[0].gib))
+    })?;
     observer.step("clone", None, OPERATION, || operations::clone(site))?;
     observer.step("grow", None, OPERATION, || operations::grow(site))?;
     observer.step("back up and restore", None, OPERATION, || operations::back_up(site))?;

@@ -94,6 +94,7 @@ impl<'a> Observer<'a> {
                 excuses.push(drive.string("id")?.into());
             }
         }
+        let mut faults = Vec::new();
         let mut last = locked(&self.last_event);
         for event in self.cluster.json(&format!("events --after {last} --limit 10000"))?.list("events")? {
             ensure!(event.uint("number")? == *last + 1, "the events after number {last} were lost");
@@ -104,8 +105,11 @@ impl<'a> Observer<'a> {
             let is_withdrawal = kind == "Stale" && event["severity"] == "info";
             if FAULTS.contains(&kind) && !is_withdrawal && !excuses.iter().any(|excuse| text.contains(excuse))
             {
-                self.report(format!("{step}: {text}"));
+                faults.push(text.to_owned());
             }
+        }
+        if let Some(first) = faults.first() {
+            self.report(format!("{step}: {first} (the first of {} unexpected events)", faults.len()));
         }
         Ok(())
     }

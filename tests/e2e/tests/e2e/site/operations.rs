@@ -6,7 +6,7 @@ use super::guest::{Guest, Layout};
 use super::{BUSY_REGION_PAGES, DATABASES, IDLE_REGION_PAGES, PAGES_PER_COMMIT, Site};
 use crate::{EXTENT_SIZE, MIB};
 use anyhow::{Context, Result, ensure};
-use e2e::site::{TIMEOUT_SECS, disks};
+use e2e::site::{Disk, TIMEOUT_SECS};
 use e2e::{Json, Run, eventually, wait_until};
 use oracle::VolumeNumber;
 use proto::text::format_minute;
@@ -17,8 +17,8 @@ use std::time::Instant;
 const DATABASE: &str = "vm-100-disk-1";
 const SYSTEM_DISK: &str = "vm-100-disk-0";
 
-pub fn attach(site: &mut Site) -> Result<()> {
-    for (disk, number) in disks().into_iter().zip(1..) {
+pub fn attach(site: &mut Site, disks: &[Disk]) -> Result<()> {
+    for (disk, number) in disks.iter().cloned().zip(1..) {
         let region_pages = if site.guests.len() < DATABASES { BUSY_REGION_PAGES } else { IDLE_REGION_PAGES };
         let layout = Layout { disk, number: VolumeNumber(number), region_pages };
         let mut guest = Guest::new(layout, site.cluster, site.record);
@@ -35,10 +35,11 @@ pub fn clone(site: &mut Site) -> Result<()> {
 }
 
 pub fn grow(site: &mut Site) -> Result<()> {
-    site.cluster.ctl(&format!("volume resize {DATABASE} --size 2TiB --wait"))?;
+    let gib = site.guests[0].layout.disk.gib * 4 / 3;
+    site.cluster.ctl(&format!("volume resize {DATABASE} --size {gib}GiB --wait"))?;
     eventually(TIMEOUT_SECS, || {
         let size = site.cluster.show(DATABASE)?.uint("size_bytes")?;
-        ensure!(size == 2 << 40, "{DATABASE} has {size} bytes");
+        ensure!(size == gib << 30, "{DATABASE} has {size} bytes");
         Ok(())
     })?;
     site.commit(None)
