@@ -164,8 +164,11 @@ impl Session {
     /// Proposes to drop the replicas against which there is cause and evidence, in the next batch of chunks.
     pub(super) fn drop_failed_replicas(&mut self) {
         let is_idle = self.cx.phase == Phase::Serving && !self.has_work();
-        if !self.detector.begin_round(&self.cx, is_idle) || self.cx.members.undecided().len() >= MAX_UNDECIDED
-        {
+        // All sessions lose a node at the same moment. Those for which no guest waits take one batch at a time, so that
+        // the announcements of their drops do not crowd the links to the remaining nodes.
+        let is_awaited = self.cx.phase != Phase::Serving || !self.requests.is_idle() || self.seal.is_active();
+        let limit = if is_awaited { MAX_UNDECIDED } else { METAD_BATCH };
+        if !self.detector.begin_round(&self.cx, is_idle) || self.cx.members.undecided().len() >= limit {
             return;
         }
         let mut dropped = Dropped::new();
