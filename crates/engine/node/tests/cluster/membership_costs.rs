@@ -39,16 +39,14 @@ fn cost_of(cluster: &mut Cluster, disturb: impl FnOnce(&mut Cluster)) -> Cost {
     disturb(cluster);
     cluster.wait_for(Span::secs(5), |cluster| cluster.metad.state.index().unhealthy.is_empty());
     cluster.run(Span::secs(1));
-    let cost = Cost {
+    Cost {
         commands: cluster.metad.state.applied().0 - commands,
         attempts: cluster.count_notices(|notice| {
             matches!(notice, Notice::Volume { notice: volume::Notice::ResyncStarted { .. }, .. })
         }),
         iterations: cluster.seen.iterations - iterations,
         work: Work::since(start).total(),
-    };
-    println!("{cost:?}");
-    cost
+    }
 }
 
 /// Keeps node 3 away until it has missed a write.

@@ -68,6 +68,9 @@ fn fingerprints_that_a_write_may_have_overtaken_are_discarded() {
         let mut metad = Metad::with_chunks(2);
         metad.set_copies(3, 3);
         let mut world = serving_world_with(metad, 3);
+        // An empty chunk needs no fingerprints.
+        write(&mut world, 0, 0, 1);
+        world.run_rounds(10);
         // While a write to the second chunk waits for space, no write waits for a comparison.
         world.refuse_writes(&[2], Some(Refusal::NoSpace));
         write(&mut world, 0, 4096, 1);

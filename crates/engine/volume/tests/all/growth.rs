@@ -224,21 +224,26 @@ proptest! {
 
 #[test]
 fn a_resync_during_growth_sends_the_new_size_to_its_target() {
-    let mut world = World::new(1, 3, Metad::with_chunks(1));
-    world.metad.attached.geometry.size = CHUNK / 2;
-    world.attach(NodeId(1), SessionKind::Guest);
-    world.run_rounds(20);
-    world.crash(NodeId(3), false);
-    guest::run(&mut world, 0, &[1, 2], 100);
-    let to = grow_in_metad(&mut world, 0, &[]);
-    notify_session(&mut world, to);
-    world.start_node(3);
-    // Node 2 receives nothing, so the growth stays pending.
-    while world.drive(DriveId(30)).attempts.is_empty() {
-        guest::run(&mut world, 0, &[1, 3], 1);
-        assert_eq!(size(&world), CHUNK / 2);
+    for has_data in [false, true] {
+        let mut world = World::new(1, 3, Metad::with_chunks(1));
+        world.metad.attached.geometry.size = CHUNK / 2;
+        world.start_guest(1);
+        if has_data {
+            write_and_wait(&mut world, 1, 11);
+        }
+        world.crash(NodeId(3), false);
+        guest::run(&mut world, 0, &[1, 2], 100);
+        assert_eq!(guest::state(&world, 0, 3), Some(MemberState::Stale));
+        let to = grow_in_metad(&mut world, 0, &[]);
+        notify_session(&mut world, to);
+        world.start_node(3);
+        // Node 2 receives nothing, so the growth stays pending.
+        while world.drive(DriveId(30)).attempts.is_empty() && world.session().required(0).len() < 3 {
+            guest::run(&mut world, 0, &[1, 3], 1);
+            assert_eq!(size(&world), CHUNK / 2);
+        }
+        assert_eq!(world.drive(DriveId(30)).size, CHUNK);
     }
-    assert_eq!(world.drive(DriveId(30)).size, CHUNK);
 }
 
 #[test]

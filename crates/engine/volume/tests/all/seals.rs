@@ -603,6 +603,8 @@ fn an_idle_session_confirms_a_point_without_any_drive_despite_reads_and_snapshot
     request_snapshot(&mut world, false);
     world.run_rounds(50);
     world.advance(Span::secs(60));
+    // The watermarks of the earlier write are still on their way.
+    world.exchange(&[1, 2, 3]);
     assert!(reports_idle(&mut world, 0));
     world.metad_step(false);
     assert!(world.hosts[0].links.values().all(|link| link.to_replica.is_empty()));
