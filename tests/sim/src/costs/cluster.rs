@@ -14,8 +14,8 @@ use proto::limits::{BLOCKS_PER_EXTENT, SCRUB_DEFAULT};
 
 /// The longest virtual time for which a condition is awaited.
 const PATIENCE: Span = Span::secs(300);
-/// The time in which delayed flushes and reports follow an operation.
-const AFTERMATH: Span = Span::secs(3);
+/// The time in which delayed flushes, checkpoints and reports follow an operation.
+const AFTERMATH: Span = Span::secs(5);
 /// The time over which the cost of an idle cluster is averaged.
 const IDLE_SAMPLE: Span = Span::secs(3);
 

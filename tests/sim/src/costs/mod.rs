@@ -65,8 +65,9 @@ impl Shape {
     }
 }
 
-/// The names of the counts, each with the amount by which timers and batching can change it.
-const COUNTS: [(&str, u64); 4] = [("work", 3000), ("messages", 60), ("Raft entries", 6), ("drive I/Os", 60)];
+/// The names of the counts, each with the amount by which timers and batching can change it. The allowance
+/// for work covers a full window of retained generations on three drives, but not one pass over 6,144 chunks.
+const COUNTS: [(&str, u64); 4] = [("work", 5000), ("messages", 60), ("Raft entries", 6), ("drive I/Os", 60)];
 
 /// What one operation has cost, beyond the cost of an idle cluster in the same time.
 #[derive(Clone, Debug)]

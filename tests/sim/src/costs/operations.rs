@@ -48,7 +48,7 @@ pub const OPERATIONS: &[Operation] = &[
     Operation { name: "detach", run: detach, follows: [NOTHING; 4] },
     Operation { name: "attach", run: attach, follows: [SIZE, NOTHING, NOTHING, NOTHING] },
     Operation { name: "takeover", run: take_over, follows: [SIZE, NOTHING, NOTHING, NOTHING] },
-    Operation { name: "scrub", run: scrub, follows: [STORED, NOTHING, NOTHING, &[Data, History]] },
+    Operation { name: "scrub", run: scrub, follows: [STORED, NOTHING, NOTHING, STORED] },
     Operation { name: "restart", run: restart, follows: [STORED, REPLICAS, REPLICAS, STORED] },
     Operation { name: "crash", run: crash, follows: [STORED, REPLICAS, REPLICAS, STORED] },
     Operation { name: "drain", run: drain, follows: [STORED, STORED, REPLICAS, STORED] },
@@ -60,7 +60,7 @@ pub const OPERATIONS: &[Operation] = &[
     Operation {
         name: "expiry",
         run: expire,
-        follows: [&[History, Volumes], &[History, Volumes], &[History], &[History]],
+        follows: [&[Data, History], &[History, Volumes], &[History], &[History]],
     },
     Operation { name: "delete", run: delete, follows: [&[Size, Data], SIZE, SIZE, &[Size, Data]] },
 ];
@@ -124,7 +124,7 @@ fn take_over(world: &mut World) -> Outcome {
     Ok(())
 }
 
-/// Lets every drive scrub for as long as one pass takes.
+/// Lets every drive scrub for as long as one pass takes. A pass also reads the metadata of the drive.
 fn scrub(world: &mut World) -> Outcome {
     let set_period = |world: &mut World, period: Span| {
         world
@@ -235,7 +235,7 @@ fn await_guest(world: &mut World, volume: usize) -> Outcome {
     })
 }
 
-/// Lets the whole history expire at once.
+/// Lets the whole history expire at once. All data of the volume was written during that history.
 fn expire(world: &mut World) -> Outcome {
     let name = world.volumes[0].name.clone();
     let (volume, _) = world.metad.state.volume_named(&name).expect("the volume exists");
