@@ -150,12 +150,12 @@ impl Plan {
                 .then(&[Kill(Peer, 50), Until(ResyncStarted), SETTLE]),
             // The volume is first written while the replica is away, which the next session does not know.
             Bug::SurveyIgnoresSource => warm(&[OnlyReads])
-                .then(&[Kill(Peer, 2500), StartWriting, Wait(1200, 1500), PauseGuest])
+                .then(&[Kill(Peer, 2500), StartWriting, Wait(1200, 1500), StopWriting])
                 .then(&[Wait(200, 200), RenewSession, Until(SwitchReached), SETTLE]),
             // The first writes complete between the responses of the source and the target.
             Bug::SurveyIgnoresWrites => warm(&[OnlyReads])
                 .then(&[Kill(Peer, 1500), Until(SwitchReached), StallFlushes(Peer, 700)])
-                .then(&[Wait(100, 200), StartWriting, Wait(200, 300), PauseGuest, SETTLE, SETTLE]),
+                .then(&[Wait(100, 200), StartWriting, Wait(200, 300), StopWriting, SETTLE, SETTLE]),
             Bug::KeepAbsent => resync(&[Discards, LargeRequests]).then(&[SETTLE]),
             // More extents differ than the target fetches at once, and the snapshot aborts the attempt.
             Bug::KeepAttempt | Bug::ResumePastUnfetched => missed_snapshot(&[Extents(128), Busy]).then(&[

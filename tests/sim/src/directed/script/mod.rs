@@ -85,6 +85,8 @@ pub enum Step {
     OpenStandby,
     /// Lets a guest write that has only read so far.
     StartWriting,
+    /// Lets the guest only read from now on.
+    StopWriting,
     /// Stops the guest's requests, as a hypervisor does at the end of a migration.
     PauseGuest,
     /// Lets the guest continue on the target of its migration, unless it has requests in flight.

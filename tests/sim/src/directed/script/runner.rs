@@ -126,6 +126,7 @@ impl World {
             Step::RenewSession => self.force_migration(0, guest),
             Step::OpenStandby => _ = self.open_standby(0, peer),
             Step::StartWriting => self.volumes[0].mix.writers = 4,
+            Step::StopWriting => self.volumes[0].mix.writers = 0,
             Step::PauseGuest => self.volumes[0].frozen = true,
             Step::MoveToStandby => self.move_to_standby(0),
             Step::LoseLeader(time) if self.metad.has_leader() => {
