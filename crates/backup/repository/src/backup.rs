@@ -164,6 +164,11 @@ struct Upload<'a> {
     control: &'a Control,
     started_ms: u64,
     base: Option<Base>,
+    /// Without a base, the root of the volume's newest backup, or empty. The hash of a patched chunk is in no pack,
+    /// so only an index shows that the repository has that content. See [`Upload::may_reuse_patch`].
+    newest_root: Vec<Counted>,
+    /// The highest [`Manifest::sequence()`] that the backup must exceed.
+    after: u64,
     condemned: Condemned,
     /// The packs, which are listed only if a chunk must be looked up, and only after `condemned` was read.
     packs: OnceCell<Arc<Packs>>,
@@ -192,6 +197,8 @@ impl<'a> Upload<'a> {
         let started_ms = repository.now_ms();
         let condemned = repository.condemned().await?;
         let damaged = repository.storage.names(DAMAGED, "").await?;
+        let earlier = repository.list(Some(&request.volume)).await?.backups;
+        repository.save_summary(&request.volume).await?;
         let mut upload = Self {
             repository,
             request,
@@ -199,6 +206,8 @@ impl<'a> Upload<'a> {
             control,
             started_ms,
             base: None,
+            newest_root: Vec::new(),
+            after: earlier.iter().map(Manifest::sequence).fold(request.after, u64::max),
             condemned,
             packs: OnceCell::new(),
             packer: Packer::new(repository, control),
@@ -211,6 +220,12 @@ impl<'a> Upload<'a> {
         };
         // The base must be seen to exist after the condemned objects were read.
         upload.base = upload.load_base().await?;
+        if upload.base.is_none()
+            && repository.format >= Format::Patched
+            && let Some(newest) = earlier.last()
+        {
+            upload.newest_root = upload.load_root(newest).await?.unwrap_or_default();
+        }
         if upload.condemned.has_packs {
             upload.packs().await?;
         }
@@ -220,11 +235,8 @@ impl<'a> Upload<'a> {
     async fn load_base(&self) -> Result<Option<Base>> {
         let Some(id) = &self.request.base else { return Ok(None) };
         let Some(manifest) = self.repository.usable_manifest(id).await? else { return Ok(None) };
-        let root = split_damage(self.repository.load_root(&manifest, &Control::default()).await)?;
-        if root.is_err() {
-            lock(&self.damaged).insert(manifest.root_ref()?);
-        }
-        Ok(root.ok().map(|root| Base {
+        let root = self.load_root(&manifest).await?;
+        Ok(root.map(|root| Base {
             id: manifest.id,
             size: manifest.size,
             root,
@@ -232,10 +244,20 @@ impl<'a> Upload<'a> {
         }))
     }
 
+    /// Returns `None` if the root is missing or corrupt.
+    async fn load_root(&self, manifest: &Manifest) -> Result<Option<Vec<Counted>>> {
+        let root = split_damage(self.repository.load_root(manifest, &Control::default()).await)?;
+        if root.is_err() {
+            lock(&self.damaged).insert(manifest.root_ref()?);
+        }
+        Ok(root.ok())
+    }
+
     async fn image(&self, run: &Run<'_>, kind: Kind) -> Result<Manifest> {
         let (request, geometry) = (self.request.clone(), self.repository.geometry);
         let time = if request.time == 0 { self.started_ms / 1000 } else { request.time };
-        let sequence = self.next_sequence(time).await?;
+        // The date is only a lower bound, which keeps the order among backups that store no sequence.
+        let sequence = time.saturating_mul(1000).max(self.after.saturating_add(1));
         let mut root = vec![Counted::ZERO; to_usize(geometry.pages(request.size))];
         let store = |number: u64| async move { self.page(number).await.map(|page| (number, page)) };
         let mut pages = stream::iter(0..root.len() as u64).map(store).buffer_unordered(PAGE_CONCURRENCY);
@@ -275,14 +297,6 @@ impl<'a> Upload<'a> {
             sequence: Some(sequence),
             locked_until_ms,
         })
-    }
-
-    /// The date is only a lower bound, which keeps the order among backups that store no sequence.
-    async fn next_sequence(&self, time: u64) -> Result<u64> {
-        let earlier = self.repository.list(Some(&self.request.volume)).await?.backups;
-        self.repository.save_summary(&self.request.volume).await?;
-        let highest = earlier.iter().map(Manifest::sequence).fold(self.request.after, u64::max);
-        Ok(time.saturating_mul(1000).max(highest.saturating_add(1)))
     }
 
     async fn finish_packs(&self) -> Result<()> {
@@ -355,10 +369,12 @@ impl<'a> Upload<'a> {
         }
         let mut changed = Mask::of_chunks(geometry, &range, &changes);
         let mut entries = vec![PageEntry::ZERO; to_usize(geometry.page_entries)];
-        match split_damage(self.repository.load_page(old.object, &Control::default()).await)? {
+        // Without a base, every block counts as changed, so no entry of the newest backup is kept unchecked.
+        let earlier = if self.base.is_some() { old } else { page_at(&self.newest_root, number) };
+        match split_damage(self.repository.load_page(earlier.object, &Control::default()).await)? {
             Ok(inherited) => entries[..changed.len()].clone_from_slice(&inherited[..changed.len()]),
             Err(_) => {
-                lock(&self.damaged).insert(old.object);
+                lock(&self.damaged).insert(earlier.object);
                 changed.fill(Mask::ALL);
             }
         }
@@ -464,16 +480,33 @@ impl<'a> Upload<'a> {
         .await
     }
 
+    /// Whether a backup without a base may compare the chunk with the hash `id` to `entry` of the newest backup.
+    async fn may_reuse_patch(&self, id: [u8; 32], entry: &PageEntry) -> Result<bool> {
+        if entry.patch.is_none() || !entry.chunk.is_packed() {
+            return Ok(false);
+        }
+        let packs = self.packs().await?;
+        // The objects are looked up, because the newest backup may have been pruned or may have lost a pack.
+        // A damaged object is never inherited, but the comparison can repair it.
+        let is_known = |object: Ref| self.has_safe_copy(packs, object) || self.is_damaged(object);
+        // A whole chunk is better if the repository has it already, or if it repairs other backups.
+        let prefers_whole = is_known(Ref::packed(id)) || self.is_damaged(Ref { id, generation: 0 });
+        Ok(!prefers_whole && entry.objects().all(is_known))
+    }
+
     /// Returns the entry for a chunk. The objects that must be added to a pack are appended to `sealed`.
     async fn prepare_entry(
         &self,
         data: Bytes,
-        old: PageEntry,
+        mut old: PageEntry,
         changed: Mask,
         sealed: &mut Vec<(Ref, Bytes)>,
     ) -> Result<PageEntry> {
         let keys = &self.repository.keys;
         let Some(id) = self.identify(Domain::Chunk, data.clone()).await? else { return Ok(PageEntry::ZERO) };
+        if self.base.is_none() && !self.may_reuse_patch(id, &old).await? {
+            old = PageEntry::ZERO;
+        }
         if id == old.chunk.id && self.can_inherit(old.chunk) {
             return Ok(PageEntry::whole(old.chunk));
         }

@@ -52,6 +52,45 @@ fn any_backup_restores_over_any_other_and_equals_only_its_image() {
 }
 
 #[tokio::test]
+async fn a_backup_without_a_base_uploads_only_what_the_newest_backup_lacks() {
+    for (size, new_chunks) in [(2 * CHUNK, 0), (CHUNK, 0), (2 * CHUNK - 1, 1), (40 * CHUNK, 0)] {
+        let fixture = Fixture::new().await;
+        let repository = &fixture.repository;
+        let [(first, _), (second, mut data)] = two_backups(repository).await;
+        data.resize(size, 0);
+        if new_chunks > 0 {
+            data[CHUNK] ^= 1;
+        }
+        let third = back_up(repository, "v", &data, None).await;
+        assert_eq!(third.base, None);
+        assert_eq!(third.bytes_uploaded / CHUNK as u64, new_chunks, "{size}");
+        assert_eq!(third.bytes_uploaded == 0, third.size == second.size, "{size}");
+        prune(repository, &[&first, &second]).await.unwrap();
+        assert!(restored(repository, &third).await.unwrap() == data);
+    }
+}
+
+#[tokio::test]
+async fn a_backup_without_a_base_is_intact_after_the_loss_of_a_pack() {
+    for (loses_patches, is_noticed) in [(false, false), (false, true), (true, false), (true, true)] {
+        let fixture = Fixture::new().await;
+        let repository = &fixture.repository;
+        let [_, (_, data)] = two_backups(repository).await;
+        for file in pack_files(&fixture).await {
+            if (file.metadata().unwrap().len() < CHUNK as u64) == loses_patches {
+                std::fs::remove_file(file).unwrap();
+            }
+        }
+        if is_noticed {
+            assert!(!verify(repository, Depth::Data).await.is_ok());
+        }
+        let third = back_up(repository, "v", &data, None).await;
+        assert!(restored(repository, &third).await.unwrap() == data);
+        assert_eq!(verify(repository, Depth::Data).await.is_ok(), loses_patches && is_noticed);
+    }
+}
+
+#[tokio::test]
 async fn format_2_gets_no_patches() {
     for format in [Format::Packed, Format::Patched] {
         let fixture = Fixture::with(format).await;

@@ -23,6 +23,8 @@ const TINY: Geometry = Geometry { chunk_size: 512, page_entries: 2 };
 enum Operation {
     /// Backs up an image for a cluster, based on the newest backup.
     Backup(&'static str, &'static str),
+    /// The same without a base.
+    Full(&'static str, &'static str),
     /// Deletes all but the newest backups.
     Prune { keep: usize, fence: bool },
     /// Pins the newest backup.
@@ -31,7 +33,7 @@ enum Operation {
     Promote,
 }
 
-use Operation::{Backup, Pin, Promote, Prune};
+use Operation::{Backup, Full, Pin, Promote, Prune};
 
 fn expand(image: &str) -> Vec<u8> {
     let chunk = |symbol: u8| {
@@ -57,8 +59,8 @@ struct Facts {
 async fn perform(operation: Operation, repository: &Repository, facts: &RefCell<Facts>) -> Result<()> {
     let control = Control::default();
     match operation {
-        Backup(cluster, image) => {
-            let base = repository.latest("v").await?;
+        Backup(cluster, image) | Full(cluster, image) => {
+            let base = if matches!(operation, Full(..)) { None } else { repository.latest("v").await? };
             let old = base.as_ref().map(|base| expand(&base.snapshot)).unwrap_or_default();
             let request = BackupRequest {
                 cluster: cluster.into(),
@@ -298,6 +300,14 @@ fn a_patch_and_its_chunk_survive_a_prune_at_any_step() {
         for image in ["a4", "b4"] {
             interrupt(with_patch, KEEP_ONE, &[Backup("a", image)]);
         }
+    });
+}
+
+#[test]
+fn a_backup_without_a_base_survives_a_prune_of_the_patch_that_it_reuses() {
+    single_stepped(|| {
+        interrupt(with_patch, Full("a", "a4"), &[KEEP_ONE, PRUNE_ALL]);
+        interrupt(with_patch, KEEP_ONE, &[Full("a", "a4")]);
     });
 }
 
