@@ -107,7 +107,7 @@ fn the_aged_site_serves_its_guests_through_every_operation_and_failure() -> Resu
     let verified = Layout { disk, number: VolumeNumber(0), region_pages: BUSY_REGION_PAGES };
     let mut guest = Guest::new(verified.clone(), &cluster, &record);
     guest.commit(1)?;
-    let observer = Observer::new(&cluster, guest);
+    let observer = Observer::new(&cluster, guest)?;
     std::thread::scope(|scope| {
         let observer = &observer;
         let (running, stop) = std::sync::mpsc::channel();

@@ -39,14 +39,12 @@ pub struct Observer<'a> {
 }
 
 impl<'a> Observer<'a> {
-    pub fn new(cluster: &'a Cluster, guest: Guest<'a>) -> Self {
+    /// Ignores the events of the cluster's start, when the nodes do not know each other yet.
+    pub fn new(cluster: &'a Cluster, guest: Guest<'a>) -> Result<Self> {
+        cluster.wait_until_healed()?;
+        let last_event = Mutex::new(cluster.json("events --limit 1")?.uint("events/0/number")?);
         println!("{:<32}Seconds  Raft entries  metad, MiB  Guest's p99  Longest pause", "Step");
-        Observer {
-            cluster,
-            guest: Mutex::new(guest),
-            last_event: Mutex::default(),
-            findings: Mutex::default(),
-        }
+        Ok(Observer { cluster, guest: Mutex::new(guest), last_event, findings: Mutex::default() })
     }
 
     /// Runs the verifying guest until the sender of `stop` is dropped.
