@@ -3,13 +3,12 @@
 //! Each row has the smallest cluster that shows its cost. Long histories consist of snapshots, which sessions and drives
 //! cannot tell from rewind points. Their blocks hold zeroes, which take no space in the drives' files.
 
-use super::lab::FILL;
 use super::latency::{Limits, timed};
 use anyhow::{Result, ensure};
 use clap::ValueEnum;
 use e2e::clock::{Clock, MINUTE_MS};
 use e2e::vhost_user::Client;
-use e2e::{Cluster, Host, Json, Run, prerequisites, process_memory, settled, site, wait_until};
+use e2e::{Cluster, Host, Json, Run, process_memory, settled, site, wait_until};
 use rand::{RngCore, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 use std::thread::sleep;
@@ -210,19 +209,25 @@ fn idle(host: &Host) -> Result<Duration> {
 
 /// Returns the bytes that the second backup adds, and prints the costs of a full backup and a restore.
 fn backup(host: &Host) -> Result<u64> {
-    prerequisites::require(&["fio"])?;
     let cluster = host.cluster(1).drive_size("2GiB").start()?;
     cluster.ctl("dev up --backup")?;
     cluster.command("repository add r").arg(cluster.path("repo")).run()?;
     cluster.create_volume("v", "256MiB")?;
-    let write_and_back_up = |job: &str| -> Result<Vec<u64>> {
-        cluster.fio("n1", "v", &format!("{job} --refill_buffers"))?.finish()?;
+    let mut guest = attach(&cluster, "n1", "v")?;
+    let mut rng = Xoshiro256PlusPlus::seed_from_u64(1);
+    // Returns the sizes of the repository's objects.
+    let mut write_and_back_up = |len: usize, distance: usize| -> Result<Vec<u64>> {
+        let mut data = vec![0; len];
+        for offset in (0..256 * MIB).step_by(distance) {
+            rng.fill_bytes(&mut data);
+            guest.write(offset, &data)?;
+        }
         cluster.ctl("backup create v")?;
         let sizes = cluster.program("find").words(r"repo -type f -printf %s\n").run()?;
         sizes.lines().map(|size| Ok(size.parse()?)).collect()
     };
-    let full = write_and_back_up(FILL)?;
-    let changed = write_and_back_up("--rw=randwrite --bs=8k --io_size=128k --randseed=7")?;
+    let full = write_and_back_up(1 << 20, 1 << 20)?;
+    let changed = write_and_back_up(PAGE, 16 << 20)?;
     cluster.ctl("backup restore v --as restored")?;
     let mib = process_memory(cluster.pids(Some("blockd-backup"))?[0], "VmHWM")? / MIB;
     println!(
