@@ -166,8 +166,8 @@ impl Service {
             | MetaRequest::WritesLost { .. }
             | MetaRequest::Flattened { .. }
             | MetaRequest::Shrunk { .. } => self.propose_for_node(token, None, session_command(request)),
-            MetaRequest::NeedSpace { branch, epoch, drives, pinned } => {
-                let response = self.need_space(state, branch, epoch, &drives, pinned);
+            MetaRequest::NeedSpace { branch, epoch, drives } => {
+                let response = self.need_space(state, branch, epoch, &drives);
                 self.respond_to_node(token, response);
             }
             MetaRequest::IdleReport { branch, epoch, minute_ms, point, is_unchanged } => {

@@ -89,15 +89,6 @@ pub(crate) enum Purpose {
     Abandoned,
 }
 
-/// The kind of writes that share a request for space.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) struct SpaceNeed {
-    /// The full drives.
-    pub drives: Vec<proto::DriveId>,
-    /// The writes need space only because views retain the old data. metad may be able to help them, but not others.
-    pub is_pinned: bool,
-}
-
 /// Why a request was sent to metad.
 #[derive(Clone, Debug)]
 pub(crate) enum MetaPurpose {
@@ -112,8 +103,8 @@ pub(crate) enum MetaPurpose {
     Views(Option<Generation>),
     /// Request the space for a flatten or a consolidation. Holds the number of the job's round.
     Space(u64),
-    /// Ask whether a write should wait for space.
-    NeedSpace(SpaceNeed),
+    /// Ask whether a write should wait for space on these drives.
+    NeedSpace(Vec<proto::DriveId>),
     /// Detach a flattened clone from its parent, which completes this job.
     DetachParent(JobId),
     /// Report whether the volume still equals a rewind point.

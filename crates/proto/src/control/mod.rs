@@ -589,8 +589,6 @@ pub enum MetaRequest {
         epoch: Epoch,
         /// The full drives. The write needs space on all of them.
         drives: Vec<DriveId>,
-        /// If set, the write would need no space without the branch's views from this generation on.
-        pinned: Option<Generation>,
     },
     /// Answers a [`WatchUpdate::IdleQuery`]. The session sends it once. The response is [`MetaResponse::Ok`].
     IdleReport {

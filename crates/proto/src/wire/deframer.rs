@@ -439,8 +439,8 @@ fn reply(cluster: ClusterId, header: &Header, body: &[u8], payload: Payload) -> 
         Kind::FingerprintDone => Reply::Fingerprint(decode_body(header, body)?),
         Kind::Surveyed => Reply::Surveyed(decode_body(header, body)?),
         Kind::CreditGranted => {
-            let (granted, allocated, pinned) = decode_body(header, body)?;
-            Reply::Credit { granted, allocated, pinned }
+            let (granted, allocated) = decode_body(header, body)?;
+            Reply::Credit { granted, allocated }
         }
         Kind::MapDone => {
             let runs: Vec<Run> = decode_body(header, body)?;

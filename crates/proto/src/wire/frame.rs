@@ -620,9 +620,7 @@ pub(super) fn encode_reply_head(out: &mut Vec<u8>, frame: &ReplyFrame) {
         Reply::Manifest { entries, end } => builder.postcard(Kind::ManifestPage, (entries, end)),
         Reply::Fingerprint(fingerprint) => builder.postcard(Kind::FingerprintDone, fingerprint),
         Reply::Surveyed(findings) => builder.postcard(Kind::Surveyed, findings),
-        Reply::Credit { granted, allocated, pinned } => {
-            builder.postcard(Kind::CreditGranted, (granted, allocated, pinned))
-        }
+        Reply::Credit { granted, allocated } => builder.postcard(Kind::CreditGranted, (granted, allocated)),
         Reply::Absence { any } => builder.postcard(Kind::AbsenceDone, any),
         Reply::Usage(usage) => builder.postcard(Kind::UsageDone, usage),
         Reply::Map { runs } => builder.postcard(Kind::MapDone, runs),

@@ -609,8 +609,6 @@ pub enum Reply {
         granted: u32,
         /// The result of the probe: the write needs no new extent, or the space for zeroing is reserved.
         allocated: bool,
-        /// If a probed overwrite gets no credit only because views retain the old data, the generation of that data.
-        pinned: Option<Generation>,
     },
     /// The reply to [`Request::Map`] or [`Request::Changes`].
     Map {

@@ -76,16 +76,3 @@ pub(super) fn oldest_points(
     points.truncate(points.len().div_ceil(divisor).min(POINTS_PER_COMMAND));
     points
 }
-
-/// Returns the points that retain the branch's data of the generation `pinned`, unless a snapshot or a clone does too.
-pub(super) fn pinning_points(
-    state: &MetaState,
-    branch: BranchId,
-    pinned: Generation,
-) -> Vec<(BranchId, Generation)> {
-    if state.retained_without_history(branch).at_or_above(pinned).is_some() {
-        return Vec::new();
-    }
-    let views = state.droppable_history(state.branches()[&branch].volume).map(|(view, _)| view);
-    views.filter(|view| view.0 == branch && view.1 >= pinned).take(POINTS_PER_COMMAND).collect()
-}

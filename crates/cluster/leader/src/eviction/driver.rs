@@ -1,6 +1,6 @@
 //! Responds to the sessions whose writes wait for space, and warns of the volumes that may be erased.
 
-use crate::eviction::choice::{Need, oldest_points, pinning_points};
+use crate::eviction::choice::{Need, oldest_points};
 use crate::eviction::{Cut, Shortage};
 use crate::ids::ProposalKey;
 use crate::rewind::histories_on;
@@ -50,19 +50,16 @@ enum Relief {
 
 impl Service {
     /// Decides whether a write that has found `drives` full should wait, and makes room for it if that is possible.
-    /// The write would need no space without the views from the generation `pinned` on.
     pub(crate) fn need_space(
         &mut self,
         state: &MetaState,
         branch: BranchId,
         epoch: Epoch,
         drives: &[DriveId],
-        pinned: Option<Generation>,
     ) -> MetaResponse {
         let row = state.branches().get(&branch).filter(|row| row.epoch == epoch && row.guest().is_some());
         let is_guest = row.is_some_and(|row| !self.belongs_to_job(state, row.volume, drives));
-        let pinned = pinned.map(|generation| (branch, generation));
-        let reliefs = drives.iter().filter(|_| is_guest).map(|drive| self.relief(state, *drive, pinned));
+        let reliefs = drives.iter().filter(|_| is_guest).map(|drive| self.relief(state, *drive));
         match reliefs.min().unwrap_or(Relief::Impossible) {
             Relief::Impossible => return MetaResponse::Refused(MetaRefusal::NoSpace),
             Relief::Wait => return MetaResponse::Ok,
@@ -91,12 +88,7 @@ impl Service {
             || drives.iter().any(|drive| self.volumes_being_filled(state, *drive).contains(&volume))
     }
 
-    fn relief(
-        &mut self,
-        state: &MetaState,
-        drive: DriveId,
-        pinned: Option<(BranchId, Generation)>,
-    ) -> Relief {
+    fn relief(&mut self, state: &MetaState, drive: DriveId) -> Relief {
         let Some(row) = state.drives().get(&drive).filter(|_| !state.drive_down(drive)) else {
             return Relief::Impossible;
         };
@@ -151,7 +143,7 @@ impl Service {
             self.spaces.forget_gains(drive);
             now
         });
-        let relief = self.choose_relief(state, drive, &candidates, now.since(measured), pinned);
+        let relief = self.choose_relief(state, drive, &candidates, now.since(measured));
         let is_outdated = relief == Relief::Impossible && now.since(measured) >= REMEASURE_INTERVAL;
         let shortage = self.shortages.drives.get_mut(&drive).expect("inserted above");
         shortage.measured = (!is_outdated).then_some(measured);
@@ -165,7 +157,6 @@ impl Service {
         drive: DriveId,
         evictable: &BTreeSet<(LogIndex, VolumeId)>,
         measured_for: Span,
-        pinned: Option<(BranchId, Generation)>,
     ) -> Relief {
         let Some(need) = self.need_of(state, drive, state.settings().full_percent) else {
             return Relief::Wait;
@@ -187,13 +178,6 @@ impl Service {
         }
         if !are_histories_final {
             return Relief::Wait;
-        }
-        // These points may free nothing, but without them the guest can overwrite its data on a full drive.
-        if let Some((branch, generation)) = pinned {
-            let points = pinning_points(state, branch, generation);
-            if !points.is_empty() {
-                return Relief::DropPoints(drive, state.branches()[&branch].volume, points);
-            }
         }
         match need.next_trashed(&trash) {
             Some(volume) if is_enough => Relief::Evict(state.trash()[&volume].trashed_index, volume, drive),

@@ -111,14 +111,14 @@ fn emergency_reserve(disk: &Disk) -> u64 {
     u64::from(disk.layout.extents / 128).clamp(2, 1024)
 }
 
-/// Returns the generation of the extent's previous layer, if a merge with it would free the space that a write takes.
-/// The merge also requires that no retained view lies between the two.
-fn overwritten_generation(
+/// Returns true if a merge with the extent's previous layer would free the space that a write takes,
+/// because no retained view lies between the two.
+fn write_frees_older(
     disk: &Disk,
     replica: ReplicaIndex,
     extent: u32,
     SpaceProbe { generation, range, .. }: SpaceProbe,
-) -> Option<Generation> {
+) -> bool {
     let branch = disk.records.branch_of(replica);
     let list = branch.record.retention;
     let older = disk
@@ -126,23 +126,15 @@ fn overwritten_generation(
         .find(|(_, entry)| entry.generation < generation)
         .map(|(layer, _)| layer);
     // A list that predates `generation` may also lack a snapshot before it.
-    let older = older.filter(|_| {
+    let Some(older) = older.filter(|_| {
         list.has_volume && generation <= list.head && disk.has_room_in(older, mask_of(extent, range))
-    })?;
+    }) else {
+        return false;
+    };
     let old = disk.table.get(older).generation;
-    (old < list.first_unsealed && disk.records.replica(replica).attempt.is_none()).then_some(old)
-}
-
-/// The space that a probed operation needs.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Need {
-    /// It can proceed without a credit.
-    Nothing,
-    /// Each extent that it allocates will free an older one.
-    UntilMerged,
-    /// The same would hold without the views from this generation on.
-    WhilePinned(Generation),
-    NewSpace,
+    old < list.first_unsealed
+        && !branch.has_view_between(old, generation)
+        && disk.records.replica(replica).attempt.is_none()
 }
 
 impl Allocator {
@@ -224,10 +216,8 @@ impl Allocator {
         let CreditRequest { to, scope, wanted, probe, .. } = request;
         let (now, holder) = (cx.now, (to.source, scope.epoch));
         cx.disk().check_epoch(&scope)?;
-        let need =
-            probe.map_or(Ok(Need::NewSpace), |probe| self.evaluate_probe(cx, to.source, &scope, probe))?;
-        let allocated = need == Need::Nothing;
-        let frees_older = need == Need::UntilMerged;
+        let (allocated, frees_older) =
+            probe.map_or(Ok((false, false)), |probe| self.evaluate_probe(cx, to.source, &scope, probe))?;
         self.revoke_credits(cx, |branch| {
             branch.record.branch == scope.branch && branch.credit_holder != holder
         });
@@ -267,48 +257,32 @@ impl Allocator {
         {
             cx.notice(Notice::SpaceLow { free_extents: free });
         }
-        let pinned = match need {
-            Need::WhilePinned(generation) if granted == 0 => Some(generation),
-            _ => None,
-        };
-        cx.reply(to, Reply::Credit { granted, allocated, pinned });
+        cx.reply(to, Reply::Credit { granted, allocated });
         Ok(())
     }
 
-    /// Returns the space that the probed operation needs. For a discard this makes the reservation.
+    /// Returns whether the probed operation can proceed without a credit, and if not, whether each extent
+    /// that it allocates will free an older one. For a discard this makes the reservation.
     fn evaluate_probe(
         &mut self,
         cx: &Context,
         source: Source,
         scope: &Scope,
         probe: SpaceProbe,
-    ) -> Result<Need, Refusal> {
+    ) -> Result<(bool, bool), Refusal> {
         let (disk, SpaceProbe { generation, range, zero, .. }) = (cx.disk(), probe);
         let replica = disk.check_replica(scope)?;
         if range.end() > disk.chunk_blocks(replica) {
             return Err(Refusal::Invalid);
         }
         if zero {
-            let is_reserved = self.reserve_for_discard(cx, source, replica, probe);
-            return Ok(if is_reserved { Need::Nothing } else { Need::NewSpace });
+            return Ok((self.reserve_for_discard(cx, source, replica, probe), false));
         }
-        let extents = range.extent()..range.end().div_ceil(BLOCKS_PER_EXTENT);
+        let mut extents = range.extent()..range.end().div_ceil(BLOCKS_PER_EXTENT);
         let allocated = extents
             .clone()
             .all(|extent| disk.has_room_in(disk.find(replica, extent, generation), mask_of(extent, range)));
-        if allocated {
-            return Ok(Need::Nothing);
-        }
-        // `None` sorts first, so one extent that needs new space decides.
-        let oldest =
-            extents.map(|extent| overwritten_generation(disk, replica, extent, probe)).min().flatten();
-        Ok(match oldest {
-            Some(old) if disk.records.branch_of(replica).has_view_between(old, generation) => {
-                Need::WhilePinned(old)
-            }
-            Some(_) => Need::UntilMerged,
-            None => Need::NewSpace,
-        })
+        Ok((allocated, !allocated && extents.all(|extent| write_frees_older(disk, replica, extent, probe))))
     }
 
     /// Decides on one credit for a write that a guest is waiting for. Returns `None` if the request was

@@ -13,7 +13,7 @@ use super::shortage::Shortages;
 use super::zeroes::zeroes_take_space;
 use crate::context::{Context, Phase, TICK};
 use crate::index::{DriveIx, OpId, SlotSet, Table};
-use crate::rpc::{Purpose, SpaceNeed};
+use crate::rpc::Purpose;
 use proto::bugs::Bug;
 use proto::message::{Request, SpaceProbe};
 use proto::{DriveId, Generation, Refusal, Span, Time};
@@ -56,8 +56,6 @@ pub(crate) struct Reservation {
     incomplete: bool,
     /// The replicas that had no space in the current probe.
     full: SlotSet,
-    /// If all of those need space only because views retain the old data, the oldest generation of that data.
-    pinned: Option<Generation>,
     /// When the write first would have failed for lack of space.
     short_since: Option<Time>,
 }
@@ -68,7 +66,6 @@ pub(crate) enum ProbeResponse {
     Credits {
         granted: u32,
         allocated: bool,
-        pinned: Option<Generation>,
     },
     Refused(Refusal),
     /// No response will arrive.
@@ -174,16 +171,14 @@ impl Credits {
         let required = slot.is_some_and(|slot| cx.members[chunk].required.contains(slot));
         let is_full = matches!(
             response,
-            ProbeResponse::Credits { granted: 0, allocated: false, .. }
+            ProbeResponse::Credits { granted: 0, allocated: false }
                 | ProbeResponse::Refused(Refusal::NoSpace | Refusal::SpacePending)
         );
         if let Some(slot) = slot.filter(|_| is_full) {
-            let pinned = if let ProbeResponse::Credits { pinned, .. } = response { pinned } else { None };
-            space.pinned = if space.full.is_empty() { pinned } else { space.pinned.min(pinned) };
             space.full.insert(slot);
         }
         match response {
-            ProbeResponse::Credits { granted, allocated, .. } => {
+            ProbeResponse::Credits { granted, allocated } => {
                 let full = granted == 0 && !allocated;
                 match slot.filter(|_| granted > 0 || (full && Bug::FullReplicaStaysInSync.fires())) {
                     Some(slot) => space.credits.insert(slot),
@@ -225,7 +220,7 @@ impl Credits {
             let chunk = &cx.members[op.piece.chunk];
             let replicas = chunk.replicas(chunk.required).filter(|replica| full.contains(replica.slot));
             let drives: Vec<DriveId> = replicas.map(|replica| replica.location.drive).collect();
-            if !drives.is_empty() && self.shortages.should_wait(cx, drives, space.pinned) {
+            if !drives.is_empty() && self.shortages.should_wait(cx, drives) {
                 space.incomplete = true;
                 // Further writes must not postpone a retry that is already scheduled.
                 if self.retry_after <= cx.now {
@@ -246,9 +241,9 @@ impl Credits {
         }
     }
 
-    /// Handles metad's decision whether writes should wait for space. `None` means that it was unavailable.
-    pub fn shortage_decided(&mut self, now: Time, need: &SpaceNeed, wait: Option<bool>) {
-        self.shortages.decided(now, need, wait);
+    /// Handles metad's decision whether writes should wait for these drives. `None` means that it was unavailable.
+    pub fn shortage_decided(&mut self, now: Time, drives: &[DriveId], wait: Option<bool>) {
+        self.shortages.decided(now, drives, wait);
     }
 
     /// Handles the response to a refill request.

@@ -1,11 +1,11 @@
 //! Asks metad whether space can be freed, before a client's write fails for lack of it.
 //!
-//! All writes that have the same need share one request. This module allocates, but runs only while a drive is full.
+//! All writes that need the same drives share one request. This module allocates, but runs only while a drive is full.
 
 use crate::context::Context;
-use crate::rpc::{MetaPurpose, SpaceNeed};
+use crate::rpc::MetaPurpose;
 use proto::control::MetaRequest;
-use proto::{DriveId, Generation, Span, Time};
+use proto::{DriveId, Span, Time};
 use std::collections::BTreeMap;
 
 /// The pause between a response and the next request.
@@ -27,36 +27,31 @@ struct Shortage {
 }
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Shortages(BTreeMap<SpaceNeed, Shortage>);
+pub(super) struct Shortages(BTreeMap<Vec<DriveId>, Shortage>);
 
 impl Shortages {
     /// Returns whether a write that has found these drives full should probe again instead of failing.
-    pub fn should_wait(
-        &mut self,
-        cx: &mut Context,
-        drives: Vec<DriveId>,
-        pinned: Option<Generation>,
-    ) -> bool {
-        let need = SpaceNeed { drives: drives.clone(), is_pinned: pinned.is_some() };
+    pub fn should_wait(&mut self, cx: &mut Context, drives: Vec<DriveId>) -> bool {
         let now = cx.now;
         self.0.retain(|_, shortage| now.since(shortage.last_write) < FORGET_AFTER);
         let new = Shortage { last_write: now, last_response: now, next_request: now, refused_until: now };
-        let shortage = self.0.entry(need.clone()).or_insert(new);
+        let shortage = self.0.entry(drives.clone()).or_insert(new);
         shortage.last_write = now;
         if now < shortage.refused_until {
             return false;
         }
         if now >= shortage.next_request {
             shortage.next_request = Time::NEVER;
-            let request = MetaRequest::NeedSpace { branch: cx.branch, epoch: cx.epoch, drives, pinned };
-            cx.call_metad(MetaPurpose::NeedSpace(need), request);
+            let request =
+                MetaRequest::NeedSpace { branch: cx.branch, epoch: cx.epoch, drives: drives.clone() };
+            cx.call_metad(MetaPurpose::NeedSpace(drives), request);
         }
         now.since(shortage.last_response) < METAD_TIMEOUT
     }
 
     /// Handles metad's decision whether to wait. `None` means that metad was unavailable.
-    pub fn decided(&mut self, now: Time, need: &SpaceNeed, wait: Option<bool>) {
-        let Some(shortage) = self.0.get_mut(need) else { return };
+    pub fn decided(&mut self, now: Time, drives: &[DriveId], wait: Option<bool>) {
+        let Some(shortage) = self.0.get_mut(drives) else { return };
         shortage.next_request = now + REQUEST_INTERVAL;
         if wait.is_some() {
             shortage.last_response = now;

@@ -122,8 +122,8 @@ impl Session {
             }
             (Purpose::Flush, Reply::Flushed) => self.flusher.responded(cx, drive, token, false),
             (Purpose::Credits, Reply::Credit { granted, .. }) => self.refilled(drive, granted),
-            (Purpose::Probe(op), Reply::Credit { granted, allocated, pinned }) => {
-                self.probe_responded(op, drive, ProbeResponse::Credits { granted, allocated, pinned });
+            (Purpose::Probe(op), Reply::Credit { granted, allocated }) => {
+                self.probe_responded(op, drive, ProbeResponse::Credits { granted, allocated });
             }
             (Purpose::Fence, Reply::FenceReport(report)) => {
                 if report.more {
@@ -388,8 +388,8 @@ impl Session {
                     .into_iter()
                     .for_each(|flatten| flatten.space_decided(now, round, granted));
             }
-            MetaPurpose::NeedSpace(need) => {
-                self.credits.shortage_decided(now, &need, (!unavailable).then_some(is_ok))
+            MetaPurpose::NeedSpace(drives) => {
+                self.credits.shortage_decided(now, &drives, (!unavailable).then_some(is_ok))
             }
             // If the report was lost, metad requests a seal.
             MetaPurpose::IdleReport => {}

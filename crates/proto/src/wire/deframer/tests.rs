@@ -329,11 +329,7 @@ fn reply_of() -> impl Strategy<Value = Reply> {
         (any::<[u64; 2]>(), version(), version()).prop_map(|([hash, extents], flushed, newest)| {
             Reply::Fingerprint(crate::message::Fingerprint { hash, extents, flushed, newest })
         }),
-        any::<(u32, bool, Option<u32>)>().prop_map(|(granted, allocated, pinned)| Reply::Credit {
-            granted,
-            allocated,
-            pinned: pinned.map(Generation)
-        }),
+        (any::<u32>(), any::<bool>()).prop_map(|(granted, allocated)| Reply::Credit { granted, allocated }),
         Just(Reply::Surveyed(vec![crate::message::Occupancy::Missing, crate::message::Occupancy::Occupied])),
         runs().prop_map(|runs| Reply::Map { runs }),
         any::<bool>().prop_map(|any| Reply::Absence { any }),

@@ -88,7 +88,10 @@ fn a_small_history_outlasts_a_neighbour_that_fills_the_drive() -> Result<()> {
     ensure!(run("scratch", "write -P 1 0 256M").is_err(), "the drive is not full");
     assert_eq!(cluster.show("db")?.uint("rewind/ranges/0/first_ms")?, oldest);
 
-    // The history must not make its own guest's overwrites fail.
+    // Dropping the history would free too little for its own guest as well.
+    ensure!(run("db", "write -P 2 0 1M").is_err(), "the overwrite has found space");
+    assert_eq!(cluster.show("db")?.uint("rewind/ranges/0/first_ms")?, oldest);
+    cluster.ctl("volume delete scratch --now --yes")?;
     run("db", "write -P 2 0 1M")?;
     run("db", "read -P 2 0 1M")?;
     cluster.destroy()

@@ -1,11 +1,11 @@
 //! Rewind histories and the trash give way on a full drive, but only if that helps.
 
-use crate::common::fleet::{Fleet, Purpose, delete_request, drive, snapshot_request};
+use crate::common::fleet::{Fleet, Purpose, delete_request, drive};
 use proto::control::{MetaRequest, MetaResponse};
 use proto::limits::EXTENT;
 use proto::message::{Usage, ViewUsage};
 use proto::space::{MeasureRequest, MeasureResult, UsageTotals};
-use proto::{BranchId, Generation, NodeId, Span};
+use proto::{BranchId, NodeId, Span};
 
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
@@ -110,18 +110,15 @@ impl Site {
         }
     }
 
-    /// Acts as the session of `v0`, and returns whether its write succeeds. It may overwrite data of a generation.
-    fn write(&mut self, overwritten: Option<u32>) -> bool {
+    /// Acts as the session of `v0`, and returns whether its write succeeds.
+    fn write(&mut self) -> bool {
         let branch = self.volumes[0].0;
-        let pinned = overwritten.map(Generation);
         for _ in 0..100 {
-            let is_released =
-                pinned.is_some_and(|old| self.fleet.state.retained(branch).at_or_above(old).is_none());
-            if is_released || self.used() < FULL {
+            if self.used() < FULL {
                 return true;
             }
             let epoch = self.fleet.state.branches()[&branch].epoch;
-            let request = MetaRequest::NeedSpace { branch, epoch, drives: vec![drive(1)], pinned };
+            let request = MetaRequest::NeedSpace { branch, epoch, drives: vec![drive(1)] };
             let token = self.fleet.send(NodeId(1), Purpose::Other, request);
             if self.fleet.responses[&token] != MetaResponse::Ok {
                 return false;
@@ -139,7 +136,7 @@ fn histories_and_trash_that_free_too_little_are_kept() {
         let mut site = Site::new(&[IDLE, shape]);
         site.add_trash("small", MIB);
         site.fill_to(FULL + excess);
-        assert!(!site.write(None));
+        assert!(!site.write());
         assert_eq!([site.points(0), site.points(1)], [[1, 2, 3, 4]; 2]);
         assert_eq!(site.trash(), ["small"]);
     }
@@ -150,12 +147,12 @@ fn the_volume_that_has_filled_the_drive_gives_way_first_whoever_waits() {
     let scratch = Shape { per_point: GIB, new_data: 500 * GIB };
     let mut site = Site::new(&[DATABASE, scratch, IDLE]);
     site.fill_to(FULL + GIB);
-    assert!(site.write(None));
+    assert!(site.write());
     assert_eq!(site.points(1), [3, 4]);
     assert_eq!(site.points(0), [1, 2, 3, 4]);
 
     site.fill_to(FULL + 3 * GIB);
-    assert!(site.write(None));
+    assert!(site.write());
     assert!(site.points(1).is_empty());
     assert_eq!(site.points(0), [2, 3, 4]);
     assert_eq!(site.points(2), [1, 2, 3, 4]);
@@ -171,22 +168,11 @@ fn useful_history_gives_way_before_the_trash() {
     site.run(70);
     assert!(site.fleet.health_codes().contains(&"REWIND_AT_RISK".to_owned()));
     assert_eq!(site.points(0), [1, 2, 3, 4], "a full drive gets no new point, and alone costs no recent one");
-    assert!(site.write(None));
+    assert!(site.write());
     assert!(site.points(0).is_empty());
     assert_eq!(site.fleet.event_messages(&schema::v1::EventKind::HistoryShortened.to_string()).len(), 4);
     assert_eq!(site.points(1), [1, 2, 3, 4]);
     assert_eq!(site.trash(), ["small"]);
-}
-
-#[test]
-fn an_overwrite_costs_only_the_points_that_alone_retain_the_old_data() {
-    let mut site = Site::new(&[IDLE, IDLE]);
-    site.fill_to(FULL + GIB);
-    assert!(site.write(Some(3)));
-    site.fleet.admin_delayed(snapshot_request("v0", "s", 1)).unwrap();
-    assert!(!site.write(Some(1)));
-    assert_eq!(site.points(0), [1, 2]);
-    assert_eq!(site.points(1), [1, 2, 3, 4]);
 }
 
 #[test]

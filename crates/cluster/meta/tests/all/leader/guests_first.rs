@@ -78,7 +78,7 @@ fn write(fleet: &mut Fleet, branch: BranchId) -> bool {
         let token = fleet.send(
             NodeId(1),
             Purpose::Other,
-            MetaRequest::NeedSpace { branch, epoch, drives: vec![drive(1)], pinned: None },
+            MetaRequest::NeedSpace { branch, epoch, drives: vec![drive(1)] },
         );
         if fleet.responses[&token] != MetaResponse::Ok {
             return false;

@@ -291,7 +291,7 @@ fn credit(bench: &mut Bench, wanted: u32, block: Option<u32>) -> (u32, bool) {
         optional: false,
     });
     let replies = bench.request(2, scope(), Request::Credit { wanted, probe });
-    let [Reply::Credit { granted, allocated, .. }] = replies[..] else { panic!("{replies:?}") };
+    let [Reply::Credit { granted, allocated }] = replies[..] else { panic!("{replies:?}") };
     (granted, allocated)
 }
 

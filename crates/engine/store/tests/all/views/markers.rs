@@ -16,7 +16,7 @@ fn probe(bench: &mut Bench, generation: u32, first: u32, count: u32) -> bool {
         optional: false,
     };
     let replies = bench.request(Request::Credit { wanted: 0, probe: Some(probe) });
-    let [Reply::Credit { granted: 0, allocated, .. }] = replies[..] else { panic!("{replies:?}") };
+    let [Reply::Credit { granted: 0, allocated }] = replies[..] else { panic!("{replies:?}") };
     allocated
 }
 fn reported(bench: &mut Bench) -> Vec<(u32, Generation, Version)> {
@@ -39,7 +39,7 @@ fn may_write(bench: &mut Bench, extent: u32) -> (bool, bool) {
         bench.advance(Span::millis(499));
         replies = bench.replies();
     }
-    let [Reply::Credit { granted, allocated: false, .. }] = replies[..] else { panic!("{replies:?}") };
+    let [Reply::Credit { granted, allocated: false }] = replies[..] else { panic!("{replies:?}") };
     (granted == 1, waits)
 }
 /// Writes until the store grants no more credits.
@@ -358,8 +358,7 @@ fn an_optional_discard_neither_replaces_markers_nor_uses_the_headroom() {
     let optional = |bench: &mut Bench, generation, first, count| {
         let range = BlockRange::new(first, count);
         let probe = Some(SpaceProbe { generation: g(generation), range, zero: true, optional: true });
-        bench.request(Request::Credit { wanted: 0, probe })
-            == [Reply::Credit { granted: 0, allocated: true, pinned: None }]
+        bench.request(Request::Credit { wanted: 0, probe }) == [Reply::Credit { granted: 0, allocated: true }]
     };
     let mut bench = Bench::new(true);
     // Each generation takes a marker window, until no slot is left.
@@ -373,22 +372,6 @@ fn an_optional_discard_neither_replaces_markers_nor_uses_the_headroom() {
     let mut bench = Bench::new(true);
     fill(&mut bench, 1);
     assert!(!optional(&mut bench, 1, 0, 1) && probe(&mut bench, 1, 0, 1));
-}
-
-#[test]
-fn a_full_drive_tells_whether_only_a_view_prevents_a_write() {
-    let mut bench = Bench::new(true);
-    bench.write(1, 1, 0, &[1; 16]);
-    fill(&mut bench, 1);
-    bench.apply_list(list(1, 2, 2, &[1]));
-    for (first, pinned) in [(0, Some(g(1))), (16, None)] {
-        let probe =
-            SpaceProbe { generation: g(2), range: BlockRange::new(first, 1), zero: false, optional: false };
-        let replies = bench.request(Request::Credit { wanted: 1, probe: Some(probe) });
-        assert_eq!(replies, [Reply::Credit { granted: 0, allocated: false, pinned }]);
-    }
-    bench.apply_list(list(2, 2, 2, &[]));
-    assert!(may_write(&mut bench, 0).0);
 }
 
 /// One of the numbers of other writes ends a batch between the new marker and the drop of the layer that it replaces.

@@ -386,7 +386,7 @@ impl Drive {
                 };
                 let allocated = probe.is_some_and(|p| is_allocated(&p) || (p.zero && !self.full));
                 let granted = if self.full || self.freeing > 0 { 0 } else { wanted };
-                vec![frame(Reply::Credit { granted, allocated, pinned: None })]
+                vec![frame(Reply::Credit { granted, allocated })]
             }
             Request::Map { range, view } => {
                 let Reply::ReadDone { runs, .. } = self.read(scope.chunk.0, range, view) else {
