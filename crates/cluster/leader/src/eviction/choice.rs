@@ -8,6 +8,8 @@ use proto::{BranchId, Generation, VolumeId};
 
 /// On a small drive, this fraction of the capacity is useful even if it is less than a guest's largest request.
 const USEFUL_DIVISOR: u64 = 32;
+/// A history below this fraction of the useful amount never gives way, not even together with others.
+const NEGLIGIBLE_DIVISOR: u64 = 32;
 /// The first cut takes this fraction of a history's points.
 const FIRST_CUT_DIVISOR: usize = 32;
 
@@ -18,15 +20,24 @@ pub(super) struct Need {
     pub excess: u64,
     /// The least amount that is worth a loss. Less may not even hold one request of a guest.
     useful: u64,
+    /// The smallest history that gives way.
+    history_min: u64,
 }
 
 impl Need {
     /// Returns the need of a drive whose usage must fall below `percent`.
     pub fn new(capacity: u64, used: u64, percent: u64) -> Need {
+        let useful = (capacity / USEFUL_DIVISOR).clamp(1, REQUEST_ADVERTISED.into());
         Need {
             excess: used.saturating_sub(capacity.saturating_mul(percent) / 100),
-            useful: (capacity / USEFUL_DIVISOR).clamp(1, REQUEST_ADVERTISED.into()),
+            useful,
+            history_min: useful,
         }
+    }
+
+    /// Lets the histories give way that are useful only together.
+    pub fn with_small_histories(self) -> Need {
+        Need { history_min: self.useful.div_ceil(NEGLIGIBLE_DIVISOR), ..self }
     }
 
     /// Returns whether erasing all of these would leave useful room below the threshold.
@@ -40,7 +51,7 @@ impl Need {
     }
 
     fn useful_histories(self, histories: &[Gain]) -> impl Iterator<Item = &Gain> {
-        histories.iter().filter(move |gain| gain.history >= self.useful)
+        histories.iter().filter(move |gain| gain.history >= self.history_min)
     }
 
     /// Returns the volume whose history goes next: the one that has grown most, and so has caused the shortage. A cut

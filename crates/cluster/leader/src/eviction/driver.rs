@@ -158,12 +158,16 @@ impl Service {
         evictable: &BTreeSet<(LogIndex, VolumeId)>,
         measured_for: Span,
     ) -> Relief {
-        let Some(need) = self.need_of(state, drive, state.settings().full_percent) else {
+        let Some(mut need) = self.need_of(state, drive, state.settings().full_percent) else {
             return Relief::Wait;
         };
         let histories =
             self.spaces.gains(state, self.now, drive, histories_on(state, drive).into_keys(), None);
         let trash = self.trash_gains(state, drive, evictable);
+        // Small histories lose many minutes for little space, so they count only if nothing else suffices.
+        if !need.is_met_by(&histories, &trash) && histories.iter().chain(&trash).all(|gain| gain.is_final) {
+            need = need.with_small_histories();
+        }
         let is_enough = need.is_met_by(&histories, &trash);
         let are_histories_final = histories.iter().all(|gain| gain.is_final);
 

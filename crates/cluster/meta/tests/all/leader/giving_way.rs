@@ -159,6 +159,17 @@ fn the_volume_that_has_filled_the_drive_gives_way_first_whoever_waits() {
 }
 
 #[test]
+fn small_histories_give_way_if_they_free_enough_together() {
+    let small = Shape { per_point: 4 * MIB, new_data: 0 };
+    let negligible = Shape { per_point: MIB / 16, new_data: GIB };
+    let mut site = Site::new(&[negligible, small, small, small]);
+    site.fill_to(FULL + MIB);
+    assert!(site.write());
+    assert_eq!(site.points(0), [1, 2, 3, 4]);
+    assert_eq!((1..=3).map(|volume| site.points(volume).len()).sum::<usize>(), 11);
+}
+
+#[test]
 fn useful_history_gives_way_before_the_trash() {
     let mut site = Site::new(&[DATABASE, IDLE]);
     site.add_trash("small", MIB);
