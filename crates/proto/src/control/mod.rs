@@ -674,6 +674,8 @@ pub struct Attached {
     pub clean: bool,
     /// Whether an operator has accepted the loss of unflushed writes.
     pub loss_accepted: bool,
+    /// Whether a stale replica may have wrong contents in views that it holds. Resyncs then compare all views.
+    pub has_outdated: bool,
     /// The drives that Raft marks as down.
     pub down: Vec<DriveId>,
     /// The keys of the branch and of its parents, or `None` if none of them is encrypted.

@@ -383,6 +383,8 @@ pub struct Branch {
     pub clean: bool,
     /// An administrator has allowed the next session to open even if unflushed writes were lost.
     pub loss_accepted: bool,
+    /// A stale replica may have wrong contents in views that it holds. This ends when all chunks are healthy.
+    pub has_outdated: bool,
     /// The drives whose replicas differed from the newest one in the latest verification, in ascending order.
     pub differing: Vec<DriveId>,
     /// The node that is assigned to run a maintenance session.
@@ -430,6 +432,7 @@ impl Branch {
             handover_chain_start: Epoch::default(),
             clean: true,
             loss_accepted: false,
+            has_outdated: false,
             differing: Vec::new(),
             assigned: None,
             unhealthy_since: None,

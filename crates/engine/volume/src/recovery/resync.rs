@@ -422,7 +422,7 @@ impl Resync {
             target: attempt.location,
             target_process,
             accept_bad_blocks,
-            compare_all: cx.members[chunk][attempt.target].lost_durable,
+            compare_all: cx.attached.has_outdated || cx.members[chunk][attempt.target].lost_durable,
             size: provisioner.geometry_to_record(cx).size,
         };
         // A new size counts as recorded only once the drive has confirmed it.

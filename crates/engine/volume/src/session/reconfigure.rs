@@ -247,6 +247,10 @@ impl Session {
     }
 
     fn heal_degraded_chunks(&mut self, leases: &dyn Leases) {
+        if self.cx.members.degraded().is_empty() {
+            // From now on, this session knows the cause of every drop.
+            self.cx.attached.has_outdated = false;
+        }
         for (copies, chunk) in self.resync.plan_scan(&self.cx) {
             if !self.resync.scan_to(copies, chunk) {
                 return;

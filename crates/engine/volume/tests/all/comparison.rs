@@ -84,3 +84,27 @@ fn fingerprints_that_a_write_may_have_overtaken_are_discarded() {
         assert_eq!(world.session().has_lost_durable_writes(0, DriveId(30)), !overtaken);
     }
 }
+
+#[test]
+fn a_new_session_compares_all_views_if_metad_knows_of_an_outdated_replica() {
+    for has_outdated in [false, true] {
+        let mut world = written_world(5, 1);
+        world.crash(NodeId(3), false);
+        run(&mut world, 0, &[1, 2], 1000);
+        world.event(0, Event::Close);
+        run(&mut world, 0, &[1, 2], 100);
+        world.metad.set_outdated(has_outdated);
+        world.start_node(3);
+        let host = world.attach(NodeId(2), control::SessionKind::Guest);
+        let compare_all = (0..500).find_map(|_| {
+            run(&mut world, host, &[1, 2], 10);
+            // A chunk that the session has written needs no survey, to which node 3 would have to respond.
+            write(&mut world, host, 5, 2);
+            sent(&world, host, 3).iter().find_map(|request| match request {
+                Request::ResyncBegin { attempt } => Some(attempt.compare_all),
+                _ => None,
+            })
+        });
+        assert_eq!(compare_all, Some(has_outdated));
+    }
+}

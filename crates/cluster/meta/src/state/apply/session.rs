@@ -356,6 +356,7 @@ impl MetaState {
             placement: row.pending_placement(),
             clean,
             loss_accepted: row.loss_accepted,
+            has_outdated: row.has_outdated,
             down: self.drives_down(),
             keys: self.keys_to_read(branch),
         })
@@ -461,6 +462,7 @@ impl MetaState {
             }
         }
         self.set_chunks(at, branch, &decided);
+        self.note_outdated(branch, &tally);
         self.log_tally(at, branch, tally);
         self.current_configurations(branch, changes.iter().map(|c| c.chunk))
     }
@@ -473,6 +475,17 @@ impl MetaState {
                 || (change.from < old.number && Bug::ApplyOldConfiguration.fires()));
         let proven = change.only_if_down.iter().all(|d| self.drive_down(*d));
         numbered && proven && is_allowed_transition(old, change, copies)
+    }
+
+    /// Remembers that a replica was dropped for its contents, because another session may have to resync it.
+    fn note_outdated(&mut self, branch: BranchId, tally: &Tally) {
+        let is_found = tally.stale.keys().any(|(_, cause)| cause.0 == ChangeCause::LostFlushed);
+        let is_healed = !tally.in_sync.is_empty() && self.chunks[&branch].unhealthy() == 0;
+        let row = self.branches.get_mut(&branch).expect("the caller has looked it up");
+        let has_outdated = is_found || (row.has_outdated && !is_healed);
+        if std::mem::replace(&mut row.has_outdated, has_outdated) != has_outdated {
+            self.mark_dirty(Key::Branch(branch));
+        }
     }
 
     fn log_tally(&mut self, at: u64, branch: BranchId, tally: Tally) {

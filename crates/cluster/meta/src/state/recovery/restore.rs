@@ -139,6 +139,8 @@ impl MetaState {
         for b in self.branches.values_mut() {
             (b.session, b.assigned, b.sealing) = (None, None, None);
             (b.clean, b.loss_accepted) = (false, false);
+            // The backup does not know why replicas were dropped after it.
+            b.has_outdated = true;
         }
         self.snapshots.retain(|_, s| s.state == SnapshotState::Sealed);
         for kind in Vec::from_iter(self.index.moves.iter().map(|job| self.jobs[job].kind)) {

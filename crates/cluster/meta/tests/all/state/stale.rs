@@ -61,6 +61,24 @@ fn is_superseded(response: &MetaResponse) -> bool {
 }
 
 #[test]
+fn later_sessions_learn_that_a_replica_was_dropped_for_its_contents() {
+    let (mut world, _, branch) = World::with_volume(4, 32 * MIB);
+    drop_replicas(&mut world, branch, &[(1, 2)]);
+    let first = world.guest(branch, 4);
+    assert!(!first.has_outdated);
+    let change = to(&world.config(branch, 0), 0, ChangeCause::LostFlushed, drive_of(3), Stale);
+    world.propose(branch, first.epoch, vec![change]);
+    world.set_member(branch, 1, 2, InSync);
+    world.detach(branch, first.epoch);
+
+    let second = world.guest(branch, 4);
+    assert!(second.has_outdated);
+    world.set_member(branch, 0, 3, InSync);
+    world.detach(branch, second.epoch);
+    assert!(!world.guest(branch, 4).has_outdated);
+}
+
+#[test]
 fn most_recent_stale_replica_of_each_lost_chunk_is_accepted() {
     let (mut world, volume, branch) = World::with_volume(4, 48 * MIB);
     drop_replicas(&mut world, branch, &[(0, 2), (0, 3), (1, 3), (1, 2), (2, 3)]);

@@ -78,6 +78,7 @@ impl Metad {
             placement: None,
             clean: false,
             loss_accepted: false,
+            has_outdated: false,
             down: vec![],
         };
         Metad {
@@ -110,6 +111,11 @@ impl Metad {
     pub fn set_copies(&mut self, copies: u8, min_in_sync: u8) {
         let old = self.attached.settings;
         self.attached.settings = SessionSettings { revision: old.revision + 1, copies, min_in_sync, ..old };
+    }
+
+    /// Sets [`Attached::has_outdated`] for the following sessions.
+    pub fn set_outdated(&mut self, has_outdated: bool) {
+        self.attached.has_outdated = has_outdated;
     }
 
     /// Accepts the loss of unflushed writes, as an operator would.
