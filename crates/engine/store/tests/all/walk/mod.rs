@@ -44,9 +44,18 @@ fn random_walks_match_the_model() {
     }
 }
 
-/// Seeded bugs that a walk cannot find. It never corrupts blocks or probes a full drive. The simulator
-/// finds those bugs. Its table also fits into one page of the log, unlike that of [`pressure`].
-const NOT_FOUND_BY_WALKS: [Bug; 3] = [Bug::LogTailEarly, Bug::RepairOverNewer, Bug::RefuseFreed];
+/// Seeded bugs that a walk cannot find. It never corrupts blocks, probes a full drive or compares two stores. The
+/// simulator finds those bugs. Its table also fits into one page of the log, unlike that of [`pressure`].
+const NOT_FOUND_BY_WALKS: [Bug; 8] = [
+    Bug::EqualVersions,
+    Bug::KeepAbsent,
+    Bug::FetchOnlyChanged,
+    Bug::ClaimMissedViews,
+    Bug::ClaimUncomparedViews,
+    Bug::LogTailEarly,
+    Bug::RepairOverNewer,
+    Bug::RefuseFreed,
+];
 
 /// Most bugs are found within the first thirty seeds.
 #[test]
