@@ -267,6 +267,10 @@ error_codes! {
     /// the same `rewind_group` are captured at one instant. See `docs/guides/snapshots.md#rewind`.
     NOT_CAPTURED_TOGETHER = 1431, PRECONDITION, "Volumes were not captured together"
 
+    /// The cluster's clock was set back and has shown this minute more than once, so the history has several states of
+    /// it. The error names each state. Pass the name of one to `blockctl volume clone`, or choose another minute.
+    AMBIGUOUS_MINUTE = 1432, PRECONDITION, "Several states of this minute"
+
     /// A protection that has already ended would protect nothing. Give a later date, or a duration such
     /// as `30d`. If the date is right, check the clocks of the cluster and of this machine.
     PROTECTION_IN_PAST = 1476, USAGE, "Protection date is in the past"

@@ -80,7 +80,9 @@ pub(crate) fn histories_on(state: &MetaState, drive: DriveId) -> BTreeMap<Volume
 
 /// Looks up the source of a clone, which is a snapshot or a minute. The name of a snapshot has no colon.
 pub(crate) fn find_source(state: &MetaState, volume: &str, word: &str) -> Result<View, AdminRefusal> {
-    match parse_date(word).ok().filter(|_| word.contains(':')) {
+    let minute = word.split_once('~').map_or(word, |(minute, _)| minute);
+    match parse_date(minute).ok().filter(|_| minute.contains(':')) {
+        Some(minute_ms) if minute != word => find_reading(state, volume, minute_ms, word),
         Some(minute_ms) => Ok(find_point(state, volume, minute_ms)?.1),
         None => Ok(find_snapshot(state, &SnapshotName { volume: volume.into(), snapshot: word.into() })?.0),
     }
@@ -108,17 +110,50 @@ pub(crate) fn find_points(
         .into())
 }
 
-/// If the clock has shown the minute more than once, the latest occasion counts.
+/// Returns the points of a minute, oldest first. There are several if the clock was set back and has repeated it.
+fn readings(state: &MetaState, volume: VolumeId, minute_ms: u64) -> Vec<View> {
+    let points =
+        state.history(volume).filter(|(_, point)| (point.first_ms..=point.last_ms).contains(&minute_ms));
+    points.map(|(view, _)| view).collect()
+}
+
+/// Names one point of a repeated minute. Unlike an ordinal number, the name keeps its meaning when a point expires.
+fn reading_name(minute_ms: u64, (branch, generation): View) -> String {
+    format!("{}~{}.{}", format_minute(minute_ms), branch.0, generation.0)
+}
+
+fn find_reading(state: &MetaState, name: &str, minute_ms: u64, word: &str) -> Result<View, AdminRefusal> {
+    let views = readings(state, find_volume(state, name)?, minute_ms);
+    views.into_iter().find(|view| reading_name(minute_ms, *view) == word).ok_or_else(|| {
+        Failure::new(ErrorCode::NO_REWIND_POINT, format!("Volume {name} has no state {word}"))
+            .fix(format!("choose a minute or a snapshot from: blockctl volume show {name}"))
+            .into()
+    })
+}
+
+fn ambiguous(name: &str, minute_ms: u64, views: &[View]) -> AdminRefusal {
+    let sources =
+        Vec::from_iter(views.iter().map(|view| format!("{name}@{}", reading_name(minute_ms, *view))));
+    let message = format!("Volume {name} has {} states of {}", views.len(), format_minute(minute_ms));
+    Failure::new(ErrorCode::AMBIGUOUS_MINUTE, message)
+        .cause(format!(
+            "the cluster's clock was set back. The states are, oldest first: {}",
+            abbreviate(&sources)
+        ))
+        .fix("choose another minute, or clone one of these states: blockctl volume clone STATE NEW-NAME")
+        .into()
+}
+
 fn find_point(state: &MetaState, name: &str, minute_ms: u64) -> Result<(VolumeId, View), AdminRefusal> {
     let volume = find_volume(state, name)?;
     if !minute_ms.is_multiple_of(MINUTE) {
         let message = format!("Volume {name} has no state of {}", format_date(minute_ms));
         return Err(Failure::new(ErrorCode::NO_REWIND_POINT, message).fix("give a whole minute").into());
     }
-    if let Some((view, _)) =
-        state.history(volume).rfind(|(_, point)| (point.first_ms..=point.last_ms).contains(&minute_ms))
-    {
-        return Ok((volume, view));
+    match &readings(state, volume, minute_ms)[..] {
+        [] => {}
+        [view] => return Ok((volume, *view)),
+        views => return Err(ambiguous(name, minute_ms, views)),
     }
     let before = state.history(volume).map(|(_, point)| point.last_ms).filter(|ms| *ms < minute_ms).max();
     let after = state.history(volume).map(|(_, point)| point.first_ms).filter(|ms| *ms > minute_ms).min();

@@ -212,6 +212,33 @@ fn a_wrong_clock_drops_no_point_and_invents_no_minute() {
 }
 
 #[test]
+fn a_minute_that_the_clock_has_repeated_is_refused_with_both_states() {
+    let (mut fleet, [branch]) = with_guests(["v"], "rewind=1h");
+    fleet.clock_ahead_ms = 3 * MINUTE;
+    run_to(&mut fleet, 4);
+    fleet.clock_ahead_ms = 0;
+    run_to(&mut fleet, 4);
+    detach(&mut fleet, branch, true);
+    assert_eq!(fleet.code(rewind(&["v"], 4)), Err(ErrorCode::AMBIGUOUS_MINUTE));
+
+    let minute = format_minute(4 * MINUTE);
+    let Err(meta::AdminRefusal::Leader(failure)) = fleet.admin(clone_request(Some(&minute), "c", 1)) else {
+        panic!("the clone was not refused");
+    };
+    let names = Vec::from_iter(failure.cause.split([' ', ',']).filter_map(|word| word.strip_prefix("v@")));
+    let views =
+        Vec::from_iter(fleet.state.points_of(branch).filter(|(_, point)| point.first_ms == 4 * MINUTE));
+    assert_eq!(names.len(), 2);
+    for (index, clone) in ["earlier", "later"].into_iter().enumerate() {
+        fleet.code(clone_request(Some(names[index]), clone, 2 + index as u128)).unwrap();
+        let clone = fleet.state.volume_named(clone).unwrap().1.branch;
+        assert_eq!(fleet.state.branches()[&clone].parent.unwrap().generation, views[index].0.1);
+    }
+    let unknown = format!("{minute}~0.0");
+    assert_eq!(fleet.code(clone_request(Some(&unknown), "c", 9)), Err(ErrorCode::NO_REWIND_POINT));
+}
+
+#[test]
 fn a_policy_and_the_history_both_get_every_minute() {
     let (mut fleet, _) = with_guests(["v"], "rewind=1h");
     let retention = schedule::Retention { last: 9, ..Default::default() };
