@@ -753,7 +753,7 @@ pub enum EventKind {
     NodeMaintenance = 11,
     /// "Added drive DRIVE on node NODE".
     DriveAdded = 12,
-    /// "Drive DRIVE on node NODE has failed".
+    /// "Drive DRIVE on node NODE is down: it is not mounted yet, or has failed".
     DriveDown = 13,
     /// "Drive DRIVE on node NODE is up after ...".
     DriveUp = 14,

@@ -45,7 +45,9 @@ events! {
             false => format!("Node {name} accepts replicas again"),
         },
         DriveAdded { drive: DriveId, node: String } => format!("Added drive {drive} on node {node}"),
-        DriveDown { drive: DriveId, node: String } => format!("Drive {drive} on node {node} has failed"),
+        DriveDown { drive: DriveId, node: String } => {
+            format!("Drive {drive} on node {node} is down: it is not mounted yet, or has failed")
+        },
         DriveUp { drive: DriveId, node: String, down_ms: u64 } => {
             format!("Drive {drive} on node {node} is up after {}", format_ms(*down_ms))
         },
