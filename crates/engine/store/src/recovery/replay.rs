@@ -9,7 +9,7 @@ use crate::format::layout::{Page, Pages};
 use crate::format::slot::Slot;
 use crate::ids::{LayerId, ReplicaIndex, SlotIndex};
 use crate::recovery::chain::Link;
-use crate::replica::records::Records;
+use crate::replica::records::{Records, Restore};
 use crate::space::markers::extents_in_window;
 use crate::store::Store;
 use crate::table::{Filter, MarkerState};
@@ -28,6 +28,10 @@ type EntryId = (u64, usize);
 
 /// The state of a replay.
 pub(crate) struct Replay {
+    /// `None` once the records are complete.
+    restore: Option<Box<Restore>>,
+    /// The slots that the journal has changed.
+    changed: Vec<SlotIndex>,
     /// For each slot whose replica the journal has created, the entry that did so. Anything older belongs to another replica.
     created_by: Map<SlotIndex, EntryId>,
     next_layer: LayerId,
@@ -68,17 +72,38 @@ impl Replay {
                 }
             }
         }
-        let mut records = Records::restore(slots, count);
-        changed.into_iter().for_each(|slot| records.mark_dirty(slot));
+        let (restore, records) = Restore::new(slots, count);
+        let replay = Replay {
+            restore: Some(Box::new(restore)),
+            changed,
+            created_by,
+            next_layer: LayerId(0),
+            windows: Vec::new().into_iter(),
+            links: links.into_iter(),
+        };
+        (replay, records)
+    }
+
+    /// Continues to rebuild the records. Returns true once they are complete.
+    fn restore_records(&mut self, records: &mut Records) -> bool {
+        let Some(restore) = &mut self.restore else { return true };
+        if !restore.step(records, STEP) {
+            return false;
+        }
+        self.restore = None;
+        self.changed.drain(..).for_each(|slot| records.mark_dirty(slot));
         let windows = records.replicas().flat_map(|(index, replica)| {
             replica.markers.keys().map(move |(generation, number)| (index, *generation, *number))
         });
-        let windows = Vec::from_iter(windows).into_iter();
-        (Replay { created_by, next_layer: LayerId(0), windows, links: links.into_iter() }, records)
+        self.windows = Vec::from_iter(windows).into_iter();
+        true
     }
 
     /// Performs one step, and returns true after the last. Salvage may continue after a failure.
     pub fn step(&mut self, store: &mut Store) -> Result<bool, Failure> {
+        if !self.restore_records(&mut store.cx.disk_mut().records) {
+            return Ok(false);
+        }
         let mut work = 0;
         while work < STEP {
             if let Some(layer) = store.cx.disk().table.next(self.next_layer, Filter::Any) {

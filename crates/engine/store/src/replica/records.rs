@@ -21,6 +21,7 @@ use proto::{
     Version,
 };
 use slab::Slab;
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A branch with at least one replica on this drive.
@@ -726,38 +727,74 @@ impl Records {
         stored.retained.iter().for_each(|generation| state.retained.insert(generation));
         self.owners[slot.index()] = Owner::Window(branch, stored.window);
     }
+}
 
-    /// Rebuilds the records of a drive with `count` slots from the replayed ones. It empties those whose branch or
-    /// replica is missing, which a crash in the middle of a deletion can leave behind.
-    pub fn restore(slots: BTreeMap<SlotIndex, Slot>, count: u32) -> Records {
+/// Rebuilds the records of a drive from its replayed slots, in steps. It empties the slots whose branch or replica is
+/// missing, which a crash in the middle of a deletion can leave behind.
+pub(crate) struct Restore {
+    unread: BTreeMap<SlotIndex, Slot>,
+    /// Two replicas of one chunk should be impossible. If it happens, the newer incarnation comes first, and wins.
+    replicas: BTreeMap<(Reverse<Incarnation>, SlotIndex), ReplicaRecord>,
+    windows: BTreeMap<SlotIndex, RetentionWindow>,
+    markers: BTreeMap<SlotIndex, ZeroWindow>,
+}
+
+impl Restore {
+    /// Also returns the empty records of a drive with `count` slots, which the steps fill.
+    pub fn new(unread: BTreeMap<SlotIndex, Slot>, count: u32) -> (Restore, Records) {
         let mut records = Records::default();
         records.grow(count);
-        let (mut replicas, mut windows, mut markers) = (Vec::new(), Vec::new(), Vec::new());
-        for (index, slot) in slots.into_iter().filter(|(_, slot)| *slot != Slot::Empty) {
+        (
+            Restore { unread, replicas: BTreeMap::new(), windows: BTreeMap::new(), markers: BTreeMap::new() },
+            records,
+        )
+    }
+
+    /// Handles about `effort` slots or retained generations. Returns true once the records are complete.
+    pub fn step(&mut self, records: &mut Records, effort: usize) -> bool {
+        let mut work = 0;
+        while work < effort as u64 {
+            work += 1;
+            // A record refers only to records of the kinds before it.
+            if let Some((index, slot)) = self.unread.pop_first() {
+                if let Slot::Retention(window) = &slot {
+                    work += window.retained.count();
+                }
+                self.read(records, index, slot);
+            } else if let Some(((_, index), replica)) = self.replicas.pop_first() {
+                let known = records.by_branch.contains_key(&replica.branch);
+                if known && !records.by_chunk.contains_key(&(replica.branch, replica.chunk)) {
+                    records.insert_replica(replica, index);
+                }
+            } else if let Some((index, window)) = self.windows.pop_first() {
+                work += window.retained.count();
+                records.insert_window(&window, index);
+            } else if let Some((index, window)) = self.markers.pop_first() {
+                records.insert_markers(&window, index);
+            } else {
+                records.remove_empty_branches();
+                let Records { owners, free, stored, dirty, .. } = records;
+                free.retain(|slot| owners[slot.index()] == Owner::Free);
+                stored.retain(|slot, _| owners[slot.index()] != Owner::Free || !dirty.insert(slot.0));
+                return true;
+            }
+        }
+        false
+    }
+
+    fn read(&mut self, records: &mut Records, index: SlotIndex, slot: Slot) {
+        if slot != Slot::Empty {
             records.stored.insert(index, Box::new(slot.encode()));
-            match slot {
-                Slot::Empty => {}
-                Slot::Branch(branch) if records.by_branch.contains_key(&branch.branch) => {}
-                Slot::Branch(branch) => records.insert_branch(branch, index),
-                Slot::Replica(replica) => replicas.push((index, replica)),
-                Slot::Retention(window) => windows.push((index, window)),
-                Slot::Zeroes(window) => markers.push((index, window)),
-            }
         }
-        // Two replicas of one chunk should be impossible. If it happens, the newer incarnation wins.
-        replicas.sort_by_key(|(_, replica)| std::cmp::Reverse(replica.incarnation));
-        for (index, replica) in replicas {
-            let known = records.by_branch.contains_key(&replica.branch);
-            if known && !records.by_chunk.contains_key(&(replica.branch, replica.chunk)) {
-                records.insert_replica(replica, index);
+        match slot {
+            Slot::Empty => {}
+            Slot::Branch(branch) if records.by_branch.contains_key(&branch.branch) => {}
+            Slot::Branch(branch) => records.insert_branch(branch, index),
+            Slot::Replica(replica) => {
+                _ = self.replicas.insert((Reverse(replica.incarnation), index), replica)
             }
+            Slot::Retention(window) => _ = self.windows.insert(index, window),
+            Slot::Zeroes(window) => _ = self.markers.insert(index, window),
         }
-        windows.iter().for_each(|(slot, window)| records.insert_window(window, *slot));
-        markers.iter().for_each(|(slot, window)| records.insert_markers(window, *slot));
-        records.remove_empty_branches();
-        let Records { owners, free, stored, dirty, .. } = &mut records;
-        free.retain(|slot| owners[slot.index()] == Owner::Free);
-        stored.retain(|slot, _| owners[slot.index()] != Owner::Free || !dirty.insert(slot.0));
-        records
     }
 }
