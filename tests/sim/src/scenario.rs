@@ -569,8 +569,8 @@ impl Scenario {
     /// Returns the size in bytes of each of a node's drives.
     pub fn drive(&self, node: usize) -> u64 {
         if !self.small_drives {
-            // A drive has a record for each 128 KiB, so a large volume and seven of its clones fit on one.
-            return (128 + self.sizing.large.unwrap_or(0)) << 20;
+            // A drive has a record for each 128 KiB, so 16 branches of a large volume fit on one.
+            return (128 + 2 * self.sizing.large.unwrap_or(0)) << 20;
         }
         // Guests cannot use the store's emergency reserve, which is two extents on a drive of this size.
         let usable = self.extents[node] + 2;

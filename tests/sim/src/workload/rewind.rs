@@ -94,7 +94,7 @@ impl World {
             return;
         }
         self.switch_history(true);
-        if self.scenario.operator.clones == 0 || !self.rng.permille(150) {
+        if self.scenario.operator.clones == 0 || !self.rng.permille(150) || !self.has_room_for_branch() {
             return;
         }
         let volume = self.random_volume();

@@ -20,7 +20,19 @@ const VOLUMES_MAX: usize = 5;
 /// No deletion is requested unless more volumes than this are live.
 const VOLUMES_MIN: usize = 2;
 
+/// No clone or rollback is requested while a large volume has this many branches. With many more, the drives would run
+/// short of records and skip discards, which only seeds with small drives may do.
+const LARGE_BRANCHES_MAX: usize = 5;
+
 impl World {
+    /// Returns whether the drives have room for the records of another clone or rollback.
+    pub fn has_room_for_branch(&self) -> bool {
+        let Some(large) = self.scenario.sizing.large else { return true };
+        let state = &self.metad.state;
+        let all = state.branches().keys().filter_map(|branch| state.chunks(*branch));
+        all.filter(|chunks| u64::from(chunks.count()) >= large).count() < LARGE_BRANCHES_MAX
+    }
+
     /// Returns metad's snapshots of the guests' volumes, as far as the checks know them.
     pub fn snapshot_rows(&self) -> Vec<SnapshotRow> {
         let row = |((branch, generation), s): (&(BranchId, Generation), &meta::Snapshot)| {
@@ -231,6 +243,7 @@ impl World {
             self.flatten();
         }
         match self.rng.below(100) {
+            0..75 if !self.has_room_for_branch() => {}
             0..45 if live < VOLUMES_MAX => {
                 let from = (!sealed.is_empty() && self.rng.permille(600))
                     .then(|| sealed[self.rng.index(sealed.len())].clone());
