@@ -96,10 +96,12 @@ fn a_new_session_compares_all_views_if_metad_knows_of_an_outdated_replica() {
         world.metad.set_outdated(has_outdated);
         world.start_node(3);
         let host = world.attach(NodeId(2), control::SessionKind::Guest);
-        let compare_all = (0..500).find_map(|_| {
-            run(&mut world, host, &[1, 2], 10);
-            // A chunk that the session has written needs no survey, to which node 3 would have to respond.
-            write(&mut world, host, 5, 2);
+        // A chunk that the session has written needs no survey, to which node 3 would have to respond.
+        write(&mut world, host, 5, 2);
+        run(&mut world, host, &[1, 2], 1000);
+        world.connect(host, NodeId(3));
+        let compare_all = (0..100).find_map(|_| {
+            run(&mut world, host, &[1, 2], 2);
             sent(&world, host, 3).iter().find_map(|request| match request {
                 Request::ResyncBegin { attempt } => Some(attempt.compare_all),
                 _ => None,
