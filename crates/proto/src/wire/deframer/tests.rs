@@ -651,7 +651,7 @@ fn header_offsets_match_the_specification() {
         offsets,
         [
             (8, 17),
-            (10, 5),
+            (10, 6),
             (24, 2),
             (25, 1),
             (32, 0x11),
