@@ -88,10 +88,10 @@ impl Service {
             let is_interrupted = members.iter().any(|volume| self.interruption(state, *volume).is_some());
             match self.recorder.poll.verdict(state, self.now, members) {
                 Verdict::Extend(points) if !is_interrupted => {
-                    if points.len() <= room {
-                        room -= points.len();
-                        groups.push(points);
-                    }
+                    // A group that does not fit waits for the next command, and must not be sealed.
+                    let Some(left) = room.checked_sub(points.len()) else { continue };
+                    room = left;
+                    groups.push(points);
                 }
                 // A leader that has begun late in the minute needs the remaining time for the seal.
                 Verdict::AwaitAnswers if self.wall_ms < minute_ms + GROUP_WAIT_MS => {}
