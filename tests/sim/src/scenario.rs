@@ -289,6 +289,7 @@ impl Scenario {
     ///
     /// The cost of a run depends on its events, not on its virtual time. The drives and the network are therefore slow, so
     /// that even a few requests overlap with each other and with every fault.
+    #[expect(clippy::too_many_lines, reason = "one line per field")]
     pub fn quiet(seed: u64) -> Scenario {
         let mix = RequestMix {
             read: 20,
