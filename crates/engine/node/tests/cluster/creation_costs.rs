@@ -1,4 +1,4 @@
-//! What a guest notices while other volumes are created.
+//! The latency of a guest's writes while other volumes are created.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! What the loss, the return and the replacement of a node cost, by the size and the number of the volumes.
+//! The cost of the loss, the return and the replacement of a node, by the size and the number of the volumes.
 
 use super::*;
 use proto::work::Work;

@@ -42,7 +42,7 @@ pub(crate) struct Pending {
 pub(crate) struct Backlog {
     branches: BTreeMap<BranchId, Pending>,
     last_turn: Option<BranchId>,
-    /// When the waiting requests are next told of the progress. The first turn of a backlog sets it.
+    /// The time of the next progress report to the waiting requests. The first turn of a backlog sets it.
     next_notice: Option<Time>,
 }
 

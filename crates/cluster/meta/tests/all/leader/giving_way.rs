@@ -143,7 +143,7 @@ fn histories_and_trash_that_free_too_little_are_kept() {
 }
 
 #[test]
-fn the_volume_that_has_filled_the_drive_gives_way_first_whoever_waits() {
+fn the_volume_that_has_filled_the_drive_gives_way_before_the_waiting_guest() {
     let scratch = Shape { per_point: GIB, new_data: 500 * GIB };
     let mut site = Site::new(&[DATABASE, scratch, IDLE]);
     site.fill_to(FULL + GIB);

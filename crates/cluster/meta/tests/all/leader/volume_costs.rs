@@ -1,4 +1,4 @@
-//! What the life of a volume costs the leader and the Raft log, by its size.
+//! The work of the leader and the Raft entries for each operation on a volume, by the volume's size.
 
 use crate::common::fleet::{
     Fleet, Purpose, clone_request, create_request, delete_request, drive, snapshot_request,
