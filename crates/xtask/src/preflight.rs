@@ -25,8 +25,8 @@ struct Build {
     size_mib: u64,
 }
 
-const DEMO_BUILD: Build = Build { dirs: &["debug"], size_mib: 3584 };
-const TEST_BUILD: Build = Build { dirs: &["debug"], size_mib: 8192 };
+const DEMO_BUILD: Build = Build { dirs: &["debug"], size_mib: 4608 };
+const TEST_BUILD: Build = Build { dirs: &["debug"], size_mib: 10240 };
 const PACKAGE_BUILD: Build = Build { dirs: &["release", "dist"], size_mib: 2048 };
 
 /// Fails unless this machine can build and run the demo.
