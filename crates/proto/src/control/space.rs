@@ -125,7 +125,6 @@ mod tests {
             unreferenced: 1,
             views: views.to_vec(),
             head: view(0, 2, 1),
-            ..Usage::default()
         };
         let mut sums = UsageTotals::default();
         sums.add_replica(&usage(&[view(3, 2, 1), view(7, 0, 0)]), true);

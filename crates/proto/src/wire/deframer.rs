@@ -336,7 +336,6 @@ fn query(header: &Header, body: &[u8]) -> Result<Request, FrameError> {
             require(header, valid && ranges.is_sorted_by(|left, right| left.end() <= right.first))?;
             Request::FindAbsent { views, include_head, ranges }
         }
-        Kind::Usage => Request::Usage,
         Kind::Credit => {
             let (wanted, probe): (_, Option<SpaceProbe>) = decode_body(header, body)?;
             require(header, probe.is_none_or(|p| p.generation.0 > 0 && p.range.is_valid()))?;
@@ -448,7 +447,6 @@ fn reply(cluster: ClusterId, header: &Header, body: &[u8], payload: Payload) -> 
             Reply::Map { runs }
         }
         Kind::AbsenceDone => Reply::Absence { any: decode_body(header, body)? },
-        Kind::UsageDone => Reply::Usage(decode_body(header, body)?),
         Kind::Verified => {
             let (extents, bad): (Vec<ManifestEntry>, Vec<u32>) = decode_body(header, body)?;
             let in_range = extents.iter().all(|e| e.extent < EXTENTS_MAX);

@@ -95,14 +95,14 @@ kinds! {
     Write = 16; Flush = 17; Watermarks = 18; Configure = 19; Fence = 20; Create = 21;
     ResyncBegin = 22; ResyncFetch = 23; ResyncEnd = 24; ClearDoubt = 25; Read = 26; Manifest = 27;
     Repair = 29; Credit = 30; Map = 31; Verify = 32; Lease = 33; LeaseReturn = 34; Ping = 35;
-    Changes = 36; FindAbsent = 37; Usage = 38; GuestRead = 39; HandOver = 40; HandOverWhenIdle = 41;
+    Changes = 36; FindAbsent = 37; GuestRead = 39; HandOver = 40; HandOverWhenIdle = 41;
     Fingerprint = 44; MarkCompared = 45; Survey = 46;
     // Replies. See `Reply`. `FlushBegun` and `FlushDone` announce each flush of a drive, whatever caused it,
     // whereas `Flushed` completes one `Flush` request.
     Acks = 64; Refused = 65; FlushBegun = 66; FlushDone = 67; Flushed = 68; FenceReport = 69; Done = 70;
     ResyncProgress = 71; ResyncFetched = 72; ResyncFailed = 73; ReadDone = 74; ManifestPage = 75;
     CreditGranted = 77; MapDone = 78; Verified = 79; Leased = 80; Revoke = 81; DriveState = 82;
-    AbsenceDone = 83; UsageDone = 84; BadBlocks = 85; Busy = 86; Queued = 87; FingerprintDone = 89; Surveyed = 90;
+    AbsenceDone = 83; BadBlocks = 85; Busy = 86; Queued = 87; FingerprintDone = 89; Surveyed = 90;
 }
 impl Kind {
     /// Returns the feature level that introduced the kind.
@@ -143,8 +143,7 @@ impl Kind {
             | Kind::Flushed
             | Kind::Busy
             | Kind::Queued
-            | Kind::Done
-            | Kind::Usage => 0,
+            | Kind::Done => 0,
             _ => FRAME_BODY_MAX,
         }
     }
@@ -545,7 +544,6 @@ pub(super) fn encode_request_head(out: &mut Vec<u8>, frame: &RequestFrame) {
         Request::FindAbsent { views, include_head, ranges } => {
             builder.postcard(Kind::FindAbsent, (views, include_head, ranges))
         }
-        Request::Usage => builder.end(Kind::Usage),
         Request::Credit { wanted, probe } => builder.postcard(Kind::Credit, (wanted, probe)),
         Request::Map { view, range } => builder.postcard(Kind::Map, (view, range)),
         Request::Verify { view, first_extent, extents } => {
@@ -622,7 +620,6 @@ pub(super) fn encode_reply_head(out: &mut Vec<u8>, frame: &ReplyFrame) {
         Reply::Surveyed(findings) => builder.postcard(Kind::Surveyed, findings),
         Reply::Credit { granted, allocated } => builder.postcard(Kind::CreditGranted, (granted, allocated)),
         Reply::Absence { any } => builder.postcard(Kind::AbsenceDone, any),
-        Reply::Usage(usage) => builder.postcard(Kind::UsageDone, usage),
         Reply::Map { runs } => builder.postcard(Kind::MapDone, runs),
         Reply::Verified { extents, bad } => builder.postcard(Kind::Verified, (extents, bad)),
         Reply::Leased { refused, unknown } => builder.postcard(Kind::Leased, (refused, unknown)),

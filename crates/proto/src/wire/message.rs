@@ -17,7 +17,7 @@ use crate::payload::Payload;
 use crate::record::{Checksum, Record};
 use crate::refusal::Refusal;
 use crate::units::{BlockRange, Geometry};
-use crate::views::{CommitIndex, Relink};
+use crate::views::Relink;
 use crate::watermarks::{Version, Watermarks};
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
@@ -323,8 +323,6 @@ pub enum Request {
         /// The blocks to examine, relative to the start of the chunk. They are in order and do not overlap.
         ranges: Vec<BlockRange>,
     },
-    /// Counts the replica's extents by the views that reference them. The reply is [`Reply::Usage`].
-    Usage,
     /// Renews the lease between the two nodes. The reply is [`Reply::Leased`].
     Lease {
         /// The branches that the lease should cover, each with the epoch of the sender's session.
@@ -500,8 +498,6 @@ pub struct FenceReport {
 /// The physical extents of a replica, counted by the views that reference them.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Usage {
-    /// The index of the retention list that was used for counting.
-    pub index: CommitIndex,
     /// All extents allocated to the replica.
     pub total: u64,
     /// Extents that no view references and that garbage collection has not freed yet.
@@ -620,8 +616,6 @@ pub enum Reply {
         /// Whether at least one block is absent.
         any: bool,
     },
-    /// The reply to [`Request::Usage`].
-    Usage(Usage),
     /// The reply to [`Request::Verify`].
     Verified {
         /// Each extent, with a hash of its blocks' states and data. The version is zero if all are absent.

@@ -177,7 +177,6 @@ impl Step<'_> {
                     None => Some(Reply::Absence { any: false }),
                 }
             }
-            Request::Usage => Some(Reply::Usage(disk.usage_of(disk.check_replica(scope)?))),
             _ => return Err(Refusal::Invalid),
         })
     }

@@ -152,16 +152,6 @@ impl Store {
 }
 
 impl Disk {
-    /// Counts a replica's usage for the views in the drive's own retention list.
-    pub(crate) fn usage_of(&self, replica: ReplicaIndex) -> Usage {
-        let branch = self.records.branch_of(replica);
-
-        // A volume without snapshots has no list, and its head is a view.
-        let mut counter = UsageCounter::new(&branch.retained, branch.head_is_view());
-        let mut budget = usize::MAX;
-        self.count_replica(replica, 0, &mut budget, &mut counter);
-        Usage { index: branch.record.retention.index, ..counter.usage() }
-    }
     fn count_replica(
         &self,
         replica: ReplicaIndex,

@@ -119,8 +119,7 @@ impl Store {
             | Request::Fingerprint { .. }
             | Request::Map { .. }
             | Request::Changes { .. }
-            | Request::FindAbsent { .. }
-            | Request::Usage => self.describe(to, scope, frame.into_inner().request),
+            | Request::FindAbsent { .. } => self.describe(to, scope, frame.into_inner().request),
             Request::Lease { .. } | Request::LeaseReturn { .. } | Request::Ping => {
                 return Err(Refusal::Invalid);
             }

@@ -9,7 +9,6 @@ use crate::limits::{BLOCK, FRAME_HEADER};
 use crate::message::*;
 use crate::record::RecordKind;
 use crate::units::{BlockRange, Geometry};
-use crate::views::CommitIndex;
 use crate::watermarks::{Version, Watermarks};
 use proptest::prelude::*;
 
@@ -200,7 +199,6 @@ fn request_of() -> impl Strategy<Value = Request> {
         (generations(), any::<bool>(), range()).prop_map(|(views, include_head, range)| {
             Request::FindAbsent { views, include_head, ranges: vec![range] }
         }),
-        Just(Request::Usage),
         (write_record(), version()).prop_map(|((record, payload), expected_version)| Request::Repair {
             record,
             payload,
@@ -268,22 +266,6 @@ fn report() -> impl Strategy<Value = FenceReport> {
         },
     )
 }
-fn usage() -> impl Strategy<Value = Usage> {
-    let view = any::<(u32, u64, u64)>().prop_map(|(g, referenced, exclusive)| ViewUsage {
-        generation: Generation(g),
-        referenced,
-        exclusive,
-    });
-    (any::<[u64; 3]>(), prop::collection::vec(view.clone(), 0..5), view).prop_map(
-        |([index, total, unreferenced], views, head)| Usage {
-            index: CommitIndex(index),
-            total,
-            unreferenced,
-            views,
-            head,
-        },
-    )
-}
 #[expect(clippy::too_many_lines, reason = "one strategy per reply")]
 fn reply_of() -> impl Strategy<Value = Reply> {
     let (n, d) = (any::<u64>(), any::<u64>().prop_map(DriveId));
@@ -333,7 +315,6 @@ fn reply_of() -> impl Strategy<Value = Reply> {
         Just(Reply::Surveyed(vec![crate::message::Occupancy::Missing, crate::message::Occupancy::Occupied])),
         runs().prop_map(|runs| Reply::Map { runs }),
         any::<bool>().prop_map(|any| Reply::Absence { any }),
-        usage().prop_map(Reply::Usage),
         (
             prop::collection::vec(
                 (0..1u32 << 16, version(), any::<u64>()).prop_map(|(extent, version, hash)| ManifestEntry {

@@ -57,7 +57,6 @@ fn usage(order: &MeasureRequest, r: &MeasuredReplica) -> Usage {
         unreferenced,
         views: kept,
         head,
-        ..Usage::default()
     }
 }
 

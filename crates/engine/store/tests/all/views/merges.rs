@@ -1,7 +1,7 @@
 //! Tests of extent merging: snapshots deleted in any order must release every extent that they alone needed.
 
 use super::bench::{BLOCKS, BRANCH, Bench, CHUNK, EXTENTS, SESSION, extents, g, list, page, record, scope};
-use proto::message::{Reply, Request, RequestFrame, View};
+use proto::message::{Request, RequestFrame, View};
 use proto::record::Checksum;
 use proto::{BlockRange, Payload, RecordKind, Span};
 use rand::{Rng, SeedableRng};
@@ -113,7 +113,7 @@ impl Model {
             self.kept,
             self.head
         );
-        let [Reply::Usage(usage)] = &bench.request(Request::Usage)[..] else { panic!() };
+        let usage = super::counted_usage(bench, &Vec::from_iter(self.kept.iter().copied()), usize::MAX);
         assert_eq!((usage.total, usage.unreferenced), (super::expected_usage(bench, &[]).total, 0));
         assert_eq!(bench.store.usage().used_bytes.div_ceil(65536), usage.total);
     }

@@ -15,7 +15,7 @@ mod rules;
 
 use bench::{BLOCKS, BRANCH, Bench, CHUNK, EXTENTS, g, list, resync_steps};
 use proptest::prelude::*;
-use proto::message::{Reply, Request, Usage, View, ViewUsage};
+use proto::message::{Request, Usage, View, ViewUsage};
 use proto::{Generations, RetentionList, Span};
 use std::collections::BTreeSet;
 use store::differences;
@@ -176,7 +176,6 @@ fn expected_usage(bench: &Bench, kept: &[u32]) -> Usage {
         unreferenced: extents(&BTreeSet::is_empty),
         head: of(&0),
         views: kept.iter().map(of).collect(),
-        ..Usage::default()
     }
 }
 
@@ -258,11 +257,11 @@ proptest! {
             replica.advance(Span::secs(40));
             prop_assert!(replica.store.is_idle());
             prop_assert_eq!(all_views(replica, &history, parent), before.clone());
-            let Reply::Usage(usage) = replica.request(Request::Usage).remove(0) else { panic!() };
+            let usage = counted_usage(replica, &history.kept, usize::MAX);
             let sealed = replica.store.extents(BRANCH, CHUNK);
             prop_assert_eq!(usage.unreferenced, 0, "{:?} of {:?}", usage, sealed);
-            prop_assert_eq!(&counted_usage(replica, &history.kept, 2), &Usage { index: proto::CommitIndex(0), ..usage.clone() });
-            prop_assert_eq!(Usage { index: proto::CommitIndex(0), ..usage }, expected_usage(replica, &history.kept));
+            prop_assert_eq!(&counted_usage(replica, &history.kept, 2), &usage);
+            prop_assert_eq!(usage, expected_usage(replica, &history.kept));
             replica.restart(power);
             prop_assert_eq!(all_views(replica, &history, parent), before);
             replica.advance(Span::secs(40));
