@@ -171,8 +171,8 @@ impl Disk {
 pub(crate) enum Purpose {
     /// A `Read` request. A resync also receives the expected checksums of bad blocks.
     Read { to: ReplyTo, resync: bool },
-    /// A `Verify` request.
-    Verify { to: ReplyTo, first_extent: u32 },
+    /// A `Verify` request. `next_stored` is the field of that name in its reply.
+    Verify { to: ReplyTo, first_extent: u32, next_stored: Option<u32> },
     /// The garbage collector is reading the blocks that a merge moves.
     Merge(Box<Merge>),
     /// The cleaner is reading the blocks of its job with this key.
@@ -339,7 +339,7 @@ impl ReadJob {
         scope: &Scope,
         request: &Request,
     ) -> Result<ReadJob, Refusal> {
-        let (view, range, purpose) = match *request {
+        let (view, range, mut purpose) = match *request {
             // The `bypass_cache` flag changes nothing, because the store has no cache to bypass.
             Request::Read { view, range, bypass_cache: _, source_process } => {
                 (view, range, Purpose::Read { to, resync: source_process.is_some() })
@@ -349,7 +349,7 @@ impl ReadJob {
                 (
                     view,
                     BlockRange::new(first, extents * BLOCKS_PER_EXTENT),
-                    Purpose::Verify { to, first_extent },
+                    Purpose::Verify { to, first_extent, next_stored: None },
                 )
             }
             _ => return Err(Refusal::Invalid),
@@ -360,6 +360,11 @@ impl ReadJob {
         disk.check_range(replica, range)?;
         if matches!(purpose, Purpose::Read { .. }) && range.count as usize * BLOCK > FRAME_PAYLOAD_MAX {
             return Err(Refusal::Invalid);
+        }
+        if let Purpose::Verify { next_stored, .. } = &mut purpose {
+            let index = &disk.records.replica(replica).index;
+            let mut later = index.range(range.end() / BLOCKS_PER_EXTENT, u32::MAX);
+            *next_stored = later.next().map(|(extent, _)| extent);
         }
         let blocks = disk.lookup_range(replica, range, view).collect();
         Ok(ReadJob::new(purpose, range.first, blocks))
@@ -439,7 +444,7 @@ impl ReadJob {
     }
 
     /// Builds the response to a `Verify`: a hash of each extent's states and bytes, and the bad blocks.
-    pub fn verify_reply(&self, first_extent: u32, has_parent: bool) -> Reply {
+    pub fn verify_reply(&self, first_extent: u32, next_stored: Option<u32>, has_parent: bool) -> Reply {
         let (mut extents, mut bad) = (Vec::new(), Vec::new());
         for (extent, blocks) in (first_extent..).zip(self.blocks.chunks(BLOCKS_PER_EXTENT as usize)) {
             let mut hash = 0;
@@ -461,6 +466,6 @@ impl ReadJob {
             let version = blocks.iter().map(|block| block.version).max().unwrap_or_default();
             extents.push(ManifestEntry { extent, version, hash });
         }
-        Reply::Verified { extents, bad }
+        Reply::Verified { extents, bad, next_stored }
     }
 }

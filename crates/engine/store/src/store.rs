@@ -374,10 +374,10 @@ impl Store {
     pub(crate) fn finish_read(&mut self, job: &ReadJob) {
         match job.purpose() {
             Purpose::Read { to, resync } => self.cx.reply(*to, job.read_reply(*resync)),
-            Purpose::Verify { to, first_extent } => {
+            Purpose::Verify { to, first_extent, next_stored } => {
                 let branch = self.cx.disk().records.branch(to.branch);
                 let has_parent = branch.is_some_and(|branch| branch.record.parent.is_some());
-                self.cx.reply(*to, job.verify_reply(*first_extent, has_parent));
+                self.cx.reply(*to, job.verify_reply(*first_extent, *next_stored, has_parent));
             }
             Purpose::Merge(_) => self.collector.on_merge_read(&mut self.cx, job),
             Purpose::Clean(key) => self.cleaner.on_read(&mut self.cx, *key, job),

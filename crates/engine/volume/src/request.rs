@@ -153,7 +153,8 @@ pub enum GuestReply {
     Verified {
         /// The faults by offset. Empty if all replicas are intact and match.
         findings: Vec<Finding>,
-        /// The number of bytes compared.
+        /// The number of bytes that the result covers, from the request's offset on. It exceeds the request's length
+        /// if no replica stores anything in the extents that follow.
         bytes: u64,
     },
 }

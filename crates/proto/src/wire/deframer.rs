@@ -448,10 +448,12 @@ fn reply(cluster: ClusterId, header: &Header, body: &[u8], payload: Payload) -> 
         }
         Kind::AbsenceDone => Reply::Absence { any: decode_body(header, body)? },
         Kind::Verified => {
-            let (extents, bad): (Vec<ManifestEntry>, Vec<u32>) = decode_body(header, body)?;
+            let (extents, bad, next_stored): (Vec<ManifestEntry>, Vec<u32>, Option<u32>) =
+                decode_body(header, body)?;
             let in_range = extents.iter().all(|e| e.extent < EXTENTS_MAX);
             require(header, in_range && bad.iter().all(|b| *b < CHUNK_BLOCKS_MAX))?;
-            Reply::Verified { extents, bad }
+            require(header, next_stored.is_none_or(|extent| extent < EXTENTS_MAX))?;
+            Reply::Verified { extents, bad, next_stored }
         }
         _ => lease_or_unsolicited(header, body)?,
     })

@@ -621,7 +621,9 @@ pub(super) fn encode_reply_head(out: &mut Vec<u8>, frame: &ReplyFrame) {
         Reply::Credit { granted, allocated } => builder.postcard(Kind::CreditGranted, (granted, allocated)),
         Reply::Absence { any } => builder.postcard(Kind::AbsenceDone, any),
         Reply::Map { runs } => builder.postcard(Kind::MapDone, runs),
-        Reply::Verified { extents, bad } => builder.postcard(Kind::Verified, (extents, bad)),
+        Reply::Verified { extents, bad, next_stored } => {
+            builder.postcard(Kind::Verified, (extents, bad, next_stored))
+        }
         Reply::Leased { refused, unknown } => builder.postcard(Kind::Leased, (refused, unknown)),
         Reply::Revoke { branches } => builder.postcard(Kind::Revoke, branches),
         Reply::DriveState { drive, failed, in_doubt } => {

@@ -622,6 +622,8 @@ pub enum Reply {
         extents: Vec<ManifestEntry>,
         /// The blocks that do not match their checksums.
         bad: Vec<u32>,
+        /// The first extent after the requested ones in which the replica stores anything, in any view.
+        next_stored: Option<u32>,
     },
     /// The lease is renewed for all requested branches except those listed. The holder counts its duration
     /// from before it sent the request.

@@ -8,19 +8,24 @@ use crate::event::Notice;
 use crate::metad::MetadClient;
 use crate::outbox::Outbox;
 use proto::control::MetaRequest;
+use proto::limits::EXTENT;
 use proto::verify::{FaultyDrive, VerifyStatus};
 use proto::{BranchId, NodeId, RequestId, Ticket, Time};
 use std::collections::{BTreeMap, VecDeque};
 use volume::{Finding, GuestError, GuestOp, GuestReply};
 
-/// The number of bytes verified by one request to the session.
-const RANGE_BYTES: u64 = 16 << 20;
+/// The length of a request to the session. It doubles from request to request within data, and returns to the minimum
+/// after empty space. An empty chunk thus costs one message per replica.
+const RANGE_BYTES_MIN: u64 = EXTENT as u64;
+const RANGE_BYTES_MAX: u64 = 16 << 20;
 /// The number of verifications that are remembered.
 const HISTORY_MAX: usize = 64;
 
 struct Verification {
     status: VerifyStatus,
     repair: bool,
+    /// The length of the current range, unless the volume ends earlier.
+    range_bytes: u64,
 }
 
 /// Running and recently finished verifications.
@@ -58,7 +63,7 @@ impl Verifications {
         }
         self.order.push_back(id);
         let status = VerifyStatus { branch, total_bytes: size, ..VerifyStatus::default() };
-        self.all.insert(id, Verification { status, repair });
+        self.all.insert(id, Verification { status, repair, range_bytes: RANGE_BYTES_MIN });
         self.ready.push(id);
     }
 
@@ -72,8 +77,8 @@ impl Verifications {
     /// Returns a request for the next range of each verification that has none in flight.
     pub(super) fn take_next_ranges(&mut self, now: Time) -> Vec<(BranchId, PendingRequest)> {
         let next_range = |id| {
-            let Verification { status, repair } = self.all.get(&id)?;
-            let len = RANGE_BYTES.min(status.total_bytes - status.verified_bytes);
+            let Verification { status, repair, range_bytes } = self.all.get(&id)?;
+            let len = (status.total_bytes - status.verified_bytes).min(*range_bytes);
             let op = GuestOp::Verify { offset: status.verified_bytes, len, repair: *repair };
             let requester = Requester::Verification(id);
             Some((status.branch, PendingRequest { requester, ticket: Ticket(0), op, arrived: now }))
@@ -89,10 +94,14 @@ impl Verifications {
         metad: &mut MetadClient,
         outbox: &mut Outbox,
     ) {
-        let Some(Verification { status, .. }) = self.all.get_mut(&id) else { return };
+        let Some(Verification { status, range_bytes, .. }) = self.all.get_mut(&id) else { return };
         match result {
-            Ok(GuestReply::Verified { findings, .. }) => {
-                status.verified_bytes += RANGE_BYTES.min(status.total_bytes - status.verified_bytes);
+            Ok(GuestReply::Verified { findings, bytes }) => {
+                // The volume may have grown since the verification began.
+                status.verified_bytes = status.total_bytes.min(status.verified_bytes + bytes);
+                let is_sparse = bytes > 2 * *range_bytes;
+                *range_bytes =
+                    if is_sparse { RANGE_BYTES_MIN } else { RANGE_BYTES_MAX.min(2 * *range_bytes) };
                 findings.into_iter().for_each(|finding| count(&mut status.faulty, finding));
                 status.finished = status.verified_bytes == status.total_bytes;
             }

@@ -70,6 +70,31 @@ fn verification_reads_all_replicas_and_finds_corruption() {
     }
 }
 
+#[test]
+fn verification_of_a_sparse_volume_skips_to_its_data() {
+    const CHUNKS: u32 = 64;
+    let (mut cluster, branch) = with_guest(3, CHUNKS);
+    let offset = (40 << 24) + 3000 * 4096;
+    cluster.write(1, 1, offset, &[1; 4096]);
+    // Until the store is idle, the cleaner may still move the block.
+    cluster.wait_for(Span::secs(60), |cluster| cluster.store(3).is_idle());
+    let stored_at = cluster.store(3).data_offset(branch, ChunkIndex(40), 3000).unwrap();
+    cluster.host(3).media[0].flip_bit(stored_at, 5);
+
+    let request = proto::RequestId(1);
+    cluster.inject(1, Event::Watch(WatchUpdate::Verify { branch, request, repair: false }));
+    let before = cluster.seen.iterations;
+    cluster.wait_for(Span::secs(10), |cluster| {
+        cluster.node(1).verification(request).is_some_and(|status| status.finished)
+    });
+    let iterations = cluster.seen.iterations - before;
+    assert!(iterations < 8 * u64::from(CHUNKS), "{iterations} iterations");
+    let status = cluster.node(1).verification(request).unwrap();
+    assert_eq!(status.verified_bytes, u64::from(CHUNKS) << 24);
+    let found = Vec::from_iter(status.faulty.iter().map(|faulty| (faulty.drive, faulty.first_offset)));
+    assert_eq!(found, [(drive_of(3), offset)]);
+}
+
 /// The only in-sync replica has two bad blocks. The resync must still complete, so that writes do not wait
 /// forever for a second replica.
 #[test]

@@ -6,11 +6,11 @@
 
 use super::credits::Reservation;
 use super::split::{Piece, PieceKind};
-use super::verify::Verification;
+use super::verify::{Compared, Verification};
 use crate::index::{OpId, RequestId};
 use crate::io::parts::{Edge, Part};
 use crate::recovery::repair::Repair;
-use crate::request::{Finding, GuestError, ReadPiece};
+use crate::request::{GuestError, ReadPiece};
 use proto::limits::BLOCK;
 use proto::message::Run;
 use proto::{List, PageBuf, Payload};
@@ -59,8 +59,7 @@ pub(crate) enum Output {
     Skipped,
     Read(List<ReadPiece>),
     Map(Vec<Run>),
-    /// The byte offsets of the extents that differ.
-    Verified(Vec<Finding>),
+    Verified(Compared),
 }
 
 #[derive(Clone, Debug)]

@@ -192,16 +192,16 @@ impl Request {
         Some(op)
     }
 
-    fn record(&mut self, position: usize, piece: Piece, result: OpResult) {
+    fn record(&mut self, position: usize, result: OpResult) {
         self.ops_in_progress -= 1;
         match (result, &mut self.response) {
             (Ok(Output::Written(seq)), _) => self.last_seq = self.last_seq.max(seq),
             (Ok(Output::Skipped), Response::Written { skipped_some }) => *skipped_some = true,
             (Ok(Output::Read(pieces)), Response::Read(results)) => results[position] = pieces,
             (Ok(Output::Map(runs)), Response::Map(results)) => results[position] = runs,
-            (Ok(Output::Verified(found)), Response::Verified { findings, bytes, .. }) => {
-                findings.extend(found);
-                *bytes += piece.len;
+            (Ok(Output::Verified(compared)), Response::Verified { findings, bytes, .. }) => {
+                findings.extend(compared.findings);
+                *bytes = (*bytes).max(compared.empty_until - self.bytes.start);
             }
             (Ok(output), _) => unreachable!("{output:?} does not match the kind of its request"),
             (Err(error), _) => self.error = Some(error),
@@ -635,7 +635,7 @@ impl Requests {
         match op.owner {
             Owner::Guest(id, position) => {
                 let request = &mut self.requests[id];
-                request.record(position, op.piece, result);
+                request.record(position, result);
                 if request.error.is_none() && !request.splitter.is_done() {
                     self.to_split.push_back(id);
                 } else if request.ops_in_progress == 0 {

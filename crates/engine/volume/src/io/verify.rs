@@ -1,7 +1,8 @@
 //! Compares the replicas of a range, for `volume verify`.
 //!
 //! Every in-sync replica reads the range from its medium and returns one hash per extent. The operation holds
-//! an exclusive range lock, so no write can make the replicas differ during the comparison.
+//! an exclusive range lock, so no write can make the replicas differ during the comparison. Each replica also names
+//! the next extent that it stores, so that the caller can skip the extents that none of them has.
 
 use super::split::Piece;
 use crate::context::Context;
@@ -9,9 +10,9 @@ use crate::index::{OpId, Slot, SlotSet};
 use crate::recovery::compare::mark_outdated;
 use crate::request::Finding;
 use crate::rpc::Purpose;
-use proto::Version;
-use proto::limits::BLOCKS_PER_EXTENT;
+use proto::limits::{BLOCKS_PER_EXTENT, EXTENT};
 use proto::message::{ManifestEntry, Request, View};
+use proto::{Geometry, Version};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
@@ -21,6 +22,16 @@ pub(crate) struct Hashes {
     pub slot: Slot,
     pub extents: Vec<ManifestEntry>,
     pub bad_blocks: Vec<u32>,
+    /// The first later extent of the chunk in which the replica stores anything.
+    pub next_stored: Option<u32>,
+}
+
+/// The result of comparing one piece.
+#[derive(Clone, Debug)]
+pub(crate) struct Compared {
+    pub findings: Vec<Finding>,
+    /// A byte offset in the volume. No replica stores anything between the end of the piece and this offset.
+    pub empty_until: u64,
 }
 
 /// The state of a verification after a response.
@@ -30,7 +41,7 @@ pub(crate) enum Verdict {
     Retry,
     /// Replicas that differ are being dropped. The verification must start again, which waits for that.
     Repairing,
-    Done(Vec<Finding>),
+    Done(Compared),
 }
 
 #[derive(Clone, Debug, Default)]
@@ -90,8 +101,19 @@ impl Verification {
         if self.repair && drop_differing(cx, piece, losses) {
             return Verdict::Repairing;
         }
-        Verdict::Done(std::mem::take(&mut self.findings).into_iter().collect())
+        let findings = std::mem::take(&mut self.findings).into_iter().collect();
+        Verdict::Done(Compared { findings, empty_until: empty_until(cx.geometry, piece, &responses) })
     }
+}
+
+/// Returns the byte offset of the first extent after `piece` that any replica stores, or else of the chunk's end.
+fn empty_until(geometry: Geometry, piece: Piece, responses: &[Hashes]) -> u64 {
+    let chunk_start = geometry.offset(piece.chunk, 0);
+    let chunk_end = geometry.size.min(chunk_start + geometry.chunk_bytes());
+    let stored = responses.iter().filter_map(|response| response.next_stored);
+    let offsets = stored.map(|extent| chunk_start + u64::from(extent) * EXTENT as u64);
+    // A faulty peer must not move the verification backwards.
+    offsets.fold(chunk_end, u64::min).max(piece.bytes().end)
 }
 
 fn extents_of(Piece { range, .. }: Piece) -> Range<u32> {
@@ -101,7 +123,7 @@ fn extents_of(Piece { range, .. }: Piece) -> Range<u32> {
 /// Returns the replicas on which an extent is faulty, each with its first bad block if it has one.
 fn faults_in(responses: &[Hashes], extent: u32) -> Vec<(Slot, Option<u32>)> {
     let (mut faults, mut intact) = (vec![], vec![]);
-    for Hashes { slot, extents, bad_blocks } in responses {
+    for Hashes { slot, extents, bad_blocks, .. } in responses {
         let bad_block = bad_blocks.iter().copied().filter(|block| block / BLOCKS_PER_EXTENT == extent).min();
         match extents.iter().find(|entry| entry.extent == extent).filter(|_| bad_block.is_none()) {
             Some(entry) => intact.push((*slot, *entry)),

@@ -291,7 +291,7 @@ impl Session {
                 self.requests.stall(id);
                 self.abort_attempt(piece.chunk);
             }
-            Verdict::Done(findings) => self.end_op(id, Ok(Output::Verified(findings))),
+            Verdict::Done(compared) => self.end_op(id, Ok(Output::Verified(compared))),
         }
     }
 

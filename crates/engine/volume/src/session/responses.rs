@@ -166,8 +166,8 @@ impl Session {
                 cx.dirty = true;
                 self.jobs.flatten().into_iter().for_each(|flatten| flatten.relink_recorded(round, drive));
             }
-            (Purpose::Verify(op, _, slot), Reply::Verified { extents, bad }) => {
-                self.hashes_received(op, Some(Hashes { slot, extents, bad_blocks: bad }));
+            (Purpose::Verify(op, _, slot), Reply::Verified { extents, bad, next_stored }) => {
+                self.hashes_received(op, Some(Hashes { slot, extents, bad_blocks: bad, next_stored }));
             }
             (Purpose::Repair(op, ..), Reply::Done) => self.repair_ended(op, true),
             (Purpose::Ping, _) => self.drive_serves_again(drive),

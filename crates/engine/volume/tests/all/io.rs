@@ -392,6 +392,24 @@ fn verify_reports_the_extents_that_differ() {
 }
 
 #[test]
+fn verify_skips_only_the_extents_that_no_replica_stores() {
+    let mut world = serving_world();
+    write(&mut world, 0, 0, 1);
+    world.run_rounds(40);
+    let covered_bytes = |world: &mut World| {
+        let ticket = submit(world, 0, GuestOp::Verify { offset: 0, len: 1 << 20, repair: false });
+        world.run_rounds(60);
+        world.history.verified[&ticket].1
+    };
+    assert_eq!(covered_bytes(&mut world), 16 << 20);
+    // One replica has a block at 5 MiB that the others lack.
+    let drive = world.drive_of(3);
+    let block = drive.current[&(0, 0)].clone();
+    drive.current.insert((0, 5 * 256), block);
+    assert_eq!(covered_bytes(&mut world), 5 << 20);
+}
+
+#[test]
 fn block_status_is_returned_as_runs() {
     let mut world = written_world(2, 1);
     let ticket = submit(&mut world, 0, GuestOp::Map { offset: 0, len: 4 * 4096 });

@@ -324,9 +324,10 @@ fn reply_of() -> impl Strategy<Value = Reply> {
                 }),
                 0..5
             ),
-            prop::collection::vec(0..1u32 << 20, 0..5)
+            prop::collection::vec(0..1u32 << 20, 0..5),
+            prop::option::of(0..1u32 << 16)
         )
-            .prop_map(|(extents, bad)| Reply::Verified { extents, bad }),
+            .prop_map(|(extents, bad, next_stored)| Reply::Verified { extents, bad, next_stored }),
         (branches(), branches()).prop_map(|(refused, unknown)| Reply::Leased { refused, unknown }),
         epochs().prop_map(|branches| Reply::Revoke { branches }),
         (any::<bool>(), branches()).prop_map(|(failed, in_doubt)| Reply::DriveState {

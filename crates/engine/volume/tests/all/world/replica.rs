@@ -418,7 +418,9 @@ impl Drive {
                         ManifestEntry { extent: e, version, hash }
                     })
                     .collect();
-                vec![frame(Reply::Verified { extents: list, bad: vec![] })]
+                let later = (scope.chunk.0, (first_extent + extents) * 16)..(scope.chunk.0 + 1, 0);
+                let next_stored = self.current.range(later).next().map(|((_, block), _)| block / 16);
+                vec![frame(Reply::Verified { extents: list, bad: vec![], next_stored })]
             }
             other => panic!("unexpected request for a drive: {other:?}"),
         }
