@@ -125,7 +125,7 @@ impl Store {
     pub fn handle(&mut self, now: Time, event: Event) {
         assert!(!self.cx.has_effects(), "all effects must be polled before the next event");
         self.cx.now = self.cx.now.max(now);
-        self.is_advance_owed = self.cx.phase == Phase::Running && self.is_guest_io(&event);
+        self.is_advance_owed = self.cx.phase == Phase::Running && self.comes_in_bursts(&event);
         let ends_iteration = matches!(event, Event::IterationEnd);
         match event {
             Event::Io { io, result } => self.on_io(io, result),
@@ -177,11 +177,15 @@ impl Store {
         self.watchdog.advance(&mut self.cx);
     }
 
-    /// Returns whether the event is a step of a read or write. One iteration of the event loop may have hundreds.
-    fn is_guest_io(&self, event: &Event) -> bool {
+    /// Returns whether one iteration of the event loop may have hundreds of such events. Those are the steps of reads
+    /// and writes, and the configurations that all chunks of a node get when it leaves or returns.
+    fn comes_in_bursts(&self, event: &Event) -> bool {
         match event {
             Event::Request { frame, .. } => {
-                matches!(frame.request, Request::Write { .. } | Request::Read { .. })
+                matches!(
+                    frame.request,
+                    Request::Write { .. } | Request::Read { .. } | Request::Configure { .. }
+                )
             }
             Event::Io { io, .. } => matches!(self.cx.job(*io), Some(Job::Batch(_) | Job::Read { .. })),
             _ => false,
