@@ -557,12 +557,6 @@ impl Scenario {
         Span::secs(if self.bandwidth == Some(SURGE_BANDWIDTH) { 6 } else { 0 })
     }
 
-    /// Returns whether a whole volume can move in rounds of a few chunks, as it does to follow its guest. Small drives
-    /// lack the space for that, and a large volume would need longer than LIVE allows.
-    pub fn allows_paced_moves(&self) -> bool {
-        !self.small_drives && self.sizing.large.is_none()
-    }
-
     /// Returns whether the run takes snapshots, which clones also require.
     pub fn has_views(&self) -> bool {
         self.operator.snapshots > 0 || self.scripted_snapshots

@@ -18,7 +18,7 @@ impl World {
     pub fn follow_step(&mut self) {
         let state = &self.metad.state;
         let follows =
-            self.scenario.seed % 3 == 1 && self.scenario.allows_paced_moves() && !self.script.is_directed();
+            self.scenario.seed % 3 == 1 && !self.scenario.small_drives && !self.script.is_directed();
         if !follows || self.phase != Phase::Faults {
             return;
         }

@@ -18,7 +18,7 @@ impl World {
     pub fn low_latency_step(&mut self) {
         let state = &self.metad.state;
         let is_enabled =
-            self.scenario.seed % 5 == 2 && self.scenario.allows_paced_moves() && !self.script.is_directed();
+            self.scenario.seed % 5 == 2 && !self.scenario.small_drives && !self.script.is_directed();
         if !is_enabled || self.phase != Phase::Faults || self.in_surge() {
             return;
         }

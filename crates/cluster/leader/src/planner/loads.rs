@@ -17,6 +17,9 @@
 //!
 //! The moves towards a guest (`follow`) are chosen here too. They may leave the copysets, and balancing undoes them only
 //! on a drive that is nearly full.
+//!
+//! A round may always have a few moves. Unless it has a move for space, it grows into a *batch* for as long as its
+//! replicas hold little data (`docs/decisions/0100-empty-chunks.md`).
 
 use crate::planner::balance::ReplicaMove;
 use crate::planner::placement::Candidate;
@@ -47,6 +50,11 @@ const NEARLY_FULL: u64 = 20 * PERCENT;
 /// A move towards a guest or for latency leaves its target this far below `full_percent`. It exceeds `NEARLY_FULL`, so
 /// that a replica that had to leave for space does not return at once.
 const HEADROOM: u64 = 30 * PERCENT;
+/// The maximum number of moves in a batch.
+const BATCH_MOVES_MAX: usize = 2048;
+/// A batch copies at most this percentage of the least space that any drive has left for guests. Moves for space wait
+/// for the batch, so it must end long before guests can fill a drive.
+const BATCH_SPACE_PERCENT: u64 = 10;
 
 /// Returns the margin for a drive at the level `fill`. It shrinks to a tenth as the drive approaches the level `full`,
 /// because the margin is space on other drives that guests could otherwise never use.
@@ -65,6 +73,9 @@ struct Load<'a> {
     used: u64,
     replicas: u64,
     largest: &'a [ReplicaSize],
+    /// The bytes in replicas that `size_of` takes for empty, until the first move off the drive accounts for them.
+    overlooked: u64,
+    free_slots: u32,
     accepts_replicas: bool,
 }
 
@@ -99,6 +110,10 @@ pub(super) struct Loads<'a> {
     /// The copysets for each placement and number of copies, computed on demand.
     sets: BTreeMap<(Placement, u8), BTreeSet<Vec<NodeId>>>,
     chosen: Vec<ReplicaMove>,
+    /// The chunks in `chosen`.
+    taken: BTreeSet<(BranchId, ChunkIndex)>,
+    /// The bytes that a batch may still copy, or `None` if the round may not grow into a batch any further.
+    batch_bytes: Option<u64>,
     /// The fill level at which guests get no more space.
     full: u64,
 }
@@ -111,6 +126,9 @@ impl<'a> Loads<'a> {
             let in_service = !state.drive_down(*id) && !row.retired && !state.nodes()[&row.node].drain;
             let status =
                 service.liveness.drive(row.node, *id).filter(|status| in_service && status.serving)?;
+            // A drive with many replicas reports on a sample, so even a short list can omit replicas with data.
+            let unlisted =
+                status.largest.iter().fold(status.used, |rest, size| rest.saturating_sub(size.bytes));
             let load = Load {
                 drive: *id,
                 whole: state.whole_drive(*id),
@@ -119,13 +137,33 @@ impl<'a> Loads<'a> {
                 used: status.used,
                 replicas: state.replicas_on(*id),
                 largest: &status.largest,
+                overlooked: if status.largest.len() < LARGEST_REPLICAS_MAX { unlisted } else { 0 },
+                free_slots: status.free_replica_slots,
                 accepts_replicas: targets.contains(id),
             };
             Some((*id, load))
         };
-        let drives = state.drives().keys().filter_map(load).collect();
+        let drives: BTreeMap<DriveId, Load<'a>> = state.drives().keys().filter_map(load).collect();
         let full = state.settings().full_percent * PERCENT;
-        Loads { service, state, drives, sets: BTreeMap::new(), chosen: Vec::new(), full }
+        let space_left = |load: &Load| share(load.capacity, full, 100 * PERCENT).saturating_sub(load.used);
+        let batch_bytes =
+            drives.values().map(space_left).min().map(|least| share(least, BATCH_SPACE_PERCENT, 100));
+        Loads {
+            service,
+            state,
+            drives,
+            sets: BTreeMap::new(),
+            chosen: Vec::new(),
+            taken: BTreeSet::new(),
+            batch_bytes,
+            full,
+        }
+    }
+
+    /// Returns whether the round has `budget` moves, and no room for more as a batch.
+    pub fn is_complete(&self, budget: usize) -> bool {
+        let moves = self.chosen.len();
+        moves >= budget && (self.batch_bytes.is_none() || moves >= BATCH_MOVES_MAX)
     }
 
     pub fn chosen(&self) -> &[ReplicaMove] {
@@ -153,6 +191,10 @@ impl<'a> Loads<'a> {
     /// Chooses moves for space, until there are `max` moves in all.
     pub fn choose_for_space(&mut self, max: usize) {
         self.choose_large(0, MARGIN, max);
+        // The next moves for space must not wait for a batch of replicas that free nothing.
+        if !self.chosen.is_empty() {
+            self.batch_bytes = None;
+        }
     }
 
     /// Chooses moves of large replicas from the drives that are at least `min_fill` full.
@@ -188,20 +230,22 @@ impl<'a> Loads<'a> {
         }
     }
 
-    /// Chooses moves for latency, until there are `max` moves in all.
-    pub fn choose_for_latency(&mut self, max: usize) {
+    /// Chooses moves for latency, until the round is complete.
+    pub fn choose_for_latency(&mut self, budget: usize) {
         let state = self.state;
         let limit = self.full.saturating_sub(HEADROOM);
         // A single slow replica sets the latency, so moving only some of a chunk's replicas would gain nothing.
         for branch in state.slowed_branches().into_iter().filter(|branch| state.fits_on_fast_drives(*branch))
         {
             let slow = state.avoided_drives(branch);
+            let mut sources = slow.clone();
+            sources.retain(|drive| !self.service.planner.balance.may_overstate(*drive));
             let is_slowed =
-                |config: &Configuration| config.members.iter().any(|m| slow.contains(&m.location.drive));
+                |config: &Configuration| config.members.iter().any(|m| sources.contains(&m.location.drive));
             for (chunk, config) in
                 state.chunks(branch).into_iter().flat_map(|chunks| chunks.matching(is_slowed))
             {
-                if self.chosen.len() >= max {
+                if self.is_complete(budget) {
                     return;
                 }
                 for from in config.members.iter().map(|m| m.location.drive).filter(|d| slow.contains(d)) {
@@ -216,8 +260,8 @@ impl<'a> Loads<'a> {
         }
     }
 
-    /// Chooses moves for count among the chunks of one branch, until there are `max` moves in all.
-    pub fn choose_for_count(&mut self, branch: BranchId, max: usize) {
+    /// Chooses moves for count among the chunks of one branch, until the round is complete.
+    pub fn choose_for_count(&mut self, branch: BranchId, budget: usize) {
         let Some(chunks) = self.state.chunks(branch) else { return };
         // The target must still be 25% better off afterwards, or the opposite move would qualify.
         let relieves = |share: u64, source: &Load| share / 5 > source.share_with(0) / 4;
@@ -228,7 +272,7 @@ impl<'a> Loads<'a> {
         let is_crowded =
             |config: &Configuration| config.members.iter().any(|m| crowded.contains(&m.location.drive));
         for (chunk, config) in chunks.matching(is_crowded) {
-            if self.chosen.len() >= max {
+            if self.is_complete(budget) {
                 return;
             }
             let members = config.members.iter().filter_map(|member| self.drives.get(&member.location.drive));
@@ -263,7 +307,7 @@ impl<'a> Loads<'a> {
     ) {
         let balance = &self.service.planner.balance;
         let copies = self.state.branches()[&branch].class.copies;
-        let taken = self.chosen.iter().any(|other| (other.branch, other.chunk) == (branch, chunk));
+        let taken = self.taken.contains(&(branch, chunk));
         let movable =
             is_healthy(config, copies) && config.member(from).is_some() && !self.state.is_frozen(branch);
         if taken || !movable || balance.may_overstate(from) {
@@ -305,9 +349,9 @@ impl<'a> Loads<'a> {
         self.add_move(ReplicaMove { branch, chunk, from, to }, bytes);
     }
 
-    /// Chooses moves that give each chunk of the branch a replica on `node`, until there are `max` moves in all.
+    /// Chooses moves that give each chunk of the branch a replica on `node`, until the round is complete.
     /// Returns false if the node has no drive for the next one.
-    pub fn choose_for_guest(&mut self, branch: BranchId, node: NodeId, max: usize) -> bool {
+    pub fn choose_for_guest(&mut self, branch: BranchId, node: NodeId, budget: usize) -> bool {
         let state = self.state;
         let Some(chunks) = state.chunks(branch).filter(|_| !state.is_frozen(branch)) else { return true };
         let copies = state.branches()[&branch].class.copies;
@@ -316,7 +360,7 @@ impl<'a> Loads<'a> {
         let is_remote =
             |config: &Configuration| config.members.iter().all(|member| member.location.node != node);
         for (chunk, config) in chunks.matching(|config| is_healthy(config, copies) && is_remote(config)) {
-            if self.chosen.len() >= max {
+            if self.is_complete(budget) {
                 break;
             }
             let locations = || config.members.iter().map(|member| member.location);
@@ -356,12 +400,18 @@ impl<'a> Loads<'a> {
 
     /// Records a move, and its effect on both drives.
     fn add_move(&mut self, chosen: ReplicaMove, bytes: u64) {
+        let mut copied = bytes;
         self.drives.entry(chosen.from).and_modify(|load| {
+            copied = copied.saturating_add(std::mem::take(&mut load.overlooked));
             (load.used, load.replicas) = (load.used.saturating_sub(bytes), load.replicas.saturating_sub(1));
         });
         self.drives.entry(chosen.to).and_modify(|load| {
             (load.used, load.replicas) = (load.used.saturating_add(bytes), load.replicas + 1);
+            load.free_slots = load.free_slots.saturating_sub(1);
+            load.accepts_replicas &= load.free_slots > 1;
         });
+        self.batch_bytes = self.batch_bytes.and_then(|left| left.checked_sub(copied));
+        self.taken.insert((chosen.branch, chosen.chunk));
         self.chosen.push(chosen);
     }
 }

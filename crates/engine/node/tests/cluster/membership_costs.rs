@@ -1,6 +1,7 @@
 //! The cost of the loss, the return and the replacement of a node, by the size and the number of the volumes.
 
 use super::*;
+use meta::catalog::{CatalogRequest, Config, Property, Value};
 use proto::work::Work;
 
 /// The chunks of 24, 192 and 512 GiB at the default chunk size.
@@ -135,4 +136,27 @@ fn a_drain_moves_empty_chunks_in_batches() {
         cost.work / u64::from(chunks)
     });
     assert!(work[2] <= work[1] * 3 / 2, "the work per chunk grows: {work:?}");
+}
+
+#[test]
+fn empty_chunks_follow_their_guest_in_batches() {
+    for chunks in [96_u64, 768, 6144] {
+        let mut cluster = Cluster::with_drive_size(4, 1 << 30);
+        cluster.run(Span::millis(300));
+        let branch = cluster.metad.create("v", chunks << 24, &[1, 2, 3]);
+        cluster.wait_for(Span::secs(5), |cluster| cluster.metad.is_ready(branch));
+        cluster.open(4, 1, "v");
+        cluster.write(4, 1, 0, &[1; 4096]);
+        let properties = [(Property::FollowAfter, Some(Value::Number(1000)))].into();
+        let config = Config { properties, ..Config::default() };
+        let request = CatalogRequest::Configure { name: "v".into(), change: Default::default(), config };
+        let cost = cost_of(&mut cluster, |cluster| {
+            cluster.metad.admin(leader::AdminRequest::Catalog(request));
+            cluster
+                .wait_for(Span::secs(30), |cluster| cluster.metad.state.replicas_on(drive_of(4)) == chunks);
+        });
+        assert_eq!(cost.attempts, 1);
+        assert!(cost.commands <= 16 + chunks / 96, "{chunks} chunks: {cost:?}");
+        assert_eq!(cluster.read(4, 1, 0, 4096), [1; 4096]);
+    }
 }

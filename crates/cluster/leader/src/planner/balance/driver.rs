@@ -6,7 +6,7 @@ use crate::planner::balance::{CHECK_INTERVAL, ReplicaMove, Run, check_interval};
 use crate::planner::loads::Loads;
 use crate::service::Service;
 use meta::MetaState;
-use meta::chunks::is_healthy;
+use meta::chunks::{Cursor, is_healthy};
 use meta::command::{Op, PlaceItem};
 use meta::model::{Branch, Job, JobKind, JobState};
 use meta::pools::rules::Placements;
@@ -19,6 +19,9 @@ const BRANCHES_MAX: usize = 64;
 
 /// Moves start only while the cluster has fewer unhealthy chunks than this per node that is up.
 const PER_NODE: usize = 2;
+
+/// The maximum number of moves in one command. A session surveys this many chunks with one request.
+const MOVES_PER_COMMAND: usize = 512;
 
 /// Chosen moves are given up if their branch gets no session within this time.
 const SESSION_WAIT: Span = Span::secs(30);
@@ -177,7 +180,7 @@ impl Service {
         let (mut cursor, mut scanned) = (self.planner.balance.run.cursor, 0);
         let around = state.branches().range(cursor..).chain(state.branches().range(..cursor));
         for (branch, _) in around.take(BRANCHES_MAX) {
-            if loads.chosen().len() == budget {
+            if loads.is_complete(budget) {
                 break;
             }
             loads.choose_for_count(*branch, budget);
@@ -193,12 +196,18 @@ impl Service {
         done
     }
 
-    /// Proposes the branch's chosen moves that are still valid. The branch must have a session.
+    /// Proposes the branch's next chosen moves that are still valid. The branch must have a session.
     pub(crate) fn propose_moves(&mut self, state: &MetaState, branch: BranchId, row: &Branch) {
         let balance = &mut self.planner.balance;
+        let mut moves = balance.run.wanted.remove(&branch).unwrap_or_default();
+        if moves.len() > MOVES_PER_COMMAND {
+            balance.run.wanted.insert(branch, moves.split_off(MOVES_PER_COMMAND));
+            self.planner.queue.insert(branch);
+        }
         let mut items = Vec::new();
-        for ReplicaMove { chunk, from, to, .. } in balance.run.wanted.remove(&branch).unwrap_or_default() {
-            let Some(config) = state.configuration(branch, chunk) else { continue };
+        let mut cursor = Cursor::default();
+        for ReplicaMove { chunk, from, to, .. } in moves {
+            let Some(config) = cursor.get(state, branch, chunk) else { continue };
             if is_healthy(&config, row.class.copies)
                 && config.member(from).is_some()
                 && config.member(to).is_none()

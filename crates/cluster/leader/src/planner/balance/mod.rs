@@ -1,7 +1,7 @@
 //! Drives the jobs that move replicas: detects when a drain has finished, starts a balance job when a drive
 //! fills up, and schedules the moves that `loads.rs` chooses for it.
 //!
-//! A balance job moves a few replicas at a time, and pauses while drives are down, a drain is running or many
+//! A balance job moves replicas in rounds, and pauses while drives are down, a drain is running or many
 //! chunks are unhealthy. A move that has started is completed by ordinary healing, even if the job is
 //! cancelled.
 //!

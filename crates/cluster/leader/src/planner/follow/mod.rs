@@ -1,7 +1,7 @@
 //! Moves one replica of each chunk to the node of the volume's guest, so that reads do not cross the network.
 //!
 //! A volume asks for this with the property `follow_after`. This module times how long each guest has stayed, and
-//! starts *rounds* of a few moves. `loads.rs` chooses the moves, and they are carried out like those of a balance job.
+//! starts *rounds* of moves. `loads.rs` chooses the moves, and they are carried out like those of a balance job.
 //! See `docs/decisions/0089-following-the-guest.md`.
 //!
 //! # Invariants

@@ -10,7 +10,7 @@ use proto::{BranchId, NodeId, Span};
 use std::collections::BTreeSet;
 
 const NODES: u32 = 7;
-/// More chunks than one round moves.
+/// More chunks than one round moves, unless they are nearly empty.
 const CHUNKS: usize = 20;
 /// One percent of a fake drive's capacity, in bytes.
 const PERCENT: u64 = (1 << 40) / 100;
@@ -48,6 +48,7 @@ fn waiting(fleet: &mut Fleet) -> String {
 #[test]
 fn replicas_follow_only_a_guest_that_stays() {
     let (mut fleet, branch, empty) = site("");
+    fleet.replica_bytes.insert(branch, PERCENT);
     assert_nothing_moves(&mut fleet, 15);
     fleet.guest(empty[0], branch);
     assert_nothing_moves(&mut fleet, 8);
@@ -58,6 +59,7 @@ fn replicas_follow_only_a_guest_that_stays() {
     assert!(waiting(&mut fleet).contains("start to move in"));
 
     fleet.until("the first round starts", 10, |fleet| fleet.placements() > 0);
+    assert_eq!(fleet.replicas_on_node(branch, empty[1]), 2 * NODES as usize, "large replicas form no batch");
     fleet.change_leader();
     until_local(&mut fleet, branch, empty[1]);
     assert_eq!(fleet.show("v").locality.unwrap().local_chunks as usize, CHUNKS);

@@ -86,6 +86,30 @@ fn growing_attaching_showing_and_deleting_take_bounded_steps() {
 }
 
 #[test]
+fn empty_replicas_move_to_a_new_drive_and_off_a_slow_one_in_batches() {
+    for size in [24 << 30, 192 << 30, 1536 << 30] {
+        let mut fleet = with_volume(3, size);
+        fleet.fill = 512;
+        let most = 4 + (size >> 36);
+        bounded(&mut fleet, "balance", |fleet| {
+            fleet.add(4);
+            fleet.until("balanced", 60, |fleet| fleet.state.index().moves.is_empty());
+        });
+        assert!(fleet.state.replicas_on(drive(4)) >= (size >> 28) / 2);
+        assert!(fleet.placements() as u64 <= most);
+
+        fleet.configure("v", "latency=low").expect("the property is valid");
+        for (n, micros) in [(1, 100), (2, 100), (3, 100), (4, 5000)] {
+            fleet.node_mut(n).flush_latency = Some(Span::micros(micros));
+        }
+        bounded(&mut fleet, "latency", |fleet| {
+            fleet.until("the slow drive is empty", 60, |fleet| fleet.state.replicas_on(drive(4)) == 0);
+        });
+        assert!(fleet.placements() as u64 <= most);
+    }
+}
+
+#[test]
 fn a_sweep_continues_after_a_restart() {
     let mut fleet = with_volume(3, SIZES[1]);
     let volume = fleet.state.volume_named("v").expect("it was created").0;
