@@ -108,6 +108,11 @@ impl Chunks {
         self.pages.iter().flat_map(|page| page.encoded.runs())
     }
 
+    /// Returns the runs of an existing page.
+    pub(crate) fn page_runs(&self, page: u32) -> Vec<ChunkRun> {
+        self.pages[page as usize].encoded.runs().collect()
+    }
+
     /// Returns the layouts of all chunks.
     pub(crate) fn layouts(&self) -> LayoutRuns {
         let mut layouts = LayoutRuns::default();
@@ -226,7 +231,8 @@ impl Chunks {
         Some(())
     }
 
-    fn put_page(&mut self, page: u32, encoded: ChunkPage) {
+    /// Replaces or appends a page. The caller accounts for any change in the number of chunks.
+    pub(crate) fn put_page(&mut self, page: u32, encoded: ChunkPage) {
         let mut new = Page { encoded, unhealthy: 0, uncreated: 0 };
         for run in new.encoded.runs() {
             if run.first.number == ConfigNumber(0) {

@@ -8,6 +8,7 @@ use crate::state::apply::Decision;
 use crate::state::apply::nodes::no_node;
 use crate::state::changelog::Change;
 use crate::state::rows::Key;
+use proto::pages::{ChunkPage, ChunkRun};
 use proto::{BranchId, Configuration, DriveId, Member, MemberState, MountId, NodeId};
 use schema::event::EventKind;
 use schema::refusal::AdminRefusal;
@@ -96,18 +97,24 @@ impl MetaState {
     fn readdress_branch(&mut self, at: u64, branch: BranchId) {
         // Recovery compares the numbers and the epoch of a frozen branch with those on the drives.
         let is_frozen = self.is_frozen(branch);
-        let mut changes = BTreeMap::new();
-        for (chunk, mut config) in self.chunks[&branch].iter() {
-            if self.readdress(&mut config) {
-                config.number.0 += u64::from(config.number.0 > 0 && !is_frozen);
-                changes.insert(chunk, config);
+        for page in 0..self.chunks[&branch].pages() {
+            // The chunks of a run differ only in their incarnations, so the first one stands for all.
+            let mut runs = self.chunks[&branch].page_runs(page);
+            let mut has_changed = false;
+            for ChunkRun { first, .. } in &mut runs {
+                if self.readdress(first) {
+                    first.number.0 += u64::from(first.number.0 > 0 && !is_frozen);
+                    has_changed = true;
+                }
+            }
+            if has_changed {
+                let chunks = self.chunks.get_mut(&branch).expect("every branch has chunks");
+                chunks.put_page(page, ChunkPage::encode(runs));
+                self.mark_dirty(Key::Chunks(branch, page));
             }
         }
-        let chunks = self.chunks.get_mut(&branch).expect("every branch has chunks");
         self.index.layouts.remove_branch(branch);
-        let pages = chunks.set(&changes);
-        self.index.layouts.add(branch, chunks.layouts());
-        pages.into_iter().for_each(|page| self.mark_dirty(Key::Chunks(branch, page)));
+        self.index.layouts.add(branch, self.chunks[&branch].layouts());
         self.update_branch_health(at, branch);
         if !is_frozen {
             self.restart_session(branch);

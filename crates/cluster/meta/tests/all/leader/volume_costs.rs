@@ -8,6 +8,7 @@ use leader::{AdminRequest, ServiceEffect, ServiceEvent, Token};
 use meta::{MetaState, Op};
 use proto::control::{MetaRequest, MetaResponse};
 use proto::space::{MeasureResult, UsageTotals};
+use proto::work::{Unit, Work};
 use proto::{MountId, NodeId, RequestId, Span};
 use schema::v1::WaitFor;
 
@@ -152,6 +153,31 @@ fn a_drive_that_has_missed_a_deletion_is_confirmed_in_bounded_steps() {
             fleet.run(Span::secs(3));
         });
         assert!(fleet.state.drives()[&drive(3)].mounts.contains(&MountId(2)));
+    }
+}
+
+#[test]
+fn moving_a_drive_visits_runs_and_not_chunks() {
+    for size in SIZES {
+        let mut fleet = with_volume(3, size);
+        let branch = fleet.state.volume_named("v").expect("it was created").1.branch;
+        fleet.kill(3);
+        fleet.until("down", 60, |fleet| fleet.state.is_out_of_use(drive(3)));
+        let before = fleet.state.chunks(branch).expect("it was created").clone();
+        let mounts = [(drive(3), fleet.state.drives()[&drive(3)].mounts.to_vec())].into();
+        let op = Op::DriveMove { drive: drive(3), to: NodeId(2), mounts };
+        let at_ms = fleet.wall_ms();
+        let uptime_ms = fleet.state.uptime_ms();
+        let command = meta::Command { at_ms, uptime_ms, request: None, caller: None, op };
+        let (_, work) = Work::measure(|| fleet.commit(leader::Proposal(0), &command));
+        assert!(work.of(Unit::Chunk) < u64::from(before.count()), "{work:?}");
+        let after = fleet.state.chunks(branch).expect("it still exists");
+        for ((_, old), (_, new)) in before.iter().zip(after.iter()) {
+            let mut expected = old.member(drive(3)).expect("each drive has a copy").location;
+            expected.node = NodeId(2);
+            assert_eq!(new.member(drive(3)).map(|member| member.location), Some(expected));
+            assert_eq!(new.number.0, old.number.0 + 1);
+        }
     }
 }
 
