@@ -257,7 +257,7 @@ pub enum Op {
     Prune { branch: BranchId, epoch: Epoch, items: Vec<PruneItem> },
     /// Raises a branch's automatic number of copies to what the nodes can hold.
     CopiesRaise { branch: BranchId },
-    /// Queues more replicas of an erased branch for deletion.
+    /// Queues more replicas of an erased branch for deletion, and removes more rows of its snapshots.
     Sweep { branch: BranchId },
     /// Reports that a drive has erased these garbage replicas.
     ReplicasDeleted { drive: DriveId, replicas: Vec<StoredReplica> },

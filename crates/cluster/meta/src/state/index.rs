@@ -84,7 +84,7 @@ impl Index {
     }
 
     /// Reverses `add_snapshot`.
-    pub(crate) fn remove_snapshot(&mut self, key: (BranchId, Generation), row: Snapshot) {
+    pub(crate) fn remove_snapshot(&mut self, key: (BranchId, Generation), row: &Snapshot) {
         let (branch, generation) = key;
         let of_branch = self.by_branch.get_mut(&branch).expect("the snapshot was indexed");
         of_branch.all.remove(generation);
@@ -97,7 +97,7 @@ impl Index {
             self.scheduled.remove(&(run.slot_ms, branch, generation));
         }
         self.hidden.remove(&key);
-        self.snapshots.remove(&(row.volume, row.name));
+        self.snapshots.remove(&(row.volume, row.name.clone()));
     }
 
     /// Counts the replicas of one chunk.

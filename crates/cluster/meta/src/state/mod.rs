@@ -82,8 +82,10 @@ pub struct MetaState {
     staleness: BTreeMap<(BranchId, u32), StalenessPage>,
     /// Replicas that drives still have to erase.
     pub(crate) garbage: ItemMap<GarbageKey, GarbagePage>,
-    /// Erased branches whose replicas are not all in `garbage` yet.
+    /// Erased branches whose replicas are not all in `garbage` yet, or whose snapshots still have rows.
     unswept: BTreeMap<BranchId, apply::garbage::Unswept>,
+    /// The snapshot rows of the `unswept` branches that are still stored. No lookup finds them.
+    unswept_snapshots: ViewMap<(BranchId, Generation), Snapshot>,
     /// Cached responses, for deduplicating requests.
     pub(crate) responses: BTreeMap<RequestId, CachedResponse>,
     pub(crate) events: BTreeMap<u64, EventRecord>,

@@ -51,7 +51,9 @@ impl MetaState {
             Key::Garbage(d, b, page) => self.garbage.get(&(d, b, page)).map(encode),
             Key::CachedResponse(r) => self.responses.get(&r).map(encode),
             Key::Event(e) => self.events.get(&e).map(encode),
-            Key::Snapshot(b, g) => self.snapshots.get(&(b, g)).map(encode),
+            Key::Snapshot(b, g) => {
+                self.snapshots.get(&(b, g)).or_else(|| self.unswept_snapshots.get(&(b, g))).map(encode)
+            }
             Key::PendingList(d, b) => self.pending_lists.get(&(d, b)).map(encode),
             Key::Job(j) => self.jobs.get(&j).map(encode),
             Key::Definitions => self.has_definitions().then(|| encode(&self.catalog.definitions)),
@@ -80,6 +82,7 @@ impl MetaState {
         let unswept = self.unswept.iter().map(|(branch, rest)| (branch, &rest.chunks));
         let chunks = BTreeMap::from_iter(self.chunks.iter().chain(unswept));
         let chunks = chunks.into_iter().flat_map(|(b, c)| (0..c.pages()).map(|p| Key::Chunks(*b, p)));
+        let snapshots = BTreeSet::from_iter(self.snapshots.keys().chain(self.unswept_snapshots.keys()));
         [Key::Head, Key::Settings]
             .into_iter()
             .chain(self.nodes.keys().map(|k| Key::Node(*k)))
@@ -97,7 +100,7 @@ impl MetaState {
             .chain(self.unswept.keys().map(|b| Key::Unswept(*b)))
             .chain(self.responses.keys().map(|k| Key::CachedResponse(*k)))
             .chain(self.events.keys().map(|k| Key::Event(*k)))
-            .chain(self.snapshots.keys().map(|(b, g)| Key::Snapshot(*b, *g)))
+            .chain(snapshots.into_iter().map(|(b, g)| Key::Snapshot(*b, *g)))
             .chain(self.pending_lists.keys().map(|(d, b)| Key::PendingList(*d, *b)))
             .chain(self.jobs.keys().map(|j| Key::Job(*j)))
             .chain(self.recovery.iter().map(|_| Key::Recovery))
@@ -161,6 +164,10 @@ impl MetaState {
                 .ok_or(LoadError::Inconsistent("a chunk page belongs to an unknown branch"))?;
             let chunks = state.chunks.entry(branch).or_insert_with(|| Chunks::new(b.class.copies));
             chunks.load(page, &value).ok_or_else(refused)?;
+        }
+        let erased = state.snapshots.keys().filter(|(branch, _)| state.unswept.contains_key(branch));
+        for key in Vec::from_iter(erased.copied()) {
+            state.unswept_snapshots.extend(state.snapshots.remove_entry(&key));
         }
         state.rebuild_index()?;
         if !state.usages.keys().all(|volume| state.volumes.contains_key(volume)) {
@@ -396,6 +403,9 @@ impl MetaState {
         for ((id, g), s) in &self.snapshots {
             let open = self.branches[id].unsealed;
             assert!(s.state == SnapshotState::Sealing || *g < open, "{id} {g}: sealed but still writable");
+        }
+        for (id, g) in self.unswept_snapshots.keys() {
+            assert!(self.unswept.contains_key(id), "{id} {g}: no sweep will remove the snapshot's row");
         }
         self.check_staleness();
         assert!(self.pools_are_consistent(), "a placement refers to a missing pool, drive or volume");

@@ -82,7 +82,7 @@ tables! {
     Staleness = 35 by Staleness(branch: BranchId, page: u32),
     /// Replicas to erase, by drive, branch and page.
     Garbage = 8 by Garbage(drive: DriveId, branch: BranchId, page: u32),
-    /// Erased branches that still have pages of chunks.
+    /// Erased branches that still have pages of chunks or rows of snapshots.
     Unswept = 70 by Unswept(branch: BranchId),
     /// Cached responses by request ID.
     CachedResponses = 9 by CachedResponse(request: RequestId),

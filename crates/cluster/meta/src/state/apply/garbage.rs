@@ -5,7 +5,7 @@
 //! live replica.
 //!
 //! A large branch has too many replicas to queue in the command that erases it. Its pages of chunks therefore outlive
-//! it, until further commands have *swept* them into the queue.
+//! it, until further commands have *swept* them into the queue. The same commands remove the stored rows of its snapshots.
 
 use crate::state::MetaState;
 use crate::state::changelog::Change;
@@ -13,11 +13,13 @@ use crate::state::chunks::{Chunks, Cursor};
 use crate::state::model::GarbageKey;
 use crate::state::rows::{Key, page_of};
 use proto::control::StoredReplica;
-use proto::{BranchId, ChunkIndex, DriveId, LogIndex, ReplicaLocation};
+use proto::{BranchId, ChunkIndex, DriveId, Generation, LogIndex, ReplicaLocation};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The most pages that one command sweeps: 1,024 chunks.
 const SWEEP_PAGES: usize = 16;
+/// The most rows of snapshots and rewind points that one sweep removes.
+const SWEEP_SNAPSHOTS: usize = 256;
 
 /// The part of an erased branch that has not been swept.
 #[derive(Clone, PartialEq, Debug)]
@@ -47,7 +49,8 @@ impl MetaState {
         self.unswept.keys().next().copied()
     }
 
-    /// Queues the replicas of an erased branch's last pages for deletion. Returns false if no page was left.
+    /// Queues the replicas of an erased branch's last pages for deletion, and removes some of its snapshot rows.
+    /// Returns false if nothing was left.
     pub(crate) fn apply_sweep(&mut self, branch: BranchId) -> bool {
         let Some(mut rest) = self.unswept.remove(&branch) else { return false };
         for _ in 0..SWEEP_PAGES {
@@ -63,7 +66,13 @@ impl MetaState {
         for drive in rest.replicas.keys() {
             self.record_change(Change::Garbage(*drive));
         }
-        if rest.chunks.pages() > 0 {
+        let views = (branch, Generation(0))..=(branch, Generation(u32::MAX));
+        let rows = self.unswept_snapshots.range(views.clone()).take(SWEEP_SNAPSHOTS);
+        for key in Vec::from_iter(rows.map(|(key, _)| *key)) {
+            self.unswept_snapshots.remove(&key);
+            self.mark_dirty(Key::Snapshot(branch, key.1));
+        }
+        if rest.chunks.pages() > 0 || self.unswept_snapshots.range(views).next().is_some() {
             self.unswept.insert(branch, rest);
         }
         self.mark_dirty(Key::Unswept(branch));

@@ -182,10 +182,14 @@ impl MetaState {
         Ok(())
     }
 
-    /// Removes all snapshots of a branch that is being erased, and any seal in progress.
+    /// Removes all snapshots of a branch that is being erased, and any seal in progress. The branch's sweep removes
+    /// their stored rows.
     pub(crate) fn forget_snapshots(&mut self, branch: BranchId) {
-        for generation in self.retained(branch).iter() {
-            self.remove_snapshot(branch, generation);
+        let rows = self.snapshots.range((branch, Generation(0))..=(branch, Generation(u32::MAX)));
+        for key in Vec::from_iter(rows.map(|(key, _)| *key)) {
+            let row = self.snapshots.remove(&key).expect("listed above");
+            self.index.remove_snapshot(key, &row);
+            self.unswept_snapshots.insert(key, row);
         }
         self.branches.get_mut(&branch).expect("the caller looked it up").sealing = None;
         self.index.sealing.remove(&branch);
@@ -194,7 +198,7 @@ impl MetaState {
 
     pub(crate) fn remove_snapshot(&mut self, branch: BranchId, generation: Generation) {
         if let Some(s) = self.snapshots.remove(&(branch, generation)) {
-            self.index.remove_snapshot((branch, generation), s);
+            self.index.remove_snapshot((branch, generation), &s);
             self.mark_dirty(Key::Snapshot(branch, generation));
         }
     }

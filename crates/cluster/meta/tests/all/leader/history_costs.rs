@@ -3,7 +3,7 @@
 use crate::common::fleet::{Fleet, drive, snapshot_request};
 use leader::{AdminRequest, Proposal};
 use meta::rewind::POINTS_PER_COMMAND;
-use meta::{Command, Op};
+use meta::{Command, MetaState, Op, Table};
 use proto::work::{Unit, Work};
 use proto::{BranchId, Span};
 use schedule::calendar::MINUTE;
@@ -106,4 +106,28 @@ fn a_whole_history_is_dropped_in_bounded_steps() {
     });
     assert_eq!(steps.max(), Some(POINTS_PER_COMMAND));
     fleet.state.check();
+}
+
+#[test]
+fn the_rows_of_an_erased_history_are_swept_across_a_restart() {
+    let stored = |fleet: &Fleet| fleet.state.rows().filter(|row| row.table == Table::Snapshots).count();
+    for points in [2, 360, 1440] {
+        let (mut fleet, branch) = aged(1, points);
+        let volume = fleet.state.branches()[&branch].volume;
+        for op in [Op::VolumeDelete { volume, force: None, with_snapshots: true }, Op::Sweep { branch }] {
+            let before = stored(&fleet);
+            let at_ms = fleet.wall_ms();
+            let uptime_ms = fleet.state.uptime_ms();
+            fleet.commit(Proposal(0), &Command { at_ms, uptime_ms, request: None, caller: None, op });
+            assert!(fleet.state.snapshots().is_empty());
+            assert_eq!(stored(&fleet), before.saturating_sub(256));
+        }
+        let loaded = MetaState::load(fleet.state.rows()).expect("the rows are consistent");
+        assert!(loaded == fleet.state);
+        loaded.check();
+        fleet.state = loaded;
+        fleet.restart_metads();
+        fleet.until("swept", 30, |fleet| fleet.state.next_unswept().is_none());
+        assert_eq!(stored(&fleet), 0);
+    }
 }
