@@ -178,9 +178,9 @@ impl Drives {
         }
         self.by_id.insert(id, index);
         let drive = &mut self.all[index.0];
+        let by_branch = mount.replicas.chunk_by(|a, b| a.branch == b.branch);
+        let branches: BTreeSet<_> = by_branch.map(|replicas| replicas[0].branch).collect();
         drive.on_mounted(now, mount);
-        let branches: BTreeSet<_> =
-            drive.store().replicas().into_iter().map(|replica| replica.branch).collect();
         for branch in branches {
             if let Some((epoch, _)) = drive.stored_epoch(branch) {
                 leases.record_epoch(branch, epoch);
