@@ -47,8 +47,8 @@ impl Service {
             self.propose_internal(ProposalKey::Purge(volume), Op::VolumePurge { volume, early: false });
             self.trash_timer.next = self.trash_timer.next.min(self.now + PURGE_RETRY);
         }
-        if let Some(branch) = state.next_unswept() {
-            self.propose_internal(ProposalKey::Sweep, Op::Sweep { branch });
+        if let Some((branch, step)) = state.next_unswept() {
+            self.propose_internal(ProposalKey::Sweep, Op::Sweep { branch, step });
             self.trash_timer.next = self.trash_timer.next.min(self.now + SWEEP_INTERVAL);
         }
     }

@@ -258,7 +258,8 @@ pub enum Op {
     /// Raises a branch's automatic number of copies to what the nodes can hold.
     CopiesRaise { branch: BranchId },
     /// Queues more replicas of an erased branch for deletion, and removes more rows of its snapshots.
-    Sweep { branch: BranchId },
+    /// `step` is the number of earlier sweeps of the branch, so that a duplicate has no effect.
+    Sweep { branch: BranchId, step: u32 },
     /// Reports that a drive has erased these garbage replicas.
     ReplicasDeleted { drive: DriveId, replicas: Vec<StoredReplica> },
 

@@ -45,7 +45,7 @@ impl MetaState {
                 self.chunks.get(&b).or_else(|| Some(&self.unswept.get(&b)?.chunks))?.row(page)
             }
             Key::Unswept(b) => {
-                self.unswept.get(&b).map(|rest| encode(&(rest.chunks.copies(), &rest.replicas)))
+                self.unswept.get(&b).map(|rest| encode(&(rest.chunks.copies(), &rest.replicas, rest.step)))
             }
             Key::Staleness(b, page) => self.staleness.get(&(b, page)).map(encode),
             Key::Garbage(d, b, page) => self.garbage.get(&(d, b, page)).map(encode),
@@ -211,8 +211,8 @@ impl MetaState {
             Key::Activity(v) => drop(self.records.activities.insert(v, decode(value)?)),
             Key::Chunks(..) => return None,
             Key::Unswept(b) => {
-                let (copies, replicas) = decode(value)?;
-                self.unswept.insert(b, Unswept { chunks: Chunks::new(copies), replicas });
+                let (copies, replicas, step) = decode(value)?;
+                self.unswept.insert(b, Unswept { chunks: Chunks::new(copies), replicas, step });
             }
             Key::Staleness(b, page) => drop(self.staleness.insert((b, page), decode(value)?)),
             Key::Garbage(d, b, page) => drop(self.garbage.insert((d, b, page), decode(value)?)),

@@ -27,6 +27,8 @@ pub(crate) struct Unswept {
     pub chunks: Chunks,
     /// The number of replicas that these chunks have on each drive.
     pub replicas: BTreeMap<DriveId, u32>,
+    /// The number of sweeps so far.
+    pub step: u32,
 }
 
 impl MetaState {
@@ -37,22 +39,23 @@ impl MetaState {
         self.index.remove_chunks(branch);
         // One command may erase many branches, but sweeps at most one large one.
         let may_begin = self.unswept.is_empty();
-        self.unswept.insert(branch, Unswept { chunks, replicas });
+        self.unswept.insert(branch, Unswept { chunks, replicas, step: 0 });
         self.mark_dirty(Key::Unswept(branch));
         if may_begin {
             self.apply_sweep(branch);
         }
     }
 
-    /// Returns an erased branch that needs an [`Op::Sweep`](crate::Op::Sweep).
-    pub fn next_unswept(&self) -> Option<BranchId> {
-        self.unswept.keys().next().copied()
+    /// Returns an erased branch that needs an [`Op::Sweep`](crate::Op::Sweep), and the `step` for that command.
+    pub fn next_unswept(&self) -> Option<(BranchId, u32)> {
+        self.unswept.first_key_value().map(|(branch, rest)| (*branch, rest.step))
     }
 
     /// Queues the replicas of an erased branch's last pages for deletion, and removes some of its snapshot rows.
     /// Returns false if nothing was left.
     pub(crate) fn apply_sweep(&mut self, branch: BranchId) -> bool {
         let Some(mut rest) = self.unswept.remove(&branch) else { return false };
+        rest.step += 1;
         for _ in 0..SWEEP_PAGES {
             let Some(page) = rest.chunks.pop_page() else { break };
             self.mark_dirty(Key::Chunks(branch, rest.chunks.pages()));

@@ -153,7 +153,9 @@ impl MetaState {
             Op::Place { branch, epoch, items } => Internal(self.apply_place(at, *branch, *epoch, items)),
             Op::Prune { branch, epoch, items } => Internal(self.apply_prune(at, *branch, *epoch, items)),
             Op::CopiesRaise { branch } => Internal(self.apply_copies_raise(at, *branch)),
-            Op::Sweep { branch } => Internal(self.apply_sweep(*branch)),
+            Op::Sweep { branch, step } => {
+                Internal(self.next_unswept() == Some((*branch, *step)) && self.apply_sweep(*branch))
+            }
             Op::ReplicasDeleted { drive, replicas } => Internal(self.apply_deleted(*drive, replicas)),
 
             Op::SnapshotCreate { items, labels, protect_until_ms } => {

@@ -114,13 +114,15 @@ fn the_rows_of_an_erased_history_are_swept_across_a_restart() {
     for points in [2, 360, 1440] {
         let (mut fleet, branch) = aged(1, points);
         let volume = fleet.state.branches()[&branch].volume;
-        for op in [Op::VolumeDelete { volume, force: None, with_snapshots: true }, Op::Sweep { branch }] {
+        let delete = Op::VolumeDelete { volume, force: None, with_snapshots: true };
+        let sweep = Op::Sweep { branch, step: 1 };
+        for (op, removed) in [(delete, 256), (sweep.clone(), 256), (sweep, 0)] {
             let before = stored(&fleet);
             let at_ms = fleet.wall_ms();
             let uptime_ms = fleet.state.uptime_ms();
             fleet.commit(Proposal(0), &Command { at_ms, uptime_ms, request: None, caller: None, op });
             assert!(fleet.state.snapshots().is_empty());
-            assert_eq!(stored(&fleet), before.saturating_sub(256));
+            assert_eq!(stored(&fleet), before.saturating_sub(removed));
         }
         let loaded = MetaState::load(fleet.state.rows()).expect("the rows are consistent");
         assert!(loaded == fleet.state);
