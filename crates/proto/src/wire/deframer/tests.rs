@@ -633,7 +633,7 @@ fn header_offsets_match_the_specification() {
         offsets,
         [
             (8, 17),
-            (10, 6),
+            (10, 7),
             (24, 2),
             (25, 1),
             (32, 0x11),
