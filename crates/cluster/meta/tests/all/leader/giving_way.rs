@@ -41,7 +41,7 @@ impl Site {
         let mut volumes = Vec::new();
         for (number, shape) in shapes.iter().enumerate() {
             let branch = fleet.ready(&format!("v{number}"), 16);
-            fleet.configure(&format!("v{number}"), "rewind=24h").unwrap();
+            fleet.configure(&format!("v{number}"), "rewind=24h").expect("the volume exists");
             fleet.guest(1, branch);
             volumes.push((branch, *shape));
         }
@@ -54,7 +54,7 @@ impl Site {
 
     fn add_trash(&mut self, name: &str, bytes: u64) {
         let branch = self.fleet.ready(name, 16);
-        self.fleet.admin(delete_request(name, false, false)).unwrap();
+        self.fleet.admin(delete_request(name, false, false)).expect("the volume is unused");
         self.volumes.push((branch, Shape { per_point: 0, new_data: bytes }));
     }
 
@@ -82,7 +82,11 @@ impl Site {
     }
 
     fn count(&self, request: &MeasureRequest) -> UsageTotals {
-        let (branch, shape) = *self.volumes.iter().find(|(branch, _)| *branch == request.branch).unwrap();
+        let (branch, shape) = *self
+            .volumes
+            .iter()
+            .find(|(branch, _)| *branch == request.branch)
+            .expect("only known branches are counted");
         let extents = |bytes| bytes / EXTENT as u64;
         let mut usage = Usage { total: extents(self.stored((branch, shape))), ..Usage::default() };
         usage.head.referenced = extents(shape.per_point + shape.new_data);

@@ -36,9 +36,9 @@ fn seal(fleet: &mut Fleet, branch: BranchId) {
 fn aged(chunks: u64, points: usize) -> (Fleet, BranchId) {
     let (mut fleet, branch) = Fleet::with_volume(3, chunks * 16);
     for number in 0..points / 2 {
-        fleet.admin(snapshot_request("v", &format!("s{number}"), number as u128)).unwrap();
+        fleet.admin(snapshot_request("v", &format!("s{number}"), number as u128)).expect("the name is free");
     }
-    fleet.configure("v", "rewind=24h").unwrap();
+    fleet.configure("v", "rewind=24h").expect("the volume exists");
     (0..points).for_each(|_| seal(&mut fleet, branch));
     fleet.run(Span::secs(1));
     assert_eq!(fleet.state.points_of(branch).count(), points);

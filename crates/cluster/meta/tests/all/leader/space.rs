@@ -52,12 +52,7 @@ fn usage(order: &MeasureRequest, r: &MeasuredReplica) -> Usage {
         ViewUsage::default()
     };
     let unreferenced = r.drive.0 % 7;
-    Usage {
-        total: 2 * n + kept.len() as u64 + unreferenced,
-        unreferenced,
-        views: kept,
-        head,
-    }
+    Usage { total: 2 * n + kept.len() as u64 + unreferenced, unreferenced, views: kept, head }
 }
 
 /// Computes a node's result for `order`.
