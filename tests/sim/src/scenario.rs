@@ -289,7 +289,6 @@ impl Scenario {
     ///
     /// The cost of a run depends on its events, not on its virtual time. The drives and the network are therefore slow, so
     /// that even a few requests overlap with each other and with every fault.
-    #[expect(clippy::too_many_lines, reason = "one line per field")]
     pub fn quiet(seed: u64) -> Scenario {
         let mix = RequestMix {
             read: 20,
@@ -461,7 +460,6 @@ impl Scenario {
             });
     }
 
-    #[expect(clippy::too_many_lines, reason = "one line per parameter, in the order of the draws")]
     fn draw_with_unlimited_network(seed: u64, nodes: Option<usize>, focus: Focus) -> Scenario {
         let mut rng = Rng::new(seed);
         let nodes = nodes.unwrap_or_else(|| rng.pick(&[3, 3, 3, 4, 4, 5, 7]));

@@ -321,7 +321,6 @@ pub(crate) enum Object<'a> {
 }
 
 /// Returns the objects that a request names, or `None` if it concerns the whole cluster.
-#[expect(clippy::too_many_lines, reason = "a table that lists every request")]
 pub(crate) fn objects(request: &AdminRequest) -> Option<Vec<Object<'_>>> {
     use Object::{NewName, Trashed, Volume};
     Some(match request {

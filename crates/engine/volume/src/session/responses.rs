@@ -101,7 +101,6 @@ impl Session {
         callee.into_iter().chain(target).any(|expected| expected != node)
     }
 
-    #[expect(clippy::too_many_lines, reason = "one short arm for each kind of response")]
     fn call_succeeded(&mut self, call: Call, token: Token, reply: Reply) {
         let (cx, drive) = (&mut self.cx, call.drive);
         // These small responses also get through on a path that loses large frames.

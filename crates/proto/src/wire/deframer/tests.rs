@@ -266,7 +266,6 @@ fn report() -> impl Strategy<Value = FenceReport> {
         },
     )
 }
-#[expect(clippy::too_many_lines, reason = "one strategy per reply")]
 fn reply_of() -> impl Strategy<Value = Reply> {
     let (n, d) = (any::<u64>(), any::<u64>().prop_map(DriveId));
     let bad_block = (0..65_536_u32, view(), version()).prop_map(|(block, view, version)| BadBlock {
