@@ -95,7 +95,8 @@ fn main() {
                 let block: u32 = rng.random_range(0..8 * 65536);
                 scope.chunk = ChunkIndex(block / 65536);
                 scope.watermarks.committed = Version::new(Epoch(1), seq - depth);
-                let (range, version) = (BlockRange::new(block % 65536, 1), Version::new(Epoch(1), seq));
+                let range = BlockRange::new(block % 65536, 1);
+                let version = Version::new(Epoch(1), seq);
                 let record = Record { chunk: scope.chunk, range, version, ..template };
                 let write = Request::Write { record, payload: payload.clone(), has_credit: true };
                 send(&mut store, scope, write);

@@ -226,11 +226,13 @@ impl Context {
         if !self.flusher.has_requests() || !self.durability.covers_applied(&self.disk().journal) {
             return;
         }
-        let (drive, open_period) = (self.drive(), self.intake.oldest_open_period());
+        let drive = self.drive();
+        let open_period = self.intake.oldest_open_period();
         let mut notified = None;
         while let Some(to) = self.flusher.take_request(open_period) {
             if notified.replace((to.source, to.branch)) != Some((to.source, to.branch)) {
-                let (flush, session) = (self.flusher.next_number(), ReplyTo { token: 0, ..to });
+                let flush = self.flusher.next_number();
+                let session = ReplyTo { token: 0, ..to };
                 self.reply(session, Reply::FlushBegun { drive, flush });
                 self.reply(session, Reply::FlushDone { drive, flush });
             }

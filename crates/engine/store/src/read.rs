@@ -445,7 +445,8 @@ impl ReadJob {
 
     /// Builds the response to a `Verify`: a hash of each extent's states and bytes, and the bad blocks.
     pub fn verify_reply(&self, first_extent: u32, next_stored: Option<u32>, has_parent: bool) -> Reply {
-        let (mut extents, mut bad) = (Vec::new(), Vec::new());
+        let mut extents = Vec::new();
+        let mut bad = Vec::new();
         for (extent, blocks) in (first_extent..).zip(self.blocks.chunks(BLOCKS_PER_EXTENT as usize)) {
             let mut hash = 0;
             for (index, block) in (0..).zip(blocks) {

@@ -317,7 +317,9 @@ impl Disk {
     pub fn absorb(&mut self, base: LayerId, sparse: LayerId) {
         let TableEntry { replica, extent, generation, .. } = self.table.get(sparse);
         self.table.update(base, |entry| {
-            (entry.replica, entry.extent, entry.generation) = (replica, extent, generation)
+            entry.replica = replica;
+            entry.extent = extent;
+            entry.generation = generation;
         });
         let hidden = if Bug::MergeOverNewer.fires() { self.table.get(base).states.present_mask() } else { 0 };
         self.dissolve(sparse, base, !hidden);

@@ -60,7 +60,8 @@ impl Discarder {
         let spare =
             u32::try_from(allocator.available_to_guests(cx).min(cx.disk().space.free_pages() / 16) / 4)
                 .unwrap_or(u32::MAX);
-        let (mut left, mut charged) = (spare.min(BATCH_EXTENTS), 0);
+        let mut left = spare.min(BATCH_EXTENTS);
+        let mut charged = 0;
         while self.in_flight < BATCH_OPERATIONS
             && let disk = cx.disk_mut()
             && let Some(extents) = disk.space.begin_discard(&disk.layout, left)

@@ -196,7 +196,9 @@ impl Checkpointer {
             return false;
         }
         let end = disk.journal.applied_end();
-        (next.tail, next.tail_seq, next.tail_prev) = (end.position, end.seq, end.prev);
+        next.tail = end.position;
+        next.tail_seq = end.seq;
+        next.tail_prev = end.prev;
         next.sequence += 1;
         next.high_water = disk.space.high_water();
         next.scrub_position = scrub_position;

@@ -103,7 +103,8 @@ pub fn format_sliced(params: &FormatParams, count: u8) -> Result<Vec<FormatStep>
     let zero =
         |index| FormatStep::Zero { offset: start(index), length: layout.regions[0].start * BLOCK as u64 };
     let write = |index| {
-        let (drive, slice) = (params.drive.slice(index), Some(Slice { index, count }));
+        let drive = params.drive.slice(index);
+        let slice = Some(Slice { index, count });
         let superblock = Superblock { drive, slice, ..first_superblock(params, &layout) };
         FormatStep::Write { offset: start(index) + Layout::superblock(0), bytes: superblock.encode() }
     };

@@ -462,7 +462,8 @@ impl RawZeroes {
         }
     }
     fn window(&self) -> Option<ZeroWindow> {
-        let (window, generation) = (self.window.get(), Generation(self.generation.get()));
+        let window = self.window.get();
+        let generation = Generation(self.generation.get());
         // A chunk has at most 65,536 extents.
         let possible = window < 65_536 / EXTENTS_PER_WINDOW && generation >= Generation::FIRST;
         possible.then(|| ZeroWindow {

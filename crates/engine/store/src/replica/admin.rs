@@ -126,7 +126,8 @@ impl Store {
         if scope.epoch == branch.record.epoch {
             return Ok(());
         }
-        (branch.record.epoch, branch.record.holder) = (scope.epoch, NodeId(0));
+        branch.record.epoch = scope.epoch;
+        branch.record.holder = NodeId(0);
         self.allocator.revoke_branch_credits(branch);
         self.allocator
             .cancel_reservations(|replica| self.cx.disk().records.belongs_to(replica, scope.branch));
@@ -147,7 +148,8 @@ impl Store {
     fn fence(&mut self, scope: &Scope, holder: NodeId, size: u64) -> Result<(), Refusal> {
         self.adopt_epoch(scope)?;
         let branch = branch_mut(&mut self.cx, scope.branch)?;
-        (branch.record.holder, branch.record.geometry.size) = (holder, size);
+        branch.record.holder = holder;
+        branch.record.geometry.size = size;
         self.allocator.revoke_branch_credits(branch);
         self.allocator
             .cancel_reservations(|replica| self.cx.disk().records.belongs_to(replica, scope.branch));
@@ -317,7 +319,8 @@ fn mark_compared(cx: &mut Context, scope: &Scope) -> Result<(), Refusal> {
     cx.disk().check_epoch(scope)?;
     let seq = cx.disk().journal.next_seq();
     let branch = branch_mut(cx, scope.branch)?;
-    (branch.record.compared_seq, branch.uncompared) = (seq, false);
+    branch.record.compared_seq = seq;
+    branch.uncompared = false;
     Ok(())
 }
 
@@ -435,7 +438,8 @@ fn occupancy(disk: &Disk, branch: BranchId, (chunk, incarnation): (ChunkIndex, I
 /// only ones in which in-sync replicas can differ. Returns `None` if the branch has been deleted.
 fn fence_report(disk: &Disk, branch: BranchId, fence: u32) -> Option<FenceReport> {
     let branch = disk.records.branch(branch)?;
-    let (in_doubt, watermarks) = (branch.in_doubt, branch.record.watermarks);
+    let in_doubt = branch.in_doubt;
+    let watermarks = branch.record.watermarks;
     let mut runs: Vec<ReportedRun> = Vec::new();
     let mut chunks = Vec::new();
     for (&chunk, &index) in &branch.replicas {

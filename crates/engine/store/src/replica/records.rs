@@ -546,7 +546,8 @@ impl Records {
         let window = self.replica_mut(replica).markers.get_mut(&key)?;
         let before = window.bits;
         window.bits.iter_mut().zip(bits).for_each(|(to, from)| *to &= !from);
-        let (slot, empty) = (window.slot, window.bits == ZeroBits::default());
+        let slot = window.slot;
+        let empty = window.bits == ZeroBits::default();
         if window.bits == before {
             return None;
         }
@@ -625,12 +626,14 @@ impl Records {
                 let replica = self.replica(owner);
                 let markers = &replica.markers[&(generation, window)];
                 let ReplicaRecord { branch, chunk, incarnation, .. } = replica.record;
-                let (version, bits) = (markers.version, markers.bits);
+                let version = markers.version;
+                let bits = markers.bits;
                 Slot::Zeroes(ZeroWindow { branch, chunk, incarnation, generation, window, version, bits })
             }
             Owner::Window(owner, window) => {
                 let state = &self.branches[owner.index()];
-                let (branch, index) = (state.record.branch, state.record.retention.index);
+                let branch = state.record.branch;
+                let index = state.record.retention.index;
                 let retained = in_window(&state.retained, window);
                 Slot::Retention(RetentionWindow { branch, window, index, retained })
             }

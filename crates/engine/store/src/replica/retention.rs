@@ -105,7 +105,8 @@ pub(crate) fn apply(cx: &mut Context, collector: &mut GarbageCollector, list: &R
     if cx.phase != Phase::Running || !list.is_valid() {
         return;
     }
-    let (id, index) = (list.branch, list.index);
+    let id = list.branch;
+    let index = list.index;
     let records = &mut cx.disk_mut().records;
     let Some((branch_index, branch)) = records.branch_index(id).zip(records.branch(id)) else {
         // The branch has no replica here, and any replica placed later is newer than the list.
@@ -124,8 +125,8 @@ pub(crate) fn apply(cx: &mut Context, collector: &mut GarbageCollector, list: &R
         return;
     }
     let withdrawn = without(&branch.retained, &retained);
-    let (first_unsealed, head) =
-        (previous.first_unsealed.max(list.first_unsealed), previous.head.max(list.head));
+    let first_unsealed = previous.first_unsealed.max(list.first_unsealed);
+    let head = previous.head.max(list.head);
     let record = &mut records.branch_mut(id).expect("the branch exists").record;
     record.label.update(&list.label);
     record.geometry.size = record.geometry.size.max(list.size);

@@ -214,7 +214,8 @@ impl Allocator {
         gc_freeing: bool,
     ) -> Result<(), Refusal> {
         let CreditRequest { to, scope, wanted, probe, .. } = request;
-        let (now, holder) = (cx.now, (to.source, scope.epoch));
+        let now = cx.now;
+        let holder = (to.source, scope.epoch);
         cx.disk().check_epoch(&scope)?;
         let (allocated, frees_older) =
             probe.map_or(Ok((false, false)), |probe| self.evaluate_probe(cx, to.source, &scope, probe))?;
@@ -227,7 +228,8 @@ impl Allocator {
                     && now.since(branch.last_credit_request) > CREDIT_IDLE_TIMEOUT
             });
         }
-        let (free, available) = (cx.disk().free_extents(), self.available_to_guests(cx));
+        let free = cx.disk().free_extents();
+        let available = self.available_to_guests(cx);
         let granted = if allocated {
             // An overwrite needs no credit, but having one saves its session the next probe. Half of the
             // free space stays available for writes that do need one.
@@ -246,7 +248,8 @@ impl Allocator {
         self.credits += u64::from(granted);
         let branch = cx.disk_mut().records.branch_mut(scope.branch).ok_or(Refusal::UnknownReplica)?;
         branch.credits += u64::from(granted);
-        (branch.credit_holder, branch.last_credit_request) = (holder, now);
+        branch.credit_holder = holder;
+        branch.last_credit_request = now;
         let headroom = self.headroom(cx.disk());
         if free > 3 * headroom {
             self.space_low = false;
@@ -270,7 +273,8 @@ impl Allocator {
         scope: &Scope,
         probe: SpaceProbe,
     ) -> Result<(bool, bool), Refusal> {
-        let (disk, SpaceProbe { generation, range, zero, .. }) = (cx.disk(), probe);
+        let disk = cx.disk();
+        let SpaceProbe { generation, range, zero, .. } = probe;
         let replica = disk.check_replica(scope)?;
         if range.end() > disk.chunk_blocks(replica) {
             return Err(Refusal::Invalid);
@@ -384,7 +388,8 @@ impl Allocator {
         replica: ReplicaIndex,
         SpaceProbe { generation, range, optional, .. }: SpaceProbe,
     ) -> bool {
-        let (disk, now) = (cx.disk(), cx.now);
+        let disk = cx.disk();
+        let now = cx.now;
         self.reservations
             .retain(|old| old.expires > now && !(old.replica == replica && old.range.overlaps(range)));
         let ZeroPlan { partial, whole, .. } = disk.plan_zero(replica, generation, range);

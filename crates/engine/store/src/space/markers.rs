@@ -127,7 +127,8 @@ impl Disk {
 pub(crate) fn group_by_window(extents: &[u32]) -> BTreeMap<u32, ZeroBits> {
     let mut windows: BTreeMap<u32, ZeroBits> = BTreeMap::new();
     for extent in extents {
-        let (window, bit) = (extent / EXTENTS_PER_WINDOW, extent % EXTENTS_PER_WINDOW);
+        let window = extent / EXTENTS_PER_WINDOW;
+        let bit = extent % EXTENTS_PER_WINDOW;
         windows.entry(window).or_default()[(bit / 64) as usize] |= 1 << (bit % 64);
     }
     windows

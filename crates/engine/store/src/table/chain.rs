@@ -284,7 +284,8 @@ impl Table {
         let (newer, older) = self.around(index, extent, Rank::marker(generation));
         let marker = shared.filter(|shared| older.is_none() && self.marker_state(*shared) == state);
         let marker = marker.unwrap_or_else(|| {
-            let (states, allocation) = (States::ALL_ZERO, Allocation::Marker);
+            let states = States::ALL_ZERO;
+            let allocation = Allocation::Marker;
             let entry =
                 TableEntry { states, replica, generation, version, older, allocation, ..TableEntry::FREE };
             marker_with_key(self.markers.insert(Marker { entry, seq, chains: 0 }))

@@ -138,7 +138,8 @@ impl Store {
         has_credit: bool,
     ) -> Result<(), Refusal> {
         let Store { cx, allocator, .. } = self;
-        let (extent, generation) = (record.range.extent(), record.generation);
+        let extent = record.range.extent();
+        let generation = record.generation;
         let mut existing = cx.disk().find(replica, extent, generation);
         let newest = || {
             Some(cx.disk().newest(replica, extent)).filter(|newest| newest.is_some() && !newest.is_marker())
@@ -172,7 +173,9 @@ impl Store {
     /// ones get a layer. Whole extents also get a layer if there is no room for markers.
     fn admit_zero(&mut self, source: Source, affected: ExtentRange, record: &Record) -> Result<(), Refusal> {
         let Store { cx, allocator, .. } = self;
-        let (replica, range, generation) = (affected.replica, record.range, record.generation);
+        let replica = affected.replica;
+        let range = record.range;
+        let generation = record.generation;
         let reserved = allocator.redeem_reservation(replica, generation, range);
         let ZeroPlan { partial: mut to_allocate, whole: mut to_mark, marked } =
             cx.disk().plan_zero(replica, generation, range);

@@ -114,7 +114,8 @@ impl Store {
     }
 
     fn apply_zero(&mut self, op: &Op) {
-        let (first, end) = (op.raw.first.get(), op.raw.first.get() + op.raw.count.get());
+        let first = op.raw.first.get();
+        let end = op.raw.first.get() + op.raw.count.get();
         let version = version_of(&op.raw);
         let extent_version = self.version_after_discard(version);
         let disk = self.cx.disk();

@@ -77,7 +77,8 @@ impl Durability {
     }
 
     pub fn on_fua_submitted(&mut self, now: Time, seq: u64) {
-        (self.last_fua, self.fua_submitted_at) = (seq, now);
+        self.last_fua = seq;
+        self.fua_submitted_at = now;
     }
 
     pub fn on_batch_written(&mut self, now: Time, seq: u64) {

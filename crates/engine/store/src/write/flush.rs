@@ -127,7 +127,9 @@ impl Flusher {
     /// need another flush.
     pub fn start(&mut self, now: Time, mark: u64, upto: u64, open_period: u64, uncovered: bool) -> u64 {
         let number = self.next_number();
-        (self.requested, self.dirty_since, self.dirty_bytes) = (false, uncovered.then_some(now), 0);
+        self.requested = false;
+        self.dirty_since = uncovered.then_some(now);
+        self.dirty_bytes = 0;
         let requests = std::iter::from_fn(|| self.take_request(open_period)).collect();
         self.in_flight = Some(Flush { number, mark, upto, submitted_at: now, requests });
         number

@@ -274,7 +274,9 @@ fn choose_extent(
     fetched: &FetchedExtent,
     masks: FetchMasks,
 ) -> Result<LayerId, Refusal> {
-    let (disk, extent, generation) = (cx.disk(), fetched.extent, fetched.generation);
+    let disk = cx.disk();
+    let extent = fetched.extent;
+    let generation = fetched.generation;
     if let Some(layer) = disk.find(replica, extent, generation) {
         let fits = disk.has_room_in(Some(layer), masks.data | masks.bad) || allocator.has_spare(cx);
         return fits.then_some(layer).ok_or(Refusal::NoSpace);

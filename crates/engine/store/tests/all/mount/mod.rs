@@ -106,7 +106,8 @@ fn invalid_lengths_ranges_and_scopes_are_refused() {
     let payload = Payload::copy_of(&[1; 4096]);
     let good = write_record(1, 0, &payload);
     let mut ask = |change: fn(&mut Record, &mut Scope)| {
-        let (mut record, mut scope) = (good.clone(), scope());
+        let mut record = good.clone();
+        let mut scope = scope();
         change(&mut record, &mut scope);
         let request = Request::Write { record, payload: payload.clone(), has_credit: true };
         refusal(&bench.request(0, scope, request))

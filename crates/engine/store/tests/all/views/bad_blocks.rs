@@ -66,8 +66,10 @@ fn the_scrub_finds_exactly_the_flipped_lost_and_misdirected_blocks() {
     assert_eq!(reported(&mut bench), []);
     assert_eq!(bench.store.usage().scrubbed_bytes, 16 * 4096, "each block is read once per pass");
     // Inject a flipped bit, a lost write, and a misdirected write that damages two blocks.
-    let (corrupt, lost, hit, missed) =
-        (data_offset(&bench, 2), data_offset(&bench, 4), data_offset(&bench, 7), data_offset(&bench, 9));
+    let corrupt = data_offset(&bench, 2);
+    let lost = data_offset(&bench, 4);
+    let hit = data_offset(&bench, 7);
+    let missed = data_offset(&bench, 9);
     bench.medium.flip_bit(corrupt, 9);
     bench.medium.put(lost, &Payload::copy_of(&page(555)));
     bench.medium.put(hit, &Payload::copy_of(&page(10)));

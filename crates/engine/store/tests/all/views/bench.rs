@@ -233,7 +233,8 @@ impl Bench {
         self.send_record(record(RecordKind::Write, generation, seq, range, &payload), payload)
     }
     pub fn zero(&mut self, generation: u32, seq: u64, first: u32, count: u32) -> Vec<Reply> {
-        let (range, payload) = (BlockRange::new(first, count), Payload::empty());
+        let range = BlockRange::new(first, count);
+        let payload = Payload::empty();
         self.send_record(record(RecordKind::Zero, generation, seq, range, &payload), payload)
     }
     /// Writes a whole extent, to consume space.

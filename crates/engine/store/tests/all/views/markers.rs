@@ -23,7 +23,8 @@ fn reported(bench: &mut Bench) -> Vec<(u32, Generation, Version)> {
     let replies = bench.request(Request::Fence { number: 1, holder: NodeId(2), size: 64 << 20 });
     let [Reply::FenceReport(report)] = &replies[..] else { panic!("{replies:?}") };
     let expand = |r: &proto::message::ReportedRun| {
-        let (generation, version) = (r.generation, r.version);
+        let generation = r.generation;
+        let version = r.version;
         (r.first..r.first + r.count).map(move |e| (e, generation, version))
     };
     report.runs.iter().flat_map(expand).collect()
@@ -129,7 +130,8 @@ fn a_discard_in_a_clone_keeps_its_zeroes_and_frees_its_extents() {
 
 #[test]
 fn a_fetch_sets_and_clears_markers() {
-    let (mut source, mut target) = (Bench::new(true), Bench::new(true));
+    let mut source = Bench::new(true);
+    let mut target = Bench::new(true);
     source.write(1, 1, 0, &[1; 16]);
     source.zero(2, 2, 0, 16);
     source.write(2, 3, 17, &[4]);
@@ -157,7 +159,8 @@ fn a_fetch_sets_and_clears_markers() {
 
 #[test]
 fn a_concurrent_discard_survives_a_fetch_that_clears_the_marker() {
-    let (mut source, mut target) = (Bench::new(true), Bench::new(true));
+    let mut source = Bench::new(true);
+    let mut target = Bench::new(true);
     target.zero(1, 1, 0, 16);
     target.begin_attempt(1, 1, &set(&[]));
     for bench in [&mut source, &mut target] {
@@ -171,7 +174,8 @@ fn a_concurrent_discard_survives_a_fetch_that_clears_the_marker() {
 /// was lost.
 #[test]
 fn a_discard_is_not_replayed_over_an_extent_allocated_later() {
-    let (mut source, mut target) = (Bench::new(false), Bench::new(false));
+    let mut source = Bench::new(false);
+    let mut target = Bench::new(false);
     source.write(1, 1, 0, &[7; 16]);
     target.zero(2, 2, 0, 16);
     target.begin_attempt(1, 2, &set(&[1]));
@@ -263,7 +267,8 @@ fn a_write_to_new_space_waits_for_borrowed_extents() {
 #[test]
 fn a_drive_that_is_still_freeing_extents_reports_space_pending() {
     let mut bench = full_by_borrowing();
-    (bench.stalls, bench.checks) = (true, false);
+    bench.stalls = true;
+    bench.checks = false;
     let probe =
         Some(SpaceProbe { generation: g(2), range: BlockRange::new(0, 1), zero: false, optional: false });
     for _ in 0..3 {
@@ -271,7 +276,8 @@ fn a_drive_that_is_still_freeing_extents_reports_space_pending() {
         bench.advance(Span::millis(500));
         assert!(matches!(bench.replies()[..], [Reply::Refused { refusal: Refusal::SpacePending, .. }]));
     }
-    (bench.stalls, bench.checks) = (false, true);
+    bench.stalls = false;
+    bench.checks = true;
     bench.settle();
     assert!(may_write(&mut bench, 0).0);
     bench.advance(Span::secs(5));
@@ -297,7 +303,8 @@ fn discards_use_layers_when_marker_slots_run_out() {
         ));
     }
     bench.advance(Span::secs(5));
-    let (markers, extents) = (markers(&bench).len(), extents(&bench).len());
+    let markers = markers(&bench).len();
+    let extents = extents(&bench).len();
     assert!(markers > 10 && extents > 100 && markers + extents == 199, "{markers} {extents}");
     bench.restart(true);
     let first_block = |n| bench.store.block(BRANCH, CHUNK, n * 16, View::At(g(n)), &bench.medium).unwrap().0;

@@ -73,9 +73,11 @@ impl Model {
         ends.extend([self.head - 1, self.head]);
         let mut count = 0;
         for extent in 0..EXTENTS {
-            let (mut from, mut parts) = (0, Vec::new());
+            let mut from = 0;
+            let mut parts = Vec::new();
             for end in &ends {
-                let (mut data, mut zero) = (BTreeSet::new(), false);
+                let mut data = BTreeSet::new();
+                let mut zero = false;
                 let part = self.written.iter().filter(|(at, _)| **at > from && **at <= *end);
                 for (_, (blocks, zeroed)) in part {
                     if zeroed.contains(&extent) {
@@ -145,7 +147,8 @@ fn random_writes(model: &mut Model, bench: &mut Bench, rng: &mut impl Rng) {
 fn create_and_delete_snapshots(snapshots: u32, seed: u64) {
     let mut bench = Bench::sized(160 << 20, false);
     bench.checks = snapshots < 100;
-    let (mut model, mut rng) = (Model::new(), Xoshiro256PlusPlus::seed_from_u64(seed));
+    let mut model = Model::new();
+    let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
     for _ in 0..snapshots {
         random_writes(&mut model, &mut bench, &mut rng);
         model.snapshot(&mut bench);
@@ -242,7 +245,8 @@ fn deleting_a_few_snapshots_frees_exactly_their_extents() {
 
 #[test]
 fn merging_changes_neither_views_nor_digests() {
-    let (mut merged, mut unmerged) = (Bench::new(true), Bench::new(true));
+    let mut merged = Bench::new(true);
+    let mut unmerged = Bench::new(true);
     for replica in [&mut merged, &mut unmerged] {
         replica.write(1, 1, 0, &[1, 1, 1]);
         replica.write(2, 2, 1, &[2]);

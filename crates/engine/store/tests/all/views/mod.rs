@@ -209,7 +209,8 @@ proptest! {
         uses_base: bool,
         (parent, crash, power, drop_last, deliver_list) in any::<(bool, bool, bool, bool, bool)>(),
     ) {
-        let (mut source, mut target) = (Bench::new(parent), Bench::new(parent));
+        let mut source = Bench::new(parent);
+        let mut target = Bench::new(parent);
         let mut history = History::new();
         for op in &before {
             history.apply(op, &mut [&mut source, &mut target]);

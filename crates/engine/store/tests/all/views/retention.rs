@@ -160,7 +160,8 @@ impl World {
     fn promote(&mut self) {
         self.attempt += 1;
         self.history.kept = self.kept.iter().copied().filter(|n| *n < self.open).collect();
-        let (source, target) = (&mut self.source, &mut self.target);
+        let source = &mut self.source;
+        let target = &mut self.target;
         assert!(resync(source, target, &mut self.history, (self.attempt, usize::MAX), 0, &mut Vec::new()));
         target.request(proto::message::Request::ResyncEnd { number: self.attempt });
         target.request(proto::message::Request::Flush);

@@ -21,7 +21,8 @@ fn map(reply: &[Reply]) -> Vec<(BlockState, u32)> {
 
 #[test]
 fn fetching_absent_blocks_clears_the_generations_since_the_previous_view() {
-    let (mut source, mut target) = (Bench::new(true), Bench::new(true));
+    let mut source = Bench::new(true);
+    let mut target = Bench::new(true);
     source.write(1, 1, 0, &[1]);
     target.write(1, 1, 0, &[1]);
     // These writes were never acknowledged. The views are generations 1 and 4.
@@ -41,7 +42,8 @@ fn fetching_absent_blocks_clears_the_generations_since_the_previous_view() {
 
 #[test]
 fn concurrent_writes_override_fetched_blocks_only_in_the_head() {
-    let (mut source, mut target) = (Bench::new(false), Bench::new(false));
+    let mut source = Bench::new(false);
+    let mut target = Bench::new(false);
     source.write(1, 1, 0, &[1]);
     target.begin_attempt(1, 2, &set(&[1]));
     target.write(2, 5, 0, &[5]);
@@ -52,7 +54,8 @@ fn concurrent_writes_override_fetched_blocks_only_in_the_head() {
 
 #[test]
 fn a_discard_hides_older_data_that_is_fetched_later() {
-    let (mut source, mut target) = (Bench::new(false), Bench::new(false));
+    let mut source = Bench::new(false);
+    let mut target = Bench::new(false);
     source.write(1, 1, 0, &[1, 2]);
     target.begin_attempt(1, 2, &set(&[1]));
     for replica in [&mut source, &mut target] {
@@ -66,7 +69,8 @@ fn a_discard_hides_older_data_that_is_fetched_later() {
 /// The source frees the older view during the resync, and with it the zeroes that hid that view.
 #[test]
 fn zeroes_freed_on_the_source_still_hide_a_previously_fetched_view() {
-    let (mut source, mut target) = (Bench::new(false), Bench::new(false));
+    let mut source = Bench::new(false);
+    let mut target = Bench::new(false);
     source.write(1, 1, 0, &[1, 2]);
     source.zero(2, 2, 0, 16);
     source.make_durable(2);
@@ -88,7 +92,8 @@ fn zeroes_freed_on_the_source_still_hide_a_previously_fetched_view() {
 
 #[test]
 fn an_unchanged_view_has_an_empty_manifest() {
-    let (mut first, mut second) = (Bench::new(false), Bench::new(false));
+    let mut first = Bench::new(false);
+    let mut second = Bench::new(false);
     first.write(1, 1, 0, &[1, 2]);
     second.write(1, 1, 0, &[1, 2]);
     first.write(3, 3, 17, &[3]);
@@ -186,7 +191,9 @@ fn changes_and_absent_blocks_are_reported() {
     bench.write(2, 2, 1, &[2]);
     bench.zero(3, 3, 2, 1);
     let changes = |view, after| Request::Changes { view, after: g(after), range: BlockRange::new(0, 4) };
-    let (data, zero, none) = (BlockState::Data, BlockState::Zero, BlockState::Absent);
+    let data = BlockState::Data;
+    let zero = BlockState::Zero;
+    let none = BlockState::Absent;
     assert_eq!(map(&bench.request(changes(View::Head, 0))), [(data, 2), (zero, 1), (none, 1)]);
     assert_eq!(map(&bench.request(changes(View::Head, 1))), [(none, 1), (data, 1), (zero, 1), (none, 1)]);
     assert_eq!(map(&bench.request(changes(View::At(g(2)), 1))), [(none, 1), (data, 1), (none, 2)]);

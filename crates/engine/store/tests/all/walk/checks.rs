@@ -74,8 +74,8 @@ impl World {
         for chunk in (0..CHUNKS).map(ChunkIndex) {
             let unseen = self.store.unreferenced_extents(BRANCH, chunk);
             if !unseen.is_empty() {
-                let (extents, markers) =
-                    (self.store.extents(BRANCH, chunk), self.store.zero_extents(BRANCH, chunk));
+                let extents = self.store.extents(BRANCH, chunk);
+                let markers = self.store.zero_extents(BRANCH, chunk);
                 return Err(format!(
                     "{unseen:?} of {extents:?} {markers:?} were not freed; retained: {:?}",
                     self.snapshots.retained
@@ -130,7 +130,8 @@ impl World {
         sums: usize,
         payload: &Payload,
     ) -> Result<(), String> {
-        let (mut block, mut data) = (read.first, 0);
+        let mut block = read.first;
+        let mut data = 0;
         for run in runs {
             for _ in 0..run.count {
                 let value = match run.state {

@@ -125,7 +125,8 @@ impl Model {
         let history = self.history(at);
         history.truncate(index + 1);
         for write in history {
-            (write.acked, write.flushed) = (true, true);
+            write.acked = true;
+            write.flushed = true;
         }
     }
 }

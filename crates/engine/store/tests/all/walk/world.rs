@@ -550,7 +550,8 @@ impl World {
         if !self.ready() {
             return Ok(());
         }
-        let (token, scope) = (self.token(), self.scope(0));
+        let token = self.token();
+        let scope = self.scope(0);
         self.send(self.source, token, scope, Request::Flush)
     }
     /// Sends one or more writes with a flush right behind each, as a session does for a database.
@@ -672,7 +673,8 @@ impl World {
     pub fn configure(&mut self) -> Result<(), String> {
         self.event(Event::MapLimit { bytes: self.map_bytes })?;
         let discard = DiscardPolicy { bytes_per_sec: std::num::NonZeroU64::MAX, delay: Span::micros(100) };
-        let (discard, power_loss_protected) = (Some(discard), self.declared);
+        let discard = Some(discard);
+        let power_loss_protected = self.declared;
         self.event(Event::Device(DeviceSettings {
             io_timeout: Span(0),
             discard,
@@ -765,7 +767,8 @@ impl World {
         }
         let view = Generation(1 + self.random(u64::from(self.generation) - 1) as u32);
         let extent = self.below(EXTENTS);
-        let (mut runs, mut values) = (Vec::new(), Vec::new());
+        let mut runs = Vec::new();
+        let mut values = Vec::new();
         for b in extent * 16..extent * 16 + 16 {
             let at = (ChunkIndex(chunk), b, View::At(view));
             let Some((state, version)) = self.store.block(BRANCH, at.0, at.1, at.2, &self.medium) else {
@@ -832,7 +835,8 @@ impl World {
         // Use a unique version below all of the session's, which identifies the fetch in the history.
         self.value += 1;
         let version = Version::new(Epoch(0), self.value);
-        let (mut runs, mut values) = (Vec::new(), Vec::new());
+        let mut runs = Vec::new();
+        let mut values = Vec::new();
         for b in extent * 16..extent * 16 + 16 {
             let data = self.random(3) > 0;
             self.value += 1;
@@ -878,7 +882,8 @@ impl World {
         if !self.ready() || self.session.epoch.0 < 2 {
             return Ok(());
         }
-        let (chunk, block) = (0, self.below(BLOCKS));
+        let chunk = 0;
+        let block = self.below(BLOCKS);
         if self.is_busy(chunk, block, 1) {
             return Ok(());
         }
