@@ -204,7 +204,8 @@ impl Context {
 
     /// Like [`choose_readable`](Self::choose_readable), but avoids a drive with a queue if another is clearly faster.
     pub fn choose_for_data(&self, index: ChunkIndex, excluded: SlotSet) -> Option<Slot> {
-        let (chunk, preferred) = (&self.members[index], self.choose_readable(index, excluded)?);
+        let chunk = &self.members[index];
+        let preferred = self.choose_readable(index, excluded)?;
         let Some(to_beat) = self.peers[chunk[preferred].drive].reads.latency_to_beat(self.now) else {
             return Some(preferred);
         };
@@ -282,7 +283,8 @@ impl Context {
     }
 
     fn send_scoped(&mut self, chunk: ChunkIndex, slot: Slot, token: Token, request: Request) {
-        let (configuration, replica) = (self.members[chunk].number, &self.members[chunk][slot]);
+        let configuration = self.members[chunk].number;
+        let replica = &self.members[chunk][slot];
         let incarnation = replica.location.incarnation;
         let scope = Scope { chunk, incarnation, configuration, ..Scope::default() };
         self.send(replica.drive, token, scope, request);
@@ -292,7 +294,9 @@ impl Context {
     fn send(&mut self, drive: DriveIx, token: Token, scope: Scope, request: Request) {
         let node = self.peers.node_of(drive);
         if node.connection.is_some() {
-            let (branch, epoch, mut watermarks) = (self.branch, self.epoch, self.watermarks);
+            let branch = self.branch;
+            let epoch = self.epoch;
+            let mut watermarks = self.watermarks;
             if self.peers[drive].watermark_withheld {
                 watermarks.durable = Version::ZERO;
             }

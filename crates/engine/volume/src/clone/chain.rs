@@ -323,8 +323,11 @@ impl Chain {
         // The waiting segments have a new replica to try.
         for (at, segment) in &mut self.waiting {
             if *at != Time::NEVER {
-                (*at, segment.tried, segment.uncompared) = (now, vec![], vec![]);
-                (segment.unknown, segment.bad) = (0, 0);
+                *at = now;
+                segment.tried = vec![];
+                segment.uncompared = vec![];
+                segment.unknown = 0;
+                segment.bad = 0;
             }
         }
         self.advance(now);
@@ -352,7 +355,8 @@ impl Chain {
         if self.now.since(since) < RESPONSE_TIMEOUT {
             self.timeout = RESPONSE_TIMEOUT;
         }
-        let (wants_data, range) = (self.searches[segment.search].want == Want::Data, segment.range);
+        let wants_data = self.searches[segment.search].want == Want::Data;
+        let range = segment.range;
         match reply {
             Reply::ReadDone { runs, checksums, payload } if wants_data => {
                 let data = ReadData { runs, checksums, payload };
@@ -528,8 +532,10 @@ impl Chain {
             Some(_) => None,
             None => self.uncompared.choose(self.now, configuration, &mut segment.uncompared),
         };
-        let (next, accept_uncompared) = (next.or(last_choice), last_choice.is_some());
-        let (number, range) = (configuration.number, segment.range);
+        let next = next.or(last_choice);
+        let accept_uncompared = last_choice.is_some();
+        let number = configuration.number;
+        let range = segment.range;
         if let Some(location) = next {
             let level = &self.levels[segment.level].level;
             let view = if self.read_heads { View::Head } else { View::At(level.generation) };
@@ -578,7 +584,10 @@ impl Chain {
         }
         // Start another round later, with refreshed locations.
         self.refresh_locations(segment.level, chunk);
-        (segment.tried, segment.uncompared, segment.unknown, segment.bad) = (vec![], vec![], 0, 0);
+        segment.tried = vec![];
+        segment.uncompared = vec![];
+        segment.unknown = 0;
+        segment.bad = 0;
         self.waiting.push((self.now + ROUND_INTERVAL, segment));
     }
 
@@ -609,7 +618,8 @@ impl Chain {
                     let configuration = self.levels[segment.level].chunks.get(&search.chunk);
                     let in_sync = configuration
                         .is_some_and(|known| known.in_sync().any(|member| member.location == location));
-                    let (bad, uncompared) = (segment.bad + usize::from(in_sync), segment.uncompared.clone());
+                    let bad = segment.bad + usize::from(in_sync);
+                    let uncompared = segment.uncompared.clone();
                     Segment { range: part.range, tried, bad, uncompared, ..segment }
                 }
                 _ => {

@@ -96,7 +96,8 @@ impl LayeredMap {
 
     /// Replaces absent blocks with `parts`, which cover [`missing`](Self::missing) in order.
     fn fill_in(&mut self, parts: &[Part]) {
-        let (mut merged, mut parts) = (Vec::<Run>::new(), parts.iter().peekable());
+        let mut merged = Vec::<Run>::new();
+        let mut parts = parts.iter().peekable();
         for own in to_parts(self.range, &self.runs, None) {
             let mut first = own.range.first;
             while first < own.range.end() {
@@ -282,7 +283,8 @@ impl Parents {
     }
 
     fn scan_depths(&mut self, cx: &Context, scan: DepthScan, range: BlockRange) {
-        let (level, chunk) = (scan.level, scan.section.chunk);
+        let level = scan.level;
+        let chunk = scan.section.chunk;
         assert!(level < DEEPEST, "a depth scan stops at the deepest level that it can record");
         self.look_up(cx, Lookup::Depths(scan), level.into(), (chunk, range), Want::LevelStates);
     }
@@ -298,7 +300,9 @@ impl Parents {
     /// Starts to read a range from the parents, and returns the number of lookups started. Extents that no
     /// parent is known to have are added to the fetch at once.
     pub fn read(&mut self, cx: &Context, id: FetchId, fetch: &mut Fetch, range: BlockRange) -> u32 {
-        let (chunk, for_guest, mut started) = (fetch.chunk, fetch.kind != FetchKind::Fill, 0);
+        let chunk = fetch.chunk;
+        let for_guest = fetch.kind != FetchKind::Fill;
+        let mut started = 0;
         for (range, level) in group_extents(range, |block| self.presence.nearest(chunk, block)) {
             if level == NOWHERE {
                 fetch.parts.push(Part::without_data(range, BlockState::Absent));
@@ -332,7 +336,9 @@ impl Parents {
         (chunk, range): ChunkRange,
         onto: Option<Level>,
     ) -> Option<Inherited> {
-        let (state, version, generation) = (BlockState::Absent, Version::ZERO, Generation(0));
+        let state = BlockState::Absent;
+        let version = Version::ZERO;
+        let generation = Generation(0);
         let runs = vec![Run { count: range.count, state, version, generation }];
         self.continue_map(
             cx,
@@ -341,7 +347,8 @@ impl Parents {
     }
 
     fn continue_map(&mut self, cx: &Context, map: Box<LayeredMap>) -> Option<Inherited> {
-        let (level, chunk) = (map.level, map.chunk);
+        let level = map.level;
+        let chunk = map.chunk;
         let Some((range, want)) = map.missing().zip(map.want(&cx.attached.views.parents)) else {
             return Some(match map.owner {
                 MapOwner::Op(op) => Inherited::Map(op, map.runs),

@@ -122,7 +122,8 @@ impl Presence {
     /// bits are set here.
     pub fn own_requested(&mut self, id: SectionId, in_flight: impl Iterator<Item = BlockRange>) {
         let section = self.sections.get_mut(&id).expect("`wanted` has added the section");
-        (section.own, section.has) = (Knowledge::Requested, [0; SECTION_EXTENTS / 64]);
+        section.own = Knowledge::Requested;
+        section.has = [0; SECTION_EXTENTS / 64];
         self.requests += 1;
         for range in in_flight {
             self.wrote(id.chunk, range);
@@ -146,7 +147,8 @@ impl Presence {
     pub fn own_lost(&mut self, id: SectionId, now: Time) {
         self.requests -= 1;
         let section = self.sections.get_mut(&id).expect("a requested section is not evicted");
-        (section.own, section.request_after) = (Knowledge::Unknown, now + RETRY_INTERVAL);
+        section.own = Knowledge::Unknown;
+        section.request_after = now + RETRY_INTERVAL;
     }
 
     pub fn depths_requested(&mut self, id: SectionId) {
@@ -156,14 +158,16 @@ impl Presence {
     pub fn depths_received(&mut self, DepthScan { section: id, nearest, .. }: DepthScan) {
         self.requests -= 1;
         let section = self.sections.get_mut(&id).expect("a requested section is not evicted");
-        (section.depth, section.nearest) = (Knowledge::Known, Some(nearest));
+        section.depth = Knowledge::Known;
+        section.nearest = Some(nearest);
     }
 
     /// Forgets the known depths, because the chain of parents has changed.
     pub fn forget_depths(&mut self) {
         for id in &self.order {
             if let Some(section) = self.sections.get_mut(id).filter(|s| s.depth == Knowledge::Known) {
-                (section.depth, section.nearest) = (Knowledge::Unknown, None);
+                section.depth = Knowledge::Unknown;
+                section.nearest = None;
             }
         }
     }
@@ -183,7 +187,8 @@ impl Presence {
 
     /// Whether the clone itself may have blocks in the extent that contains this block.
     pub fn has(&self, chunk: ChunkIndex, block: u32) -> bool {
-        let (section, extent) = (self.sections.get(&SectionId::of(chunk, block)), extent_in_section(block));
+        let section = self.sections.get(&SectionId::of(chunk, block));
+        let extent = extent_in_section(block);
         let known = section.filter(|section| section.own == Knowledge::Known);
         known.is_none_or(|section| section.has[extent / 64] & 1 << (extent % 64) != 0)
     }
@@ -245,7 +250,8 @@ mod tests {
 
     fn runs(has: &BTreeSet<u32>, id: SectionId) -> Vec<Run> {
         let state = |block| if has.contains(&block) { BlockState::Zero } else { BlockState::Absent };
-        let (version, generation) = (Version::ZERO, Generation::FIRST);
+        let version = Version::ZERO;
+        let generation = Generation::FIRST;
         let run = |block| Run { count: 1, state: state(block), version, generation };
         (id.range().first..id.range().end()).map(run).collect()
     }
@@ -318,7 +324,8 @@ mod tests {
                     let block = extent * BLOCKS_PER_EXTENT;
                     let section = presence.sections.get(&SectionId::of(ChunkIndex(0), block));
                     let known = section.is_some_and(|section| section.own == Knowledge::Known);
-                    let (written, reported) = (present.contains(&extent), presence.has(ChunkIndex(0), block));
+                    let written = present.contains(&extent);
+                    let reported = presence.has(ChunkIndex(0), block);
                     prop_assert!(reported || !written, "written extent {} is reported absent", extent);
                     prop_assert!(!known || reported == written, "unwritten extent {} is present", extent);
                 }

@@ -103,7 +103,8 @@ impl Credits {
     /// the operation must wait, either for a probe or in [`take_waiting`](Self::take_waiting).
     pub fn reserve(&mut self, cx: &mut Context, id: OpId, op: &mut Op) -> Option<SlotSet> {
         let chunk = op.piece.chunk;
-        let (required, cleared) = (cx.members[chunk].required, op.space.cleared_for == Some(cx.generation));
+        let required = cx.members[chunk].required;
+        let cleared = op.space.cleared_for == Some(cx.generation);
         if matches!(op.kind, OpKind::Zero) {
             if cleared || !zeroes_take_space(cx) {
                 return Some(SlotSet::EMPTY);
@@ -148,12 +149,15 @@ impl Credits {
             let request = Request::Credit { wanted: u32::from(!zero), probe };
             cx.call_replica(op.piece.chunk, slot, Purpose::Probe(id), request);
         }
-        (op.space.no_space, op.space.probing, op.space.outstanding) = (false, cx.generation, reachable.len());
+        op.space.no_space = false;
+        op.space.probing = cx.generation;
+        op.space.outstanding = reachable.len();
         if reachable.is_empty() {
             self.waiting.push(id);
         } else if reachable != slots && op.space.deferrals > 0 {
             // The unreachable drive may be the one that had no space.
-            (op.space.incomplete, self.retry_after) = (true, cx.now + TICK);
+            op.space.incomplete = true;
+            self.retry_after = cx.now + TICK;
         }
     }
 
@@ -166,7 +170,8 @@ impl Credits {
         drive: DriveIx,
         response: ProbeResponse,
     ) -> ProbeOutcome {
-        let (chunk, space) = (op.piece.chunk, &mut op.space);
+        let chunk = op.piece.chunk;
+        let space = &mut op.space;
         let slot = cx.members[chunk].slot_of(drive);
         let required = slot.is_some_and(|slot| cx.members[chunk].required.contains(slot));
         let is_full = matches!(
@@ -190,7 +195,8 @@ impl Credits {
             ProbeResponse::Refused(Refusal::SpacePending) => space.space_pending |= required,
             ProbeResponse::Refused(refusal) => {
                 // The local drive responds synchronously, so an immediate retry would loop forever.
-                (space.incomplete, self.retry_after) = (true, cx.now + TICK);
+                space.incomplete = true;
+                self.retry_after = cx.now + TICK;
                 if let Some(slot) = slot.filter(|_| refusal == Refusal::UnknownReplica) {
                     cx.mark_deficient(chunk, slot);
                 }
@@ -208,7 +214,8 @@ impl Credits {
         let pending = std::mem::take(&mut space.space_pending);
         space.deferrals = space.deferrals.saturating_add(u8::from(pending));
         if pending && (space.deferrals >= MAX_PROBES || cx.now < self.fail_fast_until) {
-            (space.no_space, self.fail_fast_until) = (true, cx.now + FAIL_FAST_FOR);
+            space.no_space = true;
+            self.fail_fast_until = cx.now + FAIL_FAST_FOR;
         }
         // A close, or the next client, waits for this write and cannot wait for all the probes.
         space.no_space |= pending && (op.cancelled || cx.phase >= Phase::Draining);
@@ -292,7 +299,9 @@ impl Stock {
             elapsed if elapsed > SHRINK_AFTER => self.batch / 2,
             _ => self.batch,
         };
-        (self.batch, self.requested_at, self.refilling) = (batch.clamp(BATCH_MIN, BATCH_MAX), cx.now, true);
+        self.batch = batch.clamp(BATCH_MIN, BATCH_MAX);
+        self.requested_at = cx.now;
+        self.refilling = true;
         cx.call_drive(drive, Purpose::Credits, Request::Credit { wanted: self.batch, probe: None });
     }
 }

@@ -129,7 +129,9 @@ impl Op {
     /// Returns the blocks that this write covers only in part, and expects [`merge_edge`](Self::merge_edge)
     /// for each. Replicas store whole blocks, so such a write is a read-modify-write under the range lock.
     pub fn begin_merge(&mut self) -> [Option<(Edge, u32)>; 2] {
-        let (head, tail, range) = (self.piece.head(), self.piece.tail(), self.piece.range);
+        let head = self.piece.head();
+        let tail = self.piece.tail();
+        let range = self.piece.range;
         let first = (head != 0 || range.count == 1).then_some((Edge::First, range.first));
         let last = (tail != 0 && range.count > 1).then_some((Edge::Last, range.end() - 1));
         self.outstanding = [first, last].iter().flatten().count();
@@ -158,7 +160,9 @@ impl Op {
             None => into.fill(0),
         };
         let mut merged = PageBuf::copy_of(payload.bytes());
-        let (head, tail, end) = (self.piece.head(), self.piece.tail(), merged.bytes().len());
+        let head = self.piece.head();
+        let tail = self.piece.tail();
+        let end = merged.bytes().len();
         restore(&edges[0], 0, &mut merged.bytes_mut()[..head]);
         let last = &edges[usize::from(self.piece.range.count > 1)];
         restore(last, BLOCK - tail, &mut merged.bytes_mut()[end - tail..]);

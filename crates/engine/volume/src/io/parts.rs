@@ -62,7 +62,8 @@ pub(crate) fn covers(runs: &[Run], range: BlockRange) -> bool {
 
 /// Turns the runs that cover `range` into parts. With `data`, each run that holds data gets its slice.
 pub fn to_parts(range: BlockRange, runs: &[Run], data: Option<&Payload>) -> impl Iterator<Item = Part> {
-    let (mut next_block, mut payload_used) = (range.first, 0);
+    let mut next_block = range.first;
+    let mut payload_used = 0;
     runs.iter().map(move |&Run { count, state, version, .. }| {
         let range = BlockRange::new(next_block, count);
         let payload =
@@ -95,7 +96,8 @@ pub(crate) fn push_merged(ranges: &mut Vec<BlockRange>, range: BlockRange) {
 /// Trims the whole blocks that were read for a piece to the bytes that the guest requested.
 pub(crate) fn to_read_pieces(parts: List<Part>, piece: &Piece) -> List<ReadPiece> {
     let to_u32 = |bytes: usize| u32::try_from(bytes).expect("a piece of a read is at most 1 MiB");
-    let (mut head, mut remaining) = (piece.head(), to_usize(piece.len));
+    let mut head = piece.head();
+    let mut remaining = to_usize(piece.len);
     let trim = |part: Part| {
         let skip = std::mem::take(&mut head);
         let len = (part.range.count as usize * BLOCK - skip).min(remaining);

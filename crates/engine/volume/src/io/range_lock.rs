@@ -43,7 +43,8 @@ impl Entry {
 
 /// Grants every entry that no earlier entry blocks. A granted read leaves the queue.
 fn grant(queue: &mut Vec<Entry>, granted: &mut Vec<OpId>) {
-    let (mut unwritable, mut unreadable) = (0, 0);
+    let mut unwritable = 0;
+    let mut unreadable = 0;
     queue.retain_mut(|entry| {
         let free = entry.blocks & if entry.exclusive { unwritable } else { unreadable } == 0;
         if let Locker::Op(op) = entry.locker
@@ -227,7 +228,8 @@ mod tests {
     #[test]
     fn a_range_of_extents_waits_for_each_of_them() {
         let mut locks = RangeLock::default();
-        let (low, high) = (BlockRange::new(15, 1), BlockRange::new(33, 1));
+        let low = BlockRange::new(15, 1);
+        let high = BlockRange::new(33, 1);
         assert_eq!(locks.lock(op(1), CHUNK, low, true), 0);
         assert_eq!(locks.lock(op(2), CHUNK, high, true), 0);
         let wide = BlockRange::new(8, 40);

@@ -49,7 +49,8 @@ impl ReadLoad {
         let average = |old: u64, new: u64| (old * (samples - 1) + new) / samples;
         self.latency = average(self.latency, now.since(since).0);
         self.depth = average(self.depth, u64::from(depth) * ONE_READ);
-        (self.samples, self.sampled_at) = (samples, now);
+        self.samples = samples;
+        self.sampled_at = now;
     }
 
     fn recent_samples(&self, now: Time) -> u64 {

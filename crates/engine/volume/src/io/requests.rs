@@ -80,7 +80,8 @@ impl Request {
     /// Validates a request other than a flush.
     fn new(cx: &Context, GuestRequest { ticket, op }: GuestRequest) -> Result<Request, GuestError> {
         let written = Response::Written { skipped_some: false };
-        let (read, map) = (Response::Read(List::new()), Response::Map(vec![]));
+        let read = Response::Read(List::new());
+        let map = Response::Map(vec![]);
         let (kind, offset, len, fua, response) = match op {
             GuestOp::Read { offset, len } => (PieceKind::Read, offset, len.into(), false, read),
             GuestOp::Write { offset, len, fua, .. } => (PieceKind::Write, offset, len.into(), fua, written),
@@ -107,10 +108,8 @@ impl Request {
         if cx.keys.is_locked() && matches!(kind, PieceKind::Read | PieceKind::Write | PieceKind::Zero) {
             return Err(GuestError::Io);
         }
-        let (fua, is_discard) = (
-            fua || (op.writes() && cx.attached.settings.write_through),
-            matches!(op, GuestOp::Discard { .. }),
-        );
+        let fua = fua || (op.writes() && cx.attached.settings.write_through);
+        let is_discard = matches!(op, GuestOp::Discard { .. });
         let first_block = offset / BLOCK as u64;
         let data = match op {
             GuestOp::Write { data, .. }
@@ -336,7 +335,8 @@ impl Requests {
         } else if cx.phase != Phase::Serving {
             cx.complete(ticket, Err(GuestError::SessionClosed));
         } else if matches!(request.op, GuestOp::Flush) {
-            let (up_to, reply) = (last_acknowledged, GuestReply::Done);
+            let up_to = last_acknowledged;
+            let reply = GuestReply::Done;
             self.flushes.push_back(PendingFlush { ticket, up_to, chunks: None, reply, locked: 0..0 });
             self.pattern.on_flush();
             cx.flush_dirty = true;
@@ -535,7 +535,8 @@ impl Requests {
         if Bug::ReadUnacknowledged.fires_if(|| !self.scratch.is_empty()) {
             self.scratch.clear();
         }
-        (op.kind, op.lock.blockers) = (result, self.scratch.len());
+        op.kind = result;
+        op.lock.blockers = self.scratch.len();
         if self.scratch.is_empty() {
             self.awaiting_lease.push(id);
         }
@@ -688,7 +689,8 @@ impl Requests {
 
     fn end_request(&mut self, cx: &mut Context, id: RequestId) {
         let request = self.requests.remove(id);
-        let (ticket, up_to) = (request.ticket, request.last_seq);
+        let ticket = request.ticket;
+        let up_to = request.last_seq;
         let locked =
             if request.holds_locks { request.bytes.start..request.splitter.position() } else { 0..0 };
         let reply = match request.response {
@@ -730,8 +732,10 @@ impl Requests {
 
     /// Summarizes the state for diagnostics.
     pub fn describe(&self) -> String {
-        let (requests, ops) = (self.requests.values().count(), self.ops.values().take(3).collect::<Vec<_>>());
-        let (early, flushes) = (self.early.len(), &self.flushes);
+        let requests = self.requests.values().count();
+        let ops = self.ops.values().take(3).collect::<Vec<_>>();
+        let early = self.early.len();
+        let flushes = &self.flushes;
         format!("{requests} requests, {early} early, flushes {flushes:?}, first ops {ops:?}")
     }
 }

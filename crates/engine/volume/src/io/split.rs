@@ -38,7 +38,8 @@ pub(crate) struct Piece {
 impl Piece {
     /// A piece that covers whole blocks.
     pub fn of_blocks(geometry: Geometry, kind: PieceKind, chunk: ChunkIndex, range: BlockRange) -> Piece {
-        let (start, len) = (geometry.offset(chunk, range.first), u64::from(range.count) * BLOCK as u64);
+        let start = geometry.offset(chunk, range.first);
+        let len = u64::from(range.count) * BLOCK as u64;
         Piece { kind, chunk, range, start, len }
     }
     pub fn bytes(&self) -> Range<u64> {
@@ -57,7 +58,8 @@ impl Piece {
 
 /// The blocks that a non-empty byte range within one chunk touches.
 pub(crate) fn blocks_of(geometry: Geometry, bytes: Range<u64>) -> ChunkRange {
-    let ((chunk, first), (_, last)) = (geometry.locate(bytes.start), geometry.locate(bytes.end - 1));
+    let (chunk, first) = geometry.locate(bytes.start);
+    let (_, last) = geometry.locate(bytes.end - 1);
     (chunk, BlockRange::new(first, last - first + 1))
 }
 
@@ -113,7 +115,8 @@ impl Splitter {
         if self.is_done() {
             return None;
         }
-        let (block, extent) = (BLOCK as u64, EXTENT as u64);
+        let block = BLOCK as u64;
+        let extent = EXTENT as u64;
         let start = self.next;
         let next_boundary = |unit: u64| ((start / unit + 1) * unit).min(self.end);
         let (kind, stop) = match self.kind {

@@ -62,7 +62,8 @@ impl Verification {
     /// Sends the requests. Returns false if an in-sync replica is unavailable, or if the membership is
     /// changing or about to change.
     pub fn start(&mut self, cx: &mut Context, id: OpId, piece: Piece) -> bool {
-        let (chunk, in_sync) = (piece.chunk, cx.members[piece.chunk].in_sync);
+        let chunk = piece.chunk;
+        let in_sync = cx.members[piece.chunk].in_sync;
         if !cx.can_query_all(chunk, in_sync) || !cx.is_settled(chunk) {
             return false;
         }
@@ -71,7 +72,8 @@ impl Verification {
             let request = Request::Verify { view: View::Head, first_extent, extents: end - first_extent };
             cx.call_replica(chunk, slot, Purpose::Verify(id, chunk, slot), request);
         }
-        (self.configuration, self.outstanding) = (cx.members[chunk].number, in_sync.len());
+        self.configuration = cx.members[chunk].number;
+        self.outstanding = in_sync.len();
         true
     }
 
@@ -82,7 +84,8 @@ impl Verification {
         if self.outstanding > 0 {
             return Verdict::Waiting;
         }
-        let (responses, members) = (std::mem::take(&mut self.responses), &cx.members[piece.chunk]);
+        let responses = std::mem::take(&mut self.responses);
+        let members = &cx.members[piece.chunk];
         let responded: SlotSet = responses.iter().map(|response| response.slot).collect();
         if members.number != self.configuration || responded != members.in_sync {
             return Verdict::Retry;
@@ -91,7 +94,8 @@ impl Verification {
         for extent in extents_of(piece) {
             for (slot, bad_block) in faults_in(&responses, extent) {
                 let offset = cx.geometry.offset(piece.chunk, bad_block.unwrap_or(extent * BLOCKS_PER_EXTENT));
-                let (drive, corrupt) = (members[slot].location.drive, bad_block.is_some());
+                let drive = members[slot].location.drive;
+                let corrupt = bad_block.is_some();
                 self.findings.insert(Finding { offset, drive, corrupt });
                 if !corrupt {
                     *losses.entry(slot).or_default() += 1;
@@ -122,7 +126,8 @@ fn extents_of(Piece { range, .. }: Piece) -> Range<u32> {
 
 /// Returns the replicas on which an extent is faulty, each with its first bad block if it has one.
 fn faults_in(responses: &[Hashes], extent: u32) -> Vec<(Slot, Option<u32>)> {
-    let (mut faults, mut intact) = (vec![], vec![]);
+    let mut faults = vec![];
+    let mut intact = vec![];
     for Hashes { slot, extents, bad_blocks, .. } in responses {
         let bad_block = bad_blocks.iter().copied().filter(|block| block / BLOCKS_PER_EXTENT == extent).min();
         match extents.iter().find(|entry| entry.extent == extent).filter(|_| bad_block.is_none()) {

@@ -41,7 +41,8 @@ impl NewWrite {
             None => (RecordKind::Zero, [Checksum::default(); BLOCKS_PER_EXTENT as usize]),
         };
         let NewWrite { chunk, range, generation, .. } = *self;
-        let (branch, key) = (cx.branch, KeyId(0));
+        let branch = cx.branch;
+        let key = KeyId(0);
         Record { kind, branch, chunk, range, version, generation, incarnation, key, checksums }
     }
 }
@@ -235,7 +236,8 @@ impl WriteWindow {
         }
         self.last_seq += 1;
         self.live_per_chunk[new.chunk] += 1;
-        let (chunk, sent) = (new.chunk, cx.members[new.chunk].fanout);
+        let chunk = new.chunk;
+        let sent = cx.members[new.chunk].fanout;
         assert!(sent.is_superset(cx.members[chunk].required), "a write must go to every required replica");
         let write = Write {
             live: true,
@@ -299,7 +301,8 @@ impl WriteWindow {
     /// changed.
     pub fn settle(&mut self, cx: &Context, seq: u64) -> Option<Settled> {
         let write = self.get_mut(seq)?;
-        let (index, chunk) = (write.chunk(), &cx.members[write.chunk()]);
+        let index = write.chunk();
+        let chunk = &cx.members[write.chunk()];
         let all_required = write.live && !write.done && write.acked.is_superset(chunk.required);
         if all_required && write.op.is_some() && fails_writes(cx, index) {
             return Some(Settled::TooFewReplicas(index));
@@ -308,10 +311,12 @@ impl WriteWindow {
         let counted = chunk.counted();
         let now_done = all_required && (write.op.is_none() || cx.meets_minimum(index, write.acked & counted));
         write.done |= now_done;
-        let (op, bytes) = (write.op.filter(|_| now_done), write.bytes());
+        let op = write.op.filter(|_| now_done);
+        let bytes = write.bytes();
         let retired = write.live && write.done && write.acked.is_superset(write.sent);
         if retired {
-            (write.live, write.payload) = (false, None);
+            write.live = false;
+            write.payload = None;
             self.live_per_chunk[index] -= 1;
         }
         if now_done {
@@ -355,8 +360,9 @@ impl WriteWindow {
     /// Stops waiting for the replicas outside `keep`. Returns true if the write has refusals left to resolve.
     pub fn restrict(&mut self, seq: u64, keep: SlotSet) -> bool {
         let Some(write) = self.get_mut(seq) else { return false };
-        (write.sent, write.acked, write.refused) =
-            (write.sent & keep, write.acked & keep, write.refused & keep);
+        write.sent = write.sent & keep;
+        write.acked = write.acked & keep;
+        write.refused = write.refused & keep;
         !write.refused.is_empty() && !write.done
     }
 
@@ -377,7 +383,8 @@ impl WriteWindow {
     /// waits for space instead.
     pub fn resolve_refusals(&mut self, cx: &mut Context, seq: u64) -> Refused {
         let Some(write) = self.get_mut(seq) else { return Refused::Waiting };
-        let (index, chunk) = (write.chunk(), &cx.members[write.chunk()]);
+        let index = write.chunk();
+        let chunk = &cx.members[write.chunk()];
         // A refusal by a replica that is no longer required does not matter.
         let refused = write.refused & chunk.required;
         if refused.is_empty() {
@@ -469,7 +476,8 @@ impl WriteWindow {
     /// Treats all writes of reconciliation as committed, when the session begins to serve.
     pub fn begin_serving(&mut self, cx: &mut Context) {
         assert!(self.is_drained(), "reconciliation must finish before the session serves");
-        (self.committed, self.last_done) = (self.last_seq, self.last_seq);
+        self.committed = self.last_seq;
+        self.last_done = self.last_seq;
         self.raise_committed(cx);
     }
 
@@ -482,7 +490,8 @@ impl WriteWindow {
     /// Forgets all writes, when recovery restarts. Sequence numbers continue.
     pub fn restart(&mut self) {
         self.clear();
-        (self.committed, self.live_per_chunk) = (self.last_seq, Table::default());
+        self.committed = self.last_seq;
+        self.live_per_chunk = Table::default();
     }
 
     pub fn check(&self, cx: &Context) {

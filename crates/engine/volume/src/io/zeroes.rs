@@ -29,7 +29,8 @@ impl ScanBudget {
     /// Returns whether the range may be queried now. Otherwise the caller tries again at the next tick.
     pub fn take(&mut self, now: Time, range: BlockRange) -> bool {
         if now >= self.renewal {
-            (self.renewal, self.blocks) = (now + TICK, BLOCKS_PER_TICK);
+            self.renewal = now + TICK;
+            self.blocks = BLOCKS_PER_TICK;
         }
         let allowed = self.blocks > 0;
         self.blocks = self.blocks.saturating_sub(range.count);

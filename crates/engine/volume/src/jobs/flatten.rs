@@ -149,16 +149,21 @@ impl Flatten {
 
     /// Begins a step at the first chunk.
     fn enter(&mut self, step: Step) {
-        (self.step, self.chunk, self.block, self.inherited) = (step, ChunkIndex(0), 0, None);
+        self.step = step;
+        self.chunk = ChunkIndex(0);
+        self.block = 0;
+        self.inherited = None;
         self.end_round();
     }
 
     fn end_round(&mut self) {
-        (self.round, self.outstanding) = (self.round.wrapping_add(1), 0);
+        self.round = self.round.wrapping_add(1);
+        self.outstanding = 0;
     }
 
     fn next_section(&mut self) {
-        (self.block, self.inherited) = (self.block + SCAN_BLOCKS, None);
+        self.block = self.block + SCAN_BLOCKS;
+        self.inherited = None;
         self.end_round();
     }
 
@@ -173,7 +178,8 @@ impl Flatten {
     /// Returns to filling from the start of a chunk, after a delay.
     fn fill_again(&mut self, now: Time, chunk: ChunkIndex) {
         self.enter(Step::Filling);
-        (self.chunk, self.resume_at) = (chunk, now + WRITE_RETRY);
+        self.chunk = chunk;
+        self.resume_at = now + WRITE_RETRY;
         self.queued.clear();
     }
 
@@ -241,7 +247,8 @@ impl Flatten {
     /// Returns the current section, or `None` at the end of the pass.
     fn section(&mut self, cx: &Context) -> Option<BlockRange> {
         if self.block >= inherited_blocks(cx, self.chunk) {
-            (self.chunk.0, self.block) = (self.chunk.0 + u32::from(self.block > 0), 0);
+            self.chunk.0 = self.chunk.0 + u32::from(self.block > 0);
+            self.block = 0;
         }
         let remaining = inherited_blocks(cx, self.chunk).saturating_sub(self.block);
         let is_wide = self.is_skipping && self.block.is_multiple_of(WIDE_SCAN_BLOCKS);
@@ -292,7 +299,9 @@ impl Flatten {
             Step::Filling if self.fills > 0 => return,
             Step::Filling => {
                 self.enter(Step::Flushing(inputs.window.last_seq()));
-                (self.filled_at, self.trouble, cx.flush_dirty) = (cx.rpc.last_token(), None, true);
+                self.filled_at = cx.rpc.last_token();
+                self.trouble = None;
+                cx.flush_dirty = true;
             }
             _ => {
                 self.enter(Step::Recording);
@@ -360,7 +369,10 @@ impl Flatten {
     pub fn space_decided(&mut self, now: Time, round: u64, granted: Option<bool>) {
         match granted {
             _ if round != self.round => {}
-            None => (self.outstanding, self.resume_at) = (0, now + WRITE_RETRY),
+            None => {
+                self.outstanding = 0;
+                self.resume_at = now + WRITE_RETRY;
+            }
             Some(true) => {
                 // After a renewal, the pass continues at its current section.
                 self.step = Step::Filling;
@@ -373,7 +385,8 @@ impl Flatten {
                 self.enter(Step::Measuring);
                 self.measured.clear();
                 self.renew_at = None;
-                (self.trouble, self.resume_at) = (Some(JobBlocker::NoSpace), now + SPACE_RETRY);
+                self.trouble = Some(JobBlocker::NoSpace);
+                self.resume_at = now + SPACE_RETRY;
             }
         }
     }
@@ -413,7 +426,8 @@ impl Flatten {
             }
             _ => (Generations::new(), true),
         };
-        (self.outstanding, self.any_absent) = (slots.len(), false);
+        self.outstanding = slots.len();
+        self.any_absent = false;
         for slot in slots.iter() {
             let request = Request::FindAbsent { views: views.clone(), include_head, ranges: needed.to_vec() };
             cx.call_replica(chunk, slot, Purpose::CheckAbsence(self.round), request);
@@ -427,7 +441,8 @@ impl Flatten {
         }
         let Some(any_absent) = any_absent else {
             // Check all replicas again, with the views that are retained by then.
-            (self.step, self.resume_at) = (Step::CheckingAll, cx.now + REQUEST_RETRY);
+            self.step = Step::CheckingAll;
+            self.resume_at = cx.now + REQUEST_RETRY;
             return self.end_round();
         };
         self.any_absent |= any_absent;
@@ -443,7 +458,8 @@ impl Flatten {
             (Step::CheckingHead, false) => self.check_older_view(cx, None),
             (Step::CheckingView(generation), false) => self.check_older_view(cx, Some(generation)),
             (Step::CheckingView(generation), true) => {
-                (self.step, self.resume_at) = (Step::Blocked(cx.attached.views.index), cx.now + BLOCKED_POLL);
+                self.step = Step::Blocked(cx.attached.views.index);
+                self.resume_at = cx.now + BLOCKED_POLL;
                 self.trouble = Some(JobBlocker::Snapshot { generation });
             }
             (step, _) => unreachable!("no checks are sent during {step:?}"),
@@ -456,7 +472,10 @@ impl Flatten {
         {
             Some(generation) => self.step = Step::CheckingView(generation),
             // That snapshot has been deleted since.
-            None => (self.step, self.resume_at) = (Step::CheckingAll, cx.now + REQUEST_RETRY),
+            None => {
+                self.step = Step::CheckingAll;
+                self.resume_at = cx.now + REQUEST_RETRY;
+            }
         }
     }
 
@@ -466,7 +485,8 @@ impl Flatten {
         let remaining: Vec<DriveIx> =
             cx.members.required_drives().filter(|drive| !self.recorded.contains(drive)).collect();
         if remaining.is_empty() {
-            (self.step, cx.dirty) = (Step::Detaching, true);
+            self.step = Step::Detaching;
+            cx.dirty = true;
             return;
         }
         self.resume_at = cx.now + REQUEST_RETRY;
@@ -498,7 +518,8 @@ impl Flatten {
         if self.old_reads_ended.is_none_or(|ended| oldest_lookup <= ended) {
             self.resume_at = cx.now + REQUEST_RETRY;
         } else if !self.detaching {
-            (self.detaching, self.resume_at) = (true, cx.now + DETACH_RETRY);
+            self.detaching = true;
+            self.resume_at = cx.now + DETACH_RETRY;
             let request = MetaRequest::Flattened { branch: cx.branch, epoch: cx.epoch, job };
             cx.call_metad(MetaPurpose::DetachParent(job), request);
         }
@@ -525,7 +546,8 @@ fn inherited_blocks(cx: &Context, chunk: ChunkIndex) -> u32 {
 fn intersect(mut left: &[BlockRange], mut right: &[BlockRange]) -> Vec<BlockRange> {
     let mut both = vec![];
     while let Some((a, b)) = left.first().zip(right.first()) {
-        let (first, end) = (a.first.max(b.first), a.end().min(b.end()));
+        let first = a.first.max(b.first);
+        let end = a.end().min(b.end());
         both.extend((first < end).then(|| BlockRange::new(first, end - first)));
         if a.end() == end { left = &left[1..] } else { right = &right[1..] }
     }

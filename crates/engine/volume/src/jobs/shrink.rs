@@ -72,7 +72,8 @@ impl Shrink {
     }
 
     pub(super) fn status(&self, job: JobId) -> JobStatus {
-        let (done, total) = (self.old_size - self.zero_from, self.old_size - self.new_size);
+        let done = self.old_size - self.zero_from;
+        let total = self.old_size - self.new_size;
         JobStatus { job, done, total, blocker: self.trouble }
     }
 
@@ -98,7 +99,10 @@ impl Shrink {
         }
         match self.step {
             Step::Scanning if self.scanning || self.writes > 0 => {}
-            Step::Scanning if self.failed => (self.failed, self.resume_at) = (false, cx.now + WRITE_RETRY),
+            Step::Scanning if self.failed => {
+                self.failed = false;
+                self.resume_at = cx.now + WRITE_RETRY;
+            }
             Step::Scanning if self.zero_from > self.new_size => {
                 if !cx.steps.take(cx.now, SCAN_POINTS) {
                     return;
@@ -108,10 +112,12 @@ impl Shrink {
             }
             Step::Scanning => {
                 self.step = Step::Flushing(inputs.window.last_seq());
-                (cx.dirty, cx.flush_dirty) = (true, true);
+                cx.dirty = true;
+                cx.flush_dirty = true;
             }
             Step::Flushing(up_to) if inputs.flusher.all_flushed(cx, inputs.window, up_to) => {
-                (self.step, cx.dirty) = (Step::Reporting(None), true);
+                self.step = Step::Reporting(None);
+                cx.dirty = true;
             }
             Step::Flushing(_) => cx.flush_dirty = true,
             Step::Reporting(_) if self.reporting => {}
@@ -175,7 +181,8 @@ impl Shrink {
             _ if block.is_bad() => self.zero_from - 1,
             Some(index) => self.new_size + index as u64,
             None => {
-                (self.zero_from, self.trouble) = (self.new_size, None);
+                self.zero_from = self.new_size;
+                self.trouble = None;
                 return false;
             }
         };
@@ -197,7 +204,8 @@ impl Shrink {
 
     /// Handles the end of the report. If metad's response has not ended the job, the report is repeated.
     pub fn report_ended(&mut self, now: Time) {
-        (self.reporting, self.resume_at) = (false, now + REQUEST_RETRY);
+        self.reporting = false;
+        self.resume_at = now + REQUEST_RETRY;
     }
 }
 

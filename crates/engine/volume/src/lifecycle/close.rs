@@ -121,7 +121,8 @@ impl Closer {
 
     /// Schedules another detach request after metad failed to process one.
     pub fn detach_failed(&mut self, now: Time) {
-        (self.detaching, self.detach_after) = (false, now + backoff(2));
+        self.detaching = false;
+        self.detach_after = now + backoff(2);
     }
 }
 

@@ -350,7 +350,8 @@ impl Provisioner {
 
     /// Forgets the growth, without waiting for an outstanding response from metad.
     fn end_growth(&mut self, cx: &mut Context) {
-        (self.growing, cx.attached.placement) = (None, None);
+        self.growing = None;
+        cx.attached.placement = None;
         self.reset_creation(None);
     }
 

@@ -154,7 +154,8 @@ impl Seal {
     /// Handles metad's notification that the views changed at this log index.
     pub fn views_announced(&mut self, cx: &mut Context, index: CommitIndex) {
         if index > cx.attached.views.index.max(self.announced) {
-            (self.announced, self.request_after) = (index, cx.now);
+            self.announced = index;
+            self.request_after = cx.now;
             cx.dirty = true;
         }
     }
@@ -187,7 +188,8 @@ impl Seal {
     pub fn catch_up(&mut self, cx: &mut Context, window: &WriteWindow) {
         cx.generation = cx.expected_generation();
         self.undrained_up_to = Some(window.last_seq());
-        (cx.dirty, cx.flush_dirty) = (true, true);
+        cx.dirty = true;
+        cx.flush_dirty = true;
     }
 
     /// Ends the seal in progress if metad has moved past it, or if the session is closing.
@@ -220,8 +222,11 @@ impl Seal {
         } else {
             return;
         };
-        (self.generation, self.group, self.reported) = (sealing.generation, sealing.group, false);
-        (self.paused_at, self.paused_seq) = (cx.now, window.last_seq());
+        self.generation = sealing.generation;
+        self.group = sealing.group;
+        self.reported = false;
+        self.paused_at = cx.now;
+        self.paused_seq = window.last_seq();
         cx.dirty = true;
     }
 
@@ -241,7 +246,9 @@ impl Seal {
                 self.step = Step::Waiting(cx.now + POLL_INTERVAL)
             }
             Step::Preflushing(up_to) if flusher.all_flushed(cx, window, up_to) => {
-                (self.step, self.paused_at, self.paused_seq) = (Step::Draining, cx.now, window.last_seq());
+                self.step = Step::Draining;
+                self.paused_at = cx.now;
+                self.paused_seq = window.last_seq();
                 cx.flush_dirty = true;
                 return self.advance(cx, window, flusher);
             }
@@ -262,9 +269,11 @@ impl Seal {
 
     /// Marks the generation as drained. A single volume continues in the next one.
     pub fn finish(&mut self, cx: &mut Context, window: &WriteWindow) {
-        (self.drained, self.request_after) = (cx.generation, cx.now);
+        self.drained = cx.generation;
+        self.request_after = cx.now;
         if self.group {
-            (self.step, self.paused_seq) = (Step::AwaitingGroup(cx.now), window.last_seq());
+            self.step = Step::AwaitingGroup(cx.now);
+            self.paused_seq = window.last_seq();
             cx.dirty = true;
         } else {
             cx.generation.0 += 1;
@@ -290,7 +299,8 @@ impl Seal {
         let Some(up_to) = self.undrained_up_to.filter(|_| self.step == Step::Idle) else { return };
         let previous = Generation(cx.generation.0 - 1);
         if window.is_drained_up_to(previous) && flusher.all_flushed(cx, window, up_to) {
-            (self.drained, self.undrained_up_to) = (self.drained.max(previous), None);
+            self.drained = self.drained.max(previous);
+            self.undrained_up_to = None;
             cx.dirty = true;
         }
     }
@@ -307,7 +317,8 @@ impl Seal {
         if self.requesting || cx.now < self.request_after || cx.phase >= Phase::Detaching {
             return;
         }
-        let (branch, epoch) = (cx.branch, cx.epoch);
+        let branch = cx.branch;
+        let epoch = cx.epoch;
         let awaiting_group = self.awaiting_group_since().is_some();
         let report = if self.step == Step::Confirming || (awaiting_group && !self.reported) {
             Some(self.generation)
@@ -322,7 +333,8 @@ impl Seal {
             None => return,
         };
         cx.call_metad(MetaPurpose::Views(report), request);
-        (self.requesting, self.request_after) = (true, Time::NEVER);
+        self.requesting = true;
+        self.request_after = Time::NEVER;
     }
 
     pub fn check(&self, cx: &Context, window: &WriteWindow) {

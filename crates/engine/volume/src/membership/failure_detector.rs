@@ -151,7 +151,8 @@ impl FailureDetector {
 
     /// Forgets the timeouts of the drive's previous process.
     pub fn process_restarted(&mut self, drive: DriveIx) {
-        (self.drives[drive].timed_out_seq, self.drives[drive].silent_connections) = (0, 0);
+        self.drives[drive].timed_out_seq = 0;
+        self.drives[drive].silent_connections = 0;
     }
 
     /// Carries timeouts over from a connection that is ending. A network path that loses large frames still
@@ -199,7 +200,8 @@ impl FailureDetector {
         );
         for drive in cx.peers.drives() {
             let is_gone = gone.contains(&drive);
-            let (node, health) = (cx.peers.node_of(drive), &mut self.drives[drive]);
+            let node = cx.peers.node_of(drive);
+            let health = &mut self.drives[drive];
             let connected = node.connection.is_some();
             if connected && cx.now.since(node.since) > Span(3 * RESPONSE_TIMEOUT.0) {
                 health.silent_connections = 0;
@@ -286,7 +288,8 @@ impl FailureDetector {
             health.latency.checked_div(u64::from(health.samples)).filter(|_| cx.members.is_required(drive))
         };
         let means = || self.drives.keys().filter_map(|drive| mean(drive, &self.drives[drive]));
-        let (fastest, measured) = (means().min().unwrap_or(0).max(1), means().count());
+        let fastest = means().min().unwrap_or(0).max(1);
+        let measured = means().count();
         for drive in self.drives.keys() {
             let health = &self.drives[drive];
             let threshold =
@@ -298,7 +301,8 @@ impl FailureDetector {
             };
             let health = &mut self.drives[drive];
             health.slow_since = slow.then(|| health.slow_since.unwrap_or(cx.now));
-            (health.latency, health.samples) = (0, 0);
+            health.latency = 0;
+            health.samples = 0;
         }
     }
 
@@ -327,7 +331,8 @@ impl FailureDetector {
 
     /// The cause for dropping all replicas on the drive, if there is one.
     fn drive_cause(&self, cx: &Context, index: DriveIx) -> Option<ChangeCause> {
-        let (drive, node) = (&cx.peers[index], cx.peers.node_of(index));
+        let drive = &cx.peers[index];
+        let node = cx.peers.node_of(index);
         let unavailable = unavailable_for(cx, index);
         if node.connection.is_none() {
             let expired = if cx.is_recovering() {
@@ -439,7 +444,8 @@ impl FailureDetector {
     /// have reconnected in doubt. Returns false if the proposal must be withdrawn.
     pub fn revalidate(&self, cx: &mut Context, recovery: &Recovery, chunk: ChunkIndex) -> bool {
         let Some(proposal) = &cx.members[chunk].proposal else { return false };
-        let (slot, change) = (proposal.subject, &proposal.change);
+        let slot = proposal.subject;
+        let change = &proposal.change;
         if proposal.tries == 0 || proposal.withdrawn || matches!(change.cause, ChangeCause::Promoted(_)) {
             return true;
         }
@@ -456,7 +462,8 @@ impl FailureDetector {
             return change.only_if_down.is_empty();
         };
         let change = &mut cx.members.proposal_mut(chunk).expect("checked above").change;
-        (change.cause, change.only_if_down) = (cause, only_if_down);
+        change.cause = cause;
+        change.only_if_down = only_if_down;
         true
     }
 
@@ -580,7 +587,8 @@ fn evidence(
     cause: ChangeCause,
     long_silent: bool,
 ) -> Evidence {
-    let (suspect, others) = (&chunk[slot], chunk.intersection - SlotSet::of(slot));
+    let suspect = &chunk[slot];
+    let others = chunk.intersection - SlotSet::of(slot);
     if Bug::DropWithoutEvidence.fires_if(|| !others.is_empty()) {
         return Some(Vec::new());
     }

@@ -175,7 +175,8 @@ impl Membership {
         self.census.remove(chunk);
         let replaced = chunk.adopt(new, peers, now);
         self.census.add(chunk);
-        (chunk.required, chunk.proposal) = (SlotSet::EMPTY, None);
+        chunk.required = SlotSet::EMPTY;
+        chunk.proposal = None;
         for replica in chunk.members() {
             self.drives[replica.drive].chunks.insert(index);
         }
@@ -230,7 +231,8 @@ impl Membership {
         let Change { slot: subject, state, cause, only_if_down } = change;
         let chunk = &mut self.chunks[index.get()];
         assert!(chunk.proposal.is_none(), "a chunk has at most one proposal at a time");
-        let (mut members, mut in_sync) = (vec![], SlotSet::EMPTY);
+        let mut members = vec![];
+        let mut in_sync = SlotSet::EMPTY;
         for replica in chunk.members() {
             let state = if replica.slot == subject { state } else { Some(replica.state) };
             members.extend(state.map(|state| Member { location: replica.location, state }));
@@ -253,7 +255,8 @@ impl Membership {
     /// Withdraws a proposal by proposing the current set again. Committing that raises the configuration
     /// number, so that a delayed copy of the original proposal is refused.
     pub fn withdraw(&mut self, chunk: ChunkIndex) {
-        let (members, in_sync) = (self[chunk].configuration().members, self[chunk].in_sync);
+        let members = self[chunk].configuration().members;
+        let in_sync = self[chunk].in_sync;
         let Some(proposal) = self.proposal_mut(chunk) else { return };
         proposal.withdrawn = true;
         proposal.sets.push(in_sync);
@@ -275,7 +278,8 @@ impl Membership {
         let Some(proposal) = self.proposal_mut(chunk).filter(|p| p.request == Some(token)) else {
             return false;
         };
-        (proposal.request, proposal.retry_after) = (None, now + backoff(proposal.tries));
+        proposal.request = None;
+        proposal.retry_after = now + backoff(proposal.tries);
         true
     }
 
@@ -349,7 +353,8 @@ impl Membership {
 
     pub fn mark_deficient(&mut self, chunk: ChunkIndex, slot: Slot) {
         let replica = &mut self.chunks[chunk.get()][slot];
-        (replica.deficient, replica.only_out_of_space) = (true, false);
+        replica.deficient = true;
+        replica.only_out_of_space = false;
         self.deficient.insert(chunk);
     }
 
@@ -388,7 +393,9 @@ impl Membership {
     pub fn mark_resynced(&mut self, chunk: ChunkIndex, slot: Slot, episode: u64) {
         self.census.remove(&self.chunks[chunk.get()]);
         let replica = &mut self.chunks[chunk.get()][slot];
-        (replica.deficient, replica.lost_durable, replica.resynced_episode) = (false, false, episode);
+        replica.deficient = false;
+        replica.lost_durable = false;
+        replica.resynced_episode = episode;
         self.census.add(&self.chunks[chunk.get()]);
     }
 

@@ -100,7 +100,8 @@ impl Peers {
 
     /// Returns the index of the drive, adding it and its node if they are new.
     pub fn add_drive(&mut self, now: Time, id: DriveId, node: NodeId) -> DriveIx {
-        let (key, node) = ((node, id), self.add_node(now, node));
+        let key = (node, id);
+        let node = self.add_node(now, node);
         *self.drive_by_id.entry(key).or_insert_with(|| {
             let drive =
                 self.drives.push(Drive { id, node, unavailable_since: Some(now), ..Drive::default() });
@@ -169,13 +170,16 @@ impl Peers {
         process: ProcessNumber,
     ) -> bool {
         let node = &mut self.nodes[node];
-        (node.connection, node.since, node.lease_wanted) = (Some(number), now, None);
+        node.connection = Some(number);
+        node.since = now;
+        node.lease_wanted = None;
         node.gone = false;
         node.process.replace(process).is_some_and(|previous| previous != process)
     }
 
     pub fn disconnect(&mut self, now: Time, node: NodeIx) {
-        (self.nodes[node].connection, self.nodes[node].since) = (None, now);
+        self.nodes[node].connection = None;
+        self.nodes[node].since = now;
         for &drive in &self.nodes[node].drives {
             self.drives[drive].unavailable_since.get_or_insert(now);
         }
@@ -204,7 +208,8 @@ impl Peers {
         let drive = &mut self.drives[drive];
         drive.unavailable_since = (!serving).then(|| drive.unavailable_since.unwrap_or(now));
         if drive.serving != serving {
-            (drive.serving, drive.since) = (serving, now);
+            drive.serving = serving;
+            drive.since = now;
         }
     }
 
@@ -229,7 +234,8 @@ impl Peers {
     /// Records whether the drive has the mark. Each report of the mark begins a new episode.
     pub fn set_uncompared(&mut self, drive: DriveIx, uncompared: bool) {
         let drive = &mut self.drives[drive];
-        (drive.uncompared, drive.watermark_withheld) = (uncompared, uncompared);
+        drive.uncompared = uncompared;
+        drive.watermark_withheld = uncompared;
         drive.uncompared_episode += u64::from(uncompared);
     }
 
@@ -258,7 +264,8 @@ impl Peers {
     }
 
     pub fn set_down(&mut self, now: Time, drives: &[DriveId]) {
-        (self.down, self.down_as_of) = (drives.iter().copied().collect(), now);
+        self.down = drives.iter().copied().collect();
+        self.down_as_of = now;
     }
 
     /// Whether metad considers the drive down.

@@ -87,7 +87,9 @@ impl Recovery {
         let possible = cx.peers.is_reachable(drive) && cx.now >= cx.peers[drive].retry_after;
         if needed && possible && !cx.rpc.is_pending(drive, |purpose| matches!(purpose, Purpose::Fence)) {
             self.drives[drive].runs.clear();
-            let (number, holder, size) = (self.restarts + 1, cx.local_node, cx.geometry.size);
+            let number = self.restarts + 1;
+            let holder = cx.local_node;
+            let size = cx.geometry.size;
             cx.peers.record_size(drive, size);
             cx.call_drive(drive, Purpose::Fence, Request::Fence { number, holder, size });
         }

@@ -105,8 +105,8 @@ impl Reconciler {
         let identical_up_to =
             if drives.iter().any(|&drive| cx.peers[drive].in_doubt) { durable } else { committed };
         cx.raise_watermarks(Watermarks { committed, durable });
-        let (sealed, oldest) =
-            (Generation(cx.attached.views.first_unsealed().0 - 1), cx.expected_generation());
+        let sealed = Generation(cx.attached.views.first_unsealed().0 - 1);
+        let oldest = cx.expected_generation();
         let sealing = cx.attached.views.sealing.is_some();
         let mut plan = Reconciler { sealed, oldest, sealing, has_parents, ..Reconciler::default() };
         // A clean detach leaves nothing to reconcile, unless a drive has lost writes since.
@@ -162,7 +162,8 @@ impl Reconciler {
 
     /// Whether the replica may have lost flushed writes to the extent, and has none that the others lack.
     fn may_be_outdated(&self, cx: &Context, key: ExtentKey, slot: Slot) -> bool {
-        let (replica, durable) = (&cx.members[key.chunk][slot], self.highest_durable(cx, key.chunk));
+        let replica = &cx.members[key.chunk][slot];
+        let durable = self.highest_durable(cx, key.chunk);
         cx.peers.is_uncompared(replica)
             && self.durable[replica.drive] < durable
             && self.reported_version(key, slot) <= durable
@@ -210,8 +211,8 @@ impl Reconciler {
             candidates().min_by_key(|replica| version(replica.slot))
         } else {
             candidates().max_by_key(|replica| {
-                let (current, sound) =
-                    (!self.may_be_outdated(cx, key, replica.slot), !cx.peers[replica.drive].in_doubt);
+                let current = !self.may_be_outdated(cx, key, replica.slot);
+                let sound = !cx.peers[replica.drive].in_doubt;
                 // An interrupted rewrite leaves equal versions. Only the watermark then shows which drive is behind.
                 let compared = !cx.peers.is_uncompared(replica);
                 (current, sound, version(replica.slot), compared, self.durable[replica.drive])

@@ -60,7 +60,8 @@ impl Repair {
             return false;
         };
         // The source may store the same view in another generation than the one that is bad here.
-        let ((chunk, range), generation) = (self.blocks(), self.bad.generation);
+        let (chunk, range) = self.blocks();
+        let generation = self.bad.generation;
         let write = NewWrite { chunk, range, generation, payload: copy.payload };
         let record = write.record(cx, copy.version, replica.location.incarnation);
         let payload = write.payload.unwrap_or_else(Payload::empty);

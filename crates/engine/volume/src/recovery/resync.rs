@@ -238,13 +238,16 @@ impl Resync {
         leases: &dyn Leases,
     ) -> Option<Action> {
         let attempt = self.attempts.get_mut(&chunk)?;
-        let (id, target, drive) = (attempt.id, attempt.target, attempt.target_drive(cx));
+        let id = attempt.id;
+        let target = attempt.target;
+        let drive = attempt.target_drive(cx);
         let promote = match attempt.step {
             Step::Begun | Step::Copying => {
                 return (cx.now.since(attempt.last_message) > TARGET_TIMEOUT).then_some(Action::Fail(id));
             }
             Step::Ready if attempt.source_is_current(window) || Bug::ListEarly.fires() => {
-                (attempt.step, attempt.last_message) = (Step::Copying, cx.now);
+                attempt.step = Step::Copying;
+                attempt.last_message = cx.now;
                 cx.call_replica(chunk, target, Purpose::Copy(id), Request::ResyncFetch { number: id.number });
                 false
             }
@@ -254,7 +257,8 @@ impl Resync {
             Step::Copied if Bug::PromoteEarly.fires() => true,
             Step::Copied => {
                 if window.live(chunk).all(|(_, write)| !write.done || write.acked.contains(target)) {
-                    (attempt.step, attempt.flush_up_to) = (Step::Flushing, window.last_seq());
+                    attempt.step = Step::Flushing;
+                    attempt.flush_up_to = window.last_seq();
                     cx.flush_dirty = true;
                 }
                 false
@@ -273,7 +277,8 @@ impl Resync {
         };
         promote.then(|| {
             attempt.step = Step::Proposed;
-            let (state, cause) = (Some(MemberState::InSync), ChangeCause::Promoted(id.number));
+            let state = Some(MemberState::InSync);
+            let cause = ChangeCause::Promoted(id.number);
             Action::Propose(Change { slot: target, state, cause, only_if_down: vec![] })
         })
     }
@@ -444,7 +449,9 @@ impl Resync {
     /// writes.
     pub fn target_ready(&mut self, now: Time, id: AttemptId, window: &WriteWindow) -> Option<Slot> {
         let attempt = self.touch(now, id).filter(|attempt| attempt.step == Step::Begun)?;
-        (attempt.step, attempt.first_seq, attempt.ready_at) = (Step::Ready, window.last_seq() + 1, now);
+        attempt.step = Step::Ready;
+        attempt.first_seq = window.last_seq() + 1;
+        attempt.ready_at = now;
         Some(attempt.target)
     }
 
@@ -484,15 +491,18 @@ impl Resync {
 
     pub fn progress(&mut self, now: Time, number: u64, bytes_left: u64, bytes_moved: u64) {
         if let Some(attempt) = self.by_number(number) {
-            (attempt.bytes_left, attempt.bytes_moved, attempt.last_message) =
-                (Some(bytes_left), bytes_moved, now);
+            attempt.bytes_left = Some(bytes_left);
+            attempt.bytes_moved = bytes_moved;
+            attempt.last_message = now;
         }
     }
 
     /// Handles the end of the target's copy. Returns the chunk if its target is now required.
     pub fn copied(&mut self, window: &mut WriteWindow, number: u64, bytes_moved: u64) -> Option<ChunkIndex> {
         let attempt = self.by_number(number).filter(|attempt| attempt.step == Step::Copying)?;
-        (attempt.step, attempt.bytes_moved, attempt.bytes_left) = (Step::Copied, bytes_moved, Some(0));
+        attempt.step = Step::Copied;
+        attempt.bytes_moved = bytes_moved;
+        attempt.bytes_left = Some(0);
         let chunk = attempt.id.chunk;
         if !Bug::PromoteEarly.is_enabled() {
             window.acknowledge_copied(chunk, attempt.target, attempt.first_seq);

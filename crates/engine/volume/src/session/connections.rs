@@ -52,7 +52,8 @@ impl Session {
         if report_outdated && self.cx.is_recovering() {
             self.restart_recovery();
         }
-        (self.cx.dirty, self.cx.flush_dirty) = (true, true);
+        self.cx.dirty = true;
+        self.cx.flush_dirty = true;
         for drive in self.cx.peers[node].drives.clone() {
             self.resume_drive(drive);
         }
@@ -77,7 +78,8 @@ impl Session {
         for drive in self.cx.peers[node].drives.clone() {
             self.drive_lost(drive);
         }
-        let (now, id) = (self.cx.now, self.cx.peers[node].id);
+        let now = self.cx.now;
+        let id = self.cx.peers[node].id;
         self.with_chain(|chain| chain.disconnected(now, id));
     }
 

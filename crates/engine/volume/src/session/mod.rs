@@ -96,7 +96,8 @@ impl Session {
     /// The caller must then deliver [`Event::Connected`] for every connected node, including the local one.
     pub fn new(mut attached: Attached, cluster: proto::ClusterId, local_node: NodeId, now: Time) -> Session {
         let pages = std::mem::take(&mut attached.pages);
-        let (index, job) = (attached.views.index, attached.job);
+        let index = attached.views.index;
+        let job = attached.job;
         let cx = Context::new(attached, cluster, local_node, now);
         let mut session = Session {
             loading: Some(Loading::new(pages)),

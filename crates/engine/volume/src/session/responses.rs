@@ -19,7 +19,8 @@ use proto::{BranchId, ChunkIndex, Configuration, NodeId, Refusal};
 
 impl Session {
     pub(super) fn node_replied(&mut self, node: NodeId, frame: ReplyFrame) {
-        let (token, now) = (Token(frame.token), self.cx.now);
+        let token = Token(frame.token);
+        let now = self.cx.now;
         if is_chain_token(token) {
             return self.with_chain(|chain| chain.node_replied(now, node, token, frame.reply));
         }
@@ -102,7 +103,8 @@ impl Session {
     }
 
     fn call_succeeded(&mut self, call: Call, token: Token, reply: Reply) {
-        let (cx, drive) = (&mut self.cx, call.drive);
+        let cx = &mut self.cx;
+        let drive = call.drive;
         // These small responses also get through on a path that loses large frames.
         if !matches!(call.purpose, Purpose::Ping | Purpose::Credits | Purpose::Probe(_)) {
             self.detector.responded(drive);
@@ -181,7 +183,8 @@ impl Session {
     }
 
     fn call_refused(&mut self, call: Call, token: Token, refusal: Refusal) {
-        let (cx, drive) = (&mut self.cx, call.drive);
+        let cx = &mut self.cx;
+        let drive = call.drive;
         match refusal {
             Refusal::DriveNotConfirmed | Refusal::ShuttingDown => cx.peers.set_serving(cx.now, drive, false),
             Refusal::DriveFailed => cx.peers.set_failed(drive, true),
@@ -338,8 +341,8 @@ impl Session {
         }
         let Some(purpose) = self.cx.rpc.take_metad(token) else { return };
         self.cx.dirty = true;
-        let (is_ok, unavailable) =
-            (matches!(response, MetaResponse::Ok), matches!(response, MetaResponse::Unavailable));
+        let is_ok = matches!(response, MetaResponse::Ok);
+        let unavailable = matches!(response, MetaResponse::Unavailable);
         let has_views = matches!(response, MetaResponse::Views { .. });
         let has_configurations = matches!(response, MetaResponse::Configurations { .. });
         match response {

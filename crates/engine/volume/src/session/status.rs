@@ -246,7 +246,9 @@ impl Session {
         let Context { phase, generation, peers, rpc, .. } = cx;
         let proposals: Vec<_> =
             cx.members.undecided().iter().map(|&chunk| &cx.members[chunk].proposal).collect();
-        let (views, requests, writes) = (&cx.attached.views, self.requests.describe(), self.window.len());
+        let views = &cx.attached.views;
+        let requests = self.requests.describe();
+        let writes = self.window.len();
         format!(
             "{phase:?} in {generation:?}, {requests}, {writes} writes in the window, proposals {proposals:?}, \
              {peers:?}, {detector:?}, {rpc:?}, {flusher:?}, {comparer:?}, {resync:?}, \

@@ -84,7 +84,8 @@ impl Session {
         }
         self.fail_writes_below_minimum(chunk);
         self.unpark();
-        (self.cx.dirty, self.cx.flush_dirty) = (true, true);
+        self.cx.dirty = true;
+        self.cx.flush_dirty = true;
     }
 
     /// Fails the writes that too few replicas have, if the volume is configured not to wait for more.

@@ -130,7 +130,8 @@ fn only_requests_that_need_an_unavailable_parent_wait() {
     ancestors(&mut world).refusal_override = Some(Refusal::UnknownView);
     serve(&mut world);
     write_and_wait(&mut world, 64 * 4096, &block_of(5));
-    let (parent, merge) = (read(&mut world, 1, 1), write(&mut world, 33 * 4096 + 512, &[1; 512]));
+    let parent = read(&mut world, 1, 1);
+    let merge = write(&mut world, 33 * 4096 + 512, &[1; 512]);
     let unwritten = read(&mut world, 100, 1);
     world.run_rounds(200);
     assert!(world.hosts[0].session.wait_reasons().any(|r| r == WaitReason::Parent));
@@ -290,7 +291,8 @@ fn compare_with_model(seed: u64) {
         let first = rng.below(sectors - 1);
         let max_sectors = [8, 40, 300][rng.below(3)];
         let count = 1 + rng.below((sectors - first).min(max_sectors));
-        let (offset, len) = (first as u64 * 512, count * 512);
+        let offset = first as u64 * 512;
+        let len = count * 512;
         let bytes: Vec<u8> = match rng.below(4) {
             0 => vec![0; len],
             _ => vec![i + 1; len],

@@ -170,7 +170,8 @@ fn a_removal_is_withdrawn_when_the_number_of_copies_is_raised_again() {
 #[test]
 fn creation_does_not_wait_for_a_drive_that_is_down() {
     let mut metad = Metad::new(vec![configuration(0, &[1, 2, 3], 100)]);
-    (metad.attached.placement, metad.down) = (Some(1), vec![DriveId(30)]);
+    metad.attached.placement = Some(1);
+    metad.down = vec![DriveId(30)];
     let mut world = World::new(1, 3, metad);
     let host = world.attach(NodeId(1), SessionKind::Maintenance);
     run(&mut world, host, &[1, 2], 10);

@@ -321,7 +321,9 @@ fn inject_fault(world: &mut World, fault: Fault, n: NodeId) {
 /// Explores the scope depth-first. Returns the number of states and of terminal states, or the first
 /// violation.
 fn search(scope: &Scope) -> Result<[usize; 2], String> {
-    let (mut seen_inputs, mut seen, mut last) = (Set::default(), Set::default(), 0);
+    let mut seen_inputs = Set::default();
+    let mut seen = Set::default();
+    let mut last = 0;
     let mut open = vec![State::new()];
     while let Some(state) = open.pop() {
         let moves = state.moves(scope);

@@ -29,7 +29,8 @@ fn clone_of(seed: u64, chunks: u32, sizes: &[u64], blocks: impl Iterator<Item = 
 fn assign_flatten(world: &mut World, job: Option<JobId>) {
     let job = job.map(|job| JobAssignment { job, work: JobWork::Flatten });
     world.metad.attached.job = job;
-    let (host, index) = (world.hosts.len() - 1, world.metad.advance_index());
+    let host = world.hosts.len() - 1;
+    let index = world.metad.advance_index();
     world.event(host, Event::Job { index, job });
 }
 fn job_blocker(world: &World) -> Option<JobBlocker> {

@@ -33,7 +33,8 @@ fn grow_in_metad(world: &mut World, chunks: usize, nodes: &[u32]) -> Geometry {
 /// Sends the new size to the newest session.
 fn notify_session(world: &mut World, geometry: Geometry) {
     let host = world.hosts.len() - 1;
-    let (index, placement) = (world.metad.views().index, world.metad.attached.placement);
+    let index = world.metad.views().index;
+    let placement = world.metad.attached.placement;
     world.event(host, Event::Resized { index, geometry, placement });
 }
 /// Returns the size that the newest session exposes to the guest.
@@ -57,7 +58,8 @@ fn writes_continue_while_the_volume_grows_onto_other_nodes() {
     let to = grow_in_metad(&mut world, 2, &[3, 4, 5]);
     notify_session(&mut world, to);
     assert_eq!(size(&world), CHUNK, "the new chunks are not committed yet");
-    let (during, beyond) = (write(&mut world, 2, 22), write(&mut world, 4096 + 5, 33));
+    let during = write(&mut world, 2, 22);
+    let beyond = write(&mut world, 4096 + 5, 33);
     assert_eq!(complete(&mut world, during), [0; 0]);
     assert_eq!(
         world.history.ops[&beyond].result,

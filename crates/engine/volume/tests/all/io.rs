@@ -161,7 +161,8 @@ fn write_zeroes_with_no_hole_allocates_every_affected_block() {
     world.run_rounds(10);
     // Zero from the middle of block 3 to the first sector of block 20. The range crosses an extent boundary
     // and is mostly unallocated.
-    let (offset, len) = (3 * 4096 + 2048, 17 * 4096 - 2048 + 512);
+    let offset = 3 * 4096 + 2048;
+    let len = 17 * 4096 - 2048 + 512;
     let ticket = submit(&mut world, 0, GuestOp::WriteZeroes { offset, len, fua: false, no_hole: true });
     world.run_rounds(20);
     assert_eq!(result_of(&world, ticket), Some(Ok(vec![])));
@@ -341,7 +342,8 @@ fn a_bad_block_is_read_elsewhere_and_repaired() {
     for n in world.nodes.values_mut() {
         n.drives[0].current.get_mut(&(0, 5)).unwrap().bad = true;
     }
-    let (bad, good) = (read(&mut world, 0, 5), read(&mut world, 0, 6));
+    let bad = read(&mut world, 0, 5);
+    let good = read(&mut world, 0, 6);
     world.run_rounds(20);
     assert_eq!(
         (result_of(&world, bad), result_of(&world, good)),
@@ -416,7 +418,8 @@ fn block_status_is_returned_as_runs() {
     world.run_rounds(10);
     let runs = world.history.maps.get(&ticket).expect("the request has completed");
     let states: Vec<_> = runs.iter().map(|r| (r.count, r.state)).collect();
-    let (a, d) = (BlockState::Absent, BlockState::Data);
+    let a = BlockState::Absent;
+    let d = BlockState::Data;
     assert_eq!(states, [(1, a), (1, a), (1, d), (1, a)]);
 }
 

@@ -61,7 +61,8 @@ fn an_unacknowledged_write_without_an_intact_copy_is_rolled_back() {
         while world.deliver_to_replica(0, NodeId(3)) {}
         world.kill_session(0);
         let only_copy = world.drive(DriveId(30)).current.get_mut(&(0, 5)).unwrap();
-        (only_copy.bad, only_copy.payload) = (true, None);
+        only_copy.bad = true;
+        only_copy.payload = None;
         let host = world.attach(NodeId(2), SessionKind::Guest);
         world.run_rounds(60);
         let read = read(&mut world, host, 5);

@@ -177,7 +177,8 @@ fn below_min_in_sync_writes_wait_while_reads_and_flushes_continue() {
     world.crash(NodeId(3), false);
     run(&mut world, 0, &[1], 400);
     assert_eq!(world.metad.chunks[0].in_sync_count(), 1);
-    let (ticket, r) = (write(&mut world, 0, 5, 2), read(&mut world, 0, 5));
+    let ticket = write(&mut world, 0, 5, 2);
+    let r = read(&mut world, 0, 5);
     let f = submit(&mut world, 0, GuestOp::Flush);
     run(&mut world, 0, &[1], 20);
     assert_eq!(
@@ -208,7 +209,8 @@ fn a_write_that_spans_two_chunks_waits_for_both() {
     assert_eq!(world.metad.chunks[1].in_sync_count(), 1);
     let both = GuestOp::Write { offset: 4095 * 4096, len: 8192, data: data(1, 2), fua: false };
     let both = submit(&mut world, 0, both);
-    let (newer, beside) = (write(&mut world, 0, 4095, 2), write(&mut world, 0, 4094, 3));
+    let newer = write(&mut world, 0, 4095, 2);
+    let beside = write(&mut world, 0, 4094, 3);
     run(&mut world, 0, &[1, 2, 3], 20);
     let r = read(&mut world, 0, 4095);
     run(&mut world, 0, &[1, 2, 3], 20);
@@ -625,7 +627,8 @@ fn a_running_guest_does_not_continue_after_a_possible_data_loss() {
 fn a_slow_replica_is_dropped_and_returns_after_a_holdoff() {
     let mut world = written_world(5, 1);
     let start = world.now;
-    let (mut value, mut next) = (1, None);
+    let mut value = 1;
+    let mut next = None;
     // Write at queue depth 1. Node 3 acknowledges each write after 140 ms.
     world.drive_of(3).service_micros = 140_000;
     let mut since = start;
@@ -633,7 +636,8 @@ fn a_slow_replica_is_dropped_and_returns_after_a_holdoff() {
         assert!(world.now.since(start) < Span::secs(5), "the slow replica was not dropped");
         if next.is_none_or(|ticket| result_of(&world, ticket).is_some()) {
             value += 1;
-            (next, since) = (Some(write(&mut world, 0, 5, value)), world.now);
+            next = Some(write(&mut world, 0, 5, value));
+            since = world.now;
         }
         let late = world.now.since(since) >= Span::millis(140);
         run(&mut world, 0, if late { &[1, 2, 3] } else { &[1, 2] }, 1);
@@ -652,7 +656,8 @@ fn a_slow_replica_is_dropped_and_returns_after_a_holdoff() {
 /// the resync, the target stalls while the other members handle a write and a flush.
 #[test]
 fn a_resync_target_stores_the_epoch_before_writes_and_flushes_before_promotion() {
-    let (mut begun, mut required) = (0, 0);
+    let mut begun = 0;
+    let mut required = 0;
     for steps in 0..80 {
         let mut world = serving_world();
         world.crash(NodeId(3), false);

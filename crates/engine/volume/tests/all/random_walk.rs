@@ -343,8 +343,13 @@ fn replay_walk() {
 #[test]
 #[ignore = "takes a minute"]
 fn many_walks() {
-    let (n, from) = (env_number("WALKS", 200), env_number("FROM", 0));
-    let (mut done, mut promoted, mut epochs, mut reconciled, mut sealed) = (0, 0, 0, 0, 0);
+    let n = env_number("WALKS", 200);
+    let from = env_number("FROM", 0);
+    let mut done = 0;
+    let mut promoted = 0;
+    let mut epochs = 0;
+    let mut reconciled = 0;
+    let mut sealed = 0;
     for seed in from..from + n {
         let r = std::panic::catch_unwind(|| walk(seed, 3000, 10 + seed % 60));
         let world =

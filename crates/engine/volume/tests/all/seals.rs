@@ -137,7 +137,8 @@ fn a_bad_block_of_a_snapshot_is_repaired_in_its_own_generation() {
     let d = world.drive(DriveId(10));
     let version = {
         let b = d.older.get_mut(&(0, 1, G1)).unwrap();
-        (b.bad, b.payload) = (true, None);
+        b.bad = true;
+        b.payload = None;
         b.version
     };
     let incarnation = d.records.iter().next().unwrap().1;
@@ -190,7 +191,8 @@ fn a_group_seal_pauses_writes_until_metad_commits_or_aborts_it() {
         world.run_rounds(100);
         assert_eq!(values_of(&world, early), Some(vec![]), "the write preceded the pause");
         assert_eq!(world.hosts[0].session.writes_paused(), Some(true));
-        let (held, r) = (write(&mut world, 0, 2, 22), read(&mut world, 0, 1));
+        let held = write(&mut world, 0, 2, 22);
+        let r = read(&mut world, 0, 1);
         world.run_rounds(200);
         assert_eq!((values_of(&world, held), values_of(&world, r)), (None, Some(vec![11])), "reads continue");
         assert!(world.hosts[0].session.wait_reasons().any(|r| r == WaitReason::Sealing));

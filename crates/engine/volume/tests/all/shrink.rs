@@ -61,9 +61,11 @@ fn cancel(world: &mut World) {
 }
 /// Sends the current size and job to the newest session, as metad does after a heartbeat.
 fn notify_session(world: &mut World) {
-    let (host, index) = (newest_host(world), world.metad.views().index);
-    let (job, geometry, placement) =
-        (world.metad.attached.job, world.metad.attached.geometry, world.metad.attached.placement);
+    let host = newest_host(world);
+    let index = world.metad.views().index;
+    let job = world.metad.attached.job;
+    let geometry = world.metad.attached.geometry;
+    let placement = world.metad.attached.placement;
     world.event(host, Event::Resized { index, geometry, placement });
     world.event(host, Event::Job { index, job });
 }

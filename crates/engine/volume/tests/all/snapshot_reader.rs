@@ -280,7 +280,9 @@ impl World {
             _ if kind == RequestKind::Changes && self.base_deleted => refused(Refusal::BaseViewDeleted),
             Some((_, r)) if r.incomplete || self.deleted => refused(Refusal::UnknownView),
             Some((_, r)) => {
-                let (mut runs, mut checksums, mut bytes) = (vec![], vec![], vec![]);
+                let mut runs = vec![];
+                let mut checksums = vec![];
+                let mut bytes = vec![];
                 for b in range.first..range.end() {
                     let state = match self.contents[level].get(&(s.chunk.0, b)) {
                         _ if kind == RequestKind::Changes && !self.changed.contains(&(s.chunk.0, b)) => {
@@ -471,7 +473,8 @@ fn walk(seed: u64, depth: u64, faults: u64) {
     }
     // Stop the faults. Every replica holds the snapshot again.
     for r in world.replicas.values_mut() {
-        (r.incomplete, r.refusal_override) = (false, None);
+        r.incomplete = false;
+        r.refusal_override = None;
     }
     world.run_rounds(300);
     assert_eq!(world.results.len(), world.requests.len(), "{:?}", world.reader);

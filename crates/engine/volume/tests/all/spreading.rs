@@ -7,7 +7,9 @@ use proto::{NodeId, Span};
 /// Keeps `depth` reads in flight for 3,000 steps of 100 µs, and returns how many of them each node has served.
 /// `serves(step, node)` is the number of reads that the node completes in that step.
 fn served(depth: usize, serves: impl Fn(u32, u32) -> usize) -> [usize; 3] {
-    let (mut world, mut served, mut pending) = (written_world(5, 42), [0; 3], Vec::new());
+    let mut world = written_world(5, 42);
+    let mut served = [0; 3];
+    let mut pending = Vec::new();
     for step in 0..3000 {
         pending.resize_with(depth, || read(&mut world, 0, 5));
         world.advance(Span::micros(100));
@@ -18,7 +20,8 @@ fn served(depth: usize, serves: impl Fn(u32, u32) -> usize) -> [usize; 3] {
                 && cost <= budget
             {
                 world.deliver_to_replica(0, NodeId(node));
-                (budget, *count) = (budget - cost, *count + cost);
+                budget = budget - cost;
+                *count = *count + cost;
             }
             while world.deliver_to_session(0, NodeId(node)) {}
         }

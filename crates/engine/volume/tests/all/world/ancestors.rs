@@ -116,7 +116,8 @@ impl Ancestors {
 
     /// Responds to a read or block status request for an ancestor's replica on `node`.
     pub fn handle(&mut self, node: NodeId, f: &RequestFrame) -> ReplyFrame {
-        let (scope, token) = (f.scope, f.token);
+        let scope = f.scope;
+        let token = f.token;
         assert_ne!(scope.branch, BRANCH);
         let frame = |reply| ReplyFrame { token, branch: scope.branch, drive: scope.drive, reply };
         let refused = |refusal| frame(Reply::Refused { refusal, version: Version::ZERO });
@@ -145,7 +146,9 @@ impl Ancestors {
             }
         }
         assert!(range.end() <= self.blocks);
-        let (mut runs, mut checksums, mut bytes): (Vec<Run>, _, _) = (vec![], vec![], vec![]);
+        let mut runs: Vec<Run> = vec![];
+        let mut checksums = vec![];
+        let mut bytes = vec![];
         for b in range.first..range.end() {
             // The parent's head has diverged from the snapshot, so reading it by mistake yields a wrong
             // value.

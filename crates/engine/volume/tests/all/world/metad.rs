@@ -170,7 +170,8 @@ impl Metad {
     pub fn commit_seal(&mut self) {
         if let Some(s) = self.views().sealing.filter(|_| self.drained) {
             let views = self.changed();
-            (views.sealing, views.unsealed) = (None, views.head);
+            views.sealing = None;
+            views.unsealed = views.head;
             self.sealed.push(s.generation);
         }
     }
@@ -206,7 +207,9 @@ impl Metad {
 
     fn configurations_response(&self, chunks: impl Iterator<Item = u32>) -> MetaResponse {
         let chunks = chunks.map(|c| (ChunkIndex(c), self.chunks[c as usize].clone())).collect();
-        let (epoch, down, loss_accepted) = (self.epoch, self.down.clone(), self.attached.loss_accepted);
+        let epoch = self.epoch;
+        let down = self.down.clone();
+        let loss_accepted = self.attached.loss_accepted;
         MetaResponse::Configurations { epoch, chunks, down, loss_accepted, settings: self.attached.settings }
     }
     fn created(&mut self, chunks: std::ops::Range<u32>, failed: &Vec<DriveId>) -> MetaResponse {
@@ -270,7 +273,8 @@ impl Metad {
                 if let Some(JobWork::Shrink { from, to, .. }) = assignment.map(|o| o.work) {
                     assert_eq!(self.attached.geometry.size, from);
                     self.advance_index();
-                    (self.attached.job, self.last_written) = (None, *last_written);
+                    self.attached.job = None;
+                    self.last_written = *last_written;
                     if last_written.is_none() {
                         self.attached.geometry.size = to;
                     }

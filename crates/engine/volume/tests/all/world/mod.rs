@@ -477,7 +477,8 @@ impl World {
         disk.fencing = None;
         disk.epoch = disk.epoch.max(epoch);
         let report = disk.report(number);
-        let (drive, reply) = (disk.id, Reply::FenceReport(report));
+        let drive = disk.id;
+        let reply = Reply::FenceReport(report);
         self.queue_reply(newer, node_id, ReplyFrame { token, branch: BRANCH, drive, reply });
     }
 

@@ -138,8 +138,8 @@ impl Drive {
 
     /// Discards a random subset of the unflushed writes and puts the drive in doubt.
     pub fn power_loss(&mut self, rng: &mut Rng) {
-        let (mut all, stable) =
-            (all_generations(&self.current, &self.older), all_generations(&self.stable, &self.older_stable));
+        let mut all = all_generations(&self.current, &self.older);
+        let stable = all_generations(&self.stable, &self.older_stable);
         for k in all.keys().copied().collect::<Vec<_>>() {
             if stable.get(&k) != all.get(&k) && rng.chance(70) {
                 match stable.get(&k) {
@@ -249,7 +249,9 @@ impl Drive {
     /// replies.
     #[expect(clippy::too_many_lines, reason = "one arm per request")]
     pub fn handle(&mut self, source: u64, holder: NodeId, f: RequestFrame) -> Vec<ReplyFrame> {
-        let (token, drive, scope) = (f.token, self.id, f.scope);
+        let token = f.token;
+        let drive = self.id;
+        let scope = f.scope;
         let frame = |reply| ReplyFrame { token, branch: BRANCH, drive, reply };
         let refused = |refusal, version| vec![frame(Reply::Refused { refusal, version })];
         let version = match &f.request {
@@ -446,9 +448,11 @@ impl Drive {
             resync.written.extend(record.range.first..record.range.end());
         }
         if self.write_through {
-            (self.stable, self.older_stable) = (self.current.clone(), self.older.clone());
+            self.stable = self.current.clone();
+            self.older_stable = self.older.clone();
             if let Some((cover, older, _)) = &mut self.flush {
-                (*cover, *older) = (self.current.clone(), self.older.clone());
+                *cover = self.current.clone();
+                *older = self.older.clone();
             }
         }
         let ack = Ack {
@@ -481,7 +485,8 @@ impl Drive {
 
     /// Builds a report of the bad blocks in `range`. Each block is reported only once.
     fn report_bad_blocks(&mut self, scope: &Scope, range: BlockRange, view: View) -> Option<Reply> {
-        let (chunk, incarnation) = (scope.chunk, scope.incarnation);
+        let chunk = scope.chunk;
+        let incarnation = scope.incarnation;
         let visible = |block: u32| {
             let generation = self.visible(chunk.0, block, view).filter(|x| x.bad)?.generation;
             let version = self.extent_version(chunk.0, block / 16, generation);
@@ -493,7 +498,9 @@ impl Drive {
     }
 
     fn read(&self, chunk: u32, range: BlockRange, view: View) -> Reply {
-        let (mut runs, mut checksums, mut bytes) = (vec![], vec![], vec![]);
+        let mut runs = vec![];
+        let mut checksums = vec![];
+        let mut bytes = vec![];
         for b in range.first..range.end() {
             let block = self.visible(chunk, b, view).cloned().unwrap_or_default();
             let version = self.extent_version(chunk, b / 16, block.generation);
@@ -541,7 +548,8 @@ impl Drive {
     pub fn resync_step(&mut self, chunk: u32, source: &Drive) -> Option<Reply> {
         let resync = self.attempts.get_mut(&chunk)?;
         let (Some(&g), head) = (resync.views.first(), resync.views.len() == 1) else {
-            let (number, bytes_moved) = (resync.number, resync.moved);
+            let number = resync.number;
+            let bytes_moved = resync.moved;
             self.attempts.remove(&chunk);
             return Some(Reply::ResyncFetched { number, bytes_moved });
         };
