@@ -99,7 +99,8 @@ impl DriveId {
     /// A random ID can have the form of a slice's ID by chance, so the drive must also be one that `exists`.
     #[must_use]
     pub fn whole(self, exists: impl FnOnce(DriveId) -> bool) -> DriveId {
-        let (whole, index) = (DriveId(self.0 & !Self::SLICE_BITS), self.0 & Self::SLICE_BITS);
+        let whole = DriveId(self.0 & !Self::SLICE_BITS);
+        let index = self.0 & Self::SLICE_BITS;
         let has_form = whole.0 != 0 && (1..u64::from(crate::limits::SLICES_MAX)).contains(&index);
         if has_form && exists(whole) { whole } else { self }
     }

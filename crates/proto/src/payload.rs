@@ -310,7 +310,8 @@ mod tests {
     fn reused_buffers_do_not_leak_old_data() {
         for blocks in [1, 2, EXACT_CLASSES, EXACT_CLASSES + 1, 2 * EXACT_CLASSES, POOLED_BLOCKS_MAX] {
             let old = PageBuf::copy_of(&vec![7; blocks * BLOCK]).freeze();
-            let (address, clone) = (old.bytes().as_ptr(), old.clone());
+            let address = old.bytes().as_ptr();
+            let clone = old.clone();
             drop(old);
             let other = PageBuf::zeroed(blocks);
             assert_ne!(other.bytes().as_ptr(), address, "still held by a clone");

@@ -86,7 +86,8 @@ pub fn format_duration(duration: Duration) -> String {
 pub fn parse_size(text: &str) -> Result<u64, ParseError> {
     let invalid = || ParseError::Size(text.to_owned());
     let unit = text.trim_start_matches(|c: char| c.is_ascii_digit());
-    let (digits, unit) = (&text[..text.len() - unit.len()], unit.trim());
+    let digits = &text[..text.len() - unit.len()];
+    let unit = unit.trim();
     // A lowercase `b` usually means bits, so it is rejected as ambiguous.
     if digits.is_empty() || unit.ends_with('b') || !unit.chars().all(|c| c.is_ascii_alphabetic()) {
         return Err(invalid());

@@ -162,7 +162,8 @@ impl<K: Ord + Clone> Lru<K> {
         let key = from.by_use.remove(&entry.used).expect("every entry is in its segment");
         from.bytes -= entry.bytes();
         self.clock += 1;
-        (entry.used, entry.sole_reader) = (self.clock, sole_reader);
+        entry.used = self.clock;
+        entry.sole_reader = sole_reader;
         let to = &mut self.segments[usize::from(sole_reader.is_none())];
         to.by_use.insert(entry.used, key);
         to.bytes += entry.bytes();
@@ -286,7 +287,9 @@ mod tests {
 
     #[test]
     fn an_entry_expires_even_if_it_is_used_or_replaced() {
-        let (mut lru, late, end) = (filled(LIMITS, 2), T0 + Span::secs(59), T0 + Span::secs(60));
+        let mut lru = filled(LIMITS, 2);
+        let late = T0 + Span::secs(59);
+        let end = T0 + Span::secs(60);
         lru.insert(late, 0, vec![1], GUEST);
         lru.insert(late, 2, vec![2], GUEST);
         assert!(lru.get(late, &1, GUEST).is_some());

@@ -35,7 +35,8 @@ impl ReadAhead {
         }
         self.run.end = read.end;
         let run = self.run.end - self.run.start;
-        let (distance, start) = (window.length.min(2 * run), self.fetched.max(read.end));
+        let distance = window.length.min(2 * run);
+        let start = self.fetched.max(read.end);
         if distance == 0 || run < window.entry || start - read.end > distance / 2 {
             return None;
         }
@@ -53,12 +54,15 @@ mod tests {
 
     #[test]
     fn a_sequential_reader_gets_each_position_once_and_in_time() {
-        let (mut reader, mut fetched, mut fetches) = (ReadAhead::default(), 16, 0);
+        let mut reader = ReadAhead::default();
+        let mut fetched = 16;
+        let mut fetches = 0;
         for position in 0..1000 {
             assert!(position < fetched, "{position} was not fetched ahead");
             if let Some(range) = reader.advance(position..position + 1, WINDOW) {
                 assert!(range.start == fetched && range.end <= position + 1 + 256 + 16, "{range:?}");
-                (fetched, fetches) = (range.end, fetches + 1);
+                fetched = range.end;
+                fetches = fetches + 1;
             }
         }
         assert!(fetched == 1000 && fetches < 16, "{fetches} fetches up to {fetched}");

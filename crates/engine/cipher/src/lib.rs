@@ -46,7 +46,8 @@ impl Context {
         // SAFETY: The context is valid, and the key has the 64 bytes that this cipher reads. The engine and the tweak may
         // be null.
         let status = unsafe {
-            let (cipher, key) = (ffi::EVP_aes_256_xts(), key.bytes().as_ptr());
+            let cipher = ffi::EVP_aes_256_xts();
+            let key = key.bytes().as_ptr();
             ffi::EVP_CipherInit_ex(
                 context.0.as_ptr(),
                 cipher,
@@ -73,8 +74,10 @@ impl Context {
     /// Encrypts or decrypts one data unit of at least 16 bytes.
     fn transform(&self, unit: u128, from: &[u8], to: &mut [u8]) {
         assert_eq!(from.len(), to.len());
-        let (context, tweak) = (self.0.as_ptr(), unit.to_le_bytes());
-        let (len, mut written) = (c_int::try_from(from.len()).expect("a data unit is small"), 0);
+        let context = self.0.as_ptr();
+        let tweak = unit.to_le_bytes();
+        let len = c_int::try_from(from.len()).expect("a data unit is small");
+        let mut written = 0;
         // SAFETY: The context is initialized. Null arguments and the direction -1 keep everything but the tweak, of which
         // 16 bytes are read. XTS buffers nothing, so the update reads and writes exactly `len` bytes, and the two slices
         // have that length and do not overlap.
@@ -137,9 +140,11 @@ mod tests {
             ),
         ];
         let plaintext = Vec::from_iter((0..=255).chain(0..=255));
-        let (encryptor, decryptor) = (Context::new(&vector_key(), true), Context::new(&vector_key(), false));
+        let encryptor = Context::new(&vector_key(), true);
+        let decryptor = Context::new(&vector_key(), false);
         for (unit, start, hash) in vectors {
-            let (mut ciphertext, mut decrypted) = ([0; 512], [0; 512]);
+            let mut ciphertext = [0; 512];
+            let mut decrypted = [0; 512];
             encryptor.transform(unit, &plaintext, &mut ciphertext);
             assert_eq!(hex::encode(&ciphertext[..16]), start);
             assert_eq!(hex::encode(digest(&SHA256, &ciphertext)), hash);
@@ -151,9 +156,10 @@ mod tests {
     /// The hash is that of OpenSSL's output for the data units 255 and 256.
     #[test]
     fn each_block_is_one_data_unit_whose_tweak_is_its_number() {
-        let (cipher, plaintext) =
-            (new_cipher(&vector_key()), Vec::from_iter((0..=255).cycle().take(2 * BLOCK)));
-        let (mut ciphertext, mut second) = (vec![0; 2 * BLOCK], vec![0; BLOCK]);
+        let cipher = new_cipher(&vector_key());
+        let plaintext = Vec::from_iter((0..=255).cycle().take(2 * BLOCK));
+        let mut ciphertext = vec![0; 2 * BLOCK];
+        let mut second = vec![0; BLOCK];
         cipher.encrypt(255, &plaintext, &mut ciphertext);
         let hash = "ef88f77ac3a554a4b1c2f71535b964b43db89ad3921437049ffe28d76d238290";
         assert_eq!(hex::encode(digest(&SHA256, &ciphertext)), hash);

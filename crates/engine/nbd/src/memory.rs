@@ -150,7 +150,8 @@ impl MemoryDisk {
             version: Version::default(),
             generation: Generation(0),
         };
-        let (mut at, end) = (offset / BLOCK_BYTES, (offset + len).div_ceil(BLOCK_BYTES));
+        let mut at = offset / BLOCK_BYTES;
+        let end = (offset + len).div_ceil(BLOCK_BYTES);
         let mut runs = Vec::new();
         for block in present(at..end) {
             if block > at {

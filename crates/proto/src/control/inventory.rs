@@ -82,7 +82,8 @@ pub fn split_into_parts(branches: Vec<BranchInventory>, max_replicas: usize) -> 
                 break;
             }
             parts.push(Vec::new());
-            (branch, remaining) = (more, max_replicas);
+            branch = more;
+            remaining = max_replicas;
         }
         if remaining == 0 {
             parts.push(Vec::new());

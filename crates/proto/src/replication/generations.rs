@@ -170,7 +170,8 @@ mod tests {
         /// Compares every operation with a `BTreeSet` and checks the encoding round trip.
         #[test]
         fn operations_match_a_btree_set(steps in prop::collection::vec((1u32..40, any::<bool>()), 0..120), probe in 1u32..42) {
-            let (mut set, mut model) = (Generations::new(), BTreeSet::new());
+            let mut set = Generations::new();
+            let mut model = BTreeSet::new();
             for (g, add) in steps {
                 if add {
                     set.insert(Generation(g));

@@ -105,7 +105,8 @@ impl Deframer {
     /// Ends the handshake. All later frames must have at most this protocol version, and the block checksums of
     /// this cluster.
     pub fn end_handshake(&mut self, protocol: u16, cluster: ClusterId) {
-        (self.negotiated, self.cluster) = (Some(protocol), cluster);
+        self.negotiated = Some(protocol);
+        self.cluster = cluster;
     }
     /// Consumes bytes from the front of `input` and returns the next message, or `None` if more input is
     /// needed.
@@ -153,7 +154,8 @@ impl Deframer {
                     if *received < header.payload_len {
                         return Ok(None);
                     }
-                    let (header, payload) = (*header, std::mem::take(pages).freeze());
+                    let header = *header;
+                    let payload = std::mem::take(pages).freeze();
                     self.state = State::Header(0);
                     return decode(self.cluster, &header, &self.body, payload).map(Some);
                 }
@@ -377,7 +379,8 @@ fn read_done(
     let checksums: List<Checksum> = sums.iter().map(|s| Checksum(s.get())).collect();
     let count_blocks =
         |state| runs.iter().filter(|r| r.state == state).map(|r| u64::from(r.count)).sum::<u64>();
-    let (data, bad) = (count_blocks(BlockState::Data), count_blocks(BlockState::Bad));
+    let data = count_blocks(BlockState::Data);
+    let bad = count_blocks(BlockState::Bad);
     let blocks = payload.blocks();
     let extra_checksums = checksums.len().checked_sub(blocks).map(|n| n as u64);
     require(

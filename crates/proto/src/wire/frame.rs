@@ -385,7 +385,8 @@ impl Header {
             }
             _ => {}
         }
-        let (body, payload) = (raw.body_len.get(), raw.payload_len.get());
+        let body = raw.body_len.get();
+        let payload = raw.payload_len.get();
         if body as usize > kind.body_max() {
             return Err(FrameError::BodyLength(body));
         }

@@ -101,7 +101,8 @@ mod tests {
 
     #[test]
     fn shared_and_copied_payloads_have_the_same_encoding() {
-        let (mut frames, mut expected) = (Frames::default(), Vec::new());
+        let mut frames = Frames::default();
+        let mut expected = Vec::new();
         for (fill, blocks) in (1..).zip([16, 1, 0, 4, 256, 3]) {
             let payload = Payload::copy_of(&vec![fill; blocks * BLOCK]);
             let reply =

@@ -136,7 +136,8 @@ mod tests {
 
     #[test]
     fn handshake_succeeds_within_a_cluster() {
-        let (a, b) = (identity(1), identity(2));
+        let a = identity(1);
+        let b = identity(2);
         let hello = a.initiate(NodeId(2), ConnectionNumber(9));
         let agreed = b.accept(&hello).unwrap();
         assert_eq!(
@@ -197,7 +198,8 @@ mod tests {
 
     #[test]
     fn a_response_from_another_node_or_connection_is_refused() {
-        let (a, b) = (identity(1), identity(2));
+        let a = identity(1);
+        let b = identity(2);
         let agreed = b.accept(&a.initiate(NodeId(2), ConnectionNumber(9))).unwrap();
         let response = b.respond(&agreed, vec![]);
         assert_eq!(a.finish(NodeId(3), ConnectionNumber(9), &response), Err(Refusal::WrongNode));

@@ -138,7 +138,8 @@ impl Handshake {
     }
 
     fn wants(&self, option: u32) -> bool {
-        let (goal, max_mode) = (self.options.goal, self.options.mode);
+        let goal = self.options.goal;
+        let max_mode = self.options.mode;
         match option {
             opt::STARTTLS => self.needs_tls,
             // Listing exports needs no reply mode, and `NBD_OPT_EXPORT_NAME` excludes extended headers.
@@ -194,7 +195,8 @@ impl Handshake {
         if r.u64()? != wire::OPTION_REPLY || r.u32()? != self.option {
             return None;
         }
-        let (kind, len) = (r.u32()?, r.u32()?);
+        let kind = r.u32()?;
+        let len = r.u32()?;
         if len > REPLY_MAX {
             return None;
         }

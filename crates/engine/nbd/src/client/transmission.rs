@@ -192,7 +192,8 @@ impl Transmission {
             }
             &mut State::Data { cookie, at, left, done } => self.data(cookie, at, left, done, input, events),
             State::Skip { cookie, left, done } => {
-                let (cookie, done) = (*cookie, *done);
+                let cookie = *cookie;
+                let done = *done;
                 if discard(left, input) { self.finish_chunk(cookie, done, events) } else { Ok(()) }
             }
         }
@@ -212,7 +213,8 @@ impl Transmission {
 
     fn simple(&mut self, bytes: &[u8], events: &mut VecDeque<Event>) -> Progress {
         let mut r = Reader(&bytes[4..]);
-        let (error, cookie) = (r.u32().expect("gathered"), r.u64().expect("gathered"));
+        let error = r.u32().expect("gathered");
+        let cookie = r.u64().expect("gathered");
         self.state = State::Magic;
         let mode = self.mode;
         let pending = self.pending.get_mut(&cookie).ok_or(ProtocolError::Cookie(cookie))?;
@@ -238,7 +240,8 @@ impl Transmission {
 
     fn chunk(&mut self, bytes: &[u8], events: &mut VecDeque<Event>) -> Progress {
         let mut r = Reader(&bytes[4..]);
-        let (flags, kind) = (r.u16().expect("gathered"), r.u16().expect("gathered"));
+        let flags = r.u16().expect("gathered");
+        let kind = r.u16().expect("gathered");
         let cookie = r.u64().expect("gathered");
         let pending = self.pending.get(&cookie).ok_or(ProtocolError::Cookie(cookie))?;
         let len = if self.mode == Mode::Extended {
@@ -317,7 +320,8 @@ impl Transmission {
         let mut r = Reader(bytes);
         match header.kind {
             chunk::OFFSET_HOLE => {
-                let (offset, len) = (r.u64().ok_or(invalid)?, r.u32().ok_or(invalid)?);
+                let offset = r.u64().ok_or(invalid)?;
+                let len = r.u32().ok_or(invalid)?;
                 self.covers(header, offset, u64::from(len)).map(|_| ()) // The buffer is already zeroed.
             }
             chunk::BLOCK_STATUS | chunk::BLOCK_STATUS_EXT => self.extents(header, r).ok_or(invalid),

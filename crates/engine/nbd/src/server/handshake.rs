@@ -149,8 +149,11 @@ impl Handshake {
 
     fn option(&mut self, out: &mut Output, queries: &mut VecDeque<Query>) -> Step {
         let mut r = Reader(self.gather.bytes());
-        let (magic, option, len) = (r.u64(), r.u32(), r.u32());
-        let (option, len) = (option.expect("gathered"), len.expect("gathered"));
+        let magic = r.u64();
+        let option = r.u32();
+        let len = r.u32();
+        let option = option.expect("gathered");
+        let len = len.expect("gathered");
         self.gather.clear();
         if magic != Some(wire::IHAVEOPT) {
             return Step::Close(Close::Violation(Violation::OptionMagic));

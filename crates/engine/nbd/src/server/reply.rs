@@ -118,7 +118,8 @@ pub(crate) fn read(
 /// holes.
 pub(crate) fn extents(skip: u64, limit: u64, only_first: bool, changes: bool, runs: &[Run]) -> Vec<Extent> {
     let mut list: Vec<Extent> = Vec::new();
-    let (mut skip, mut left) = (skip, limit);
+    let mut skip = skip;
+    let mut left = limit;
     for run in runs {
         let bytes = u64::from(run.count) * BLOCK as u64;
         let skipped = skip.min(bytes);

@@ -112,7 +112,8 @@ impl Rules<'_> {
             return Ok(Admitted::Flush); // Offset and length are reserved, and a full flush covers any range.
         }
         self.check_range(header)?;
-        let (offset, len) = (header.offset, header.length);
+        let offset = header.offset;
+        let len = header.length;
         let fua = header.flags & cflag::FUA != 0;
         if header.command == cmd::BLOCK_STATUS {
             if len == 0 {

@@ -200,7 +200,8 @@ impl Transmission {
                 None
             }
             State::Discard { left, header, rejected } => {
-                let (header, rejected) = (*header, *rejected);
+                let header = *header;
+                let rejected = *rejected;
                 if discard(left, input) {
                     self.state = State::Header;
                     self.reject(&header, rejected, out);
@@ -379,10 +380,8 @@ impl Transmission {
             }
             (context + 1, first_window(len, only_first))
         };
-        let (kind, op) = (
-            Kind::Status { len, only_first, context, window },
-            self.status_op(context, request.offset, window),
-        );
+        let kind = Kind::Status { len, only_first, context, window };
+        let op = self.status_op(context, request.offset, window);
         self.submit(Pending { kind, ..request }, op, queries);
     }
 }

@@ -447,7 +447,8 @@ fn info_and_list_goals_return_results() {
     let query = |goal, export: &str| {
         let mut pair = Pair::new(Mode::Extended, goal, vec![7]);
         if export != "vol" {
-            (pair.client, pair.server) = (Client::new(options(export, goal, Mode::Extended)), Server::new());
+            pair.client = Client::new(options(export, goal, Mode::Extended));
+            pair.server = Server::new();
             pair.pump();
         }
         let event = pair.client.poll().expect("the handshake produces an event");

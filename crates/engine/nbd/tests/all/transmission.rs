@@ -228,7 +228,8 @@ fn ops(fixture: &mut Fixture, bytes: &[u8]) -> Vec<Op> {
 #[test]
 fn flags_and_offsets_reach_the_backend() {
     let mut fixture = Fixture::connected(MIB, 0);
-    let (offset, len) = (BLOCK, BLOCK);
+    let offset = BLOCK;
+    let len = BLOCK;
     assert_eq!(
         ops(&mut fixture, &compact(1, TRIM, 1, offset, 4096)),
         [Op::Discard { offset, len, fua: true }]
@@ -252,7 +253,9 @@ fn fast_zero_and_no_hole_are_mutually_exclusive() {
         assert_eq!(error_of(mode, &reply, 3, BLOCK), 95, "ENOTSUP");
     }
     let mut fixture = Fixture::connected(MIB, 0);
-    let (offset, len, fua) = (BLOCK, BLOCK, false);
+    let offset = BLOCK;
+    let len = BLOCK;
+    let fua = false;
     for (flags, no_hole) in [(16, false), (2, true)] {
         let zeroes = Op::WriteZeroes { offset, len, fua, no_hole };
         assert_eq!(ops(&mut fixture, &compact(flags, ZEROES, 1, offset, 4096)), [zeroes]);

@@ -98,8 +98,11 @@ impl Attaching {
 
     /// Starts over as a first attach, after the open exports were broken.
     pub fn restart(&mut self, now: Time) {
-        (self.resuming, self.since) = (false, now);
-        (self.force, self.handed_over_by, self.fallback) = (false, None, None);
+        self.resuming = false;
+        self.since = now;
+        self.force = false;
+        self.handed_over_by = None;
+        self.fallback = None;
         if self.token.is_none() {
             self.send_at = now;
         }
@@ -107,7 +110,9 @@ impl Attaching {
 
     /// Abandons the current request, and sends a new one at the time `at`.
     pub fn start_over_at(&mut self, cx: &mut Context, at: Time) {
-        (self.request_id, self.target, self.send_at) = (cx.metad.new_request_id(), None, at);
+        self.request_id = cx.metad.new_request_id();
+        self.target = None;
+        self.send_at = at;
     }
 
     /// Schedules the next request after an attempt to get keys has ended, possibly with a `failure`.
@@ -275,7 +280,8 @@ impl Attachments {
         {
             return;
         }
-        (attaching.token, attaching.send_at) = (None, cx.now + RETRY_INTERVAL);
+        attaching.token = None;
+        attaching.send_at = cx.now + RETRY_INTERVAL;
         // A resuming client is on the shard of the branch that it knows. If its name denotes another one, it is broken.
         let is_new = !self.all[&id].has_continuing_exports();
         if let Some(branch) = branch_of(&response).filter(|branch| is_new && !cx.params.shard.owns(*branch))

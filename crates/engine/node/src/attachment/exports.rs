@@ -391,7 +391,8 @@ impl Attachments {
             attaching.restart(cx.now);
         }
         // Waiting exports send no requests, so all requests can be failed.
-        let (broken, requests) = (take_continuing(&mut attachment.exports), attachment.requests.take_all());
+        let broken = take_continuing(&mut attachment.exports);
+        let requests = attachment.requests.take_all();
         let unused = attachment.exports.is_empty();
         self.break_exports(cx, broken, requests);
         if unused {

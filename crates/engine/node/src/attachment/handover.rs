@@ -49,7 +49,8 @@ impl Handover {
 
     /// Records a request for an immediate handover.
     pub fn set_target(&mut self, claim: Claim) {
-        (self.target, self.revocable) = (Some(claim), false);
+        self.target = Some(claim);
+        self.revocable = false;
     }
 
     /// Records or renews a request for the session once it is idle.
@@ -63,7 +64,8 @@ impl Handover {
             && now.since(renewed_at) < STANDBY_EXPIRY
             && self.target.is_none()
         {
-            (self.target, self.revocable) = (Some(claim), true);
+            self.target = Some(claim);
+            self.revocable = true;
         }
     }
 

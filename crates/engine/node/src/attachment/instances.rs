@@ -50,7 +50,8 @@ mod tests {
     #[test]
     fn wire_token_resolves_only_to_its_own_instance() {
         let mut instances = Instances::default();
-        let (first, second) = (instances.allocate(AttachmentId(1)), instances.allocate(AttachmentId(2)));
+        let first = instances.allocate(AttachmentId(1));
+        let second = instances.allocate(AttachmentId(2));
         assert_eq!(instances.resolve(first.wire_token(7)), Some((AttachmentId(1), 7)));
         assert_eq!(instances.resolve(second.wire_token(7)), Some((AttachmentId(2), 7)));
         instances.remove(first);

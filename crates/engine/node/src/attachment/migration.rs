@@ -49,7 +49,8 @@ impl LocalSession {
 impl Attachment {
     pub(super) fn become_remote(&mut self, cx: &mut Context, mut remote: Remote) {
         remote.has_ticket = self.ticket().is_some();
-        (self.phase, self.idle_since) = (Phase::Remote(remote), None);
+        self.phase = Phase::Remote(remote);
+        self.idle_since = None;
         cx.outbox.needs_maintenance = true;
         self.start_serving(cx);
     }
@@ -169,7 +170,8 @@ impl Attachments {
             return Err(Refusal::Invalid);
         }
         let len = u32::try_from(size - offset).map_or(len, |rest| rest.min(len));
-        let (requester, ticket) = (Requester::Peer(source, branch), Ticket(frame.token));
+        let requester = Requester::Peer(source, branch);
+        let ticket = Ticket(frame.token);
         let request =
             PendingRequest { requester, ticket, op: GuestOp::Read { offset, len }, arrived: cx.now };
         attachment.submit(cx, request);
@@ -183,7 +185,8 @@ impl Attachments {
         (source, node): (Source, NodeId),
         frame: &RequestFrame,
     ) -> Result<(), Refusal> {
-        let (branch, immediate) = (frame.scope.branch, frame.request == Request::HandOver);
+        let branch = frame.scope.branch;
+        let immediate = frame.request == Request::HandOver;
         let Some(attachment) = self.by_branch.get(&branch).and_then(|id| self.all.get_mut(id)) else {
             // If a local attachment is between sessions, the peer must ask again once it has one. A peer that is not
             // writing must wait too, because the local guest may be about to reconnect.

@@ -169,7 +169,8 @@ impl Remote {
     /// Forgets the requests sent on a connection that has closed. `maintain` sends them again.
     pub fn forget_outstanding(&mut self) {
         self.outstanding.clear();
-        (self.standby_sent_at, self.handover_sent_at) = (None, None);
+        self.standby_sent_at = None;
+        self.handover_sent_at = None;
     }
 
     /// Completes a guest request locally, or leaves it for `maintain` to forward or to request the session for.
@@ -324,7 +325,8 @@ impl Remote {
         else {
             return;
         };
-        let (position, end) = (offset + total_bytes(received), offset + u64::from(len));
+        let position = offset + total_bytes(received);
+        let end = offset + u64::from(len);
         let skip = position % BLOCK as u64;
         let usable = (payload.len() as u64).saturating_sub(skip).min(end - position);
         let narrow = |bytes: u64| u32::try_from(bytes).expect("a frame's payload is smaller than 4 GiB");

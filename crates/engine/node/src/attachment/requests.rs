@@ -94,7 +94,8 @@ impl Requests {
         if let GuestOp::Read { len, .. } | GuestOp::Write { len, .. } = request.op {
             self.work += u64::from(1 + len / BYTES_PER_WORK);
         }
-        let (ticket, op) = (Ticket(self.last_ticket), request.op.clone());
+        let ticket = Ticket(self.last_ticket);
+        let op = request.op.clone();
         self.in_flight.insert(ticket, request);
         GuestRequest { ticket, op }
     }

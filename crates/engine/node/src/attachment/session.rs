@@ -90,8 +90,10 @@ impl LocalSession {
     fn reconnect_locally(&mut self, cx: &mut Context) {
         cx.close_source(self.source);
         self.source = cx.endpoints.open(Endpoint::Attachment(self.attachment, self.instance));
-        let (node, process) = (cx.params.node, cx.params.process);
-        let (connection, mut drives) = (cx.links.next_connection(), cx.drives.hellos());
+        let node = cx.params.node;
+        let process = cx.params.process;
+        let connection = cx.links.next_connection();
+        let mut drives = cx.drives.hellos();
         drives.extend(cx.links.handshake_with(node).into_iter().flat_map(|siblings| siblings.drives));
         self.send(cx.outbox, volume::Event::Connected { node, connection, process, drives });
     }
@@ -131,7 +133,8 @@ impl LocalReader {
     }
 
     pub fn export_info(&self) -> ExportInfo {
-        let (branch, geometry) = (self.reader.branch(), self.reader.geometry());
+        let branch = self.reader.branch();
+        let geometry = self.reader.geometry();
         ExportInfo {
             volume: self.volume,
             name: self.name.clone(),
@@ -289,7 +292,8 @@ impl Attachments {
 
     /// Starts the session that metad has granted to the attachment `id`.
     pub(super) fn start_session(&mut self, cx: &mut Context, id: AttachmentId, attached: Attached) {
-        let (branch, epoch) = (attached.branch, attached.epoch);
+        let branch = attached.branch;
+        let epoch = attached.epoch;
         let attachment = &self.all[&id];
         let resumed = attachment.last_session.filter(|_| attachment.has_continuing_exports());
         if resumed.is_some_and(|(previous, _)| previous != branch) {
@@ -310,7 +314,8 @@ impl Attachments {
             Some(running) => self.displace(cx, running.attachment, id, epoch),
             None => Displaced::default(),
         };
-        let (instance, keys) = (self.instances.allocate(id), attached.keys.clone());
+        let instance = self.instances.allocate(id);
+        let keys = attached.keys.clone();
         let mut local = LocalSession {
             attachment: id,
             instance,
@@ -341,7 +346,8 @@ impl Attachments {
         attachment.keys.ring = attachment.keys.ring.for_branches(keys.as_ref());
         session.unlock(&attachment.keys.ring);
         attachment.requests.prepend(displaced.requests);
-        (attachment.phase, attachment.last_session) = (Phase::Session(local), Some((branch, epoch)));
+        attachment.phase = Phase::Session(local);
+        attachment.last_session = Some((branch, epoch));
         self.follow_rename(cx, id, name);
     }
 
@@ -357,13 +363,15 @@ impl Attachments {
         let has_same_ticket = self.all[&id].ticket() == self.all[&successor].ticket();
         let attachment = self.all.get_mut(&id).expect("the displaced attachment exists");
         let local = attachment.session().expect("the displaced attachment has a session");
-        let (branch, migration_peer) = (local.branch, local.migration_peer);
+        let branch = local.branch;
+        let migration_peer = local.migration_peer;
         let consecutive = local.epoch.next() == Some(epoch);
         attachment.handover.refuse_all(cx, branch);
         self.end_session(cx, id, CloseReason::Fenced);
         let mut attachment = self.all.remove(&id).expect("ending a session keeps its attachment");
         attachment.requeue_requests(cx);
-        let (mut exports, requests) = (attachment.exports, attachment.requests.take_queued());
+        let mut exports = attachment.exports;
+        let requests = attachment.requests.take_queued();
         if consecutive && has_same_ticket {
             return Displaced { exports, requests, migration_peer };
         }
@@ -486,7 +494,8 @@ impl Attachments {
                 cx.metad.request(cx.outbox, purpose, request);
             }
             volume::Effect::Opened { geometry } => {
-                (local.recovered, local.geometry) = (true, geometry);
+                local.recovered = true;
+                local.geometry = geometry;
                 attachment.start_serving(cx);
             }
             volume::Effect::Resized { geometry } => {

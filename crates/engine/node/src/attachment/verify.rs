@@ -106,7 +106,10 @@ impl Verifications {
                 status.finished = status.verified_bytes == status.total_bytes;
             }
             Ok(_) => unreachable!("a session completes `Verify` with `Verified`"),
-            Err(error) => (status.error, status.finished) = (Some(error.to_string()), true),
+            Err(error) => {
+                status.error = Some(error.to_string());
+                status.finished = true;
+            }
         }
         // Maintenance submits the next range, or closes the session if it is now idle.
         outbox.needs_maintenance = true;

@@ -191,7 +191,8 @@ impl Node {
             }
             // The drive has completed one session's flush request without a flush.
             Reply::FlushBegun { .. } | Reply::FlushDone { .. } if frame.branch != BranchId(0) => {
-                let (branch, event) = (frame.branch, volume::Event::Reply { node, frame });
+                let branch = frame.branch;
+                let event = volume::Event::Reply { node, frame };
                 self.attachments.send_to_branch(&mut self.outbox, branch, event);
             }
             // These concern a whole drive, and therefore every session.
@@ -215,7 +216,8 @@ impl Node {
             // One frame can acknowledge the writes of several sessions.
             Reply::Acks(acks) => {
                 for acks in acks.chunk_by(|a, b| a.branch == b.branch) {
-                    let (branch, reply) = (acks[0].branch, Reply::Acks(acks.iter().copied().collect()));
+                    let branch = acks[0].branch;
+                    let reply = Reply::Acks(acks.iter().copied().collect());
                     let frame = ReplyFrame { token: 0, branch, drive: frame.drive, reply };
                     let event = volume::Event::Reply { node, frame };
                     self.attachments.send_to_branch(&mut self.outbox, branch, event);

@@ -17,7 +17,8 @@ impl Node {
     /// Handles a request that `node` has sent through `source`.
     pub(super) fn serve(&mut self, now: Time, source: Source, node: NodeId, frame: Pooled<RequestFrame>) {
         self.outbox.needs_maintenance |= !is_routine(&frame.request);
-        let (token, scope) = (frame.token, frame.scope);
+        let token = frame.token;
+        let scope = frame.scope;
         match &frame.request {
             Request::Lease { epochs } => {
                 let reply = self.leases.grant(now, node, epochs);

@@ -110,7 +110,8 @@ impl Link {
         if let Phase::Up(agreed) = &mut self.phase
             && let Some(hello) = agreed.drives.iter_mut().find(|hello| hello.drive == drive)
         {
-            (hello.failed, hello.serving) = (failed, !failed);
+            hello.failed = failed;
+            hello.serving = !failed;
             hello.in_doubt = in_doubt.to_vec();
         }
     }
@@ -282,7 +283,8 @@ mod tests {
 
     /// Returns the kinds of the frames that the link has sent since the last call.
     fn sent_kinds(link: &mut Link) -> Vec<Kind> {
-        let (bytes, mut kinds) = (link.take_output(Vec::new()).into_vec(), vec![]);
+        let bytes = link.take_output(Vec::new()).into_vec();
+        let mut kinds = vec![];
         let mut rest = &bytes[..];
         while let Some((header, tail)) = rest.split_first_chunk() {
             let header = Header::read(header, Some(frame::PROTOCOL_VERSION)).unwrap();
@@ -294,9 +296,11 @@ mod tests {
 
     #[test]
     fn acks_overtake_read_data_that_waits_for_the_window() {
-        let (now, share) = (Time::ZERO, 1 << 20);
+        let now = Time::ZERO;
+        let share = 1 << 20;
         let mut link = Link::new(LinkId(1), Role::Acceptor { from: NodeId(2) }, Phase::AwaitingHello, now);
-        let (checksums, payload) = (vec![Checksum::default(); 256], PageBuf::zeroed(256).freeze());
+        let checksums = vec![Checksum::default(); 256];
+        let payload = PageBuf::zeroed(256).freeze();
         let data = ReplyFrame {
             reply: Reply::ReadDone { runs: List::new(), checksums: checksums.into(), payload },
             ..ack(5, 0)
@@ -320,7 +324,8 @@ mod tests {
         }
         let bytes = link.take_output(Vec::new()).into_vec();
         assert!(!link.has_output());
-        let (mut input, mut deframer) = (&bytes[..], Deframer::new());
+        let mut input = &bytes[..];
+        let mut deframer = Deframer::new();
         deframer.end_handshake(proto::frame::PROTOCOL_VERSION, proto::ClusterId(1));
         let mut seen = Vec::new();
         while let Some(Message::Reply(f)) = deframer.next(&mut input).unwrap() {

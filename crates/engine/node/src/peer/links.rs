@@ -184,7 +184,8 @@ impl Links {
             let peer = self.peer(n.node);
             if peer.address != n.address {
                 peer.address.clone_from(&n.address);
-                (peer.backoff, peer.dial_at) = (BACKOFF_MIN, now);
+                peer.backoff = BACKOFF_MIN;
+                peer.dial_at = now;
             }
             peer.listed = true;
         }
@@ -210,7 +211,9 @@ impl Links {
     /// refused.
     pub fn decode(&mut self, now: Time, id: LinkId, input: &mut &[u8], stopping: bool) -> Option<Incoming> {
         let link = self.links.get_mut(&id)?;
-        let (node, was_up, awaits_hello) = (link.peer(), link.is_up(), link.phase == Phase::AwaitingHello);
+        let node = link.peer();
+        let was_up = link.is_up();
+        let awaits_hello = link.phase == Phase::AwaitingHello;
         let message = match link.deframer.next(input) {
             Ok(message) => message?,
             Err(error) => return Some(Incoming::BadFrame { node, error }),
@@ -384,7 +387,8 @@ impl Links {
     /// Calls `action` with a link and its share of the node's window, and then updates `dirty` and the counts.
     fn update<T>(&mut self, id: LinkId, action: impl FnOnce(&mut Link, usize) -> T) -> Option<T> {
         let link = self.links.get_mut(&id)?;
-        let (had_output, others_busy) = (link.has_output(), self.busy - usize::from(link.is_busy()));
+        let had_output = link.has_output();
+        let others_busy = self.busy - usize::from(link.is_busy());
         self.backlogged -= usize::from(link.is_backlogged());
         let result = action(link, window::share(others_busy + 1));
         self.backlogged += usize::from(link.is_backlogged());
@@ -532,7 +536,8 @@ impl Links {
     pub fn on_dialled(&mut self, now: Time, id: LinkId, out: &mut VecDeque<Effect>) {
         let Some(link) = self.links.get_mut(&id).filter(|link| link.phase == Phase::Dialling) else { return };
         let Role::Dialler { to, connection, .. } = link.role else { return };
-        (link.phase, link.since) = (Phase::AwaitingHello, now);
+        link.phase = Phase::AwaitingHello;
+        link.since = now;
         frame::encode_hello(link.output_buffer(), &self.me.initiate(to, connection));
         self.send(id, out);
     }
@@ -546,9 +551,11 @@ impl Links {
     fn on_hello(&mut self, now: Time, id: LinkId, agreed: Negotiated) -> Result<(), Refusal> {
         let peer = self.peer(agreed.peer);
         if agreed.process > peer.process {
-            (peer.process, peer.newest) = (agreed.process, BTreeMap::new());
+            peer.process = agreed.process;
+            peer.newest = BTreeMap::new();
             // The peer has restarted, so the failures that caused the backoff are over.
-            (peer.backoff, peer.dial_at) = (BACKOFF_MIN, now);
+            peer.backoff = BACKOFF_MIN;
+            peer.dial_at = now;
         }
         let newest = peer.newest.entry(agreed.shard.index).or_default();
         if agreed.process == peer.process && agreed.connection > *newest {
@@ -557,7 +564,8 @@ impl Links {
             return Err(Refusal::OldConnection);
         }
         if let Some(link) = self.links.get_mut(&id) {
-            (link.phase, link.since) = (Phase::AwaitingDrives(Box::new(agreed)), now);
+            link.phase = Phase::AwaitingDrives(Box::new(agreed));
+            link.since = now;
         }
         Ok(())
     }
@@ -590,7 +598,9 @@ impl Links {
         };
         frame::encode_hello(link.output_buffer(), &me.respond(&agreed, drives));
         link.deframer.end_handshake(agreed.protocol, self.me.cluster);
-        (link.phase, link.since, link.source) = (Phase::Up(agreed.clone()), now, Some(source));
+        link.phase = Phase::Up(agreed.clone());
+        link.since = now;
+        link.source = Some(source);
         link.on_bytes_received(now);
         self.send(id, out);
         self.peer(agreed.peer).accepted.insert(agreed.shard.index, id);
@@ -619,7 +629,8 @@ impl Links {
         self.peer(node).outgoing.on_response(shard, id, &agreed)?;
         if let Some(link) = self.links.get_mut(&id) {
             link.deframer.end_handshake(agreed.protocol, self.me.cluster);
-            (link.phase, link.since) = (Phase::Up(Box::new(agreed)), now);
+            link.phase = Phase::Up(Box::new(agreed));
+            link.since = now;
             link.on_bytes_received(now);
             link.last_sent = now;
         }

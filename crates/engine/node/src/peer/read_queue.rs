@@ -114,7 +114,8 @@ impl ReadQueue {
     fn start(&mut self, now: Time, frame: &RequestFrame) {
         // A faulty peer may reuse a token.
         self.finish(now, frame.token);
-        let (drive, bytes) = (frame.scope.drive, requested_bytes(frame));
+        let drive = frame.scope.drive;
+        let bytes = requested_bytes(frame);
         self.started.insert(frame.token, Started { drive, bytes, at: now });
         let reads = self.drives.entry(drive).or_insert(DriveReads { count: 0, bytes: 0, progress_at: now });
         reads.count += 1;
@@ -215,7 +216,9 @@ mod tests {
     fn reads_are_held_until_earlier_data_has_been_sent() {
         let mut queue = full_queue();
         for token in 1..=4 {
-            let (runs, checksums, payload) = (vec![], vec![], PageBuf::zeroed(MIB_BLOCKS as usize).freeze());
+            let runs = vec![];
+            let checksums = vec![];
+            let payload = PageBuf::zeroed(MIB_BLOCKS as usize).freeze();
             let reply = Reply::ReadDone { runs: runs.into(), checksums: checksums.into(), payload };
             queue.finish(T0, token);
             queue.push_reply(T0, ReplyFrame { token, branch: BranchId(1), drive: DriveId(1), reply });

@@ -119,7 +119,9 @@ mod tests {
 
     #[test]
     fn window_shrinks_while_receipts_are_late_and_grows_again() {
-        let (mut window, mut now, delay) = (Window::new(), T0, Span::millis(300));
+        let mut window = Window::new();
+        let mut now = T0;
+        let delay = Span::millis(300);
         for kib in [2048, 1024, 512, 256, 256] {
             assert_eq!(fill(&mut window, now, 1), kib << 10);
             now = now + delay;

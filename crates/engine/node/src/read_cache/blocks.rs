@@ -186,7 +186,8 @@ impl Assembly {
 
     /// Returns the reply, or `None` if a block is missing. It has no versions, which readers of sealed views ignore.
     pub fn finish(mut self) -> Option<Reply> {
-        let (mut runs, mut checksums) = (List::<Run>::new(), List::new());
+        let mut runs = List::<Run>::new();
+        let mut checksums = List::new();
         for (position, collected) in self.states.into_iter().enumerate() {
             let (state, checksum) = collected?;
             match runs.last_mut() {

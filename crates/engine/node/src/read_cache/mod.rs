@@ -79,7 +79,8 @@ impl Origin {
         let wide = [self.namespace, self.branch.0, self.incarnation.0, self.configuration.0];
         let generation = if Bug::SharedNameWithoutGeneration.fires() { 0 } else { self.generation.0 };
         let narrow = [generation, self.node.0, self.chunk.0, extent];
-        let (wide, narrow) = (wide.map(u64::to_le_bytes), narrow.map(u32::to_le_bytes));
+        let wide = wide.map(u64::to_le_bytes);
+        let narrow = narrow.map(u32::to_le_bytes);
         [blocks::FORMAT, wide.as_flattened(), narrow.as_flattened()].concat()
     }
 }
@@ -102,7 +103,9 @@ impl Read {
 
     /// Describes a fetch for this read that no read waits for yet.
     fn fetch(&self, range: BlockRange, stage: Stage) -> Fetch {
-        let (origin, scope, reader) = (self.origin, self.frame.scope, self.reader());
+        let origin = self.origin;
+        let scope = self.frame.scope;
+        let reader = self.reader();
         Fetch { origin, scope, reader, range, stage, deadline: Time::NEVER, waiting: Vec::new() }
     }
 }
@@ -166,7 +169,8 @@ impl ReadCache {
             self.entries.clear();
         }
         self.entries.set_limits(settings.limits);
-        (self.settings, self.wake_at) = (settings, now);
+        self.settings = settings;
+        self.wake_at = now;
     }
 
     pub fn stats(&self) -> CacheStats {
@@ -253,7 +257,9 @@ impl ReadCache {
 
     /// Returns the tokens of the fetches that will bring the blocks that a read lacks, after starting any it needs.
     fn fetch_missing(&mut self, now: Time, read: &mut Read) -> Vec<u64> {
-        let (range, mut missing, mut tokens) = (read.assembly.range(), read.assembly.missing(), Vec::new());
+        let range = read.assembly.range();
+        let mut missing = read.assembly.missing();
+        let mut tokens = Vec::new();
         for (token, fetched) in self.fetches.overlapping(read.origin, range) {
             let blocks = common(range, fetched);
             let covered =
@@ -282,7 +288,8 @@ impl ReadCache {
         let Some(ahead) = ahead.filter(|_| self.fetches.blocks() < IN_FLIGHT_MAX) else { return };
         let [first, end] =
             [ahead.start, ahead.end].map(|block| u32::try_from(block).expect("within a chunk"));
-        let (ahead, mut gaps) = (BlockRange::new(first, end - first), Vec::<BlockRange>::new());
+        let ahead = BlockRange::new(first, end - first);
+        let mut gaps = Vec::<BlockRange>::new();
         for index in extents_of(ahead).filter(|index| !self.entries.contains(now, &(read.origin, *index))) {
             let blocks = common(ahead, blocks_of(index..index + 1));
             let piece = BlockRange::new(blocks.start, blocks.end - blocks.start);
@@ -330,7 +337,8 @@ impl ReadCache {
     pub fn on_shared_values(&mut self, now: Time, token: u64, values: &[Option<Vec<u8>>]) {
         let is_expected = self.fetches.get_mut(token).is_some_and(|fetch| fetch.stage == Stage::Shared);
         let Some(fetch) = is_expected.then(|| self.fetches.remove(token)).flatten() else { return };
-        let (mut values, mut missing) = (values.iter(), Vec::new());
+        let mut values = values.iter();
+        let mut missing = Vec::new();
         for index in extents_of(fetch.range) {
             let extent = values.next().and_then(|value| Extent::decode(index, value.as_ref()?));
             match extent.filter(|extent| extent.is_complete() && extent.is_intact(self.cluster, fetch.range))

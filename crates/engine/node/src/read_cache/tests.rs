@@ -15,7 +15,9 @@ const SETTINGS: CacheSettings =
 
 /// Returns the replica's reply. Some blocks are absent or zero.
 fn replica_reply(range: BlockRange, bad: Option<u32>) -> Reply {
-    let (mut runs, mut checksums, mut bytes) = (Vec::<Run>::new(), Vec::new(), Vec::new());
+    let mut runs = Vec::<Run>::new();
+    let mut checksums = Vec::new();
+    let mut bytes = Vec::new();
     for number in range.first..range.end() {
         let state = match number % 7 {
             _ if bad == Some(number) => BlockState::Bad,
@@ -58,13 +60,15 @@ impl Bench {
     fn new(settings: CacheSettings) -> Bench {
         let mut cache = ReadCache::new(CLUSTER);
         cache.configure(Time(1), settings);
-        let (scope, open) = (Scope::default(), Map::default());
+        let scope = Scope::default();
+        let open = Map::default();
         Bench { cache, now: Time(1), scope, open, sent: vec![], effects: vec![], queued: 0, last_token: 0 }
     }
 
     fn frame(&mut self, reader: u64, first: u32, count: u32) -> RequestFrame {
         self.last_token += 1;
-        let (view, range) = (View::At(Generation(1)), BlockRange::new(first, count));
+        let view = View::At(Generation(1));
+        let range = BlockRange::new(first, count);
         let request = Request::Read { view, range, bypass_cache: false, source_process: None };
         RequestFrame { token: reader << INSTANCE_SHIFT | self.last_token, scope: self.scope, request }
     }

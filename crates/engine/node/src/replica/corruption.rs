@@ -63,7 +63,8 @@ impl CorruptionReporter {
         self.start_batch(now);
         self.recent.insert(block, now);
         let (count, first_offset) = self.unrecoverable.entry(block.0).or_insert((0, offset));
-        (*count, *first_offset) = (*count + 1, offset.min(*first_offset));
+        *count = *count + 1;
+        *first_offset = offset.min(*first_offset);
     }
 
     /// Removes the next report. Unrecoverable blocks come first.

@@ -229,7 +229,8 @@ impl Drive {
     ///
     /// See `docs/internals/consistency.md#metadata-loss`.
     fn invalidates_inventory(&self, frame: &RequestFrame) -> Option<Refusal> {
-        let (branch, epoch) = (frame.scope.branch, frame.scope.epoch);
+        let branch = frame.scope.branch;
+        let epoch = frame.scope.epoch;
         if epoch >= self.restored_epoch {
             return None;
         }
@@ -299,13 +300,15 @@ impl Drive {
     // Lifecycle.
 
     pub(super) fn on_mounted(&mut self, now: Time, mount: MountInfo) {
-        (self.state, self.mount) = (StoreState::Mounted, Some(mount));
+        self.state = StoreState::Mounted;
+        self.mount = Some(mount);
         self.confirmation = Confirmation::Pending { send_at: now, token: None };
         self.update_status(now);
     }
 
     pub fn on_failed(&mut self, now: Time, outbox: &mut Outbox, failure: Failure) {
-        (self.state, self.failure) = (StoreState::Failed, Some(failure.clone()));
+        self.state = StoreState::Failed;
+        self.failure = Some(failure.clone());
         self.update_status(now);
         outbox.emit(Effect::DriveFailed { handle: self.handle(), failure });
     }
@@ -402,7 +405,8 @@ impl Drive {
         if *response == MetaResponse::Ok {
             // The list is only appended to, and only the latest report is outstanding, so the prefix is unchanged.
             self.deleted.drain(..count);
-            (self.deleted_token, self.report_deleted_at) = (None, now);
+            self.deleted_token = None;
+            self.report_deleted_at = now;
         }
     }
 
@@ -422,7 +426,8 @@ impl Drive {
             // The timeout of an earlier request is irrelevant while a later one is outstanding.
             MetaResponse::Unavailable if latest != Some(token) => return false,
             MetaResponse::DriveConfirmed { drive: confirmed } if *confirmed == drive => {
-                (self.confirmation, self.refusal) = (Confirmation::Confirmed, None);
+                self.confirmation = Confirmation::Confirmed;
+                self.refusal = None;
                 metad.expedite_heartbeat(now);
             }
             MetaResponse::Refused(MetaRefusal::Removed { .. }) => {
@@ -463,7 +468,8 @@ impl Drive {
         let inventory = inventory::split_into_parts(self.store.inventory(), REPLICAS_MAX);
         let parts = u32::try_from(inventory.len()).expect("there are fewer parts than replicas");
         for (part, branches) in (0..).zip(inventory) {
-            let (drive, mounts) = (mount.drive, mount.mounts.clone());
+            let drive = mount.drive;
+            let mounts = mount.mounts.clone();
             let request = MetaRequest::Inventory { node, drive, min_epoch, mounts, part, parts, branches };
             metad.notify(outbox, request);
         }
@@ -525,7 +531,8 @@ impl Drive {
             status.used = usage.used_bytes.min(mount.capacity);
             status.largest = self.store.largest_replicas(round);
             status.damage = self.store.damage_reports();
-            (status.free_replica_slots, status.bad_blocks) = (usage.replicas_left, self.store.damage());
+            status.free_replica_slots = usage.replicas_left;
+            status.bad_blocks = self.store.damage();
             status.scrub_percent = u8::try_from(usage.scrub_percent).unwrap_or(100);
         }
         Some(status)
@@ -551,7 +558,8 @@ impl Drive {
             layout: self.store.layout().filter(|_| self.is_mounted()).cloned(),
         };
         if self.is_mounted() {
-            let (usage, block) = (self.store.usage(), BLOCK as u64);
+            let usage = self.store.usage();
+            let block = BLOCK as u64;
             view.journal = JournalUsage {
                 used_bytes: usage.journal_used * block,
                 size_bytes: usage.journal_capacity * block,

@@ -43,7 +43,8 @@ impl Guest {
                 && let Some((at, result)) = cluster.seen.completions.remove(&(ExportId(self.export), ticket))
             {
                 assert!(result.is_ok(), "{result:?}; {}", cluster.diagnostics());
-                (*slot, self.longest) = (None, self.longest.max(at.since(started)));
+                *slot = None;
+                self.longest = self.longest.max(at.since(started));
                 self.bytes += u64::from(len);
             }
             if slot.is_none() && refill {
@@ -193,8 +194,8 @@ fn remote_reads_wait_for_the_link_without_timing_out() {
     drain(&mut cluster, &mut guests);
     assert!(guests.iter().all(|guest| guest.longest > Span::secs(3)), "the reads must outlast their timeout");
     assert_unharmed(&cluster);
-    let (read, sent) =
-        (guests.iter().map(|guest| guest.bytes).sum::<u64>(), cluster.seen.bytes_sent - before);
+    let read = guests.iter().map(|guest| guest.bytes).sum::<u64>();
+    let sent = cluster.seen.bytes_sent - before;
     assert!(sent < read + u64::from(MIB), "{sent} bytes were sent for {read} bytes, so a read was repeated");
 }
 
@@ -292,7 +293,8 @@ fn fair_sharing_shortens_the_wait_of_small_writes_beside_a_stream() {
         assert_unharmed(&cluster);
         guests[1].longest
     };
-    let (without, with) = (longest(0), longest(256 << 10));
+    let without = longest(0);
+    let with = longest(256 << 10);
     assert!(with.0 * 3 < without.0, "{with:?} with fair sharing, {without:?} without");
 }
 

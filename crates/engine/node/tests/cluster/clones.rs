@@ -29,7 +29,8 @@ fn block_status(cluster: &mut Cluster, node: u32, export: u64, len: u64) -> Vec<
 fn clone_reads_as_its_snapshot_until_it_is_written() {
     let (mut cluster, _, _) = with_clone(6, &[4, 5, 6]);
     cluster.open(6, 6, "c");
-    let (first, second) = (pattern(1, 200_704), pattern(2, 8192));
+    let first = pattern(1, 200_704);
+    let second = pattern(2, 8192);
     for _ in 0..2 {
         assert!(cluster.read(6, 6, (16 << 20) - 65_536, 200_704) == first);
         assert!(cluster.read(6, 6, 0, 16_384) == [vec![0; 4096], second.clone(), vec![0; 4096]].concat());

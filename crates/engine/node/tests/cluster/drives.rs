@@ -102,7 +102,8 @@ fn failed_drive_added_again_waits_for_confirmation() {
 fn drive_whose_io_hangs_is_failed_while_its_node_keeps_serving() {
     let (mut cluster, _) = with_guest(3, 1);
     let mut load = Load::start(&mut cluster, 1, 1, 100, Span::millis(300));
-    (cluster.host(1).io_hangs, cluster.host(1).expects_drive_failure) = (true, true);
+    cluster.host(1).io_hangs = true;
+    cluster.host(1).expects_drive_failure = true;
     load.run(&mut cluster, Span::secs(10));
     assert_eq!(drive_state(&cluster, 1, 0), Some(DriveState::Failed(Failure::Hung { seconds: 8 })));
     assert!(cluster.node(1).drives()[0].failed, "metad learns of the failure");
@@ -114,7 +115,8 @@ fn drive_whose_io_hangs_is_failed_while_its_node_keeps_serving() {
 fn drive_whose_io_hangs_during_the_mount_is_failed() {
     let mut cluster = Cluster::new(3);
     cluster.kill(2);
-    (cluster.host(2).io_hangs, cluster.host(2).expects_drive_failure) = (true, true);
+    cluster.host(2).io_hangs = true;
+    cluster.host(2).expects_drive_failure = true;
     cluster.start(2);
     cluster.run(Span::secs(10));
     assert_eq!(drive_state(&cluster, 2, 0), Some(DriveState::Failed(Failure::Hung { seconds: 8 })));

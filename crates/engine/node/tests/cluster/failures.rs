@@ -235,7 +235,8 @@ fn run_random_faults(seed: u64, steps: u32) {
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
     // Node 4 holds no replica, but can run the session.
     let (mut cluster, branch) = with_nodes_and_volume(4, 2);
-    let (mut holder, mut export) = (1, 1);
+    let mut holder = 1;
+    let mut export = 1;
     cluster.open(holder, export, "v");
     let mut load = Load::new(&cluster, holder, export, 6000);
     for _ in 0..steps {

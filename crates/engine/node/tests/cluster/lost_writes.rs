@@ -379,7 +379,8 @@ fn a_restored_image_is_repaired_under_a_running_guest() {
 fn an_outdated_replica_gets_no_write_and_no_durable_watermark_before_it_is_dropped() {
     let (mut cluster, branch) = with_old_data();
     let durable = |cluster: &Cluster| cluster.store(1).branch(branch).unwrap().watermarks.durable;
-    let (image, before) = (take_image(&mut cluster, 1), durable(&cluster));
+    let image = take_image(&mut cluster, 1);
+    let before = durable(&cluster);
     write_new_data(&mut cluster);
     cluster.metad.set_leader(false);
     restore_image(&mut cluster, 1, image);

@@ -84,7 +84,8 @@ fn client_does_not_resume_after_a_rollback_a_shrink_or_a_new_volume_of_the_same_
         |cluster, branch| {
             let volume = cluster.metad.volume(branch);
             let plan = Plan { groups: vec![[2, 3, 1].map(drive_of).to_vec()], chunks: vec![0] };
-            let (current_branch, generation) = (branch, Generation(1));
+            let current_branch = branch;
+            let generation = Generation(1);
             cluster.metad.apply(Op::Rollback {
                 volume,
                 current_branch,
@@ -95,7 +96,9 @@ fn client_does_not_resume_after_a_rollback_a_shrink_or_a_new_volume_of_the_same_
             });
         },
         |cluster, branch| {
-            let (volume, from, to) = (cluster.metad.volume(branch), 16 << 20, 8 << 20);
+            let volume = cluster.metad.volume(branch);
+            let from = 16 << 20;
+            let to = 8 << 20;
             cluster.metad.apply(Op::VolumeShrink { volume, branch, from, to, discard: false });
             cluster.wait_for(Span::secs(20), |cluster| cluster.metad.branch(branch).geometry.size == to);
         },

@@ -5,7 +5,8 @@ use super::*;
 #[test]
 fn volume_is_created_written_and_read() {
     let (mut cluster, _) = with_guest(3, 2);
-    let (first, second) = (pattern(1, 4096), pattern(2, 200_000));
+    let first = pattern(1, 4096);
+    let second = pattern(2, 200_000);
     cluster.write(1, 1, 8192, &first);
     cluster.write(1, 1, (16 << 20) - 65_536, &second);
     assert_eq!(cluster.read(1, 1, 8192, 4096), first);

@@ -5,7 +5,8 @@ use super::*;
 #[test]
 fn snapshot_is_read_on_a_node_without_replicas_while_the_volume_is_written() {
     let (mut cluster, branch) = with_guest(4, 2);
-    let (first, second) = (pattern(1, 200_704), pattern(2, 8192));
+    let first = pattern(1, 200_704);
+    let second = pattern(2, 8192);
     cluster.write(1, 1, (16 << 20) - 65_536, &first);
     cluster.write(1, 1, 4096, &second);
     take_snapshot(&mut cluster, branch, "s");

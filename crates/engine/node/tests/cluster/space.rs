@@ -52,7 +52,8 @@ fn count_by_block(cluster: &Cluster, node: u32, request: &MeasureRequest) -> Usa
     let mut totals = UsageTotals::default();
     for replica in &request.replicas {
         let store = cluster.store(node);
-        let (branch, chunk) = (request.branch, replica.chunk);
+        let branch = request.branch;
+        let chunk = replica.chunk;
         let views: Vec<View> = request.retained.iter().map(View::At).chain([View::Head]).collect();
         let sees = |view: View, (blocks, generation): &Allocation| {
             blocks.clone().any(|block| store.generation(branch, chunk, block, view) == Some(*generation))
@@ -167,7 +168,8 @@ fn scan_runs_in_slices_and_skips_missing_replicas() {
     let unknown_drive = MeasuredReplica { drive: proto::DriveId(77), ..replica };
     let replicas = [replica, replaced, unknown_drive, replica].repeat(100);
     let many = MeasureRequest { id: MeasureId { part: 2, ..local.id }, replicas, ..local.clone() };
-    let (started, iterations) = (cluster.now, cluster.seen.iterations);
+    let started = cluster.now;
+    let iterations = cluster.seen.iterations;
     cluster.metad.log.clear();
     for _ in 0..3 {
         cluster.inject(1, Event::Watch(WatchUpdate::Measure(many.clone())));

@@ -232,8 +232,8 @@ fn epochs() -> impl Strategy<Value = Vec<(BranchId, Epoch)>> {
 fn read_done() -> impl Strategy<Value = Reply> {
     (runs(), any::<u8>(), any::<bool>()).prop_map(|(runs, fill, resync)| {
         let count_blocks = |state| runs.iter().filter(|r| r.state == state).map(|r| r.count).sum::<u32>();
-        let (data, bad) =
-            (count_blocks(BlockState::Data), if resync { count_blocks(BlockState::Bad) } else { 0 });
+        let data = count_blocks(BlockState::Data);
+        let bad = if resync { count_blocks(BlockState::Bad) } else { 0 };
         let payload = Payload::copy_of(&vec![fill; data as usize * BLOCK]);
         let sums = (0..payload.blocks()).map(|i| Checksum::of(CLUSTER, payload.block(i)));
         let checksums = sums.chain((0..bad).map(Checksum)).collect();
@@ -267,7 +267,8 @@ fn report() -> impl Strategy<Value = FenceReport> {
     )
 }
 fn reply_of() -> impl Strategy<Value = Reply> {
-    let (n, d) = (any::<u64>(), any::<u64>().prop_map(DriveId));
+    let n = any::<u64>();
+    let d = any::<u64>().prop_map(DriveId);
     let bad_block = (0..65_536_u32, view(), version()).prop_map(|(block, view, version)| BadBlock {
         block,
         view,
@@ -373,7 +374,8 @@ fn negotiated() -> Deframer {
 /// Feeds `bytes` in pieces, cycling through the given sizes. Returns the messages up to the first error, and
 /// that error.
 fn feed(d: &mut Deframer, mut bytes: &[u8], pieces: &[usize]) -> (Vec<Message>, Option<FrameError>) {
-    let (mut got, mut i) = (Vec::new(), 0);
+    let mut got = Vec::new();
+    let mut i = 0;
     while !bytes.is_empty() {
         let mut piece = take(&mut bytes, pieces[i % pieces.len()].max(1));
         i += 1;

@@ -66,7 +66,9 @@ impl Holder {
     /// Records a new connection to `node`, and the shard of each drive that it has listed.
     pub fn on_connected(&mut self, node: NodeId, now: Time, shards: BTreeMap<DriveId, u8>) {
         let peer = self.peers.entry(node).or_default();
-        (peer.connected, peer.shards, peer.renew_at) = (true, shards, now);
+        peer.connected = true;
+        peer.shards = shards;
+        peer.renew_at = now;
         peer.pending.clear();
     }
     /// Forgets the unanswered requests to `node`. Leases already granted stay valid until they expire.
@@ -269,7 +271,8 @@ mod tests {
 
     #[test]
     fn a_lease_covers_only_the_drives_of_its_shard_and_follows_them() {
-        let (mut holder, other) = (Holder::default(), (PEER, DriveId(21)));
+        let mut holder = Holder::default();
+        let other = (PEER, DriveId(21));
         holder.on_connected(PEER, NOW, [(DRIVE.1, 0), (other.1, 1)].into());
         assert!(holder.track(NOW, DRIVE, BRANCH, EPOCH));
         request(&mut holder, NOW, 1);

@@ -77,7 +77,8 @@ fn a_peer_that_has_restarted_is_redialled_without_backoff() {
 #[test]
 fn a_peer_of_the_next_release_is_served_in_frames_that_both_know() {
     let (mut links, mut out) = new_links();
-    let (link, newer) = (LinkId(100), frame::PROTOCOL_VERSION + 1);
+    let link = LinkId(100);
+    let newer = frame::PROTOCOL_VERSION + 1;
     let mut hello = identity(2).initiate(NodeId(1), ConnectionNumber(1));
     hello.protocol = newer;
     let mut bytes = Vec::new();
@@ -94,7 +95,8 @@ fn a_peer_of_the_next_release_is_served_in_frames_that_both_know() {
     assert!(matches!(links.decode(T0, link, &mut &bytes[..], false), Some(Incoming::Request { .. })));
 
     // A release that has dropped all levels of this one is refused.
-    (hello.protocol_min, hello.connection) = (newer, ConnectionNumber(2));
+    hello.protocol_min = newer;
+    hello.connection = ConnectionNumber(2);
     bytes.clear();
     frame::encode_hello(&mut bytes, &hello);
     links.on_accepted(T0, LinkId(101), NodeId(2));

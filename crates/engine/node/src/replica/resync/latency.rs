@@ -110,7 +110,8 @@ impl GuestLatency {
 
     fn start_cycle(&mut self, now: Time, cycles: Cycles) {
         self.measured_until = Some(now);
-        (self.quiet_start, self.cycle_end) = (cycles.quiet_start(now), cycles.next_start(now));
+        self.quiet_start = cycles.quiet_start(now);
+        self.cycle_end = cycles.next_start(now);
     }
 
     fn end_cycle(&mut self) {
@@ -123,7 +124,8 @@ impl GuestLatency {
 
     fn accumulate(&mut self, now: Time, cycles: Cycles) {
         let Some(from) = self.measured_until.filter(|from| *from < now) else { return };
-        let (elapsed, quiet) = (now.since(from).0 as f64, now.since(from.max(self.quiet_start)).0 as f64);
+        let elapsed = now.since(from).0 as f64;
+        let quiet = now.since(from.max(self.quiet_start)).0 as f64;
         self.current.all.latency += f64::from(self.in_flight) * elapsed;
         self.current.quiet.latency += f64::from(self.in_flight) * quiet;
         self.current.waiting += f64::from(self.in_flight > 0) * elapsed;

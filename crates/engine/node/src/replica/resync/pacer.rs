@@ -202,7 +202,8 @@ mod tests {
     /// Runs a guest for ten cycles with a share of 25 %. It has one request at a time, and waits for `think` µs after
     /// each. Returns the reported cost.
     fn cost_of(think: u64, latency_when_copying: u64, latency_in_pause: u64) -> Option<u16> {
-        let (mut pacer, mut now) = (Pacer::default(), at(1000));
+        let mut pacer = Pacer::default();
+        let mut now = at(1000);
         pacer.set_schedule(now, schedule(25, 0));
         while now < at(5000) {
             let is_copying = pacer.cycles(now).is_copying(now);
@@ -232,7 +233,8 @@ mod tests {
 
     #[test]
     fn a_stall_in_the_pause_does_not_make_resyncs_look_harmless() {
-        let (mut pacer, mut now) = (Pacer::default(), at(0));
+        let mut pacer = Pacer::default();
+        let mut now = at(0);
         pacer.set_schedule(now, schedule(25, 0));
         while now < at(4800) {
             let is_stalled = (at(4200)..at(4400)).contains(&now) || now >= at(4600);

@@ -52,7 +52,8 @@ fn started(attempt: ResyncAttempt) -> Resyncs {
 }
 /// Returns the tokens of the requests to the source and to the local store.
 fn tokens(outs: &[Output]) -> (Vec<u64>, Vec<u64>) {
-    let (mut source, mut target) = (vec![], vec![]);
+    let mut source = vec![];
+    let mut target = vec![];
     for out in outs {
         match out {
             Output::Source { node, frame } => {

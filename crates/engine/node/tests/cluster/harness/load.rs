@@ -58,7 +58,8 @@ impl Load {
             while self.in_flight.len() < QUEUE_DEPTH {
                 self.last_stamp += 1;
                 // Multiplying by a large prime scatters the writes.
-                let (stamp, block) = (self.last_stamp, self.last_stamp * 2_654_435_761 % self.blocks);
+                let stamp = self.last_stamp;
+                let block = self.last_stamp * 2_654_435_761 % self.blocks;
                 if self.in_flight.values().any(|busy| *busy == block) {
                     continue;
                 }
@@ -103,7 +104,9 @@ impl Load {
         for ticket in std::mem::take(&mut self.in_flight).into_keys() {
             self.record(Entry::Complete { op: OpId(ticket.0), outcome: Outcome::Unknown });
         }
-        (self.node, self.export, self.client) = (node, export, self.client + 1);
+        self.node = node;
+        self.export = export;
+        self.client = self.client + 1;
         self.record(Entry::Attached { volume: VOLUME, client: self.client });
     }
 
@@ -114,8 +117,8 @@ impl Load {
         }
         for block in self.written.clone() {
             // The reads are sequential, and no ticket is 0, so they can share this id.
-            let (op, kind) =
-                (OpId(0), OpKind::Read { span: oracle::history::Span { first: block, count: 1 } });
+            let op = OpId(0);
+            let kind = OpKind::Read { span: oracle::history::Span { first: block, count: 1 } };
             self.record(Entry::Invoke { op, volume: VOLUME, client: self.client, kind });
             let data = cluster.read(node, export, block * BLOCK as u64, 4096);
             let stamp = u64::from_le_bytes(*data.first_chunk().unwrap());

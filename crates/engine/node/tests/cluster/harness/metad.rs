@@ -53,7 +53,8 @@ impl Metad {
         let mut metad = Metad { now, ..Metad::default() };
         metad.apply(Op::ClusterInit { cluster: CLUSTER, name: "test".into() });
         for node in 1..=nodes {
-            let (name, address) = (format!("n{node}"), format!("n{node}:1"));
+            let name = format!("n{node}");
+            let address = format!("n{node}:1");
             metad.apply(Op::NodeAdd { name, zone: String::new(), address, identity: node.into() });
         }
         metad.set_leader(true);
@@ -71,7 +72,8 @@ impl Metad {
 
     /// Runs the service until it is idle. Returns the response if `event` is a request from a node.
     pub(super) fn handle(&mut self, event: ServiceEvent) -> Option<MetaResponse> {
-        let (mut events, mut to_node) = (VecDeque::from([event]), None);
+        let mut events = VecDeque::from([event]);
+        let mut to_node = None;
         while let Some(event) = events.pop_front() {
             self.service.handle(self.now, self.wall_ms(), &self.state, event);
             while let Some(effect) = self.service.poll() {
@@ -183,7 +185,8 @@ impl Metad {
         nodes: &[u32],
     ) -> BranchId {
         let ((_, generation), _) = self.state.snapshot_named(self.volume(branch), snapshot).unwrap();
-        let (class, plan) = (Class::default(), plan(size, nodes));
+        let class = Class::default();
+        let plan = plan(size, nodes);
         self.apply(Op::CloneCreate { branch, generation, name: name.into(), size, class, plan });
         self.state.volume_named(name).unwrap().1.branch
     }
@@ -223,7 +226,8 @@ impl Metad {
 
     /// Marks the replica of chunk 0 on `node` as stale without the session's knowledge, then notifies the session.
     pub fn mark_stale(&mut self, branch: BranchId, node: u32) {
-        let (chunk, current) = (ChunkIndex(0), &self.chunks(branch)[0]);
+        let chunk = ChunkIndex(0);
+        let current = &self.chunks(branch)[0];
         let mut members = current.members.to_vec();
         members.iter_mut().find(|member| member.location.node == NodeId(node)).unwrap().state =
             MemberState::Stale;

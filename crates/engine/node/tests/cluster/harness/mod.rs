@@ -180,7 +180,9 @@ impl Cluster {
             seen: Observations::default(),
         };
         for number in 1..=nodes {
-            let (node, drive, mut medium) = (NodeId(number), drive_of(number), Medium::new(size, true));
+            let node = NodeId(number);
+            let drive = drive_of(number);
+            let mut medium = Medium::new(size, true);
             let journal = Some(8 << 20);
             medium.format(&FormatParams { size, cluster: CLUSTER, node, drive, journal }).unwrap();
             cluster.hosts.insert(node, Host { boot_count: 1, media: vec![medium], ..Host::default() });
@@ -238,12 +240,15 @@ impl Cluster {
 
     /// Starts a new process on a host that has none.
     pub fn start(&mut self, number: u32) {
-        let (now, node, host) = (self.now, NodeId(number), self.host(number));
+        let now = self.now;
+        let node = NodeId(number);
+        let host = self.host(number);
         assert!(host.node.is_none());
         host.process.0 += 1;
         host.paused = false;
         let process = host.process;
-        let (boot_id, seed) = ([host.boot_count; 16], u64::from(number) << 32 | process.0);
+        let boot_id = [host.boot_count; 16];
+        let seed = u64::from(number) << 32 | process.0;
         let new_cipher = |_: &_| unreachable!("these tests have no encrypted volume");
         host.node = Some(Process::new(
             &NodeParams {
@@ -267,7 +272,8 @@ impl Cluster {
 
     /// Adds one of a host's media to its process.
     pub fn add_drive(&mut self, node: u32, handle: u32) {
-        let (mount_id, host) = (MountId(self.next_id()), self.host(node));
+        let mount_id = MountId(self.next_id());
+        let host = self.host(node);
         let params = DriveParams {
             handle,
             size: host.medium(handle).size(),
@@ -339,7 +345,8 @@ impl Cluster {
 
     /// Runs until `condition` holds or `limit` has passed. Returns whether it holds.
     pub fn run_until(&mut self, limit: Span, mut condition: impl FnMut(&Cluster) -> bool) -> bool {
-        let (end, mut steps_without_time) = (self.now + limit, 0);
+        let end = self.now + limit;
+        let mut steps_without_time = 0;
         while !condition(self) {
             let queued = self.queue.first_key_value().map_or(Time::NEVER, |((at, _), _)| *at);
             let running =
@@ -350,7 +357,8 @@ impl Cluster {
                 .max(self.now);
             steps_without_time = if next == self.now { steps_without_time + 1 } else { 0 };
             assert!(steps_without_time < 10_000, "virtual time does not advance; {}", self.diagnostics());
-            (self.now, self.metad.now) = (next.min(end), next.min(end));
+            self.now = next.min(end);
+            self.metad.now = next.min(end);
             if next > end {
                 return condition(self);
             }
@@ -513,7 +521,9 @@ impl Cluster {
     fn enqueue(&mut self, from: NodeId, bytes: u64) -> Span {
         self.seen.bytes_sent += bytes;
         let Some(rate) = self.bandwidth else { return Span(0) };
-        let (now, second, host) = (self.now, Span::secs(1).0, self.host(from.0));
+        let now = self.now;
+        let second = Span::secs(1).0;
+        let host = self.host(from.0);
         host.sent_by = host.sent_by.max(now) + Span(bytes * second / rate);
         let queued = host.sent_by.since(now);
         self.seen.longest_send_queue = self.seen.longest_send_queue.max(queued.0 * rate / second);
@@ -571,8 +581,8 @@ impl Cluster {
         let start = usize::try_from(offset % 4096).unwrap();
         let mut blocks = vec![0xee; (start + bytes.len()).next_multiple_of(4096)];
         blocks[start..start + bytes.len()].copy_from_slice(bytes);
-        let (data, len) =
-            (GuestData { payload: Payload::copy_of(&blocks) }, u32::try_from(bytes.len()).unwrap());
+        let data = GuestData { payload: Payload::copy_of(&blocks) };
+        let len = u32::try_from(bytes.len()).unwrap();
         self.submit(node, export, GuestOp::Write { offset, len, data, fua: false })
     }
 
@@ -643,7 +653,8 @@ impl Cluster {
         let mut text = format!("now {:?}, refused {:?}\n", self.now, self.seen.refused);
         text.extend(self.seen.notices.iter().rev().take(40).map(|notice| format!("{notice:?}\n")));
         for (id, node) in self.hosts.iter().filter_map(|(id, host)| Some((id, &host.node.as_ref()?.main))) {
-            let (sessions, attempts) = (node.session_statuses(), node.attempts().collect::<Vec<_>>());
+            let sessions = node.session_statuses();
+            let attempts = node.attempts().collect::<Vec<_>>();
             text +=
                 &format!("{id}: wake {:?} {sessions:?} {attempts:?} {:?}\n", node.next_wake(), node.links());
         }
