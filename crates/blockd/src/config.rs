@@ -193,7 +193,8 @@ impl Config {
                 self.data_address
             ));
         }
-        let (nbd_socket, admin_socket) = (base.join(self.nbd_socket), base.join(self.admin_socket));
+        let nbd_socket = base.join(self.nbd_socket);
+        let admin_socket = base.join(self.admin_socket);
         for (key, socket) in [("nbd_socket", &nbd_socket), ("admin_socket", &admin_socket)] {
             let len = socket.as_os_str().len();
             if len > SOCKET_PATH_MAX {
@@ -216,8 +217,8 @@ impl Config {
             ));
         }
         config::check_log_filter(&self.log)?;
-        let (state_dir, metad_file) =
-            (base.join(self.state_dir), self.metad_file.map(|file| base.join(file)));
+        let state_dir = base.join(self.state_dir);
+        let metad_file = self.metad_file.map(|file| base.join(file));
         let drive_health_file = base.join(self.drive_health_file);
         Ok(Config { state_dir, nbd_socket, admin_socket, metad_file, drives, drive_health_file, ..self })
     }

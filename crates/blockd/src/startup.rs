@@ -98,7 +98,8 @@ pub fn run<C: StateMachine>(
     runtime.spawn(enrollment::keep_renewed(member.clone(), hosts));
     let (to_control, from_shards) = mpsc::unbounded_channel();
     let bound = data_listener.local_addr().context("cannot read the address of data_address")?;
-    let (tls, encrypt) = (member.metad.tls().clone(), config.encrypt_replication);
+    let tls = member.metad.tls().clone();
+    let encrypt = config.encrypt_replication;
     let handshaker = Handshaker::start(tls, encrypt, data_listener, shards.clone())
         .context("cannot start the handshake threads")?;
     let nbd_port = NbdPort::new(config, listeners.nbd_port, bound, handshaker.clone());
@@ -203,7 +204,9 @@ impl<C: StateMachine, F: Fn(NodeParams) -> C + Sync> Launcher<'_, F> {
         mailbox: Inbox,
         nbd: Option<UnixListener>,
     ) -> anyhow::Result<StopOutcome> {
-        let (config, member, count) = (self.config, self.member, self.member.shards().count());
+        let config = self.config;
+        let member = self.member;
+        let count = self.member.shards().count();
         let machine = (self.new_machine)(NodeParams {
             cluster: member.cluster,
             node: member.node,
@@ -412,7 +415,8 @@ fn join(
         }
         if last_logged.elapsed() >= JOIN_LOG_INTERVAL {
             last_logged = Instant::now();
-            let (waited_s, tried) = (start.elapsed().as_secs(), metad.describe_attempts());
+            let waited_s = start.elapsed().as_secs();
+            let tried = metad.describe_attempts();
             tracing::warn!(
                 waited_s,
                 tried,
@@ -426,7 +430,8 @@ fn join(
 
 /// Starts the thread that finds and mounts the drives.
 fn mount_drives(config: &Config, state: &StateDir, member: &Arc<Member>) -> anyhow::Result<()> {
-    let (search, member) = (Search::new(state, &config.drives)?, member.clone());
+    let search = Search::new(state, &config.drives)?;
+    let member = member.clone();
     if search.is_done() {
         tracing::info!("no drives are configured; this node only serves NBD clients");
     }

@@ -41,7 +41,8 @@ struct Admin {
 
 /// Returns the read-only HTTP routes, which both the admin socket and the admin TCP port serve.
 pub fn pages(member: &Arc<Member>) -> Routes {
-    let (for_metrics, for_health) = (member.clone(), member.clone());
+    let for_metrics = member.clone();
+    let for_health = member.clone();
     let pages = axum::Router::new()
         .route("/metrics", axum::routing::get(move || async move { metrics::respond(&for_metrics).await }))
         .route("/healthz", axum::routing::get(move || async move { health_page(&for_health).await }));
@@ -163,8 +164,10 @@ impl Admin {
 #[tonic::async_trait]
 impl BlockdAdmin for Admin {
     async fn status(&self, _: Request<BlockdStatusRequest>) -> RpcResult<BlockdStatus> {
-        let (status, snapshot) = (self.shard().await?, self.member.snapshot());
-        let (drives, reported) = (health::drives(&self.member, &status), snapshot.whole_drives());
+        let status = self.shard().await?;
+        let snapshot = self.member.snapshot();
+        let drives = health::drives(&self.member, &status);
+        let reported = snapshot.whole_drives();
         let drives = drives.iter().map(|drive| {
             let reported = reported.iter().find(|t| t.drive.0 == drive.drive);
             BlockdDrive {
@@ -221,7 +224,8 @@ impl BlockdAdmin for Admin {
     }
 
     async fn sessions(&self, _: Request<BlockdSessionsRequest>) -> RpcResult<BlockdSessions> {
-        let (status, snapshot) = (self.shard().await?, self.member.snapshot());
+        let status = self.shard().await?;
+        let snapshot = self.member.snapshot();
         let sessions = snapshot.sessions.iter().map(|session| {
             let export = status.exports.iter().find(|e| e.branch == Some(session.branch));
             BlockdSession {

@@ -149,7 +149,8 @@ impl BlockdDevices for Devices {
     ) -> Result<Response<Self::OpenMappingStream>> {
         let v1::OpenMappingRequest { id, volume } = request.into_inner();
         let mappings = self.mappings.clone();
-        let ((sender, receiver), nbd_socket) = (mpsc::channel(1), self.nbd_socket.clone());
+        let (sender, receiver) = mpsc::channel(1);
+        let nbd_socket = self.nbd_socket.clone();
         tokio::spawn(async move {
             let Some(mut states) = mappings.open(id, &volume).await else { return };
             loop {
@@ -157,7 +158,8 @@ impl BlockdDevices for Devices {
                 let message = match state {
                     State::Opening | State::OtherShard(_) => None,
                     State::Open { size, read_only, fenced } => {
-                        let (pid, nbd_socket) = (std::process::id(), nbd_socket.clone());
+                        let pid = std::process::id();
+                        let nbd_socket = nbd_socket.clone();
                         Some(Ok(v1::MappingState { size, read_only, fenced, pid, nbd_socket }))
                     }
                     State::Refused(text) => Some(Err(refusal(&text))),

@@ -69,7 +69,8 @@ async fn attempt(
         Err(error) => return Ok(Attempt::Retry(format!("{TOKEN_FILE} in state_dir: {error}"))),
     };
     let RegisterRequest { node, cluster, name, zone, data_address: address, process, .. } = node.clone();
-    let (id, hosts) = (node.into(), hosts.current());
+    let id = node.into();
+    let hosts = hosts.current();
     let request = EnrollRequest { id, cluster, name, zone, address, process, hosts, ..Default::default() };
     let (credential, voters) = match api::enroll::enroll(&token, key, request, None).await {
         Ok(enrolled) => enrolled,
@@ -158,7 +159,8 @@ async fn renew(member: &Member, hosts: &Hosts) -> anyhow::Result<()> {
     if let Some(certificates) = certificates {
         let new = api::enroll::credential(&certificates, old.key().clone())
             .context("metad sent an invalid certificate")?;
-        let (tls, path) = (tls.clone(), member.state.dir.path().join(CREDENTIAL_FILE));
+        let tls = tls.clone();
+        let path = member.state.dir.path().join(CREDENTIAL_FILE);
         tokio::task::spawn_blocking(move || new.save(&path).and_then(|()| tls.replace(new))).await??;
         tracing::info!("installed new certificates");
     }

@@ -75,7 +75,9 @@ impl DriveReport {
         self.corruption.scrubbed_bytes += slice.corruption.scrubbed_bytes;
         self.map.merge(&slice.map);
         if self.is_serving() && !slice.is_serving() {
-            (self.state, self.reason, self.state_age) = (slice.state, slice.reason, slice.state_age);
+            self.state = slice.state;
+            self.reason = slice.reason;
+            self.state_age = slice.state_age;
         }
     }
 }
@@ -178,7 +180,8 @@ fn reason(state: &DriveState) -> String {
 pub fn problems(member: &Member, status: &Status) -> Vec<String> {
     let drives = drives(member, status).into_iter().filter(|drive| !drive.is_serving()).map(|drive| {
         let id = if drive.drive == 0 { String::new() } else { format!(" ({})", proto::DriveId(drive.drive)) };
-        let (state, age) = (drive.state, format_age(drive.state_age));
+        let state = drive.state;
+        let age = format_age(drive.state_age);
         format!("drive {}{id} is not serving ({state} for {age}): {}", drive.path, drive.reason)
     });
     let snapshot = member.snapshot();

@@ -54,7 +54,8 @@ impl MappingTable {
         loop {
             let (moves, response) = {
                 let locations = locked(&self.locations);
-                let (location, volume) = (locations.get(&id)?, volume.to_owned());
+                let location = locations.get(&id)?;
+                let volume = volume.to_owned();
                 let moves = location.moves;
                 (moves, self.call(Some(location), move |mappings, cx| mappings.open(cx, id, volume, moves)))
             };
@@ -64,7 +65,8 @@ impl MappingTable {
             let location = locations.get_mut(&id)?;
             match state {
                 State::OtherShard(shard) if location.moves == moves => {
-                    (location.shard, location.moves) = (shard, moves + 1);
+                    location.shard = shard;
+                    location.moves = moves + 1;
                 }
                 // A concurrent call has moved the mapping already.
                 State::OtherShard(_) => {}

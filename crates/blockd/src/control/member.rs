@@ -78,9 +78,10 @@ impl ClusterSnapshot {
             self.drives.clone(),
             |status| status.drive,
             |whole, slice| {
-                (whole.capacity, whole.used) = (whole.capacity + slice.capacity, whole.used + slice.used);
-                (whole.serving, whole.failed) =
-                    (whole.serving && slice.serving, whole.failed || slice.failed);
+                whole.capacity = whole.capacity + slice.capacity;
+                whole.used = whole.used + slice.used;
+                whole.serving = whole.serving && slice.serving;
+                whole.failed = whole.failed || slice.failed;
                 whole.scrub_percent = whole.scrub_percent.min(slice.scrub_percent);
             },
         )
@@ -244,8 +245,9 @@ impl Member {
         if let MetaRequest::Heartbeat { drives, sessions, reachable, stalls, .. } = request {
             let mut snapshot = locked(&self.snapshot);
             snapshot.stalls.clone_from(stalls);
-            (snapshot.drives, snapshot.sessions, snapshot.reaches) =
-                (drives.clone(), sessions.clone(), reachable.clone());
+            snapshot.drives = drives.clone();
+            snapshot.sessions = sessions.clone();
+            snapshot.reaches = reachable.clone();
         }
         let names_drives =
             matches!(request, MetaRequest::Heartbeat { .. } | MetaRequest::DriveMounted { .. });

@@ -65,7 +65,8 @@ impl Directory {
     /// Drops outdated addresses, each of which would delay the search for a leader.
     fn rebuild(&mut self) {
         let current = self.addresses.get(self.current).cloned();
-        (self.addresses, self.current) = (Vec::new(), 0);
+        self.addresses = Vec::new();
+        self.current = 0;
         self.add([current.as_slice(), &self.configured[..], &self.members[..]].concat());
         self.channels.retain(|address, _| self.addresses.contains(address));
     }
@@ -219,7 +220,8 @@ impl MetadClient {
             status.code(),
             Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Unknown | Code::Internal
         ) {
-            let (message, cause) = (status.message().into(), status.code().to_string());
+            let message = status.message().into();
+            let cause = status.code().to_string();
             return Err(CallError::Refused { message, cause, fix: "check blockd's configuration".into() });
         }
         tracing::debug!(metad = address, status = %status.message(), "metad call failed; trying the next address");
@@ -416,7 +418,8 @@ mod tests {
     use super::*;
 
     fn new_client(addresses: Vec<String>, file: Option<PathBuf>) -> MetadClient {
-        let (cluster, key) = (proto::ClusterId(1), api::pki::Key::generate().unwrap());
+        let cluster = proto::ClusterId(1);
+        let key = api::pki::Key::generate().unwrap();
         let authority = api::pki::Authority::create(cluster).unwrap();
         let identity = api::pki::Identity { cluster, subject: api::pki::Subject::Node(proto::NodeId(1)) };
         let certificate =

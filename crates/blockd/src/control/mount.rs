@@ -175,7 +175,8 @@ pub fn check(
 
 /// Divides an open drive into its slices, and checks that this node may mount them.
 fn own_slices(member: &Member, drive: Drive) -> Result<Vec<(Drive, Superblock)>, MountError> {
-    let (path, first) = (drive.path.clone(), format::drive_superblock(&drive)?);
+    let path = drive.path.clone();
+    let first = format::drive_superblock(&drive)?;
     let owned = first.check_owner(member.cluster, member.node, drive.size);
     owned.map_err(|source| MountError::Failed { path, source })?;
     Ok(format::checked_slices(drive, &first)?)
@@ -221,7 +222,8 @@ pub(super) fn mount_found(member: &Member, path: &Path, drive: DriveId) -> Resul
 /// Records the drive and its path in the state directory. Returns whether the drive may have lost unflushed
 /// writes since its last mount.
 fn remember(member: &Member, path: &Path, superblock: &Superblock) -> Result<bool, StateError> {
-    let (state, name) = (&member.state, superblock.drive.to_string());
+    let state = &member.state;
+    let name = superblock.drive.to_string();
     if state.drives()?.contains_key(&superblock.drive) {
         // The next start finds the drive even with an outdated path, so a full system disk must not stop it.
         if let Err(error) = state.set_drive(superblock.drive, path) {
@@ -239,7 +241,8 @@ fn remember(member: &Member, path: &Path, superblock: &Superblock) -> Result<boo
 
 /// Records and registers the slices of a drive, and notes in each whether it may have lost unflushed writes.
 fn register(member: &Member, slices: &mut [(Drive, Superblock)], pool: &str) -> Result<(), StateError> {
-    let (state, mut failed) = (&member.state, false);
+    let state = &member.state;
+    let mut failed = false;
     if !pool.is_empty() {
         // This precedes the drive's own record, so that no restart registers a slice without its pool.
         slices.iter().try_for_each(|(slice, _)| state.set_pool(slice.id, pool))?;
@@ -273,7 +276,8 @@ fn mount(
     let claim = Arc::new(claim);
     let device = device::open(path, Access::ReadWrite, device::LOCK_WAIT)?;
     let mut slices = own_slices(member, Drive { claim: Some(claim.clone()), ..device })?;
-    let (first, size) = (&slices[0].1, slices.iter().map(|(slice, _)| slice.size).sum());
+    let first = &slices[0].1;
+    let size = slices.iter().map(|(slice, _)| slice.size).sum();
     let mounted = Mounted { drive: first.drive, size, slices: first.slice_count() };
     if let Some(drive) = expected.filter(|id| *id != mounted.drive) {
         return Err(MountError::Renamed { path: path.into(), drive });

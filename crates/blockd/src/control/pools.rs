@@ -43,7 +43,8 @@ pub async fn reconcile(member: &Member, records: Vec<DriveRecord>) {
         if known.pool == pool {
             continue;
         }
-        let (drive, stored) = (DriveId(record.drive), pool.clone());
+        let drive = DriveId(record.drive);
+        let stored = pool.clone();
         if let Err(error) = member.update_state_dir(move |state| state.set_pool(drive, &stored)).await {
             tracing::warn!(%drive, %error, "cannot record the drive's pool in state_dir");
         }

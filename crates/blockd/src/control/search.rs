@@ -121,10 +121,12 @@ impl Search {
         let hints: Vec<PathBuf> = self.configured.iter().chain(self.drives.values()).cloned().collect();
         let probes = self.scanner.scan(&hints);
         self.examine_configured(member, &probes);
-        let (search, probes) = (&*self, &probes);
+        let search = &*self;
+        let probes = &probes;
         let failed = std::thread::scope(|scope| {
             let start = |(id, last): (&DriveId, &PathBuf)| {
-                let (id, last) = (*id, last.clone());
+                let id = *id;
+                let last = last.clone();
                 scope.spawn(move || (!search.mount(member, probes, id, &last)).then_some((id, last)))
             };
             let mounts: Vec<_> = search.drives.iter().map(start).collect();

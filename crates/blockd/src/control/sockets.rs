@@ -106,7 +106,8 @@ impl Sockets {
         let bound = tokio::task::spawn_blocking(move || listener::unix(&path, 0o660)).await?;
         let bound = bound.map_err(io::Error::other)?;
         bound.set_nonblocking(true)?;
-        let (options, activity) = (socket.options.clone(), socket.activity.clone());
+        let options = socket.options.clone();
+        let activity = socket.activity.clone();
         let shards = self.member.shards().clone();
         socket.listener =
             Some(tokio::spawn(accept(UnixListener::from_std(bound)?, options, activity, shards)));
@@ -126,7 +127,8 @@ impl Sockets {
 
     /// Adds a socket, or returns the existing one. An empty serial number selects the default or the existing one.
     pub async fn attach(&self, mut options: Options, is_dry_run: bool) -> Result<VhostUserExport, Status> {
-        let (mut all, volume) = (self.by_volume.lock().await, options.volume.clone());
+        let mut all = self.by_volume.lock().await;
+        let volume = options.volume.clone();
         let existing = all.get(&volume);
         if options.serial.is_empty() {
             let default = || shorten(&volume, shard::virtio::SERIAL_MAX);
@@ -259,7 +261,9 @@ fn start(
     shards: &Group,
 ) -> io::Result<()> {
     activity.send_replace(Activity { connection: Some(connection.clone()), last_error: String::new() });
-    let (options, for_thread, shards) = (options.clone(), activity.clone(), shards.clone());
+    let options = options.clone();
+    let for_thread = activity.clone();
+    let shards = shards.clone();
     let serve = move || {
         let volume = options.volume.clone();
         tracing::info!(volume, "hypervisor connected over vhost-user");

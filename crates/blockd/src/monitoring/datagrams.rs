@@ -154,7 +154,9 @@ mod tests {
     async fn only_the_working_direction_and_the_current_order_are_recorded() {
         let nodes = [1, 2].map(|node| Datagrams::new(NodeId(node), ([127, 0, 0, 1], 0).into()));
         let begin = |node: usize, order, peer| nodes[node].begin(order, [NodeId(peer)].into_iter());
-        let (sender, receiver, concurrent) = (begin(0, 7, 2), begin(1, 7, 1), begin(1, 8, 1));
+        let sender = begin(0, 7, 2);
+        let receiver = begin(1, 7, 1);
+        let concurrent = begin(1, 8, 1);
         sender.send_to(receiver.port.socket.as_ref().unwrap().local_addr().unwrap());
         let run = async |exchange: &Exchange, peer, limit| {
             let failed = LinkProbe { peer, small_error: "timed out".into(), ..LinkProbe::default() };

@@ -72,10 +72,13 @@ async fn on_thread(
 
 fn median_latency(path: &Path) -> anyhow::Result<Duration> {
     let drive = device::open(path, Access::ReadOnlyShared, Duration::ZERO)?;
-    let (blocks, file) = (drive.size / BLOCK as u64, std::fs::File::from(drive.fd));
-    let (mut buffer, mut latencies) = (PageBuf::zeroed(1), Vec::new());
+    let blocks = drive.size / BLOCK as u64;
+    let file = std::fs::File::from(drive.fd);
+    let mut buffer = PageBuf::zeroed(1);
+    let mut latencies = Vec::new();
     while latencies.len() < READS && latencies.iter().sum::<Duration>() < READING_TIME {
-        let (offset, start) = (platform::random_u64()? % blocks.max(1) * BLOCK as u64, Instant::now());
+        let offset = platform::random_u64()? % blocks.max(1) * BLOCK as u64;
+        let start = Instant::now();
         let read = file.read_exact_at(buffer.bytes_mut(), offset);
         read.map_err(|error| anyhow::anyhow!("cannot read at byte {offset}: {error}"))?;
         latencies.push(start.elapsed());
@@ -100,7 +103,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_hung_drive_gets_no_second_thread() {
-        let (turn, (release, hung)) = (Turn::default(), std::sync::mpsc::channel());
+        let turn = Turn::default();
+        let (release, hung) = std::sync::mpsc::channel();
         let soon = || Instant::now() + Duration::from_millis(20);
         let first = on_thread(turn.clone(), soon(), move || Ok(hung.recv()?)).await;
         assert_eq!(first.unwrap_err(), "timed out: a read did not complete");

@@ -60,7 +60,8 @@ impl Examiner {
         loop {
             if let Some(mut orders) = self.member.metad.examinations().await {
                 while let Ok(Some(order)) = orders.message().await {
-                    let (result, member) = (worker.spawn(self.clone().examine(order)), self.member.clone());
+                    let result = worker.spawn(self.clone().examine(order));
+                    let member = self.member.clone();
                     tokio::spawn(async move { member.metad.examined(result.await.ok()?).await });
                 }
             }
@@ -81,8 +82,10 @@ impl Examiner {
             }
             return result;
         }
-        let (request, start) = (order.request.unwrap_or_default(), Instant::now());
-        let (deadline, mut snapshot) = (start + TEST_TIMEOUT, self.member.snapshot());
+        let request = order.request.unwrap_or_default();
+        let start = Instant::now();
+        let deadline = start + TEST_TIMEOUT;
+        let mut snapshot = self.member.snapshot();
         snapshot.nodes.retain(|node| request.links && node.node != self.member.node);
         snapshot.drives = snapshot.whole_drives();
         snapshot.drives.retain(|drive| request.drives && drive.serving);
@@ -120,10 +123,11 @@ impl Examiner {
         if peers.is_empty() {
             return Vec::new();
         }
-        let (exchange, mut tasks) =
-            (self.datagrams.begin(order, peers.iter().map(|peer| peer.node)), JoinSet::new());
+        let exchange = self.datagrams.begin(order, peers.iter().map(|peer| peer.node));
+        let mut tasks = JoinSet::new();
         for NodeSummary { node, address, .. } in peers {
-            let (tls, exchange) = (self.member.metad.tls().clone(), exchange.clone());
+            let tls = self.member.metad.tls().clone();
+            let exchange = exchange.clone();
             tasks.spawn(async move {
                 let result = match resolve(&address, deadline).await {
                     Ok(resolved) => {

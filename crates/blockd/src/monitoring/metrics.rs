@@ -380,7 +380,9 @@ mod tests {
         status.completed[0].record(Span::secs(40), Some(0));
         status.session_names.insert(proto::BranchId(3), "v1".into());
         let mut series = Series::default();
-        (series.volume, series.oldest_request, series.limits) = ("v1".into(), Span::millis(1500), LIMITS);
+        series.volume = "v1".into();
+        series.oldest_request = Span::millis(1500);
+        series.limits = LIMITS;
         series.io.record(Kind::Write, Span::micros(70), Some(4096));
         series.io.record(Kind::Write, Span::micros(70), None);
         status.volumes.push(series);

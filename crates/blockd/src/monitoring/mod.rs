@@ -44,7 +44,8 @@ pub struct Setup {
 /// Fails if the thread cannot be started or the port cannot be registered.
 pub fn start(member: &Arc<Member>, setup: Setup) -> io::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let (control, worker) = (Handle::current(), runtime.handle().clone());
+    let control = Handle::current();
+    let worker = runtime.handle().clone();
     let (listener, metrics_address) = setup.metrics_port.unzip();
     let listener = {
         let _context = worker.enter();

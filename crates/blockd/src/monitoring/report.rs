@@ -41,7 +41,9 @@ pub async fn run(
     let first_tick = Instant::now() + platform::until_tick(REPORT_INTERVAL) - REPORT_INTERVAL;
     let mut ticks = tokio::time::interval_at(first_tick, REPORT_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
-    let (mut previous, mut space, mut cache_settings) = (None, Space::default(), None);
+    let mut previous = None;
+    let mut space = Space::default();
+    let mut cache_settings = None;
     loop {
         ticks.tick().await;
         let Some(status) = member.shard_status().await else { continue };
@@ -145,7 +147,8 @@ impl Space {
         let age = now.since(self.counted_at);
         let has_changed = usage != self.usage && age.0 >= SPACE_INTERVAL_PER_REPLICA.0 * self.replicas;
         if has_changed || age >= SPACE_INTERVAL_MAX || self.report.is_none() {
-            let (mut report, mut replicas) = (SpaceReport::default(), 0);
+            let mut report = SpaceReport::default();
+            let mut replicas = 0;
             // One drive at a time, so that the shard serves guests in between.
             for &(drive, _) in &usage {
                 let sizes = member

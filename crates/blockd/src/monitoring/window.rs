@@ -56,7 +56,8 @@ pub struct Windows {
 impl Windows {
     /// Returns the volumes that had requests since the previous call, which was `period` ago.
     pub fn advance_volumes(&mut self, status: &Status, period: Span) -> Vec<VolumeActivity> {
-        let (mut known, mut active) = (std::mem::take(&mut self.volumes), Vec::new());
+        let mut known = std::mem::take(&mut self.volumes);
+        let mut active = Vec::new();
         for series in &status.volumes {
             let mut window = Window::resume(known.remove(&series.volume), series.created);
             let is_active = window.reported != series.io || series.in_flight > 0;
@@ -107,8 +108,9 @@ fn add_totals(sum: &mut IoTotals, more: IoTotals) {
     {
         let Some(more) = more else { continue };
         let sum = sum.get_or_insert_default();
-        (sum.count, sum.bytes, sum.errors) =
-            (sum.count + more.count, sum.bytes + more.bytes, sum.errors + more.errors);
+        sum.count = sum.count + more.count;
+        sum.bytes = sum.bytes + more.bytes;
+        sum.errors = sum.errors + more.errors;
         sum.latency_ns = sum.latency_ns.wrapping_add(more.latency_ns);
         sum.buckets.resize(sum.buckets.len().max(more.buckets.len()), 0);
         sum.buckets.iter_mut().zip(more.buckets).for_each(|(sum, more)| *sum += more);
@@ -150,7 +152,8 @@ mod tests {
         assert_eq!(recent.period_ms / 1000, reads(Some(recent)));
 
         // The series has expired and was created again between two reports.
-        (status.volumes[0].io, status.volumes[0].created) = (IoCounters::default(), status.now);
+        status.volumes[0].io = IoCounters::default();
+        status.volumes[0].created = status.now;
         assert_eq!(report(&mut status, 3).0, Some(3));
     }
 }

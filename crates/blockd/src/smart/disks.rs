@@ -16,7 +16,8 @@ impl Disks {
     /// Returns the device node of the disk behind `path`, following links, partitions and the device mapper. The result
     /// is `None` for a file, a virtual device, and a device that spans several disks.
     pub(crate) fn behind(&self, path: &Path) -> Option<PathBuf> {
-        let (node, dev) = (path.canonicalize().ok()?, self.dev.canonicalize().ok()?);
+        let node = path.canonicalize().ok()?;
+        let dev = self.dev.canonicalize().ok()?;
         let name = node.file_name().filter(|_| node.parent() == Some(&dev))?;
         let mut disks = BTreeSet::new();
         add_disks(&self.sys.join(name), &mut disks)?;

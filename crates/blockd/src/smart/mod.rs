@@ -114,7 +114,9 @@ pub fn collect(state_dir: &Path, file: &Path, disks: &Disks) -> anyhow::Result<V
         smartctl::read_all(drives.iter().filter_map(|(_, disk)| disk.clone()).collect::<BTreeSet<_>>())
             .context("cannot run smartctl. Install it with: apt install smartmontools")?;
     // A corrupt file is replaced, which loses only the time of the last media error.
-    let (mut previous, mut records, mut lines) = (load(file).unwrap_or_default(), Records::new(), Vec::new());
+    let mut previous = load(file).unwrap_or_default();
+    let mut records = Records::new();
+    let mut lines = Vec::new();
     for (drive, disk) in drives {
         let Some(disk) = disk else {
             lines.push(format!("drive {drive}: skipped, because it is not on a single physical disk"));

@@ -23,7 +23,8 @@ const LIFE_ATTRIBUTES: [&str; 4] =
 
 /// Reads all `disks` concurrently, so that a hung one does not hide the others. A disk without data has the reason.
 pub(super) fn read_all(disks: BTreeSet<PathBuf>) -> io::Result<BTreeMap<PathBuf, Result<Record, String>>> {
-    let ((sender, outputs), mut readings) = (mpsc::channel(), BTreeMap::new());
+    let (sender, outputs) = mpsc::channel();
+    let mut readings = BTreeMap::new();
     for disk in disks {
         let mut command = Command::new("smartctl");
         let child = command.args(ARGUMENTS).arg(&disk).stdin(Stdio::null()).stdout(Stdio::piped()).spawn()?;

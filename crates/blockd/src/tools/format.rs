@@ -156,7 +156,8 @@ pub(crate) fn prepare(path: &Path, options: &FormatOptions) -> Result<(File, u64
 pub fn format(path: &Path, options: &FormatOptions) -> Result<Formatted, FormatError> {
     let failed = |source| FormatError::Io { path: path.into(), source };
     let (file, size, layout) = prepare(path, options)?;
-    let (random, slices) = (platform::random_u64().map_err(failed)?, options.slices);
+    let random = platform::random_u64().map_err(failed)?;
+    let slices = options.slices;
     let id = if slices == 1 { DriveId(random) } else { DriveId::for_sliced(random) };
     let params =
         FormatParams { size, cluster: options.cluster, node: options.node, drive: id, journal: None };
@@ -314,7 +315,8 @@ pub fn drive_superblock(drive: &Drive) -> Result<Superblock, SuperblockError> {
 /// # Errors
 /// Fails unless every slice is complete and in its place.
 pub fn checked_slices(drive: Drive, first: &Superblock) -> Result<Vec<(Drive, Superblock)>, SuperblockError> {
-    let (path, id) = (drive.path.clone(), first.drive);
+    let path = drive.path.clone();
+    let id = first.drive;
     if let Some(slice) = first.slice.filter(|slice| slice.index > 0) {
         return Err(SuperblockError::NotFirstSlice { path, drive: id.whole(|_| true), index: slice.index });
     }
@@ -436,7 +438,8 @@ mod tests {
         file.write_all_at(&[0; BLOCK], 0).unwrap();
         assert!(slices_at(&path).unwrap_err().contains("not a blockd drive"));
         let new = format(&path, &sliced).unwrap().drive;
-        let (first, second) = (superblock_at(0), superblock_at(SLICE));
+        let first = superblock_at(0);
+        let second = superblock_at(SLICE);
         for (pages, expected) in [
             ([&first, &old_second], format!("holds the superblock of {}", old.slice(1))),
             ([&first, &first], format!("holds the superblock of {new}")),

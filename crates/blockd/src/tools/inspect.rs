@@ -23,7 +23,8 @@ use store::inspect::ReadFn;
 /// # Errors
 /// Fails if the drive cannot be read or has no valid superblock.
 pub fn inspect(drive: Drive, slice: u8) -> anyhow::Result<Value> {
-    let (first, size) = (drive_superblock(&drive)?, drive.size);
+    let first = drive_superblock(&drive)?;
+    let size = drive.size;
     let drive = slices::split(drive, &first)?.into_iter().nth(slice.into());
     let drive = drive.with_context(|| {
         format!("there is no such slice; the drive has {}, and they are numbered from 0", first.slice_count())

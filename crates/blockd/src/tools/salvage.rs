@@ -349,7 +349,9 @@ impl Salvage {
     /// Fails if no drive is usable, if the drives belong to different clusters, or if there are too many.
     pub fn open(paths: &[PathBuf]) -> anyhow::Result<Salvage> {
         let boot = boot_id()?;
-        let (mut sources, mut unreadable, mut cluster) = (Vec::new(), Vec::new(), None);
+        let mut sources = Vec::new();
+        let mut unreadable = Vec::new();
+        let mut cluster = None;
         let mut drives = Vec::new();
         for path in paths {
             match open_slices(path) {
@@ -560,7 +562,8 @@ impl Salvage {
             }
         }
         for (i, block) in expected.iter().enumerate().take_while(|(i, _)| i * BLOCK < length) {
-            let (from, bytes) = (offset + (i * BLOCK) as u64, (length - i * BLOCK).min(BLOCK) as u64);
+            let from = offset + (i * BLOCK) as u64;
+            let bytes = (length - i * BLOCK).min(BLOCK) as u64;
             match block.state {
                 Content::Parentless => push_range(&mut report.parentless, from, bytes),
                 Content::Lost => push_range(&mut report.lost, from, bytes),
@@ -611,7 +614,8 @@ impl Salvage {
     fn expected(&self, levels: &[Level<'_>], chunk: ChunkIndex, first: u32) -> [Expected; BLOCKS] {
         let mut expected = [Expected { level: 0, state: Content::Zero, stale: false }; BLOCKS];
         // `unresolved` has one bit for each block that no level has provided yet.
-        let (mut unresolved, mut stale) = (u16::MAX, false);
+        let mut unresolved = u16::MAX;
+        let mut stale = false;
         for (number, level) in levels.iter().enumerate() {
             let within = level.end.saturating_sub(first.into()).min(BLOCKS_PER_EXTENT.into());
             unresolved &= u16::try_from((1_u32 << within) - 1).expect("an extent has 16 blocks");
@@ -768,8 +772,9 @@ fn branches(sources: &[Source]) -> BTreeMap<BranchId, Branch> {
         let relink = proto::Relink::furthest(merged.relink.into_iter().chain(inventory.relink));
         merged.relink = relink.filter(|relink| relink.point() <= merged.parent);
         if inventory.retention.index > merged.list {
-            (merged.list, merged.is_volume, merged.retained) =
-                (inventory.retention.index, named, inventory.retention.retained.clone());
+            merged.list = inventory.retention.index;
+            merged.is_volume = named;
+            merged.retained = inventory.retention.retained.clone();
         }
         for replica in &inventory.replicas {
             found.entry((inventory.branch, replica.chunk)).or_default().push(DriveReplica {

@@ -51,7 +51,8 @@ impl Scanner {
         let (results_tx, results) = mpsc::channel();
         let mut reading = BTreeMap::new();
         for path in paths.iter().filter(|path| !self.stuck.contains_key(*path)) {
-            let (at, results_tx) = (path.clone(), results_tx.clone());
+            let at = path.clone();
+            let results_tx = results_tx.clone();
             let read = move || drop(results_tx.send((probe(&at), at)));
             match std::thread::Builder::new().name("scan".into()).spawn(read) {
                 Ok(thread) => drop(reading.insert(path.clone(), thread)),
@@ -59,7 +60,8 @@ impl Scanner {
             }
         }
         drop(results_tx);
-        let (mut found, deadline) = (BTreeMap::new(), Instant::now() + READ_TIMEOUT);
+        let mut found = BTreeMap::new();
+        let deadline = Instant::now() + READ_TIMEOUT;
         while let Ok((result, path)) =
             results.recv_timeout(deadline.saturating_duration_since(Instant::now()))
         {

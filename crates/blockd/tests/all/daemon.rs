@@ -34,7 +34,8 @@ fn start_daemon(
     config: &Config,
     prepare: impl Fn(&mut FakeNode) + Send + Sync + 'static,
 ) -> (JoinHandle<StopOutcome>, mpsc::Receiver<&'static str>) {
-    let ((event_tx, events), (echo, _)) = (mpsc::channel(), mpsc::channel());
+    let (event_tx, events) = mpsc::channel();
+    let (echo, _) = mpsc::channel();
     let (config, path) = (config.clone(), config.state_dir.join("../blockd.toml"));
     let thread = std::thread::spawn(move || {
         let log = platform::logging::start("warn", LogFormat::Logfmt);
@@ -83,7 +84,8 @@ fn issue(subject: api::pki::Subject, public_key: &[u8]) -> Certificates {
 
 /// Puts a join token for the metad at `address` into the state directory below `dir`.
 fn write_token(dir: &Path, address: String) {
-    let (authority, secret) = (AUTHORITY.certificate.fingerprint(), api::pki::Secret::generate());
+    let authority = AUTHORITY.certificate.fingerprint();
+    let secret = api::pki::Secret::generate();
     let token = api::pki::Token { metads: vec![address], authority, secret, node_only: true };
     std::fs::create_dir_all(dir.join("state")).unwrap();
     std::fs::write(dir.join("state/join-token"), token.to_string()).unwrap();

@@ -52,16 +52,20 @@ fn start_with(limits: Limits) -> TestShard {
 
 pub fn start_node(credential: api::pki::Credential, encrypt: bool, limits: Limits) -> TestShard {
     let bind = || listener::tcp("127.0.0.1:0".parse().unwrap(), None).unwrap();
-    let ((data_port, data), (nbd_port, nbd)) = (bind(), bind());
+    let (data_port, data) = bind();
+    let (nbd_port, nbd) = bind();
     let dir = tempfile::tempdir().unwrap();
     let socket = dir.path().join("nbd.sock");
-    let (path, (ready, started)) = (socket.clone(), mpsc::channel());
-    let ((event_tx, events), (echo, echoed)) = (mpsc::channel(), mpsc::channel());
+    let path = socket.clone();
+    let (ready, started) = mpsc::channel();
+    let (event_tx, events) = mpsc::channel();
+    let (echo, echoed) = mpsc::channel();
     let state_dir_full = Arc::new(AtomicBool::new(false));
     let full = state_dir_full.clone();
     let thread = std::thread::spawn(move || {
         let (mailbox, wake) = Mailbox::new().unwrap();
-        let (mail, answers) = (mailbox.sender(), mailbox.sender());
+        let mail = mailbox.sender();
+        let answers = mailbox.sender();
         let fake = FakeNode::new(echo, event_tx);
         // Stand in for the control thread and metad.
         let control = move |message| match message {
@@ -103,7 +107,8 @@ fn volumes(query: &VolumeQuery) -> MetaResponse {
     ];
     if let VolumeQuery::Info(_, name) = query {
         if name == "mem@s" {
-            let (volume, geometry) = (VolumeId(1), Geometry { size: SIZE / 2, ..geometry });
+            let volume = VolumeId(1);
+            let geometry = Geometry { size: SIZE / 2, ..geometry };
             return MetaResponse::Snapshot(Box::new(SnapshotInfo {
                 id: 1,
                 volume,
@@ -339,7 +344,8 @@ fn misbehaving_clients_do_not_affect_others() {
 #[test]
 fn broken_export_fails_requests_until_its_client_closes_the_volume() {
     let shard = start();
-    let (mut a, mut b) = (Guest::open(&shard.socket), Guest::open(&shard.socket));
+    let mut a = Guest::open(&shard.socket);
+    let mut b = Guest::open(&shard.socket);
     a.write(0, &[1; 4096]);
     assert_eq!([shard.next_event(), shard.next_event()], ["open"; 2]);
     shard.mail.send(ToShard::Watch(WatchUpdate::Fenced { branch: BranchId(1), epoch: Epoch(2) }));
@@ -406,7 +412,8 @@ fn is_closed(mut socket: &UnixStream) -> bool {
 #[test]
 fn connection_limit_rejects_only_new_clients() {
     let shard = start_with(Limits { connections: 2, ..Limits::default() });
-    let (mut a, b) = (Guest::open(&shard.socket), Guest::open(&shard.socket));
+    let mut a = Guest::open(&shard.socket);
+    let b = Guest::open(&shard.socket);
     let third = UnixStream::connect(&shard.socket).unwrap();
     assert!(is_closed(&third));
     a.write(0, &[1; 4096]);

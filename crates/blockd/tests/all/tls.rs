@@ -54,7 +54,8 @@ pub fn link(from: &TestShard, to: &TestShard, address: SocketAddr) {
 #[test]
 fn link_carries_megabytes_and_is_encrypted_unless_both_ends_opt_out() {
     for (encrypt_a, encrypt_b) in [(true, true), (true, false), (false, true), (false, false)] {
-        let (a, b) = (node(6, encrypt_a), node(5, encrypt_b));
+        let a = node(6, encrypt_a);
+        let b = node(5, encrypt_b);
         link(&a, &b, b.data);
         assert_eq!(b.next_event(), "accepted");
         let mut echoed = 0;
@@ -107,7 +108,8 @@ fn established_link_is_closed_at_either_end_when_its_peer_is_removed() {
 
 #[test]
 fn established_link_survives_a_restored_metad_that_does_not_know_its_peer() {
-    let (a, b) = (node(6, true), node(5, true));
+    let a = node(6, true);
+    let b = node(5, true);
     link(&a, &b, b.data);
     assert_eq!(b.next_event(), "accepted");
     b.mail.send(ToShard::Watch(WatchUpdate::Access(AccessList::default())));
@@ -116,8 +118,8 @@ fn established_link_survives_a_restored_metad_that_does_not_know_its_peer() {
 }
 
 fn probe(from: &Credential, to: u32, address: SocketAddr) -> api::v1::LinkProbe {
-    let (tls, runtime) =
-        (api::pki::Tls::new(from.clone()).unwrap(), blockd::control::thread::runtime().unwrap());
+    let tls = api::pki::Tls::new(from.clone()).unwrap();
+    let runtime = blockd::control::thread::runtime().unwrap();
     let deadline = tokio::time::Instant::now() + Duration::from_secs(60);
     runtime.block_on(shard::net::probe::probe(&tls, NodeId(to), address, deadline))
 }
@@ -144,7 +146,8 @@ fn probes_are_served_only_for_members_and_never_reach_the_shard() {
 #[test]
 fn probe_limits_its_packets_and_reports_a_peer_that_declines_it() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let (address, tls) = (listener.local_addr().unwrap(), api::pki::Tls::new(node_credential(5)).unwrap());
+    let address = listener.local_addr().unwrap();
+    let tls = api::pki::Tls::new(node_credential(5)).unwrap();
     let peer = std::thread::spawn(move || {
         [(); 2].map(|()| {
             let mut socket = listener.accept().unwrap().0;
@@ -161,9 +164,12 @@ fn probe_limits_its_packets_and_reports_a_peer_that_declines_it() {
 #[test]
 fn modified_byte_closes_the_link_before_it_is_delivered() {
     const MODIFIED: u64 = 100_000;
-    let (a, b, relay) = (node(6, true), node(5, true), TcpListener::bind("127.0.0.1:0").unwrap());
+    let a = node(6, true);
+    let b = node(5, true);
+    let relay = TcpListener::bind("127.0.0.1:0").unwrap();
     link(&a, &b, relay.local_addr().unwrap());
-    let (from_a, to_b) = (relay.accept().unwrap().0, TcpStream::connect(b.data).unwrap());
+    let from_a = relay.accept().unwrap().0;
+    let to_b = TcpStream::connect(b.data).unwrap();
     std::thread::scope(|scope| {
         scope.spawn(|| std::io::copy(&mut &to_b, &mut &from_a));
         std::io::copy(&mut (&from_a).take(MODIFIED), &mut &to_b).unwrap();
@@ -179,7 +185,8 @@ fn modified_byte_closes_the_link_before_it_is_delivered() {
 
 /// Opens the volume `mem` over TCP.
 fn open_as(shard: &TestShard, subject: Subject) -> Result<Client, Error> {
-    let (dir, credential) = (tempfile::tempdir().unwrap(), issue(subject, KEY.clone()));
+    let dir = tempfile::tempdir().unwrap();
+    let credential = issue(subject, KEY.clone());
     let contents = [credential.key().pem(), credential.certificate().pem(), AUTHORITY.certificate.pem()];
     for (name, text) in ["client-key.pem", "client-cert.pem", "ca-cert.pem"].into_iter().zip(contents) {
         std::fs::write(dir.path().join(name), text).unwrap();
@@ -191,7 +198,8 @@ fn open_as(shard: &TestShard, subject: Subject) -> Result<Client, Error> {
 #[test]
 fn remote_clients_need_a_users_certificate_and_have_their_own_slots() {
     let limits = Limits { connections: 1, tcp_connections: 1, unsafe_reconnect: true, ..Limits::default() };
-    let (shard, user) = (start_node(node_credential(5), false, limits), || Subject::User("u".into()));
+    let shard = start_node(node_credential(5), false, limits);
+    let user = || Subject::User("u".into());
     set_access(&shard, &[5, 6], 1);
     assert!(open_as(&shard, Subject::Node(NodeId(6))).is_err());
     assert!(open_as(&shard, Subject::User("deleted".into())).is_err());

@@ -221,7 +221,8 @@ impl Mapping {
         let mut starts = 0;
         loop {
             // In this order, a mapper that gives up and exits is not mistaken for one that has crashed.
-            let (running, record) = (self.0.has_mapper(), self.io(self.0.load())?);
+            let running = self.0.has_mapper();
+            let record = self.io(self.0.load())?;
             let record = record.ok_or_else(|| self.unfinished("the volume was unmapped meanwhile"))?;
             let problem = |default: &str| record.problem.clone().unwrap_or(Problem::Other(default.into()));
             let is_fuse = record.device.is_some_and(|device| device.method == Method::Fuse);
@@ -290,7 +291,8 @@ impl Mapping {
     }
 
     fn wait_until_removed(&self) -> Result<()> {
-        let (start, mut starts) = (Instant::now(), 0);
+        let start = Instant::now();
+        let mut starts = 0;
         loop {
             let running = self.0.has_mapper();
             let Some(record) = self.active_record()? else { return Ok(()) };

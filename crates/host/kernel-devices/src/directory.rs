@@ -69,7 +69,8 @@ impl Directory {
     /// Returns `None` if the name is invalid.
     pub fn new(admin_socket: &Path, name: &str) -> Option<Directory> {
         let instance = name.replace('/', ":");
-        let (path, admin_socket) = (root(admin_socket).join(&instance), admin_socket.into());
+        let path = root(admin_socket).join(&instance);
+        let admin_socket = admin_socket.into();
         is_valid_name(name).then(|| Directory { name: name.into(), instance, admin_socket, path })
     }
 

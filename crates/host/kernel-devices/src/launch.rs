@@ -61,7 +61,8 @@ pub fn start(directory: &Directory) -> Result<()> {
 
 /// Like [`start`], but never through systemd, which would wait for a blockd that is starting or stopping.
 pub fn start_detached(directory: &Directory) -> Result<()> {
-    let (path, mapper) = (directory.log(), mapper_program());
+    let path = directory.log();
+    let mapper = mapper_program();
     let log =
         File::options().create(true).append(true).open(&path).with_context(|| path.display().to_string())?;
     let mut command = Command::new(&mapper);

@@ -68,15 +68,19 @@ async fn serve(directory: &Directory) -> Result<()> {
     let wake = pipe::OpenOptions::new().read_write(true).open_receiver(directory.create_fifo()?)?;
     let (stop, stopping) = watch::channel(directory.unmap_requested());
     let export = published::export_name(&directory.name, &record);
-    let (id, connector) = (record.id, Arc::new(Connector::new(&export, record.label())));
+    let id = record.id;
+    let connector = Arc::new(Connector::new(&export, record.label()));
     crate::freeze::start(directory, &record)?;
     let mut finished = start_supervisor(directory, record, connector.clone(), stopping.clone());
-    let (mut abort, mut stopped) = (Some(connector.clone()), stopping.clone());
+    let mut abort = Some(connector.clone());
+    let mut stopped = stopping.clone();
     loop {
         tokio::select! {
             result = &mut finished => break result??,
             _ = async { stopped.wait_for(|stop| *stop).await.is_ok() }, if abort.is_some() => {
-                let (connector, socket, stopping) = (abort.take(), directory.admin_socket.clone(), stopping.clone());
+                let connector = abort.take();
+                let socket = directory.admin_socket.clone();
+                let stopping = stopping.clone();
                 std::thread::spawn(move || {
                     std::thread::sleep(ABORT_AFTER);
                     connector.inspect(|connector| connector.abort());
@@ -110,7 +114,8 @@ fn start_supervisor(
     connector: Arc<Connector>,
     stopping: watch::Receiver<bool>,
 ) -> oneshot::Receiver<Result<()>> {
-    let (directory, (done, finished)) = (directory.clone(), oneshot::channel());
+    let directory = directory.clone();
+    let (done, finished) = oneshot::channel();
     std::thread::spawn(move || {
         let blockd = Blockd::new(&directory.admin_socket, record.id, stopping);
         let context = blockd.map(|blockd| Context { directory, record, blockd, connector, server_pid: 0 });

@@ -159,7 +159,8 @@ impl Supervisor {
 
     fn create_device(&mut self, method: Method, volume: &MappingState) -> Result<Device> {
         let record = &mut self.context.record;
-        (record.size, record.resizable) = (volume.size, true);
+        record.size = volume.size;
+        record.resizable = true;
         record.read_only = record.options.read_only || volume.read_only;
         self.driver.insert(driver::load(method)?).create(&mut self.context)
     }
@@ -214,13 +215,15 @@ impl Supervisor {
             links::refresh(device);
         }
         self.link.remove(device);
-        (self.context.record.device, self.driver) = (None, None);
+        self.context.record.device = None;
+        self.driver = None;
     }
 
     /// Writes the record if it has changed. The device must keep working even if that fails.
     fn publish(&mut self, phase: Phase, problem: Option<Problem>) {
         let record = &mut self.context.record;
-        (record.phase, record.problem) = (phase, problem);
+        record.phase = phase;
+        record.problem = problem;
         if *record == self.published {
             return;
         }

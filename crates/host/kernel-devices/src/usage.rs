@@ -53,7 +53,8 @@ pub fn prepare_removal(device: Device, mapper: &Path, flush_timeout: Duration) -
 fn find_mount(mountinfo: &str, numbers: &[String]) -> Option<String> {
     mountinfo.lines().find_map(|line| {
         let mut fields = line.split(' ');
-        let (number, mount_point) = (fields.nth(2)?, fields.nth(1)?);
+        let number = fields.nth(2)?;
+        let mount_point = fields.nth(1)?;
         numbers
             .iter()
             .any(|own| own == number)

@@ -28,7 +28,8 @@ impl LocalKey {
     }
 
     pub fn wrap(&self, key: &DataKey) -> String {
-        let (nonce, mut sealed) = (*random::<NONCE_LEN>(), key.bytes().to_vec());
+        let nonce = *random::<NONCE_LEN>();
+        let mut sealed = key.bytes().to_vec();
         let tag = self.key.seal_in_place_separate_tag(
             Nonce::assume_unique_for_key(nonce),
             Aad::empty(),

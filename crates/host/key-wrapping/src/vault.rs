@@ -145,8 +145,8 @@ impl VaultKey {
         let mut response =
             request.content_type("application/json").send(body.to_string()).map_err(unreachable)?;
         let text = response.body_mut().read_to_string().map_err(unreachable)?;
-        let (status, response): (_, Value) =
-            (response.status(), serde_json::from_str(&text).unwrap_or_default());
+        let status = response.status();
+        let response: Value = serde_json::from_str(&text).unwrap_or_default();
         if status.is_success() {
             return Ok(response);
         }

@@ -108,7 +108,8 @@ impl WrappingKeys {
     pub fn load(path: &Path) -> Result<WrappingKeys, Error> {
         let unreadable = |error| Error(format!("cannot read the key file {}: {error}", path.display()));
         let invalid = |problem: &str| Error(format!("the key file {} {problem}", path.display()));
-        let (mut file, mut text) = (File::open(path).map_err(unreadable)?, String::new());
+        let mut file = File::open(path).map_err(unreadable)?;
+        let mut text = String::new();
         if file.metadata().map_err(unreadable)?.mode() & 0o007 != 0 {
             return Err(invalid("is open to all users; restrict it with chmod 600"));
         }
@@ -252,8 +253,10 @@ mod tests {
     #[test]
     fn the_last_key_wraps_and_every_key_unwraps() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, other) = (dir.path().join("keys.toml"), dir.path().join("other.toml"));
-        let (keys, first) = ([generate(), generate()], WrappingKeys::append_generated(&path).unwrap());
+        let path = dir.path().join("keys.toml");
+        let other = dir.path().join("other.toml");
+        let keys = [generate(), generate()];
+        let first = WrappingKeys::append_generated(&path).unwrap();
         let old = WrappingKeys::load(&path).unwrap().wrap(&keys[..1]).unwrap();
         let second = WrappingKeys::append_generated(&path).unwrap();
         let file = WrappingKeys::load(&path).unwrap();

@@ -78,7 +78,8 @@ impl Redis {
         }
         let errors = Arc::<AtomicU64>::default();
         let (lookups, queue) = sync_channel::<Lookup>(LOOKUPS_QUEUED);
-        let (mut servers, timeout) = (Servers::new(settings, errors.clone()), settings.timeout);
+        let mut servers = Servers::new(settings, errors.clone());
+        let timeout = settings.timeout;
         std::thread::Builder::new().name("redis-get".into()).spawn(move || {
             for lookup in queue {
                 if lookup.queued_at.elapsed() < timeout {

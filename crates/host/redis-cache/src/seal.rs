@@ -64,7 +64,8 @@ mod tests {
 
     #[test]
     fn a_value_opens_only_unchanged_under_its_own_name_and_key() {
-        let (sealer, value) = (Sealer::new(&[1; 32]), b"the guest's data".to_vec());
+        let sealer = Sealer::new(&[1; 32]);
+        let value = b"the guest's data".to_vec();
         let sealed = sealer.seal(b"a", value.clone()).unwrap();
         assert!(sealed.len() == value.len() + OVERHEAD && !sealed.windows(5).any(|part| part == b"guest"));
         assert_eq!(sealer.open(b"a", sealed.clone()), Some(value));

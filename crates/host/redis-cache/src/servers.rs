@@ -176,7 +176,8 @@ mod tests {
         };
         assert_eq!(outcome(&reply_with(b"a")), (Some(b"value".to_vec()), false));
         assert_eq!(outcome(b"$-1\r\n"), (None, false));
-        let (swapped, endless_line) = (reply_with(b"b"), vec![b'+'; 1000]);
+        let swapped = reply_with(b"b");
+        let endless_line = vec![b'+'; 1000];
         let endless_value = [b"$99999999999\r\n", &endless_line[..]].concat();
         let endless_array = b"*1\r\n".repeat(1000);
         let lies: [&[u8]; 7] = [

@@ -19,7 +19,8 @@ pub struct DiscardThread(mpsc::Sender<(IoId, u64, u32)>);
 impl DiscardThread {
     /// Starts the thread for the drive with this `handle`. It sends each result to `shard`.
     pub fn start(drive: &Drive, handle: u32, shard: Sender<ToShard>) -> io::Result<DiscardThread> {
-        let (file, start) = (File::from(drive.fd.try_clone()?), drive.offset);
+        let file = File::from(drive.fd.try_clone()?);
+        let start = drive.offset;
         let discard = if drive.is_device { sys::discard } else { sys::punch_hole };
         let (requests, queue) = mpsc::channel();
         std::thread::Builder::new().name("discard".into()).spawn(move || {

@@ -231,7 +231,8 @@ impl Drives {
     /// an earlier process along with its cache.
     pub fn failed(&mut self, ring: &mut Ring<Tag>, handle: u32, failure: Failure) -> Option<ToControl> {
         let entry = self.all.get_mut(&handle)?;
-        let (path, drive) = (entry.path.clone(), entry.id);
+        let path = entry.path.clone();
+        let drive = entry.id;
         let removed = failure == Failure::Removed;
         let io_error = failure.is_device_fault();
         if removed {
@@ -240,7 +241,8 @@ impl Drives {
             tracing::error!(path = %path.display(), error = %failure, "drive failed");
         }
         entry.siblings.iter().for_each(|siblings| siblings.report(&failure));
-        (entry.discards, entry.cache_watch) = (None, None);
+        entry.discards = None;
+        entry.cache_watch = None;
         entry.on_grown = None;
         if let Some((fd, claim)) = entry.device.take() {
             ring.close(fd);

@@ -195,7 +195,8 @@ impl<C: StateMachine> Shard<C> {
     /// Fails if `io_uring_enter` fails.
     pub fn run(&mut self) -> io::Result<StopOutcome> {
         loop {
-            let (start, due) = (sys::now(), self.machine.next_wake());
+            let start = sys::now();
+            let due = self.machine.next_wake();
             self.ring.submit_and_poll(self.polling.window(start), self.sleep_limit(start, due))?;
             // Process only the completions that arrived before the clock is read. The state machine uses this
             // time to check that a lease covered a read, so it must not be earlier than the read's
@@ -599,10 +600,12 @@ impl<C: StateMachine> Shard<C> {
     /// Builds the snapshot for the admin API and the metrics.
     fn status(&mut self, now: Time) -> Status {
         let (nbd, _) = self.exports.nbd(&mut self.ring);
-        let (clients, rejected) = (nbd.clients(), nbd.rejected);
+        let clients = nbd.clients();
+        let rejected = nbd.rejected;
         let mut attaching = self.machine.attaching();
         attaching.iter_mut().for_each(|pending| pending.volume = volume_name(&pending.volume).into());
-        let (drives, exports) = (self.drives.status(self.machine.drives()), self.exports.hub.status());
+        let drives = self.drives.status(self.machine.drives());
+        let exports = self.exports.hub.status();
         let shard = ShardStatus {
             cpu: sys::thread_cpu_time(),
             requests: self.exports.hub.requests,

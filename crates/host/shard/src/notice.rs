@@ -29,8 +29,10 @@ pub fn log(notice: &Notice) {
             warn!(%drive, reason, "metad refused to confirm the drive; retrying");
         }
         Notice::Verified { request, state } => {
-            let (branch, verified_bytes) = (state.branch, state.verified_bytes);
-            let (faulty_drives, error) = (state.faulty.len(), state.error.as_deref());
+            let branch = state.branch;
+            let verified_bytes = state.verified_bytes;
+            let faulty_drives = state.faulty.len();
+            let error = state.error.as_deref();
             info!(%request, %branch, verified_bytes, faulty_drives, error, "volume verification finished");
         }
         Notice::SessionMoved { branch, name, shard } => {

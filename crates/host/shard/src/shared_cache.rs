@@ -35,7 +35,8 @@ impl SharedCache {
     pub fn stats(&self, stats: node::CacheStats) -> v1::CacheStats {
         let node::CacheStats { bytes, entries, hit_bytes, fetched_bytes, shared_hit_bytes, evictions } =
             stats;
-        let (redis_hit_bytes, redis_errors) = (shared_hit_bytes, self.errors());
+        let redis_hit_bytes = shared_hit_bytes;
+        let redis_errors = self.errors();
         v1::CacheStats { bytes, entries, hit_bytes, fetched_bytes, redis_hit_bytes, redis_errors, evictions }
     }
 

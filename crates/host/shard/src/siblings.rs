@@ -155,7 +155,8 @@ mod tests {
 
     fn three_shards() -> [End; 3] {
         let mailboxes = [(); 3].map(|()| Mailbox::new().unwrap().0);
-        let (shards, mut indexes) = (Group::new(mailboxes.iter().map(Mailbox::sender).collect()), 0..);
+        let shards = Group::new(mailboxes.iter().map(Mailbox::sender).collect());
+        let mut indexes = 0..;
         let mut siblings = || Siblings::new(NodeId(1), indexes.next().unwrap(), shards.clone());
         mailboxes.map(|mailbox| End { siblings: siblings(), mailbox })
     }

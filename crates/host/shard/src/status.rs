@@ -51,7 +51,8 @@ impl Status {
         self.link_bytes_out += other.link_bytes_out;
         self.iterations += other.iterations;
         self.enter_calls += other.enter_calls;
-        let (ours, theirs) = (&mut self.cache, other.cache);
+        let ours = &mut self.cache;
+        let theirs = other.cache;
         ours.bytes += theirs.bytes;
         ours.entries += theirs.entries;
         ours.hit_bytes += theirs.hit_bytes;
@@ -79,7 +80,8 @@ fn merge_by_name<T>(ours: Vec<T>, theirs: Vec<T>, name: fn(&T) -> &String, combi
 }
 
 fn add_exports(a: ExportStatus, b: ExportStatus) -> ExportStatus {
-    let (clients, in_flight) = (a.clients + b.clients, a.in_flight + b.in_flight);
+    let clients = a.clients + b.clients;
+    let in_flight = a.in_flight + b.in_flight;
     ExportStatus { volume: a.volume, branch: a.branch.or(b.branch), clients, in_flight }
 }
 
@@ -218,7 +220,9 @@ mod tests {
         let shard = |names: [&str; 2], clients: u32, created| {
             let series = |name: &str| {
                 let mut series = Series::default();
-                (series.volume, series.exports, series.created) = (name.into(), clients, Time(created));
+                series.volume = name.into();
+                series.exports = clients;
+                series.created = Time(created);
                 series
             };
             let export =

@@ -27,7 +27,9 @@ pub const CLUSTER: u128 = 0xabc;
 
 /// Returns the options for formatting a 256 MiB file for node 5 of the test cluster.
 pub fn format_options() -> FormatOptions {
-    let (cluster, node, size) = (ClusterId(CLUSTER), NodeId(5), Some(256 << 20));
+    let cluster = ClusterId(CLUSTER);
+    let node = NodeId(5);
+    let size = Some(256 << 20);
     FormatOptions { tool: Tool::Blockctl, cluster, node, size, preallocate: false, force: false, slices: 1 }
 }
 
@@ -160,7 +162,8 @@ impl StateMachine for FakeNode {
             }
             Event::AddDrive(d) => {
                 let state = self.mount_results.pop_front().unwrap_or(DriveState::Serving);
-                let (handle, drive) = (d.handle, DriveId(u64::from(d.handle) + 100));
+                let handle = d.handle;
+                let drive = DriveId(u64::from(d.handle) + 100);
                 self.effects.push_back(match &state {
                     DriveState::Failed(failure) => Effect::DriveFailed { handle, failure: failure.clone() },
                     _ => Effect::DriveMounted { handle, drive },

@@ -233,7 +233,8 @@ impl Driver for Ublk {
     }
 
     fn connect(&mut self, context: &mut Context, device: Device) -> Result<()> {
-        let (info, pid) = (self.info(device).context("cannot query the device")?, context.server_pid);
+        let info = self.info(device).context("cannot query the device")?;
+        let pid = context.server_pid;
         if info.state == STATE_LIVE && info.ublksrv_pid == pid {
             context.record.recovering_for = None;
             return Ok(());

@@ -229,7 +229,8 @@ impl Server {
                     found.map(|found| Snapshot { name: name.clone(), id: found.id, has_overlay })
                 };
                 let snapshot = snapshot.as_ref().map(identify).transpose()?;
-                let (read_only, remote) = (snapshot.is_some(), self.in_container || !self.has_blockd());
+                let read_only = snapshot.is_some();
+                let remote = self.in_container || !self.has_blockd();
                 // With a local blockd, only FUSE passes the requests through the mapper, which has the overlay.
                 let needs_fuse = has_overlay && read_only && !remote;
                 let method =

@@ -46,8 +46,8 @@ impl Store {
     pub fn save(&self, files: &Files) -> Result<()> {
         static WRITING: Mutex<()> = Mutex::new(());
         parse(files).context("invalid credential")?;
-        let (text, _writing) =
-            (serde_json::to_string(files)?, WRITING.lock().unwrap_or_else(PoisonError::into_inner));
+        let text = serde_json::to_string(files)?;
+        let _writing = WRITING.lock().unwrap_or_else(PoisonError::into_inner);
         let write = || {
             DirBuilder::new().recursive(true).mode(0o700).create(&self.0)?;
             fs::set_permissions(&self.0, Permissions::from_mode(0o700))?;

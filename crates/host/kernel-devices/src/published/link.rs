@@ -70,7 +70,8 @@ impl Link {
         lost: Option<u32>,
         report: impl Fn(Problem),
     ) -> Result<Link, Problem> {
-        let (mut failed, mut pause) = (Vec::from_iter(lost), PAUSES[0]);
+        let mut failed = Vec::from_iter(lost);
+        let mut pause = PAUSES[0];
         loop {
             match Link::attempt(&mut claimant, &mut failed).await {
                 Err(problem) if !claimant.is_fenced_by(&problem) => report(problem),
@@ -108,7 +109,8 @@ impl Link {
         tcp.set_nodelay(true)?;
         // Structured replies describe holes instead of sending their zeroes.
         let options = Options { export, goal: Goal::Go, mode: nbd::Mode::Structured, context: None };
-        let (mut plain, mut protocol) = (Duplex::new(tcp), Client::with_tls(options));
+        let mut plain = Duplex::new(tcp);
+        let mut protocol = Client::with_tls(options);
         ensure!(negotiate(&mut plain, &mut protocol).await? == Event::StartTls, "it has not started TLS");
         let stream =
             TlsConnector::from(tls.client()).connect(api::pki::server_name(), plain.into_stream()).await?;

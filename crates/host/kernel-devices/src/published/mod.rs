@@ -42,7 +42,8 @@ pub fn open(context: &Context) -> Result<(MappingState, Changes), Problem> {
             Ok((blockd.wait(next_state(&mut status))?, Changes::Relay(status)))
         }
         Some(published) if record.phase == Phase::Starting => {
-            let (claimant, ticket) = (Claimant::new(&directory.name, record, published), record.id);
+            let claimant = Claimant::new(&directory.name, record, published);
+            let ticket = record.id;
             let metad = blockd.wait(async {
                 let metad = claimant.metad(DEFAULT_TIMEOUT)?;
                 // An earlier attempt may have failed only because blockd was away.

@@ -69,7 +69,8 @@ pub fn list() -> io::Result<Vec<Device>> {
     }
     let mut devices = Vec::new();
     for entry in std::fs::read_dir("/sys/class/block")?.flatten() {
-        let (name, dir) = (entry.file_name().to_string_lossy().into_owned(), entry.path());
+        let name = entry.file_name().to_string_lossy().into_owned();
+        let dir = entry.path();
         let node = attribute(&dir, "dev").and_then(|numbers| nodes.get(&numbers));
         let is_hidden = HIDDEN.iter().any(|prefix| name.starts_with(prefix)) || usage::is_mapped_volume(&dir);
         let Some(node) = node.filter(|_| !is_hidden) else { continue };
@@ -162,7 +163,8 @@ fn examine_all(mut devices: Vec<Device>) -> Vec<Device> {
     let users = Users::read();
     for (index, device) in devices.iter_mut().enumerate() {
         device.reason = users.of(&device.path).or(device.reason.take());
-        let (copy, sender) = (device.clone(), sender.clone());
+        let copy = device.clone();
+        let sender = sender.clone();
         device.reason = Some("does not respond".into());
         std::thread::spawn(move || sender.send((index, examine(copy))).is_ok());
     }

@@ -83,7 +83,8 @@ fn in_parallel(
     work: impl Fn(&mut [u8], &mut Xoshiro256PlusPlus) -> io::Result<u64> + Sync,
 ) -> io::Result<u64> {
     let run = |seed| {
-        let (mut buffer, mut rng) = (PageBuf::zeroed(bytes / BLOCK), Xoshiro256PlusPlus::seed_from_u64(seed));
+        let mut buffer = PageBuf::zeroed(bytes / BLOCK);
+        let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
         rng.fill_bytes(buffer.bytes_mut());
         work(buffer.bytes_mut(), &mut rng)
     };
@@ -108,7 +109,8 @@ impl Region {
     }
 
     fn is_zero(&self) -> io::Result<bool> {
-        let (zeroes, mut buffer) = (vec![0; LARGE], PageBuf::zeroed(LARGE / BLOCK));
+        let zeroes = vec![0; LARGE];
+        let mut buffer = PageBuf::zeroed(LARGE / BLOCK);
         for offset in (0..self.length).step_by(LARGE) {
             self.file.read_exact_at(buffer.bytes_mut(), LARGE as u64 + offset)?;
             if buffer.bytes() != zeroes {
@@ -151,7 +153,9 @@ impl Region {
         let bytes_per_sec = flushed_rate(Instant::now(), self.sequential(write)?)?;
         let iops = flushed_rate(Instant::now(), self.random(write)?)?;
 
-        let (mut block, mut flushes, start) = (PageBuf::zeroed(1), Vec::new(), Instant::now());
+        let mut block = PageBuf::zeroed(1);
+        let mut flushes = Vec::new();
+        let start = Instant::now();
         block.bytes_mut().fill(0xa5);
         for offset in (0..self.length).step_by(BLOCK) {
             write(block.bytes_mut(), LARGE as u64 + offset)?;

@@ -36,7 +36,8 @@ fn of_path(path: &Path, depth: u32) -> Option<Media> {
 
 /// `dir` is the device's directory in sysfs, or a link to it.
 fn of_device(dir: &Path, depth: u32) -> Option<Media> {
-    let (dir, depth) = (dir.canonicalize().ok()?, depth.checked_sub(1)?);
+    let dir = dir.canonicalize().ok()?;
+    let depth = depth.checked_sub(1)?;
     let disk = if dir.join("partition").exists() { dir.parent()? } else { &dir };
     if let Some(file) = attribute(disk, "loop/backing_file") {
         return of_path(Path::new(&file), depth);

@@ -164,7 +164,8 @@ impl Clients {
                 created_by: self.changes,
             }
         });
-        (record.connections, record.shard) = (record.connections + 1, shard);
+        record.connections = record.connections + 1;
+        record.shard = shard;
         self.changes += u64::from(std::mem::take(&mut record.disconnected_secs) > 0);
         self.changes += u64::from(std::mem::take(&mut record.has_left));
         self.advance(key, disk.point);
@@ -326,7 +327,8 @@ impl Clients {
         if self.saving || self.submitted == self.changes {
             return None;
         }
-        (self.saving, self.submitted) = (true, self.changes);
+        self.saving = true;
+        self.submitted = self.changes;
         let line = |entry| serde_json::to_string(&entry).expect("a record is representable in JSON") + "\n";
         Some(self.records.iter().map(line).collect())
     }

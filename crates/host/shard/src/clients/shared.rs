@@ -22,7 +22,8 @@ pub struct SharedClients {
 
 impl From<Clients> for SharedClients {
     fn from(clients: Clients) -> SharedClients {
-        let (boot, next_wake) = (clients.boot().into(), clients.next_wake());
+        let boot = clients.boot().into();
+        let next_wake = clients.next_wake();
         SharedClients { all: Arc::new(Mutex::new(clients)), boot, has_changed: false, next_wake }
     }
 }

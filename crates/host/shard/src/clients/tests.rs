@@ -144,7 +144,8 @@ fn client_that_never_closes_its_snapshots_displaces_only_its_own_records() {
 
 #[test]
 fn a_fenced_client_is_found_on_its_shard_while_it_is_connected() {
-    let (mut clients, key) = (Clients::load("", BOOT).unwrap(), remote());
+    let mut clients = Clients::load("", BOOT).unwrap();
+    let key = remote();
     clients.connect(&key, disk(1), 2);
     save(&mut clients);
     assert_eq!(clients.fenced_on(&key), None);

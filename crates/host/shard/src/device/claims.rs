@@ -137,7 +137,8 @@ mod tests {
     #[test]
     fn claim_excludes_aliases_until_it_is_dropped() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, other) = (dir.path().join("drive"), dir.path().join("alias"));
+        let path = dir.path().join("drive");
+        let other = dir.path().join("alias");
         std::fs::write(&path, "x").unwrap();
         std::os::unix::fs::symlink(&path, &other).unwrap();
         let claims = Claims::default();

@@ -45,7 +45,8 @@ fn nvme_count(size: u64, cores: usize) -> u8 {
 /// Fails if the descriptor cannot be duplicated.
 pub fn split(device: Drive, superblock: &Superblock) -> io::Result<Vec<Drive>> {
     let Some(own) = superblock.slice else { return Ok(vec![Drive { id: superblock.drive, ..device }]) };
-    let (size, whole) = (superblock.layout.pages * BLOCK as u64, superblock.drive.whole(|_| true));
+    let size = superblock.layout.pages * BLOCK as u64;
+    let whole = superblock.drive.whole(|_| true);
     let siblings = Arc::new(Siblings::default());
     let slice = |index: u8| {
         Ok(Drive {
@@ -177,7 +178,8 @@ mod tests {
 
     #[test]
     fn every_slice_learns_of_the_first_failure_and_of_the_removal() {
-        let (siblings, (sender, received)) = (Siblings::default(), std::sync::mpsc::channel());
+        let siblings = Siblings::default();
+        let (sender, received) = std::sync::mpsc::channel();
         let subscribe = |slice: u8| {
             let sender = sender.clone();
             siblings.subscribe(move |failure| sender.send((slice, failure)).unwrap());

@@ -169,7 +169,8 @@ impl Hub {
         }
         let export = ExportId(self.next_export);
         self.next_export += 1;
-        let (known, volume) = (self.records.get(&key), key.volume.clone());
+        let known = self.records.get(&key);
+        let volume = key.volume.clone();
         self.events.push_back(match known {
             Some(disk) => Event::ResumeExport { export, volume, from: disk.point },
             None => Event::OpenExport { export, volume },
@@ -387,7 +388,8 @@ impl Hub {
                 series.throttled_seconds +=
                     Duration::from_nanos(self.now.since(pending.since).0).as_secs_f64();
             }
-            (pending.since, pending.is_held) = (self.now, false);
+            pending.since = self.now;
+            pending.is_held = false;
             self.events.push_back(Event::Guest { export: pending.export, request });
         }
     }
@@ -518,7 +520,8 @@ impl Hub {
     /// Ends the request with this ticket, and counts it.
     pub(super) fn complete(&mut self, now: Time, ticket: Ticket, is_ok: bool) -> Pending {
         let pending = self.tickets.remove(usize::try_from(ticket.0).expect("a ticket is a slab key"));
-        let (latency, mut bytes) = (now.since(pending.since), is_ok.then_some(pending.bytes as u64));
+        let latency = now.since(pending.since);
+        let mut bytes = is_ok.then_some(pending.bytes as u64);
         match self.exports.get_mut(&pending.export) {
             Some(entry) => {
                 entry.in_flight -= 1;

@@ -74,7 +74,8 @@ pub struct Exports {
 impl Exports {
     /// Makes these the exports of `shard`, which shares `node` with its siblings. Call it before any client connects.
     pub fn share(&mut self, shard: ShardId, node: NodeWide) {
-        (self.hub.records, self.hub.routes) = (node.records, node.routes);
+        self.hub.records = node.records;
+        self.hub.routes = node.routes;
         self.hub.routes.shard = shard;
         self.nbd.counts = node.nbd_connections;
     }

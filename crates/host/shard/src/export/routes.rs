@@ -41,17 +41,20 @@ impl Routes {
 
     /// Records that this shard has opened an export of the volume `name`.
     pub fn opened(&self, name: &str) {
-        let (mut locations, shard) = (self.locked(), self.shard.index);
+        let mut locations = self.locked();
+        let shard = self.shard.index;
         let location =
             locations.entry(name.into()).or_insert(Location { shard, exports: 0, last_closed: Time::ZERO });
-        (location.shard, location.exports) = (shard, location.exports + 1);
+        location.shard = shard;
+        location.exports = location.exports + 1;
     }
 
     /// Reverses one call of [`Routes::opened`].
     pub fn closed(&self, now: Time, name: &str) {
         let mut locations = self.locked();
         if let Some(location) = locations.get_mut(name) {
-            (location.exports, location.last_closed) = (location.exports - 1, now);
+            location.exports = location.exports - 1;
+            location.last_closed = now;
         }
         locations.retain(|_, location| location.exports > 0 || location.last_closed + RETENTION > now);
     }

@@ -54,8 +54,8 @@ pub fn bounded(listener: std::net::TcpListener) -> io::Result<Listener> {
 fn bounded_for(listener: std::net::TcpListener, shards: u8) -> io::Result<Listener> {
     listener.set_nonblocking(true)?;
     sys::maximize_backlog(&listener)?;
-    let (shards, share) =
-        (usize::from(shards), usize::try_from(sys::descriptors() / 16).unwrap_or(usize::MAX));
+    let shards = usize::from(shards);
+    let share = usize::try_from(sys::descriptors() / 16).unwrap_or(usize::MAX);
     let limit = share.clamp(shards * shards, shards * CONNECTIONS_MAX);
     Ok(Listener::new(tokio::net::TcpListener::from_std(listener)?).with_limit(limit))
 }
@@ -85,7 +85,8 @@ impl Port {
             while tasks.try_join_next().is_some() {}
             // This fails only if the connection has been reset already.
             let Ok(peer) = connection.tcp().peer_addr() else { continue };
-            let (work, failures) = (handshake(connection), self.failures.clone());
+            let work = handshake(connection);
+            let failures = self.failures.clone();
             tasks.spawn(
                 async move { work.await.inspect_err(|error| failures.record(self.name, peer, error)) },
             );

@@ -101,7 +101,8 @@ impl Handshaker {
         // Sessions wait only briefly for a lost link, and the number of links grows with the shards.
         let mut builder = tokio::runtime::Builder::new_multi_thread();
         let runtime = builder.worker_threads(count.into()).thread_name("handshake").enable_all().build()?;
-        let (handle, (stop, stopped)) = (runtime.handle().clone(), oneshot::channel());
+        let handle = runtime.handle().clone();
+        let (stop, stopped) = oneshot::channel();
         let shared = Arc::new(Shared {
             tls,
             encrypt_links,
@@ -169,7 +170,8 @@ impl Handshaker {
     /// Connects the local shard `from` to `target`. [`ToShard::Dialled`] follows unless the task is aborted, which is
     /// also the only timeout.
     pub(super) fn dial(&self, from: u8, link: LinkId, target: Target) -> AbortHandle {
-        let (shared, Target { node, shard, address }) = (self.shared.clone(), target);
+        let shared = self.shared.clone();
+        let Target { node, shard, address } = target;
         let task = self.runtime.spawn(async move {
             let socket = match shared.clone().connect(&address).await {
                 Ok(socket) => {
@@ -200,7 +202,8 @@ impl Handshaker {
 
 impl Shared {
     async fn connect(self: Arc<Self>, address: &str) -> io::Result<TcpStream> {
-        let (previous, name) = (self.resolver.last(address), address.to_owned());
+        let previous = self.resolver.last(address);
+        let name = address.to_owned();
         let lookup = async { tokio::task::spawn_blocking(move || self.resolver.resolve(&name)).await? };
         let resolved = match previous {
             Some(previous) => tokio::time::timeout(LOOKUP_TIMEOUT, lookup)

@@ -150,7 +150,8 @@ mod tests {
     #[test]
     fn an_inherited_socket_must_be_at_the_configured_path() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, other) = (dir.path().join("nbd.sock"), dir.path().join("other.sock"));
+        let path = dir.path().join("nbd.sock");
+        let other = dir.path().join("other.sock");
         let socket = UnixListener::bind(&path).unwrap();
         let passed = || vec![socket.try_clone().unwrap().into()];
         assert!(matches!(inherited(Vec::new(), &path), Ok(None)));

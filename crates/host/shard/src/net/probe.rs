@@ -156,7 +156,8 @@ impl Attempt<'_> {
                 vec![full.min(MESSAGE_MAX), MESSAGE_MAX]
             }
         };
-        let (mut shortest, first) = (Duration::MAX, Instant::now());
+        let mut shortest = Duration::MAX;
+        let first = Instant::now();
         for size in sizes {
             let start = Instant::now();
             send(&mut session, &mut socket, &vec![0; size as usize]).await?;

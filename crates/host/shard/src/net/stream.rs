@@ -129,11 +129,14 @@ impl Stream {
             SMALL_RECEIVES_MAX.. => RECEIVE_BYTES_MIN,
             _ => self.buf.len(),
         };
-        let (mut buf, kept) = (std::mem::take(&mut self.buf), self.encrypted.len());
+        let mut buf = std::mem::take(&mut self.buf);
+        let kept = self.encrypted.len();
         buf.copy_within(self.encrypted.clone(), 0);
         buf.resize(size, 0);
         buf.shrink_to_fit();
-        (self.receiving, self.unread, self.encrypted) = (true, 0..0, 0..kept);
+        self.receiving = true;
+        self.unread = 0..0;
+        self.encrypted = 0..kept;
         ring.recv_at(self.fd, buf, kept, tag);
     }
 
@@ -176,7 +179,8 @@ impl Stream {
     /// Panics if no receive is in flight.
     pub fn received(&mut self, buf: Vec<u8>, len: usize) {
         assert!(self.receiving, "no receive is in flight");
-        (self.receiving, self.buf) = (false, buf);
+        self.receiving = false;
+        self.buf = buf;
         let filled = if self.tls.is_some() { &mut self.encrypted } else { &mut self.unread };
         filled.end += len;
         let is_small = filled.end < RECEIVE_BYTES_MIN;
@@ -328,10 +332,12 @@ mod tests {
 
     #[test]
     fn receive_buffer_grows_under_load_and_shrinks_when_the_connection_is_idle() {
-        let (mut ring, (near, mut far)) = (Ring::new().unwrap(), UnixStream::pair().unwrap());
+        let mut ring = Ring::new().unwrap();
+        let (near, mut far) = UnixStream::pair().unwrap();
         let mut stream = Stream::new(&mut ring, Socket::local(near.into()));
         let mut transfer = |len: usize| {
-            let (sent, mut received) = (Vec::from_iter((0..=250).cycle().take(len)), Vec::new());
+            let sent = Vec::from_iter((0..=250).cycle().take(len));
+            let mut received = Vec::new();
             far.write_all(&sent).unwrap();
             while received.len() < len {
                 stream.receive(&mut ring, ());

@@ -247,7 +247,8 @@ fn drop_completes_or_cancels_all_operations() {
     let (a, mut b) = UnixStream::pair().unwrap();
     let (c, _d) = UnixStream::pair().unwrap();
     let mut ring = new_ring();
-    let (recv, send) = (ring.add(a.into()), ring.add(c.into()));
+    let recv = ring.add(a.into());
+    let send = ring.add(c.into());
     let file = ring.add(drive(dir.path(), 1024));
     ring.recv(recv, vec![0; 4096], 1);
     let mut out = Outgoing::default();

@@ -34,7 +34,8 @@ impl Buffers {
 
     fn clear(&mut self) {
         self.all.clear();
-        (self.next, self.len) = (0, 0);
+        self.next = 0;
+        self.len = 0;
     }
 
     /// Consumes up to `max` bytes of the first buffer.
@@ -97,7 +98,8 @@ pub(crate) fn walk(
 ) -> Result<usize, Fault> {
     readable.clear();
     writable.clear();
-    let (mut index, mut is_indirect) = (head, false);
+    let mut index = head;
+    let mut is_indirect = false;
     // The descriptor that points to an indirect table does not count as a buffer.
     for count in 1..=usize::from(QUEUE_SIZE_MAX) + 1 {
         if u32::from(index) >= table.entries {
@@ -105,13 +107,16 @@ pub(crate) fn walk(
         }
         let at = table.address.checked_add(u64::from(index) * u64::from(DESCRIPTOR_BYTES));
         let descriptor: Descriptor = memory.read_object(at.ok_or(Fault::Address)?)?;
-        let (address, len) = (descriptor.addr().0, descriptor.len());
+        let address = descriptor.addr().0;
+        let len = descriptor.len();
         address.checked_add(len.into()).ok_or(Fault::Address)?;
         if descriptor.refers_to_indirect_table() {
             if is_indirect || descriptor.has_next() || len == 0 || !len.is_multiple_of(DESCRIPTOR_BYTES) {
                 return Err(Fault::IndirectTable);
             }
-            (table, index, is_indirect) = (Table { address, entries: len / DESCRIPTOR_BYTES }, 0, true);
+            table = Table { address, entries: len / DESCRIPTOR_BYTES };
+            index = 0;
+            is_indirect = true;
             continue;
         }
         if len > 0 {

@@ -145,7 +145,8 @@ fn decode_zeroing(memory: &Memory, disk: &Disk, kind: u32, input: &mut Buffers) 
     if sectors > ZERO_SECTORS_MAX {
         return Err(Status::IoError);
     }
-    let (len, fua) = (u64::from(sectors) * SECTOR as u64, disk.is_write_through());
+    let len = u64::from(sectors) * SECTOR as u64;
+    let fua = disk.is_write_through();
     let offset = offset_of(disk, sector, len)?;
     Ok(match kind {
         VIRTIO_BLK_T_DISCARD => GuestOp::Discard { offset, len, fua },

@@ -56,8 +56,8 @@ impl Guest {
 
     /// Submits a request in the usual three descriptors.
     fn submit(&self, head: u16, kind: u32, sector: u64, data: u64, len: u32) {
-        let (header, flags) =
-            (HEADER + 16 * u64::from(head), if [IN, GET_ID].contains(&kind) { WRITE } else { 0 });
+        let header = HEADER + 16 * u64::from(head);
+        let flags = if [IN, GET_ID].contains(&kind) { WRITE } else { 0 };
         self.driver.write_header(header, kind, sector);
         self.driver.write(STATUS, &[0xff]);
         let chain =
@@ -200,7 +200,8 @@ fn successor_repeats_exactly_the_unfinished_requests_in_order() {
 
 #[test]
 fn every_page_that_the_device_writes_is_logged() {
-    let (mut guest, log) = (Guest::new(), shared_file(32));
+    let mut guest = Guest::new();
+    let log = shared_file(32);
     guest.submit(0, IN, 0, DATA + 0xf00, 512);
     guest.driver.0.set_log(log.try_clone().unwrap(), 0, 32).unwrap();
     guest.driver.0.set_logging(true);

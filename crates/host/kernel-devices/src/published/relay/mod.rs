@@ -64,8 +64,10 @@ impl Relay {
     /// Starts to connect, unless the record says that the device is fenced.
     pub fn start(claimant: Claimant, record: &Record, overlay: Option<Overlay>) -> Result<Relay> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let ((orders, inbox), (reporter, status)) = (mpsc::unbounded_channel(), watch::channel(None));
-        let (size, phase) = (record.size, record.phase);
+        let (orders, inbox) = mpsc::unbounded_channel();
+        let (reporter, status) = watch::channel(None);
+        let size = record.size;
+        let phase = record.phase;
         std::thread::Builder::new().name("relay".into()).spawn(move || {
             let upstream = Upstream::Fenced;
             let mut worker = Worker {
@@ -225,7 +227,8 @@ impl Worker {
                 if let Upstream::Connected(session) = &mut self.upstream
                     && device.requests().next() == Some(id)
                 {
-                    (self.silence_limit, session.silence_limit) = (SILENCE_LIMITS[0], SILENCE_LIMITS[0]);
+                    self.silence_limit = SILENCE_LIMITS[0];
+                    session.silence_limit = SILENCE_LIMITS[0];
                 }
                 let result = match &self.overlay {
                     Some(overlay) => result.and_then(|outcome| overlay.patch(device.command(id), outcome)),
@@ -250,7 +253,8 @@ impl Worker {
 
     fn begin_session(&mut self, link: Link) {
         self.claimant.resume = true;
-        let (size, repeated) = (link.size, self.device.iter().flat_map(Device::requests).count());
+        let size = link.size;
+        let repeated = self.device.iter().flat_map(Device::requests).count();
         tracing::info!(node = link.node.name, address = link.node.nbd_address, repeated, "connected");
         let mut session = Session::new(link, self.claimant.clone(), self.silence_limit);
         if let Some(device) = &self.device {
@@ -282,7 +286,8 @@ impl Worker {
     }
 
     fn report_state(&self) {
-        let (read_only, fenced) = (self.claimant.is_read_only(), matches!(self.upstream, Upstream::Fenced));
+        let read_only = self.claimant.is_read_only();
+        let fenced = matches!(self.upstream, Upstream::Fenced);
         let state = MappingState { size: self.size, read_only, fenced, ..Default::default() };
         self.reporter.send_replace(Some(Ok(state)));
     }

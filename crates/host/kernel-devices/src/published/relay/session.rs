@@ -164,7 +164,8 @@ impl Session {
     }
 
     fn start_check(&mut self) {
-        let (claimant, ticket) = (self.claimant.clone(), self.link.ticket);
+        let claimant = self.claimant.clone();
+        let ticket = self.link.ticket;
         let response = Box::pin(async move {
             let metad = claimant.metad(DEFAULT_TIMEOUT)?;
             let standing = claimant.standing(&metad, ticket).await?;
@@ -183,13 +184,15 @@ impl Session {
         covers: usize,
     ) -> Result<Vec<Notice>, End> {
         let now = Instant::now();
-        (self.check, self.no_check_before) = (None, now + CHECK_PAUSE);
+        self.check = None;
+        self.no_check_before = now + CHECK_PAUSE;
         let standing = match response {
             Ok(standing) => standing,
             Err(problem) if self.claimant.is_fenced_by(&problem) => return Err(End::Fenced(problem)),
             Err(problem) => {
                 tracing::warn!(%problem, "cannot check the volume; retrying");
-                (self.check_at, self.no_check_before) = (now, now + RETRY_PAUSE);
+                self.check_at = now;
+                self.no_check_before = now + RETRY_PAUSE;
                 return Ok(Vec::new());
             }
         };
@@ -209,7 +212,8 @@ impl Session {
         }
         let is_probing = self.in_flight.values().any(|purpose| matches!(purpose, Purpose::Probe(_)));
         if standing.size > self.size && !is_probing {
-            let (offset, len) = (standing.size - u64::from(BLOCK_SIZES.min), BLOCK_SIZES.min);
+            let offset = standing.size - u64::from(BLOCK_SIZES.min);
+            let len = BLOCK_SIZES.min;
             self.send(Purpose::Probe(standing.size), Command::Read { offset, len, dont_fragment: false });
         }
         Ok(self.failed.drain(..covers).map(|id| Notice::Completed(id, Err(Errno::Io))).collect())

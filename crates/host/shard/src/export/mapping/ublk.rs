@@ -65,7 +65,8 @@ impl Ublk {
         depth: u16,
     ) -> io::Result<Ublk> {
         let device = File::options().read(true).write(true).open(format!("/dev/ublkc{index}"))?;
-        let (file, len) = (FileOffset::new(device.try_clone()?, 0), usize::from(depth) * DESCRIPTOR_BYTES);
+        let file = FileOffset::new(device.try_clone()?, 0);
+        let len = usize::from(depth) * DESCRIPTOR_BYTES;
         let descriptors =
             MmapRegion::build(Some(file), len, libc::PROT_READ, libc::MAP_SHARED | libc::MAP_POPULATE);
         let descriptors = descriptors.map_err(io::Error::other)?;
@@ -107,12 +108,14 @@ impl Ublk {
     }
 
     fn decode(&self, tag: u16) -> Result<GuestOp, Errno> {
-        let (all, at) = (self.descriptors.as_volatile_slice(), usize::from(tag) * DESCRIPTOR_BYTES);
+        let all = self.descriptors.as_volatile_slice();
+        let at = usize::from(tag) * DESCRIPTOR_BYTES;
         let [flags, sectors]: [u32; 2] = all.read_obj(at).map_err(|_| libc::EIO)?;
         let start: u64 = all.read_obj(at + 8).map_err(|_| libc::EIO)?;
-        let (offset, len) = (start.wrapping_mul(SECTOR as u64), u64::from(sectors) * SECTOR as u64);
-        let (data_len, fua) =
-            (u32::try_from(len).ok().filter(|len| *len <= REQUEST_MAX), flags & FLAG_FUA != 0);
+        let offset = start.wrapping_mul(SECTOR as u64);
+        let len = u64::from(sectors) * SECTOR as u64;
+        let data_len = u32::try_from(len).ok().filter(|len| *len <= REQUEST_MAX);
+        let fua = flags & FLAG_FUA != 0;
         Ok(match (flags & OP_MASK, data_len) {
             (OP_READ, Some(len)) => GuestOp::Read { offset, len },
             (OP_WRITE, Some(len)) => {

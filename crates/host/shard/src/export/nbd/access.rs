@@ -176,8 +176,8 @@ fn volume_of(export: &str) -> &str {
 
 /// Builds the refusal for a client that has no grant for `export`.
 fn refusal(node: &str, client: &ClientId, export: &str) -> Refused {
-    let (user, volume) =
-        (if let ClientId::User { name, .. } = client { name } else { "" }, volume_of(export));
+    let user = if let ClientId::User { name, .. } = client { name } else { "" };
+    let volume = volume_of(export);
     let message = format!(
         "cannot open volume \"{export}\" on node {node}: it does not exist or is not granted to user {user}. Run \
          `blockctl volume grant {volume} {user}`"

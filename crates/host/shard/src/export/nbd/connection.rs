@@ -94,7 +94,8 @@ impl Connection {
     /// Continues on another shard, with the socket from [`Connection::leave`].
     pub fn arrive(&mut self, ring: &mut Ring<Tag>, socket: OwnedFd) {
         self.stream.move_to(ring, socket);
-        (self.hang_up_polled, self.dirty) = (false, false);
+        self.hang_up_polled = false;
+        self.dirty = false;
     }
 
     /// Closes the socket. `tag` is that of a send.

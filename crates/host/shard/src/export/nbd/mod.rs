@@ -236,7 +236,8 @@ impl Nbd {
         self.rejected += 1;
         if self.now >= self.next_reject_log {
             self.next_reject_log = self.now + REJECT_LOG_INTERVAL;
-            let (total, connections) = (self.rejected, self.connections.len());
+            let total = self.rejected;
+            let connections = self.connections.len();
             tracing::warn!(total, connections, reason, "NBD client rejected");
         }
     }
@@ -434,7 +435,8 @@ impl Nbd {
         let lookup = self.lookup_key(cx, id, &op);
         lookup.into_iter().for_each(|key| self.budget.start_lookup(self.now, key));
         let conn = self.connections.get_mut(&id).expect("the requesting connection exists");
-        let (read_bytes, remote) = (replies::read_bytes(&op), conn.client.is_remote());
+        let read_bytes = replies::read_bytes(&op);
+        let remote = conn.client.is_remote();
         conn.reading += read_bytes;
         let request = Request { connection: id, id: request, lookup, read_bytes, remote };
         cx.hub.submit(export, Requester::Nbd(request), convert::guest_op(op));
@@ -497,7 +499,8 @@ impl Nbd {
     /// Handles `NBD_OPT_INFO`, or with `open`, `NBD_OPT_GO` by asking the state machine to open an export.
     fn select_export(&mut self, cx: &mut Context, id: ConnId, name: String, open: bool) {
         let Some(conn) = self.connections.get_mut(&id) else { return };
-        (conn.route.name, conn.route.open) = (name.clone(), open);
+        conn.route.name = name.clone();
+        conn.route.open = open;
         let key = Key { client: conn.client.clone(), volume: name };
         conn.server.set_single_writer(key.client.is_remote() && key.is_plain_volume());
         let opened = match cx.hub.check_shard(&key, conn.route.moves) {
@@ -620,7 +623,8 @@ impl Nbd {
         self.counts.of(conn.client.is_remote()).fetch_sub(1, Ordering::Relaxed);
         self.release(id, conn.partial_write_bytes);
         self.replies.forget(id);
-        let (export, deliberate) = (conn.export, conn.server.received_disconnect());
+        let export = conn.export;
+        let deliberate = conn.server.received_disconnect();
         // Even an orderly end of a TCP stream may come from a proxy or a firewall, while the guest keeps running.
         if let Some(export) = export.filter(|_| conn.client.is_remote()) {
             if self.access.may_return_to_write(&conn) {

@@ -81,7 +81,8 @@ impl Nbd {
     pub(super) fn start_deferred_reads(&mut self, cx: &mut Context) {
         let due = self.replies.check_at.take_if(|at| *at <= self.now).is_some();
         for remote in [false, true] {
-            let (index, limit) = (usize::from(remote), self.limits.reply_bytes);
+            let index = usize::from(remote);
+            let limit = self.limits.reply_bytes;
             let next = self.replies.groups[index].deferred.front().map(|(.., op)| read_bytes(op));
             if next.is_none() && !due {
                 continue;

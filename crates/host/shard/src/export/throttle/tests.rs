@@ -62,7 +62,9 @@ impl Bench {
     /// Runs a client that keeps `depth` requests in flight, each of which takes 100 us, while every timer is `late`.
     /// Returns the number of requests that have started.
     fn run(&mut self, duration: Span, depth: u64, bytes: u32, late: Span) -> u64 {
-        let (end, mut started, mut running) = (self.now + duration, 0, depth);
+        let end = self.now + duration;
+        let mut started = 0;
+        let mut running = depth;
         while self.now < end {
             running = self.submit(0, running, bytes);
             let pause = if running > 0 {

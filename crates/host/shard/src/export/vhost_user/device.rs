@@ -306,7 +306,8 @@ impl Device {
     /// Applies the accepted features and the memory map. Requests in flight hold only guest addresses, so they continue
     /// in the new map.
     pub fn configure(&mut self, features: u64, memory: Memory) {
-        (self.disk.accepted_features, self.memory) = (features, memory);
+        self.disk.accepted_features = features;
+        self.memory = memory;
     }
 
     pub fn set_backchannel(&mut self, socket: OwnedFd) {
@@ -357,7 +358,8 @@ impl Device {
         let kick = cx.ring.add(kick.into());
         cx.ring.event(kick, Tag::Kick { device: self.id, queue: index, kick });
         let slot = self.slot(index);
-        (slot.running, slot.has_requests) = (Some((queue, kick)), true);
+        slot.running = Some((queue, kick));
+        slot.has_requests = true;
         // An earlier process may have died between a completion and its interrupt.
         slot.interrupt();
         if index == 0 {
@@ -374,7 +376,8 @@ impl Device {
 /// The data path.
 impl Device {
     pub fn kicked(&mut self, cx: &mut Context, index: u8, kick: Fd) {
-        let (device, slot) = (self.id, self.slot(index));
+        let device = self.id;
+        let slot = self.slot(index);
         // Closing an eventfd also completes its wait.
         if slot.running.as_ref().is_some_and(|(_, current)| *current == kick) {
             slot.has_requests = true;

@@ -38,12 +38,16 @@ const CLOSED: Error = Error::InvalidOperation("the device was detached");
 /// Returns a message for the user if the volume cannot be opened, or if the hypervisor violates the protocol.
 pub fn serve(socket: &UnixStream, options: &Options, shards: &Group) -> std::result::Result<(), String> {
     let for_handler = duplicate(socket)?;
-    let (mut index, mut moves) = (0, 0);
+    let mut index = 0;
+    let mut moves = 0;
     let (shard, device) = loop {
         let shard = Handle(shards.get(index).clone());
         match open_device(socket, options.clone(), &shard, moves) {
             Ok(device) => break (shard, device),
-            Err(refusal) => (index, moves) = (refusal.next_shard(moves).ok_or(refusal.message)?, moves + 1),
+            Err(refusal) => {
+                index = refusal.next_shard(moves).ok_or(refusal.message)?;
+                moves = moves + 1;
+            }
         }
     };
     let connection = Arc::new(Mutex::new(Connection::new(shard.clone(), device)));
@@ -73,7 +77,8 @@ fn open_device(
     shard: &Handle,
     moves: u8,
 ) -> std::result::Result<u64, Refusal> {
-    let (peer, (report, opened)) = (duplicate(socket)?, oneshot::channel());
+    let peer = duplicate(socket)?;
+    let (report, opened) = oneshot::channel();
     let connect = shard.call(move |exports, ring| {
         let (devices, mut cx) = exports.vhost_user(ring);
         devices.connect(&mut cx, peer, options, moves, report)
@@ -113,7 +118,8 @@ fn handle_requests(
 /// Waits for the next message, and returns a duplicate of its socket if it is `SET_BACKEND_REQ_FD`. The `vhost` crate
 /// wraps that socket in a type that cannot send configuration changes.
 fn peek_backchannel(socket: &UnixStream) -> Option<OwnedFd> {
-    let (mut request, mut space) = ([0; 4], [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))]);
+    let mut request = [0; 4];
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
     let flags = RecvFlags::PEEK | RecvFlags::CMSG_CLOEXEC;
     let peek = || rustix::net::recvmsg(socket, &mut [IoSliceMut::new(&mut request)], &mut control, flags);
@@ -176,7 +182,8 @@ impl Connection {
     fn reconfigure(&mut self, change: impl FnOnce(&mut Memory) -> io::Result<()>) -> Result<()> {
         let mut memory = self.memory.clone();
         change(&mut memory).map_err(Error::ReqHandlerError)?;
-        let (features, for_shard) = (self.features, memory.clone());
+        let features = self.features;
+        let for_shard = memory.clone();
         self.on_device(move |device, _| device.configure(features, for_shard))?;
         self.memory = memory;
         Ok(())
@@ -379,8 +386,10 @@ impl VhostUserBackendReqHandlerMut for Connection {
         let kick = eventfd(kick.ok_or(Error::InvalidOperation("polling a queue is not supported"))?)?;
         let queue = self.queue(index.into())?;
         queue.is_started = true;
-        let (layout, base) = (queue.layout, queue.base);
-        let (position, inflight) = ((self.translate(layout), base), self.inflight.clone());
+        let layout = queue.layout;
+        let base = queue.base;
+        let position = (self.translate(layout), base);
+        let inflight = self.inflight.clone();
         self.on_device(move |device, cx| device.start(cx, index, kick, position, inflight.as_ref()))?;
         // Without this feature, there is no message for enabling a queue.
         if self.features & VhostUserVirtioFeatures::PROTOCOL_FEATURES.bits() == 0 {
@@ -405,11 +414,13 @@ impl VhostUserBackendReqHandlerMut for Connection {
     }
 
     fn get_vring_base(&mut self, index: u32) -> Result<VhostUserVringState> {
-        let (slot, (report, stopped)) = (queue_index(index)?, oneshot::channel());
+        let slot = queue_index(index)?;
+        let (report, stopped) = oneshot::channel();
         self.on_device(move |device, _| device.stop(slot, report))?;
         let base = stopped.blocking_recv().map_err(|_| CLOSED)?;
         let queue = self.queue(index)?;
-        (queue.base, queue.is_started) = (base.unwrap_or(queue.base), false);
+        queue.base = base.unwrap_or(queue.base);
+        queue.is_started = false;
         Ok(VhostUserVringState::new(index, queue.base.into()))
     }
 

@@ -76,7 +76,8 @@ impl Direction {
 
     /// Appends one record to `out`.
     fn seal(&mut self, content_type: u8, content: &[u8], out: &mut Vec<u8>) -> io::Result<()> {
-        let (header, nonce) = (make_tls13_aad(content.len() + 1 + TAG_LEN), self.next_nonce());
+        let header = make_tls13_aad(content.len() + 1 + TAG_LEN);
+        let nonce = self.next_nonce();
         out.extend_from_slice(&header);
         let sealed =
             self.key.seal_out_of_place_append(nonce, Aad::from(header), content, &[content_type], out);

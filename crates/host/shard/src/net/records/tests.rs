@@ -15,7 +15,8 @@ use std::time::{Duration, SystemTime};
 
 /// Returns a server's record layer, and the rustls client that has connected to it with `suite`.
 fn connect(suite: SupportedCipherSuite) -> (Records, ClientConnection) {
-    let (authority, key) = (Authority::create(ClusterId(1)).unwrap(), Key::generate().unwrap());
+    let authority = Authority::create(ClusterId(1)).unwrap();
+    let key = Key::generate().unwrap();
     let identity = Identity { cluster: ClusterId(1), subject: Subject::Node(NodeId(1)) };
     let expires = SystemTime::now() + Duration::from_secs(3600);
     let certificate = authority.issue(&identity, &key.public_key(), &["host".into()], expires).unwrap();
@@ -137,7 +138,8 @@ fn modified_replayed_dropped_and_oversized_records_end_the_connection() {
     ];
     for (attack, alert) in attacks {
         let (mut records, mut client) = connect(suites()[0]);
-        let (first, second) = (sent_by(&mut client, b"first"), sent_by(&mut client, b"second"));
+        let first = sent_by(&mut client, b"first");
+        let second = sent_by(&mut client, b"second");
         assert!(open_all(&mut records, attack(first.clone(), second.clone())).is_err());
         assert!([first, second].into_iter().all(|genuine| open_all(&mut records, genuine).is_err()));
         assert_eq!(received_by(&mut client, &records.close()), Err(Error::AlertReceived(alert)));
@@ -153,7 +155,8 @@ fn padding_is_removed_and_unexpected_or_endless_messages_are_rejected() {
             let key = LessSafeKey::new(UnboundKey::new(&aead::AES_128_GCM, &[7; 16]).unwrap());
             Direction { key, iv: [9; 12].into(), sequence: 0 }
         };
-        let (mut peer, mut wire) = (direction(), Vec::new());
+        let mut peer = direction();
+        let mut wire = Vec::new();
         records.receiving = direction();
         for (last, content) in contents.iter().filter_map(|content| content.split_last()) {
             peer.seal(*last, content, &mut wire).unwrap();
