@@ -53,7 +53,9 @@ pub async fn enroll(
     run: Option<u128>,
 ) -> Result<(Credential, Vec<MetadMember>), Status> {
     let request = EnrollRequest { secret: token.secret.0.to_vec(), public_key: key.public_key(), ..request };
-    let (start, mut failures, mut leader) = (Instant::now(), BTreeMap::new(), None);
+    let start = Instant::now();
+    let mut failures = BTreeMap::new();
+    let mut leader = None;
     let mut listed = token.metads.iter().cycle();
     while start.elapsed() < TIMEOUT
         && let Some(address) = leader.take().or_else(|| listed.next().cloned())

@@ -55,7 +55,8 @@ pub async fn serve(
     tokio::spawn(async move {
         while !sender.is_closed() {
             let connection = listener.accept().await;
-            let (acceptor, sender) = (TlsAcceptor::from(config()), sender.clone());
+            let acceptor = TlsAcceptor::from(config());
+            let sender = sender.clone();
             tokio::spawn(async move {
                 let address = connection.tcp().peer_addr().ok().map(|address| address.ip().to_canonical());
                 if let Some(tls) = handshake(acceptor, connection).await {

@@ -60,7 +60,8 @@ pub fn channel(
         .keep_alive_while_idle(true);
     let address = address.to_owned();
     Ok(endpoint.connect_with_connector_lazy(tower::service_fn(move |_: Uri| {
-        let (address, security) = (address.clone(), security.clone());
+        let address = address.clone();
+        let security = security.clone();
         async move { connect(&address, &security).await.map(Coalescing::new).map(TokioIo::new) }
     })))
 }

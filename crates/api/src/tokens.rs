@@ -178,7 +178,8 @@ mod tests {
 
     #[tokio::test]
     async fn constant_use_does_not_keep_a_token_valid_without_a_leader() {
-        let (hash, server) = (Fingerprint::of(b"a"), Authenticator::default());
+        let hash = Fingerprint::of(b"a");
+        let server = Authenticator::default();
         let valid = CheckApiTokenResponse { token: Some(ApiToken::default()) };
         server.check(hash, std::future::ready(Some(valid))).await.unwrap();
         for is_accepted in [true, false] {
@@ -189,7 +190,8 @@ mod tests {
 
     #[tokio::test]
     async fn an_outage_does_not_revive_a_token_that_was_not_used_since_its_revocation() {
-        let (hash, server) = (Fingerprint::of(b"a"), Authenticator::default());
+        let hash = Fingerprint::of(b"a");
+        let server = Authenticator::default();
         let leader = |token| std::future::ready(Some(CheckApiTokenResponse { token }));
         server.check(hash, leader(Some(ApiToken::default()))).await.unwrap();
         timeout(RECHECK_INTERVAL * 2, server.follow_revocations(|_| leader(None))).await.unwrap_err();
@@ -198,7 +200,8 @@ mod tests {
 
     #[tokio::test]
     async fn an_outage_does_not_give_a_session_its_former_role() {
-        let (hash, server) = (Fingerprint::of(b"a"), Authenticator::default());
+        let hash = Fingerprint::of(b"a");
+        let server = Authenticator::default();
         let leader = |role: &str| {
             let token = Some(ApiToken { role: role.into(), ..ApiToken::default() });
             std::future::ready(Some(CheckApiTokenResponse { token }))
@@ -210,7 +213,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_token_outlasts_the_leader_but_not_its_revocation_or_expiry() {
-        let (hash, token) = (Fingerprint::of(b"a"), ApiToken { name: "a".into(), ..ApiToken::default() });
+        let hash = Fingerprint::of(b"a");
+        let token = ApiToken { name: "a".into(), ..ApiToken::default() };
         let leader = |token: Option<&ApiToken>| {
             std::future::ready(Some(CheckApiTokenResponse { token: token.cloned() }))
         };
@@ -226,7 +230,8 @@ mod tests {
         server.known().tokens.values_mut().for_each(|entry| entry.used_at -= REMEMBERED_FOR);
         assert_eq!(server.check(hash, no_leader()).await, Err(Rejection::Unverifiable));
 
-        let (server, old) = (Authenticator::default(), ApiToken { expires_ms: Some(1), ..token });
+        let server = Authenticator::default();
+        let old = ApiToken { expires_ms: Some(1), ..token };
         server.check(hash, leader(Some(&old))).await.unwrap();
         assert_eq!(server.check(hash, no_leader()).await, Err(Rejection::Invalid));
     }

@@ -385,7 +385,8 @@ impl Task {
             return;
         }
         let Token(number) = self.token();
-        let (calls, sender) = (self.calls.clone(), updates.clone());
+        let calls = self.calls.clone();
+        let sender = updates.clone();
         let close_watcher = tokio::spawn(async move {
             sender.closed().await;
             send(&calls, move |task| task.close_watch(node, number));
@@ -434,7 +435,8 @@ impl Task {
 
     fn propose(&mut self, proposal: Proposal, command: &Command) {
         let command = EncodedCommand(command.encode());
-        let (raft, calls) = (self.raft.get().cloned(), self.calls.clone());
+        let raft = self.raft.get().cloned();
+        let calls = self.calls.clone();
         tokio::spawn(async move {
             let result = match raft {
                 Some(raft) => propose(&raft, command).await,

@@ -196,9 +196,11 @@ fn advertised(config: &Config, address: &str, site: Option<&Site>) -> anyhow::Re
 /// Returns the router of the local socket.
 fn socket_routes(local: &LocalRpc) -> axum::Router {
     let service = LocalServiceServer::new(local.clone()).max_decoding_message_size(api::MESSAGE_MAX);
-    let (own, local) = (Routes::new(WithDryRuns(service)).into_axum_router(), local.clone());
+    let own = Routes::new(WithDryRuns(service)).into_axum_router();
+    let local = local.clone();
     axum::Router::new().fallback(move |request: Request| {
-        let (own, local) = (own.clone(), local.clone());
+        let own = own.clone();
+        let local = local.clone();
         async move { route(&local, &own, request).await.unwrap_or_else(Status::into_http) }
     })
 }
@@ -215,7 +217,8 @@ async fn route(local: &LocalRpc, own: &axum::Router, mut request: Request) -> Re
     // The dashboard names the token for which it acts, which can only reduce the rights of this socket's client.
     let token = request.headers().get(api::tokens::CALLER_HEADER).cloned();
     let name = token.as_ref().map(|name| name.to_str().unwrap_or_default());
-    let (account, host) = (name.map_or(account, |name| format!("{TOKEN_PREFIX}{name}")), local.host_name());
+    let account = name.map_or(account, |name| format!("{TOKEN_PREFIX}{name}"));
+    let host = local.host_name();
     if request.uri().path() == METAD_PATH && token.is_none() {
         *request.uri_mut() = Uri::from_static("/blockd.v1.LocalService/Metad");
     }

@@ -164,7 +164,9 @@ impl Metad {
         tokio::spawn(crate::monitoring::growth::run(self.running.members.clone()));
         tokio::spawn(crate::versions::run(self.running.members.clone()));
         let (drained, drain) = tokio::sync::oneshot::channel();
-        let (follow, driver, observer) = (self.follow, self.node.driver.clone(), self.node.observer.clone());
+        let follow = self.follow;
+        let driver = self.node.driver.clone();
+        let observer = self.node.observer.clone();
         let stop = async move {
             stop.await;
             // Heartbeats no longer arrive from here on. A driver that went on leading would mark every node down.

@@ -75,11 +75,13 @@ async fn plan(members: &Members, driver: &Driver) -> Option<Change> {
         let zones = state.nodes().values().map(|node| (node.name.clone(), node.zone.clone()));
         state.settings().auto_voters.then(|| (state.access().metads().clone(), BTreeMap::from_iter(zones)))
     });
-    let ((enrolled, zones), voters) = (read.await.ok()??, members.voters()?);
+    let (enrolled, zones) = read.await.ok()??;
+    let voters = members.voters()?;
     let mut metads: Vec<Candidate> = Vec::new();
     for (id, metad) in &enrolled {
         let zone = zones.get(&metad.name).cloned().unwrap_or_default();
-        let (voter, reachable) = (voters.contains_key(id), voters.get(id) != Some(&false));
+        let voter = voters.contains_key(id);
+        let reachable = voters.get(id) != Some(&false);
         metads.push(Candidate { id: *id, zone, voter, reachable });
     }
     let change = next_change(&metads, members.id)?;

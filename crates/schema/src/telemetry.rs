@@ -28,7 +28,8 @@ fn quantile_of(buckets: &[f64; BUCKETS], quantile: f64) -> f64 {
         if rank <= *count {
             return lower + (upper - lower) * rank / count;
         }
-        (rank, lower) = (rank - count, upper);
+        rank = rank - count;
+        lower = upper;
     }
     lower
 }

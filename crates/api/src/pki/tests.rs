@@ -10,7 +10,8 @@ const DAY: Duration = Duration::from_secs(86_400);
 const NODE: Subject = Subject::Node(NodeId(2));
 
 fn credential(authority: &Authority, subject: Subject, expires: SystemTime) -> Credential {
-    let (key, identity) = (Key::generate().unwrap(), Identity { cluster: CLUSTER, subject });
+    let key = Key::generate().unwrap();
+    let identity = Identity { cluster: CLUSTER, subject };
     let hosts = ["pve1".into(), "fd00::1".into()];
     let certificate = authority.issue(&identity, &key.public_key(), &hosts, expires).unwrap();
     Credential::new(key, certificate, vec![authority.certificate.clone()]).unwrap()
@@ -45,8 +46,10 @@ fn handshake(client: Arc<ClientConfig>, server: Arc<ServerConfig>) -> Result<Opt
 
 #[test]
 fn only_unexpired_certificates_of_the_cluster_are_accepted() {
-    let (ours, theirs) = (Authority::create(CLUSTER).unwrap(), Authority::create(CLUSTER).unwrap());
-    let (metad, node) = (tls(&ours, Subject::Metad(1)), tls(&ours, NODE));
+    let ours = Authority::create(CLUSTER).unwrap();
+    let theirs = Authority::create(CLUSTER).unwrap();
+    let metad = tls(&ours, Subject::Metad(1));
+    let node = tls(&ours, NODE);
     assert_eq!(handshake(node.client(), metad.server()), Ok(Some(NODE)));
 
     let forged = credential(&theirs, NODE, SystemTime::now() + DAY);
@@ -62,7 +65,8 @@ fn only_unexpired_certificates_of_the_cluster_are_accepted() {
 
 #[test]
 fn a_joining_host_accepts_only_a_metad_of_the_pinned_authority() {
-    let (ours, theirs) = (Authority::create(CLUSTER).unwrap(), Authority::create(CLUSTER).unwrap());
+    let ours = Authority::create(CLUSTER).unwrap();
+    let theirs = Authority::create(CLUSTER).unwrap();
     let joining = || pinned_client(ours.certificate.fingerprint());
     let metad = tls(&ours, Subject::Metad(1));
     assert_eq!(handshake(joining(), metad.open_server()), Ok(None));

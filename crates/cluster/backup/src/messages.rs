@@ -101,7 +101,8 @@ impl RepositoryConfig {
     #[must_use]
     pub fn from_api(access: v1::RepositoryAccess) -> (RepositoryConfig, RepositorySecret) {
         let v1::RepositoryAccess { url, key, ca_pem, allow_http, credentials, as_of_ms, .. } = access;
-        let (endpoint, region) = (access.s3_endpoint, access.s3_region);
+        let endpoint = access.s3_endpoint;
+        let region = access.s3_region;
         let v1::S3Credentials { access_key_id, secret_access_key } = credentials.unwrap_or_default();
         (
             RepositoryConfig {

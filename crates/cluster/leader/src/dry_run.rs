@@ -60,7 +60,8 @@ impl DryRuns {
 
     /// Returns `state` as the request's dry run would leave it, and the result of the request's last command.
     pub(crate) fn evaluate(&self, token: Token, state: &MetaState) -> (MetaState, Option<Response>) {
-        let (mut copy, mut result) = (state.clone(), None);
+        let mut copy = state.clone();
+        let mut result = None;
         let own = self.open.get(&token);
         for (origin, command) in self.commands.iter().filter(|(o, _)| own.is_some_and(|own| own.run == o.run))
         {

@@ -139,7 +139,8 @@ mod tests {
 
     #[test]
     fn a_schedule_is_sent_when_it_changes_and_repeated_rarely() {
-        let (mut pacing, node) = (Pacing::default(), NodeId(1));
+        let mut pacing = Pacing::default();
+        let node = NodeId(1);
         let mut heartbeat = |now, pace| {
             pacing.record(now, node, Some(100));
             pacing.schedule_for(now, node, pace).map(|schedule| (schedule.share_percent, schedule.elapsed))

@@ -307,7 +307,8 @@ impl Service {
     }
 
     pub(crate) fn admin_request(&mut self, state: &MetaState, arrival: Arrival) {
-        let (token, id) = (arrival.token, arrival.id);
+        let token = arrival.token;
+        let id = arrival.id;
         if !self.leader {
             return self.respond_not_leader(token);
         }

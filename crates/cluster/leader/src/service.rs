@@ -301,7 +301,8 @@ impl Service {
             return;
         }
         self.leader = true;
-        (self.leader_since, self.since) = (self.now, self.now);
+        self.leader_since = self.now;
+        self.since = self.now;
         self.liveness = Liveness::default();
         self.resyncs = Resyncs::default();
         self.planner = Planner::default();
@@ -448,7 +449,8 @@ impl Service {
 
     /// Refuses an operation above the cluster's feature level, because an older metad could not apply it.
     fn check_level(&self, op: &Op) -> Result<(), AdminRefusal> {
-        let (needed, level) = (op.level(), self.level.unwrap_or(FeatureLevel::FIRST));
+        let needed = op.level();
+        let level = self.level.unwrap_or(FeatureLevel::FIRST);
         if needed > level { Err(AdminRefusal::LevelTooLow { needed, level }) } else { Ok(()) }
     }
 
@@ -490,7 +492,8 @@ impl Service {
             }
             _ => None,
         };
-        let (caller, op) = (caller.map(|caller| caller.entry.caller.clone()), self.audited(waiter, op));
+        let caller = caller.map(|caller| caller.entry.caller.clone());
+        let op = self.audited(waiter, op);
         let command = Command { at_ms: self.stamp_ms(), uptime_ms: self.uptime_ms(), request, caller, op };
         match waiter {
             Waiter::Admin(token) if self.dry_runs.contains(token) => {

@@ -92,7 +92,8 @@ mod tests {
         }
         #[test]
         fn consecutive_days_have_consecutive_dates(day in 0..LAST / DAY - 1) {
-            let (a, b) = (Moment::from_unix_ms(day * DAY), Moment::from_unix_ms((day + 1) * DAY));
+            let a = Moment::from_unix_ms(day * DAY);
+            let b = Moment::from_unix_ms((day + 1) * DAY);
             prop_assert_eq!((a.weekday() + 1) % 7, b.weekday());
             let next = if a.day < days_in(a.year, a.month) { (a.year, a.month, a.day + 1) }
                 else if a.month < 12 { (a.year, a.month + 1, 1) } else { (a.year + 1, 1, 1) };

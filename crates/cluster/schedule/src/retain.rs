@@ -123,7 +123,8 @@ fn steady_state_count(last: &impl Fn(u64) -> Option<u64>, retention: &Retention,
 /// Returns the first millisecond of the period that contains `t`, by binary search.
 fn period_start(period: Period, t: u64) -> u64 {
     let id = period(t);
-    let (mut low, mut high) = (0, t);
+    let mut low = 0;
+    let mut high = t;
     while low < high {
         let middle = low.midpoint(high);
         if period(middle) < id { low = middle + 1 } else { high = middle }
@@ -172,7 +173,8 @@ mod tests {
 
     #[test]
     fn a_week_begins_on_monday() {
-        let (sunday, monday) = (at(11, 22, 12), at(11, 23, 12));
+        let sunday = at(11, 22, 12);
+        let monday = at(11, 23, 12);
         let retention = Retention { weekly: 5, ..Retention::default() };
         assert_eq!(kept(retention, &[at(11, 17, 0), sunday, monday]), [sunday, monday]);
     }
@@ -208,7 +210,9 @@ mod tests {
             prop_assume!(!retention.keeps_all());
             let from = at(1, 1, 0) + start * DAY;
             let bound = max_retained(std::slice::from_ref(&s), &retention, from + 1000 * DAY).unwrap();
-            let (mut existing, mut most, mut now) = (Vec::new(), 0, from);
+            let mut existing = Vec::new();
+            let mut most = 0;
+            let mut now = from;
             while let Some(t) = s.next_after(now).filter(|t| *t < from + 800 * DAY) {
                 now = t;
                 existing.push(t);

@@ -103,7 +103,10 @@ impl Publication {
             Some(migration) if self.claim.is_some() => {
                 migration.target = Some(Target { host: host.into(), claim, node: None });
             }
-            Some(migration) => (migration.writer, self.claim) = (host.into(), Some(claim)),
+            Some(migration) => {
+                migration.writer = host.into();
+                self.claim = Some(claim);
+            }
             None => self.claim = Some(claim),
         }
     }

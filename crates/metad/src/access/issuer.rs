@@ -109,7 +109,8 @@ impl Issuer {
 
     pub async fn create_token(&self, request: v1::TokenRequest) -> Result<v1::TokenResponse, Status> {
         let ttl_ms = if request.ttl_ms == 0 { TOKEN_TTL_DEFAULT_MS } else { request.ttl_ms.min(TTL_MAX_MS) };
-        let (secret, node_only) = (Secret::generate(), request.node_only);
+        let secret = Secret::generate();
+        let node_only = request.node_only;
         let expires_ms = wall_ms() + ttl_ms;
         self.apply(&[], AccessOp::TokenCreate { hash: secret.hash().0, ttl_ms, node_only }).await?;
         let authority = self.driver.roster().signing()?.certificate.fingerprint();
@@ -211,8 +212,8 @@ impl EnrollmentService for Issuer {
     async fn enroll(&self, request: Request<v1::EnrollRequest>) -> RpcResult<v1::EnrollResponse> {
         let request = request.into_inner();
         self.leadership.check()?;
-        let (token, key) =
-            (Secret(parse_id("secret", &request.secret)?).hash().0, api::pki::key_id(&request.public_key));
+        let token = Secret(parse_id("secret", &request.secret)?).hash().0;
+        let key = api::pki::key_id(&request.public_key);
         let roster = self.driver.roster();
         // Anyone can get this far, and must not be able to cause Raft traffic. The command checks again.
         if roster.access.token(&token, key, wall_ms(), 0).is_none() {
@@ -242,7 +243,8 @@ impl EnrollmentService for Issuer {
     }
 
     async fn renew(&self, request: Request<v1::RenewRequest>) -> RpcResult<v1::RenewResponse> {
-        let (request, peer) = (request.into_inner(), gate::peer()?);
+        let request = request.into_inner();
+        let peer = gate::peer()?;
         self.leadership.check()?;
         let roster = self.driver.roster();
         let hosts = normalize(&request.hosts);
@@ -255,11 +257,13 @@ impl EnrollmentService for Issuer {
         let current = request.current.unwrap_or_default();
         let old = Certificate::from_der(&current.certificate)
             .map_err(|e| Status::invalid_argument(e.to_string()))?;
-        let (authorities, dashboard) = (current.authorities.clone(), request.dashboard);
+        let authorities = current.authorities.clone();
+        let dashboard = request.dashboard;
         let report = Report { at: Instant::now(), authorities, expires_ms: old.expires_ms(), dashboard };
         locked(&self.reports).insert(peer.subject.clone(), report);
         let steady = self.driver.read(|state| state.is_clock_steady(wall_ms())).await?;
-        let (now, signing) = (SystemTime::now(), roster.signing()?);
+        let now = SystemTime::now();
+        let signing = roster.signing()?;
         let outdated = !old.names_issuer(&signing.certificate) || *old.hosts() != hosts;
         let next = if outdated || is_due(old.expires(), now, self.lifetime, steady) {
             // A clock that was set back must not shorten the validity.
@@ -285,7 +289,8 @@ mod tests {
 
     #[test]
     fn age_causes_a_renewal_only_while_the_clock_is_steady() {
-        let (day, now) = (Duration::from_secs(86_400), SystemTime::now());
+        let day = Duration::from_secs(86_400);
+        let now = SystemTime::now();
         let due = |expires, steady| is_due(expires, now, 30 * day, steady);
         assert!(!due(now + 30 * day, true) && !due(now + 21 * day, true));
         for expires in [now + 19 * day, now - day, now + 400 * day] {

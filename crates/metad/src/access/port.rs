@@ -18,7 +18,8 @@ pub type Incoming = ReceiverStream<io::Result<Stream<Connection, PeerInfo>>>;
 /// Accepts connections until a stream is dropped. The first stream yields the members of the cluster. The second
 /// yields all other clients, which stay on probation (see [`api::listener`]).
 pub fn accept(listener: TcpListener, tls: Tls, gate: Gate) -> (Incoming, Incoming) {
-    let ((members, of_members), (others, of_others)) = (mpsc::channel(1), mpsc::channel(1));
+    let (members, of_members) = mpsc::channel(1);
+    let (others, of_others) = mpsc::channel(1);
     let mut listener = Listener::new(listener);
     tokio::spawn(async move {
         loop {
@@ -27,7 +28,9 @@ pub fn accept(listener: TcpListener, tls: Tls, gate: Gate) -> (Incoming, Incomin
                 () = members.closed() => return,
             };
             let handshake = TlsAcceptor::from(tls.open_server()).accept(connection);
-            let (gate, members, others) = (gate.clone(), members.clone(), others.clone());
+            let gate = gate.clone();
+            let members = members.clone();
+            let others = others.clone();
             tokio::spawn(async move {
                 let stream = tokio::select! {
                     stream = handshake => stream,

@@ -79,7 +79,8 @@ pub fn issue_own(
     hosts: &[String],
     lifetime: Duration,
 ) -> Result<Credential, Status> {
-    let (hosts, expires) = (Vec::from_iter(normalize(hosts)), SystemTime::now() + lifetime);
+    let hosts = Vec::from_iter(normalize(hosts));
+    let expires = SystemTime::now() + lifetime;
     let certificates = roster.issue(Subject::Metad(id), &key.public_key(), &hosts, expires)?;
     api::enroll::credential(&certificates, key.clone()).map_err(internal)
 }
@@ -140,7 +141,8 @@ impl Upstream {
     fn candidates(&self) -> VecDeque<String> {
         let stored = self.leadership.metrics().membership_config;
         let members = stored.voter_ids().filter_map(|id| self.transport.address_of(id));
-        let (raft_leader, mut known) = (self.raft_leader(), locked(&self.known));
+        let raft_leader = self.raft_leader();
+        let mut known = locked(&self.known);
         let mut voters: Vec<String> = known.voters.values().cloned().collect();
         known.turn = (known.turn + 1) % voters.len().max(1);
         voters.rotate_left(known.turn);
@@ -160,7 +162,8 @@ impl Upstream {
     where
         F: Future<Output = Result<T, Status>>,
     {
-        let (mut candidates, mut tried) = (self.candidates(), BTreeSet::new());
+        let mut candidates = self.candidates();
+        let mut tried = BTreeSet::new();
         while let Some(address) = candidates.pop_front() {
             if !tried.insert(address.clone()) {
                 continue;
@@ -206,7 +209,8 @@ impl Upstream {
 
     /// Stores `credential` and uses it for new connections.
     pub async fn install(&self, credential: Credential) -> Result<(), Status> {
-        let (tls, path) = (self.transport.tls.clone(), self.state_dir.join(CREDENTIAL_FILE));
+        let tls = self.transport.tls.clone();
+        let path = self.state_dir.join(CREDENTIAL_FILE);
         let install = move || credential.save(&path).and_then(|()| tls.replace(credential));
         tokio::task::spawn_blocking(install).await.map_err(internal)?.map_err(internal)?;
         tracing::info!("installed new certificates");
@@ -257,7 +261,8 @@ impl Upstream {
     /// With expired certificates the voters cannot elect the leader that would renew them. Each voter holds the
     /// authority, so it issues its own.
     async fn replace_expired(&self, roster: &Roster, lifetime: Duration) -> Result<(), String> {
-        let (id, old) = (self.transport.id, self.transport.tls.credential());
+        let id = self.transport.id;
+        let old = self.transport.tls.credential();
         if roster.standing(&Subject::Metad(id), old.certificate().key_id()) != Standing::Good {
             return Err("it has expired. Check the clock, or run: blockctl cluster join TOKEN".into());
         }

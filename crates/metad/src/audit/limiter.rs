@@ -72,7 +72,8 @@ mod tests {
 
     #[test]
     fn a_flood_is_counted_and_does_not_hide_other_callers() {
-        let (mut limiter, start) = (Limiter::default(), Instant::now());
+        let mut limiter = Limiter::default();
+        let start = Instant::now();
         assert_eq!((0..1020).filter_map(|_| limiter.admit(denial(ANONYMOUS), start)).count(), 20);
         assert_eq!(limiter.admit(denial("user/ann"), start), Some(denial("user/ann")));
         assert_eq!((limiter.flush(start + INTERVAL), limiter.suppressed()), (vec![], 1000));
@@ -87,7 +88,8 @@ mod tests {
 
     #[test]
     fn the_number_of_buckets_is_bounded() {
-        let (mut limiter, now) = (Limiter::default(), Instant::now());
+        let mut limiter = Limiter::default();
+        let now = Instant::now();
         let recorded = (0..5000).filter_map(|n| limiter.admit(denial(&format!("user/{n}")), now)).count();
         assert_eq!((recorded, limiter.0.len()), (BUCKETS_MAX + 20, BUCKETS_MAX + 1));
     }

@@ -60,7 +60,10 @@ impl Mirror {
             };
             let result = tokio::task::spawn_blocking(move || mirror.copy(&records, last)).await;
             match result.unwrap_or_else(|error| Err(error.into())) {
-                Ok(()) => (copied, has_failed) = (last, false),
+                Ok(()) => {
+                    copied = last;
+                    has_failed = false;
+                }
                 Err(_) if has_failed => {}
                 Err(error) => {
                     tracing::error!(%error, file = ?self.file, "cannot copy the audit log; retrying every second");
@@ -109,7 +112,8 @@ mod tests {
 
     #[test]
     fn an_interrupted_append_is_completed_without_duplicates() {
-        let (dir, mut head) = (tempfile::tempdir().unwrap(), tenancy::audit::Head::default());
+        let dir = tempfile::tempdir().unwrap();
+        let mut head = tenancy::audit::Head::default();
         let path = dir.path().join("audit.jsonl");
         let records = [(); 3].map(|()| Arc::new(head.append(tenancy::audit::Entry::default())));
         let whole: String = records.iter().map(|record| record.to_json() + "\n").collect();

@@ -43,8 +43,8 @@ impl Recorder {
 
     /// Queues an entry with the current time. A denial may only be counted.
     pub fn record(&self, entry: Entry) {
-        let (entry, mut pending) =
-            (Entry { time_ms: platform::wall_ms(), ..entry }.sanitized(), self.pending());
+        let entry = Entry { time_ms: platform::wall_ms(), ..entry }.sanitized();
+        let mut pending = self.pending();
         let entry =
             if entry.result == DENIED { pending.limiter.admit(entry, Instant::now()) } else { Some(entry) };
         if entry.is_some() {

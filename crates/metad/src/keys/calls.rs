@@ -103,7 +103,8 @@ impl ClusterRpc {
     pub(crate) async fn rotate(&self, args: v1::RotateKeysRequest) -> RpcResult<v1::KeysRotated> {
         self.leadership.confirm().await?;
         check_distributed(&self.members).await?;
-        let (samples, is_real) = (samples(&self.members).await, dry_run::current().is_none());
+        let samples = samples(&self.members).await;
+        let is_real = dry_run::current().is_none();
         let newest = self.members.keys.with(move |file| {
             file.unwrap(&samples)?;
             if is_real && !args.rewrap_only {

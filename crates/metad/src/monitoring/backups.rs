@@ -12,7 +12,8 @@ use tonic::Status;
 impl Observer {
     /// Returns the warnings about backups, drills, standbys and tiers.
     pub(super) async fn backup_checks(&self, members: &Members) -> Result<Vec<v1::HealthCheck>, Status> {
-        let (progress, space) = (self.backups.clone(), self.space());
+        let progress = self.backups.clone();
+        let space = self.space();
         let warnings = members.driver.read_with_time(move |state, now_ms| {
             let backups = state.backups();
             let volumes = state.volumes().keys().map(|volume| Occupant {

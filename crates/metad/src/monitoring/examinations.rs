@@ -99,7 +99,8 @@ impl Examinations {
             };
             nodes.iter().filter(is_sent).map(|node| node.0).collect()
         };
-        let (mut nodes, deadline) = (Vec::new(), Instant::now() + timeout);
+        let mut nodes = Vec::new();
+        let deadline = Instant::now() + timeout;
         while !pending.is_empty()
             && let Ok(Some(result)) = timeout_at(deadline, results.recv()).await
         {

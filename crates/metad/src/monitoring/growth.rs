@@ -39,7 +39,8 @@ fn candidates(state: &MetaState, space: &super::Space) -> Vec<Candidate> {
     let candidate = |(volume, row): (&VolumeId, &meta::Volume)| {
         let ceiling =
             state.growth_ceiling(*volume)?.min(VOLUME_SIZE_MAX) / VOLUME_SIZE_STEP * VOLUME_SIZE_STEP;
-        let (size, used) = (state.branches()[&row.branch].geometry.size, space.of_volume(state, *volume)?);
+        let size = state.branches()[&row.branch].geometry.size;
+        let used = space.of_volume(state, *volume)?;
         let next_size = (size + size / 4).next_multiple_of(STEP_BYTES).min(ceiling);
         (next_size > size && is_full(used, size)).then(|| Candidate {
             volume: *volume,
@@ -72,7 +73,8 @@ pub async fn run(members: Members) {
     let mut measured: BTreeMap<VolumeId, (Instant, u64, u64)> = BTreeMap::new();
     loop {
         tokio::time::sleep(platform::until_tick(INTERVAL)).await;
-        let (is_leader, space) = (members.leadership.check().is_ok(), members.observer.space());
+        let is_leader = members.leadership.check().is_ok();
+        let space = members.observer.space();
         let read =
             members.driver.read(move |state| if is_leader { candidates(state, &space) } else { Vec::new() });
         let Ok(candidates) = read.await else { return };

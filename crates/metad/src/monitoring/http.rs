@@ -94,7 +94,8 @@ impl OwnCertificate {
     }
 
     fn current(&self) -> Arc<ServerConfig> {
-        let (mut loaded, modified) = (locked(&self.loaded), OwnCertificate::modified(&self.files));
+        let mut loaded = locked(&self.loaded);
+        let modified = OwnCertificate::modified(&self.files);
         if std::mem::replace(&mut loaded.0, modified) != modified {
             match OwnCertificate::read(&self.files) {
                 Ok(config) => loaded.1 = config,
@@ -124,8 +125,10 @@ impl Web {
     /// Starts the thread. Without a `site`, it only keeps the history and sends the alerts.
     pub fn start(config: &Config, members: Members, site: Option<Site>) -> anyhow::Result<Web> {
         let socket = std::path::absolute(&config.admin_socket)?.display().to_string();
-        let (control, state_dir) = (Control::new(vec![socket], DEFAULT_TIMEOUT)?, config.state_dir.clone());
-        let ((stop, stopping), (done, stopped)) = (oneshot::channel::<()>(), oneshot::channel::<()>());
+        let control = Control::new(vec![socket], DEFAULT_TIMEOUT)?;
+        let state_dir = config.state_dir.clone();
+        let (stop, stopping) = oneshot::channel::<()>();
+        let (done, stopped) = oneshot::channel::<()>();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         std::thread::Builder::new().name("web".into()).spawn(move || {
             platform::priority::lower();

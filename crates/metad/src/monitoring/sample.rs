@@ -63,7 +63,8 @@ impl Observer {
         mut status: ClusterStatus,
     ) -> Result<ClusterStatus, Status> {
         let backups = self.backup_checks(members).await?;
-        let (roster, (mut checks, metads_survive)) = (members.driver.roster(), members.health(wall_ms()));
+        let roster = members.driver.roster();
+        let (mut checks, metads_survive) = members.health(wall_ms());
         let names = roster.nodes.iter().map(|(id, (name, _))| (id.0, name.as_str()));
         checks.extend(locked(&self.telemetry).checks(
             names,

@@ -92,7 +92,8 @@ impl Elections {
         let mut metrics = self.raft.metrics().borrow().clone();
         let is_barred = metrics.state == ServerState::Leader && self.has_copied_database();
         if is_barred || *locked(&self.lost_leader) == Some(metrics.vote) {
-            (metrics.state, metrics.current_leader) = (ServerState::Candidate, None);
+            metrics.state = ServerState::Candidate;
+            metrics.current_leader = None;
         }
         metrics
     }
@@ -170,7 +171,9 @@ impl Elections {
 
     /// Starts an election whenever the leader is silent and a quorum supports this metad, until it leads.
     async fn follow(&self) {
-        let (mut timeout, mut retry_at, mut logged) = (self.random_timeout(), Instant::now(), false);
+        let mut timeout = self.random_timeout();
+        let mut retry_at = Instant::now();
+        let mut logged = false;
         while let Some(before @ (vote, modified)) = self.vote().await.filter(|_| !self.is_leader()) {
             let metrics = self.metrics();
             // A resumed leader can append to its own log, so only the entry of another leader counts.
@@ -258,10 +261,13 @@ impl Elections {
         let payload = encode(&Probe { address, last_log, resigning: None });
         let mut probes = JoinSet::new();
         for id in stored.voter_ids().filter(|id| *id != me) {
-            let (transport, payload, timeout) = (self.transport.clone(), payload.clone(), self.lease());
+            let transport = self.transport.clone();
+            let payload = payload.clone();
+            let timeout = self.lease();
             probes.spawn(async move { (id, transport.probe(id, payload, timeout).await) });
         }
-        let (mut agreed, mut outcome) = (BTreeSet::from([me]), Round::NoQuorum);
+        let mut agreed = BTreeSet::from([me]);
+        let mut outcome = Round::NoQuorum;
         let configs = stored.membership().get_joint_config();
         while !is_quorum(configs, &agreed) {
             let Some(finished) = probes.join_next().await else { return outcome };

@@ -113,7 +113,8 @@ impl Transport {
 
     fn envelope(&self, to: MetadId) -> RaftEnvelope {
         let cluster = cluster_bytes(&self.cluster);
-        let (mut voter, mut last_log_index) = (false, 0);
+        let mut voter = false;
+        let mut last_log_index = 0;
         if let Some(raft) = self.raft.get() {
             let metrics = raft.metrics();
             let m = metrics.borrow();
@@ -251,7 +252,8 @@ impl Peer {
     /// Returns the client. A leader keeps its `Peer`s for its whole term, so they must follow an override.
     fn client(&mut self) -> Result<RaftServiceClient<Channel>, CallError> {
         if let Some(address) = self.transport.addresses.get(self.to).filter(|new| *new != self.address) {
-            (self.client, self.address) = (connect(&self.transport, self.to, &address), address);
+            self.client = connect(&self.transport, self.to, &address);
+            self.address = address;
         }
         self.client.clone().ok_or(CallError::Address(self.to))
     }

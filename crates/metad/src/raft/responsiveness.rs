@@ -77,7 +77,8 @@ mod tests {
 
     #[test]
     fn duration_counts_from_the_first_unanswered_request() {
-        let (tracker, start) = (Responsiveness::default(), Instant::now());
+        let tracker = Responsiveness::default();
+        let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
         tracker.record_request(2, at(0));
         tracker.record_request(3, at(0));
@@ -92,7 +93,8 @@ mod tests {
 
     #[test]
     fn requests_from_an_earlier_leadership_are_ignored() {
-        let (tracker, start) = (Responsiveness::default(), Instant::now());
+        let tracker = Responsiveness::default();
+        let start = Instant::now();
         tracker.record_request(2, start);
         let later = start + Duration::from_secs(60);
         tracker.record_request(2, later);

@@ -66,7 +66,8 @@ impl SnapshotFile {
     /// Passes the file to `send` in chunks. Returns the total length and the CRC-32C, or `None` if `send`
     /// returned false because the receiver has disconnected.
     pub fn send_chunks(&self, send: impl Fn(Vec<u8>) -> bool) -> io::Result<Option<(u64, u32)>> {
-        let (mut length, mut crc) = (0, 0);
+        let mut length = 0;
+        let mut crc = 0;
         loop {
             let mut chunk = vec![0; CHUNK_BYTES];
             let read = self.file.read_at(&mut chunk, length)?;
@@ -247,7 +248,8 @@ pub fn read(snapshot: &SnapshotFile) -> Result<(SnapshotMeta, Vec<Row>), Snapsho
         if key > KEY_MAX || value > VALUE_MAX {
             return Err(SnapshotError::Damaged("a length field is out of range"));
         }
-        let (key, value) = (input.take(key)?, input.take(value)?);
+        let key = input.take(key)?;
+        let value = input.take(value)?;
         rows.push(to_row(&key, &value)?);
     }
     let count = u64::from_le_bytes(input.array()?);

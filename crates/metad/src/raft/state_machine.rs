@@ -165,7 +165,8 @@ pub struct Builder {
 
 impl RaftSnapshotBuilder<Types> for Builder {
     async fn build_snapshot(&mut self) -> Result<Snapshot<Types>, StorageError> {
-        let (db, snapshots) = (self.db.clone(), self.snapshots.clone());
+        let db = self.db.clone();
+        let snapshots = self.snapshots.clone();
         let (meta, file) = blocking(move || snapshots.build(&db)).await?.map_err(snapshot_error)?;
         Ok(Snapshot { meta, snapshot: Box::new(file) })
     }

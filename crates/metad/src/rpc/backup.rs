@@ -64,7 +64,8 @@ impl Backups {
     /// Streams a backup. It is written to a file first, so that a slow client does not keep a read
     /// transaction open.
     pub fn backup(&self, head: BackupHead) -> PartStream {
-        let (db, snapshots) = (self.db.clone(), self.snapshots.clone());
+        let db = self.db.clone();
+        let snapshots = self.snapshots.clone();
         let (parts, stream) = mpsc::channel(4);
         tokio::task::spawn_blocking(move || {
             let put = |part| parts.blocking_send(part).is_ok();
@@ -94,7 +95,8 @@ impl Backups {
             last_membership: StoredMembership::new(Some(log_id), membership),
             snapshot_id: format!("restored-{}", log_id.index),
         };
-        let (snapshots, snapshot_meta) = (self.snapshots.clone(), meta.clone());
+        let snapshots = self.snapshots.clone();
+        let snapshot_meta = meta.clone();
         let written = tokio::task::spawn_blocking(move || snapshots.write_rows(&snapshot_meta, state.rows()));
         let file = written.await.map_err(internal)?.map_err(internal)?;
         let snapshot = Snapshot { meta, snapshot: Box::new(file) };
@@ -129,7 +131,8 @@ fn send(file: &SnapshotFile, put: impl Fn(Part) -> bool) -> std::io::Result<()> 
 
 /// Writes the received chunks to `file`. Fails unless the stream ends with a matching tail.
 async fn receive(file: &SnapshotFile, parts: &mut Streaming<BackupPart>) -> Result<(), Status> {
-    let (mut length, mut crc) = (0_u64, 0);
+    let mut length = 0_u64;
+    let mut crc = 0;
     while let Some(part) = parts.message().await? {
         match part.part {
             Some(Part::Chunk(chunk)) => {

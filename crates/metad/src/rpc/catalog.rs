@@ -29,7 +29,8 @@ pub fn define(owner: Owner, request: &v1::SetDefinitionRequest) -> Result<AdminR
         v1::WriteMode::Create => WriteMode::Create,
         v1::WriteMode::Replace => WriteMode::Replace,
     };
-    let (name, edits) = (request.name.clone(), edits(owner, &request.properties)?);
+    let name = request.name.clone();
+    let edits = edits(owner, &request.properties)?;
     Ok(AdminRequest::Catalog(CatalogRequest::Define { owner, name, mode, edits }))
 }
 
@@ -83,7 +84,8 @@ pub fn chunk_shift(bytes: u64) -> Result<Option<u8>, Status> {
         return Ok(None);
     }
     if !bytes.is_power_of_two() {
-        let (low, high) = (1 << proto::limits::CHUNK_SHIFT_MIN, 1 << proto::limits::CHUNK_SHIFT_MAX);
+        let low = 1 << proto::limits::CHUNK_SHIFT_MIN;
+        let high = 1 << proto::limits::CHUNK_SHIFT_MAX;
         return Err(refused(&AdminRefusal::BadChunkSize { low, high }));
     }
     Ok(Some(u8::try_from(bytes.trailing_zeros()).expect("a u64 has at most 64 trailing zeros")))

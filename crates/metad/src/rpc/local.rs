@@ -153,7 +153,8 @@ impl LocalRpc {
             &self.0.own.hosts,
             self.0.config.certificate_lifetime(),
         )?;
-        let (this, volumes) = (self.clone(), state.volumes().len() as u64);
+        let this = self.clone();
+        let volumes = state.volumes().len() as u64;
         // A task of its own is not cancelled halfway if the client disconnects.
         let task = tokio::spawn(async move {
             let _guard = guard;
@@ -167,7 +168,9 @@ impl LocalRpc {
     async fn enroll(&self, token: Token, name: String, run: Option<u128>) -> Result<&Running, Status> {
         let _guard = self.0.changing.lock().await;
         let Shared { config, own, .. } = &*self.0;
-        let (id, address, hosts) = (config.id.unwrap_or(0), own.address.clone(), own.hosts.clone());
+        let id = config.id.unwrap_or(0);
+        let address = own.address.clone();
+        let hosts = own.hosts.clone();
         let mut request = v1::EnrollRequest { metad: true, id, name, address, hosts, ..Default::default() };
         let key = match self.running() {
             Some(running @ Running { members, .. }) => {
@@ -213,7 +216,9 @@ impl LocalService for LocalRpc {
             let fix = "copy the whole output of: blockctl node add";
             refuse(ErrorCode::INVALID_JOIN_TOKEN, ["Invalid join token", &error.to_string(), fix])
         })?;
-        let (this, name, run) = (self.clone(), name_or_default(name)?, dry_run::current().map(|run| run.0));
+        let this = self.clone();
+        let name = name_or_default(name)?;
+        let run = dry_run::current().map(|run| run.0);
         let task = tokio::spawn(async move {
             let members = &this.enroll(token, name, run).await?.members;
             let cluster = members.transport.tls.credential().identity().cluster.0.to_be_bytes().to_vec();
@@ -245,8 +250,9 @@ impl LocalService for LocalRpc {
     async fn metad(&self, request: Request<v1::MetadRequest>) -> RpcResult<v1::MetadInfo> {
         let v1::MetadRequest { relay_to, with_log } = request.into_inner();
         let Some(Running { members, .. }) = self.running() else {
-            let (address, role, version) =
-                (self.0.own.address.clone(), v1::MetadRole::Unenrolled.into(), crate::VERSION.into());
+            let address = self.0.own.address.clone();
+            let role = v1::MetadRole::Unenrolled.into();
+            let version = crate::VERSION.into();
             return Ok(Response::new(v1::MetadInfo { address, role, version, ..Default::default() }));
         };
         if !relay_to.is_empty() {
@@ -257,7 +263,8 @@ impl LocalService for LocalRpc {
         }
         let mut info = members.describe(with_log);
         if info.role() == v1::MetadRole::Standby {
-            (info.members, info.last_log) = (members.upstream.voters(), 0);
+            info.members = members.upstream.voters();
+            info.last_log = 0;
         }
         Ok(Response::new(info))
     }

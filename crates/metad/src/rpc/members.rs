@@ -56,7 +56,8 @@ pub struct Members {
 }
 
 fn not_a_member(id: MetadId) -> Status {
-    let (text, cause) = (format!("metad {id} not found"), "it is not a member of the Raft group");
+    let text = format!("metad {id} not found");
+    let cause = "it is not a member of the Raft group";
     refuse(ErrorCode::NOT_A_MEMBER, [&text, cause, "blockctl status"])
 }
 

@@ -141,8 +141,10 @@ impl NodeRpc {
 
     /// Updates the address of a node. A node that a restored state lacks is added back under its old id.
     async fn register_node(&self, request: &RegisterRequest) -> Result<NodeId, Status> {
-        let (node, identity) = (self.sender(Claim::Node(NodeId(request.node))).await?, gate::peer()?.key);
-        let (zone, address) = (request.zone.clone(), request.data_address.clone());
+        let node = self.sender(Claim::Node(NodeId(request.node))).await?;
+        let identity = gate::peer()?.key;
+        let zone = request.zone.clone();
+        let address = request.data_address.clone();
         let process = ProcessNumber(request.process);
         // Guests wait while a restarted node registers, so nothing is committed unless it changes something.
         let known = self.driver.read(move |state| state.nodes().get(&node).cloned()).await?;

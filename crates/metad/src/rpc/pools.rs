@@ -41,7 +41,8 @@ impl ClusterRpc {
 
     pub(super) async fn assign(&self, args: v1::AssignDrivesRequest) -> RpcResult<v1::DrainResponse> {
         let v1::AssignDrivesRequest { pool, drives, create, from, keep_data, request_id } = args;
-        let (from, drives) = (non_empty(from), drives.into_iter().map(DriveId).collect());
+        let from = non_empty(from);
+        let drives = drives.into_iter().map(DriveId).collect();
         self.drain(&request_id, change(PoolOp::Assign { pool, create, from, drives, keep_data })).await
     }
 
@@ -58,7 +59,8 @@ impl ClusterRpc {
         if args.all_zones && !args.zones.is_empty() {
             return Err(Status::invalid_argument("give either zones or all_zones"));
         }
-        let (space, name) = (self.members.observer.space(), args.name.clone());
+        let space = self.members.observer.space();
+        let name = args.name.clone();
         let used = self.driver.read(move |state| space.of_volume(state, state.volume_named(&name)?.0));
         let request = PoolRequest::Move {
             domain: parse::<v1::FailureDomain, _>(args.failure_domain)?,

@@ -60,7 +60,8 @@ impl ClusterRpc {
         let request =
             AdminRequest::Backups(Box::new(Request { inputs: self.inputs(&call).await?, call, id }));
         // The receipt recognizes a retry. The cache of responses would also repeat a conflict.
-        let (run, id) = (dry_run::current(), dry_run::current().and(Some(id)));
+        let run = dry_run::current();
+        let id = dry_run::current().and(Some(id));
         for _ in 0..ATTEMPTS_MAX {
             match self.driver.handle_admin_request(run, id, request.clone()).await.map_err(shutting_down)? {
                 Some(Ok(AdminResponse::Encoded(response))) => return Ok(response),

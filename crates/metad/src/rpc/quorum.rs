@@ -226,7 +226,8 @@ mod tests {
     #[test]
     fn while_members_change_both_sets_must_survive() {
         let (_, all) = peers(5, &[5]);
-        let (old, new) = (BTreeSet::from([1, 2, 3]), BTreeSet::from([3, 4, 5]));
+        let old = BTreeSet::from([1, 2, 3]);
+        let new = BTreeSet::from([3, 4, 5]);
         assert!(assess(std::slice::from_ref(&old), &all, 0).1);
         assert!(!assess(&[old, new], &all, 0).1);
     }

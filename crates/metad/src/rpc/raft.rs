@@ -104,7 +104,8 @@ impl RaftRpc {
 
 /// Writes the received chunks to `file`. Fails unless the stream ends with a matching tail.
 async fn receive_chunks(mut file: &SnapshotFile, parts: &mut Streaming<SnapshotPart>) -> Result<(), Status> {
-    let (mut length, mut crc) = (0_u64, 0);
+    let mut length = 0_u64;
+    let mut crc = 0;
     while let Some(part) = parts.message().await? {
         match part.part {
             Some(Part::Chunk(chunk)) => {

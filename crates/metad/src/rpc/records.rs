@@ -33,7 +33,8 @@ impl ClusterRpc {
     pub(super) async fn records(&self, args: v1::ListRecordsRequest) -> RpcResult<v1::Records> {
         self.leadership.confirm().await?;
         let deadline = Instant::now() + WAIT_MAX;
-        let (mut changes, unchanged) = (self.driver.record_changes(), args.changed_since);
+        let mut changes = self.driver.record_changes();
+        let unchanged = args.changed_since;
         loop {
             changes.mark_unchanged();
             let prefix = args.prefix.clone();
@@ -53,7 +54,8 @@ impl ClusterRpc {
             let hold = Hold { kind: change.kind().to_string(), reason: change.reason, ticket: change.ticket };
             (VolumeId(change.volume), Some(hold).filter(|hold| !hold.reason.is_empty()))
         };
-        let (deletes, puts) = (args.delete.into_iter().map(|key| (key, None)), args.put.into_iter());
+        let deletes = args.delete.into_iter().map(|key| (key, None));
+        let puts = args.put.into_iter();
         let event = RecordEvent {
             kind: v1::EventKind::try_from(args.event_kind).unwrap_or_default().to_string(),
             text: args.event,

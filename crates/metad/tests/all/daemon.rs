@@ -28,7 +28,8 @@ impl Daemon {
     fn start_with(dir: &Path, config: &str, args: &[&str], variables: &[(&str, &str)]) -> Daemon {
         let path = dir.join("metad.toml");
         std::fs::write(&path, config).unwrap();
-        let (log, socket) = (dir.join("log"), dir.join("notify"));
+        let log = dir.join("log");
+        let socket = dir.join("notify");
         let notify = UnixDatagram::bind(&socket).unwrap();
         notify.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
         let file = File::options().create(true).append(true).open(&log).unwrap();

@@ -48,7 +48,8 @@ async fn start_configured(dir: &Path, id: u64, ip: &str, config: &str) -> TestMe
     let text = format!("id = {id}\nstate_dir = 'm{id}'\nadmin_socket = 'm{id}/sock'\naddress = '{ip}:0'\n");
     let config = Config::parse(&(text + config), &dir.join("metad.toml")).unwrap();
     let host = Host::open(&config).await.unwrap();
-    let (address, raft) = (host.address.clone(), Box::new(host.raft()));
+    let address = host.address.clone();
+    let raft = Box::new(host.raft());
     let (stop, stopped) = oneshot::channel();
     let task = tokio::spawn(host.serve(async { drop(stopped.await) }));
     TestMetad { id, address, state_dir: config.state_dir, raft, stop, task }
@@ -56,7 +57,9 @@ async fn start_configured(dir: &Path, id: u64, ip: &str, config: &str) -> TestMe
 
 /// Creates a cluster of three voters, whose leader is the first.
 async fn start_three(dir: &Path) -> (TestMetad, TestMetad, TestMetad) {
-    let (m1, m2, m3) = (start(dir, 1).await, start(dir, 2).await, start(dir, 3).await);
+    let m1 = start(dir, 1).await;
+    let m2 = start(dir, 2).await;
+    let m3 = start(dir, 3).await;
     m1.init_alone().await;
     m2.join_as_voter(&m1).await;
     m3.join_as_voter(&m1).await;
@@ -122,7 +125,8 @@ impl TestMetad {
     }
     /// Enrolls this metad as a standby in the cluster of `member`.
     async fn join(&self, member: &TestMetad) {
-        let (token, name) = (member.token(0, false).await.to_string(), format!("m{}", self.id));
+        let token = member.token(0, false).await.to_string();
+        let name = format!("m{}", self.id);
         assert_eq!(
             self.bootstrap().join(v1::JoinRequest { token, name }).await.unwrap().get_ref().id,
             self.id
@@ -155,7 +159,8 @@ async fn try_enroll(token: &Token, key: &Key, name: &str) -> Result<Credential, 
 }
 
 async fn enroll_node(metad: &TestMetad, name: &str) -> Tls {
-    let (token, key) = (metad.token(0, true).await, Key::generate().unwrap());
+    let token = metad.token(0, true).await;
+    let key = Key::generate().unwrap();
     Tls::new(try_enroll(&token, &key, name).await.unwrap()).unwrap()
 }
 
@@ -325,7 +330,8 @@ async fn registration_requires_the_nodes_own_id_cluster_and_version() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn promotion_at_a_wrong_address_fails_and_can_be_retried() {
     let dir = tempfile::tempdir().unwrap();
-    let (m1, m2) = (start(dir.path(), 1).await, start(dir.path(), 2).await);
+    let m1 = start(dir.path(), 1).await;
+    let m2 = start(dir.path(), 2).await;
     m1.init_alone().await;
     m2.join(&m1).await;
     let closed = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
@@ -372,7 +378,8 @@ async fn a_member_whose_state_is_lost_neither_votes_nor_follows() {
         add_node(&[&m1, &m2, &m3], &format!("n{n}")).await;
     }
     let lost = if m3.is_leader() { 2 } else { 3 };
-    let (mut all, mut stopped) = (vec![m1], None);
+    let mut all = vec![m1];
+    let mut stopped = None;
     for m in [m2, m3] {
         if m.id == lost { stopped = Some(m) } else { all.push(m) }
     }
@@ -426,7 +433,8 @@ async fn backup_restores_into_a_new_group() {
     let dir = tempfile::tempdir().unwrap();
     let m1 = start(dir.path(), 1).await;
     let first = m1.init_alone().await;
-    let (node, old_metad) = (enroll_node(&m1, "a").await, m1.tls());
+    let node = enroll_node(&m1, "a").await;
+    let old_metad = m1.tls();
     let mut stream = m1.client().backup(v1::BackupRequest { allow_stale: false }).await.unwrap().into_inner();
     let mut parts = Vec::new();
     while let Some(part) = stream.message().await.unwrap() {
@@ -456,7 +464,8 @@ async fn backup_restores_into_a_new_group() {
     );
     // The restored state survives a restart, and other metads can join.
     m2.stop().await;
-    let (m2, m3) = (start(dir.path(), 2).await, start(dir.path(), 3).await);
+    let m2 = start(dir.path(), 2).await;
+    let m3 = start(dir.path(), 3).await;
     add_node(&[&m2], "c").await;
     m3.join_as_voter(&m2).await;
     let index = m2.raft().metrics().borrow().last_applied.unwrap().index;
@@ -469,7 +478,8 @@ async fn backup_restores_into_a_new_group() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_member_becomes_a_voter_only_after_catching_up() {
     let dir = tempfile::tempdir().unwrap();
-    let (m1, m2) = (start(dir.path(), 1).await, start(dir.path(), 2).await);
+    let m1 = start(dir.path(), 1).await;
+    let m2 = start(dir.path(), 2).await;
     m1.init_alone().await;
     m2.join(&m1).await;
     for n in 0..20 {
@@ -478,7 +488,8 @@ async fn new_member_becomes_a_voter_only_after_catching_up() {
     // A proxy passes the first connection, which verifies the identity, and then drops all connections for
     // one second.
     let proxy = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (address, target) = (proxy.local_addr().unwrap().to_string(), m2.address.clone());
+    let address = proxy.local_addr().unwrap().to_string();
+    let target = m2.address.clone();
     tokio::spawn(async move {
         let mut first_connection: Option<Instant> = None;
         while let Ok((mut from, _)) = proxy.accept().await {

@@ -91,9 +91,12 @@ impl Records {
                 waiting_since.entry((task.work.repository(), volume.as_str())).or_insert(task.created_ms);
             }
         }
-        let (exempt, never, mut found) = (self.exempt_volumes(), PolicyStatus::default(), Vec::new());
+        let exempt = self.exempt_volumes();
+        let never = PolicyStatus::default();
+        let mut found = Vec::new();
         for (name, policy) in self.named::<Policy>() {
-            let (run, repository) = (self.find::<PolicyStatus>(name), policy.repository.as_str());
+            let run = self.find::<PolicyStatus>(name);
+            let repository = policy.repository.as_str();
             let Some(series) = series(policy, run.unwrap_or(&never)) else { continue };
             let Some(deadline) = deadline_ms(&series, now_ms) else { continue };
             let Some(last_due) = series.schedule.last_until(deadline) else { continue };
@@ -102,8 +105,8 @@ impl Records {
                 let time = policy.latest(time, now_ms);
                 (time < last_due).then(|| series.schedule.next_after(time)).flatten()
             };
-            let (unstarted, volumes) =
-                (missed_since(series.started_ms), run.map_or(&[][..], |run| &run.volumes));
+            let unstarted = missed_since(series.started_ms);
+            let volumes = run.map_or(&[][..], |run| &run.volumes);
             let overdue = |volume, due_ms| Overdue { policy: name, repository, volume, due_ms };
             found.extend(unstarted.filter(|_| volumes.is_empty()).map(|due_ms| overdue(None, due_ms)));
             for volume in volumes.iter().map(String::as_str).filter(|volume| !exempt.contains(volume)) {

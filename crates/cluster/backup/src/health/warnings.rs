@@ -56,7 +56,8 @@ fn summarize(cases: impl Iterator<Item = Warning>) -> Option<Warning> {
 }
 
 fn describe_overdue(code: &'static str, noun: &str, overdue: &Overdue) -> Warning {
-    let (policy, due) = (overdue.policy, format_date(overdue.due_ms));
+    let policy = overdue.policy;
+    let due = format_date(overdue.due_ms);
     let text = match overdue.volume {
         Some(volume) => format!("The {noun} of volume {volume} by policy {policy} was due at {due}"),
         None => format!("Policy {policy} has not started the {noun}s that were due at {due}"),
@@ -167,7 +168,8 @@ impl Records {
     fn drill_failures(&self) -> Option<Warning> {
         let failed = self.values::<DrillResult>().filter_map(|drill| Some((drill, drill.failure.as_ref()?)));
         summarize(failed.map(|(drill, failure)| {
-            let (volume, repository) = (&drill.volume, &drill.repository);
+            let volume = &drill.volume;
+            let repository = &drill.repository;
             let text = format!("The restore drill of volume {volume} from {repository} failed: {failure}");
             let command = drill.command.as_ref().map(|name| format!(" --command {name}")).unwrap_or_default();
             let action = format!(
@@ -213,7 +215,8 @@ let since = now_ms - (standby.lag_ms(now_ms) - standby.max_lag_ms);
 }
 
 fn overfull(usage: &TierUsage) -> Option<Warning> {
-    let (tier, max) = (usage.tier, usage.config.max_bytes.filter(|max| usage.bytes > *max)?);
+    let tier = usage.tier;
+    let max = usage.config.max_bytes.filter(|max| usage.bytes > *max)?;
     let text = format!(
         "The {tier} tier holds {}, but its maximum is {}",
         format_size(usage.bytes),

@@ -67,7 +67,8 @@ impl Step {
         let action = Action::from_api(step.action())?;
         let v1::LifecycleStep { object, volume_id, rule, age_ms, bytes, obstacle, .. } = step;
         let mut names = object.split('@').map(String::from);
-        let (volume, snapshot) = (names.next()?, names.next());
+        let volume = names.next()?;
+        let snapshot = names.next();
         Some(Step { rule, volume, volume_id, snapshot, action, age_ms, bytes, obstacle })
     }
 
@@ -131,7 +132,8 @@ impl Inventory {
         {
             by_volume.entry(&name.volume).or_default().push(snapshot);
         }
-        let (mut steps, mut incoming) = (Vec::new(), BTreeMap::<Tier, u64>::new());
+        let mut steps = Vec::new();
+        let mut incoming = BTreeMap::<Tier, u64>::new();
         for volume in self.volumes.iter().filter(|volume| volume.retired_name.is_empty()) {
             let snapshots = by_volume.remove(volume.name.as_str()).unwrap_or_default();
             let own = self.volume_step(rules, volume, &snapshots, now_ms);
@@ -149,8 +151,8 @@ impl Inventory {
         for step in steps.iter_mut().filter(|step| step.obstacle.is_none()) {
             if let Action::Move(tier) = step.action {
                 // The backups of single snapshots do not count towards the tier.
-                let (earlier, bytes) =
-                    (incoming.entry(tier).or_default(), step.snapshot.as_ref().map_or(step.bytes, |_| 0));
+                let earlier = incoming.entry(tier).or_default();
+                let bytes = step.snapshot.as_ref().map_or(step.bytes, |_| 0);
                 step.obstacle = self.admit(tier, *earlier + bytes).err();
                 *earlier += if step.obstacle.is_none() { bytes } else { 0 };
             }
@@ -371,9 +373,10 @@ mod tests {
 
     #[test]
     fn a_volume_without_a_known_use_ages_from_the_change_of_the_rule() {
-        let (mut rules, mut inventory) = ([rule("a", 7, Action::Delete)], inventory(&[("x", "fast")]));
-        (rules[0].value.changed_ms, inventory.volumes[0].usage) =
-            (100 * DAY_MS, Some(v1::VolumeUse::default()));
+        let mut rules = [rule("a", 7, Action::Delete)];
+        let mut inventory = inventory(&[("x", "fast")]);
+        rules[0].value.changed_ms = 100 * DAY_MS;
+        inventory.volumes[0].usage = Some(v1::VolumeUse::default());
         assert!(outcome(&inventory, &rules, &[], 106).is_empty());
         assert_eq!(outcome(&inventory, &rules, &[], 107), ["x: delete"]);
     }

@@ -16,7 +16,8 @@ pub fn show_cache(cx: &Context, _: v1::ListRequest) -> Result<v1::CacheConfig> {
 }
 
 pub fn set_cache<'a>(cx: &'a Context, request: v1::SetCacheRequest) -> Result<Plan<'a>> {
-    let (old, has_hosts) = (current(cx), !request.redis_hosts.is_empty());
+    let old = current(cx);
+    let has_hosts = !request.redis_hosts.is_empty();
     let new = Settings {
         max_bytes: request.max_bytes.unwrap_or(old.max_bytes),
         max_entries: request.max_entries.unwrap_or(old.max_entries),

@@ -47,8 +47,8 @@ pub fn start_backup<'a>(cx: &'a Context, request: v1::StartBackupRequest) -> Res
     if metadata || take_over || bwlimit.is_some() {
         cx.require(DIRECT_BACKUPS)?;
     }
-    let (repository, names) =
-        (cx.repository(request.repository.as_deref())?, BTreeSet::from_iter(request.volumes));
+    let repository = cx.repository(request.repository.as_deref())?;
+    let names = BTreeSet::from_iter(request.volumes);
     let backup = |volumes, snapshot| {
         Work::Backup(BackupWork {
             repository: repository.clone(),
@@ -173,7 +173,8 @@ pub fn start_restore<'a>(cx: &'a Context, request: v1::StartRestoreRequest) -> R
 pub fn start_drill<'a>(cx: &'a Context, request: v1::StartDrillRequest) -> Result<Plan<'a>> {
     let v1::StartDrillRequest { repository, backup, command, timeout_ms, bwlimit, .. } = request;
     command.as_deref().map(check_name).transpose()?;
-    let (repository, timeout_ms) = (cx.repository(repository.as_deref())?, timeout_ms.unwrap_or(HOUR));
+    let repository = cx.repository(repository.as_deref())?;
+    let timeout_ms = timeout_ms.unwrap_or(HOUR);
     Ok(Plan::new(cx).start([Work::Drill(DrillWork { repository, backup, command, timeout_ms, bwlimit })]))
 }
 
@@ -184,7 +185,8 @@ pub fn verify_backups<'a>(cx: &'a Context, request: v1::VerifyBackupsRequest) ->
 }
 
 pub fn prune_backups<'a>(cx: &'a Context, request: v1::PruneBackupsRequest) -> Result<Plan<'a>> {
-    let (volume, keep) = (request.volume, Retention::from(request.keep.unwrap_or_default()));
+    let volume = request.volume;
+    let keep = Retention::from(request.keep.unwrap_or_default());
     if volume.is_some() == keep.keeps_all() {
         return Err(invalid(
             "a volume and the --keep-* options belong together",

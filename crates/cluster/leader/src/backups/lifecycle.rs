@@ -146,7 +146,8 @@ pub fn due<'a>(cx: &'a Context) -> Option<Plan<'a>> {
     }
     // The sizes are not known here, so each rule is tried alone and without them. The run asks for the exact steps.
     rules.iter_mut().for_each(|rule| rule.value.min_bytes = None);
-    let (inventory, snapshots) = (cx.inventory(), snapshot_views(cx.state, None));
+    let inventory = cx.inventory();
+    let snapshots = snapshot_views(cx.state, None);
     let mut steps = rules.chunks(1).flat_map(|rule| inventory.evaluate(rule, &snapshots, cx.now_ms));
     let work = steps.any(|step| obstacle(cx, &step).is_none()).then_some(Work::Tier(TierWork::Lifecycle));
     Some(Plan::new(cx).put("", &LifecycleStatus { run_ms: cx.now_ms }).start_unless_pending(work))

@@ -69,7 +69,8 @@ impl Service {
         token: Token,
         request: Request,
     ) -> Result<Decided> {
-        let (Request { call, id, inputs }, records) = (request, state.backups());
+        let Request { call, id, inputs } = request;
+        let records = state.backups();
         let receipt = format!("{:032x}", id.0);
         if let Some(Receipt { message, tasks, .. }) =
             records.value(&receipt).filter(|_| call.request_id().is_some())

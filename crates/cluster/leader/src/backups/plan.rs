@@ -86,7 +86,8 @@ impl<'a> Plan<'a> {
         let mut task = Task { cancel: true, ..task.clone() };
         // These kinds have changed records on submission, which a daemon must undo.
         if task.claims == 0 && !matches!(task.work, Work::Tier(_) | Work::Connect { .. }) {
-            (task.state, task.ended_ms) = (TaskState::Cancelled, self.cx.now_ms);
+            task.state = TaskState::Cancelled;
+            task.ended_ms = self.cx.now_ms;
         }
         self.put(&task.id.record_name(), &task)
     }

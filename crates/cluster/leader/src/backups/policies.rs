@@ -26,7 +26,8 @@ fn find<'a>(cx: &'a Context, name: &str) -> Result<&'a Policy> {
 }
 
 fn spec(name: &str, policy: &Policy) -> v1::BackupPolicySpec {
-    let (hooks, drills) = (policy.hooks.as_ref(), policy.drills.as_ref());
+    let hooks = policy.hooks.as_ref();
+    let drills = policy.drills.as_ref();
     v1::BackupPolicySpec {
         name: name.into(),
         repository: Some(policy.repository.clone()),
@@ -59,7 +60,8 @@ fn results(cx: &Context, repository: &str, volume: String) -> v1::SelectedVolume
 }
 
 pub fn list_backup_policies(cx: &Context, _: v1::ListRequest) -> Result<v1::BackupPolicies> {
-    let (backups, drills) = (cx.records.overdue_backups(cx.now_ms), cx.records.overdue_drills(cx.now_ms));
+    let backups = cx.records.overdue_backups(cx.now_ms);
+    let drills = cx.records.overdue_drills(cx.now_ms);
     let volumes = cx.volumes();
     let policies = cx.records.named::<Policy>().map(|(name, policy)| {
         let run: PolicyStatus = cx.records.value(name).unwrap_or_default();
@@ -119,14 +121,16 @@ fn parse(cx: &Context, spec: v1::BackupPolicySpec) -> Result<Policy> {
 
 pub fn set_backup_policy<'a>(cx: &'a Context, request: v1::SetBackupPolicyRequest) -> Result<Plan<'a>> {
     let spec = request.spec.unwrap_or_default();
-    let (name, exists) = (spec.name.clone(), find(cx, &spec.name).is_ok());
+    let name = spec.name.clone();
+    let exists = find(cx, &spec.name).is_ok();
     check_name(&name)?;
     if exists && !request.replace {
         let failure =
             Failure::new(ErrorCode::UNKNOWN_BACKUP_POLICY, format!("backup policy {name} already exists"));
         return Err(failure.with_exit(exit::CONFLICT).fix("add --replace, or choose another name").into());
     }
-    let (policy, verb) = (parse(cx, spec)?, if exists { "Replaced" } else { "Created" });
+    let policy = parse(cx, spec)?;
+    let verb = if exists { "Replaced" } else { "Created" };
     policy.check_claims(&cx.volumes())?;
     let volumes = count(policy.selected_volumes(&cx.volumes()).len(), "volume");
     let next = policy.next_run_ms(&PolicyStatus::default(), cx.now_ms).map(format_date).unwrap_or_default();
@@ -150,7 +154,8 @@ pub fn delete_backup_policy<'a>(cx: &'a Context, request: v1::NameRequest) -> Re
 
 /// Every backup gets a task that the caller can follow, even if an equal one is queued.
 pub fn run_backup_policy<'a>(cx: &'a Context, request: v1::NameRequest) -> Result<Plan<'a>> {
-    let (name, policy) = (&request.name, find(cx, &request.name)?);
+    let name = &request.name;
+    let policy = find(cx, &request.name)?;
     Ok(backups(cx, name, policy, new_run(cx, name, policy), &[]))
 }
 
@@ -267,7 +272,8 @@ pub fn due<'a>(cx: &'a Context, name: &str, policy: &Policy) -> Option<Plan<'a>>
 }
 
 fn drills<'a>(cx: &'a Context, name: &str, policy: &Policy, run: &PolicyStatus) -> Option<Plan<'a>> {
-    let (drills, repository) = (policy.drills.as_ref()?, &policy.repository);
+    let drills = policy.drills.as_ref()?;
+    let repository = &policy.repository;
     let mut tested = Vec::from_iter(run.volumes.iter().map(|volume| results(cx, repository, volume.clone())));
     tested.retain(|volume| volume.backup.is_some());
     // Drills wait for the backups that started at the same time, which may be a volume's first.

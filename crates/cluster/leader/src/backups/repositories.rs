@@ -145,7 +145,8 @@ pub fn set_repository<'a>(cx: &'a Context, request: v1::SetRepositoryRequest) ->
     let has_address = set_address(&mut config, &request)?;
     let mut secret = RepositorySecret { proposed: None, ..old_secret.clone() };
     if let Some(new) = request.credentials.clone() {
-        (secret.access_key_id, secret.secret_access_key) = (new.access_key_id, new.secret_access_key);
+        secret.access_key_id = new.access_key_id;
+        secret.secret_access_key = new.secret_access_key;
     }
     if has_address || request.credentials.is_some() {
         let proposed = Some(Box::new(ProposedAccess { config, secret, force: request.force }));

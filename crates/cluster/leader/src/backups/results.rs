@@ -55,7 +55,8 @@ pub fn list_backups(cx: &Context, request: v1::ListBackupsRequest) -> Result<v1:
                 || (backup.is_named(name) && cx.owner(backup).is_none())
         }) && cx.sees(backup)
     };
-    let (mut backups, mut omitted) = (Vec::<&CatalogEntry>::new(), 0);
+    let mut backups = Vec::<&CatalogEntry>::new();
+    let mut omitted = 0;
     for catalog in cx.catalogs(&repository) {
         let before = backups.len();
         backups.extend(catalog.backups.iter().filter(is_wanted));

@@ -141,7 +141,8 @@ fn by_repository(standbys: &[Stored<Standby>]) -> BTreeMap<String, Vec<String>> 
 }
 
 pub fn sync_standbys<'a>(cx: &'a Context, request: v1::StandbysRequest) -> Result<Plan<'a>> {
-    let (selected, mut standbys) = (select(cx.records, &request.names)?, cx.records.all::<Standby>());
+    let selected = select(cx.records, &request.names)?;
+    let mut standbys = cx.records.all::<Standby>();
     let group =
         |standby: &Stored<Standby>| standby.value.point.as_ref().and_then(|point| point.group.clone());
     let groups = BTreeSet::from_iter(selected.iter().filter_map(group));
@@ -177,8 +178,9 @@ pub fn promote_standbys<'a>(cx: &'a Context, request: v1::PromoteStandbysRequest
 
 pub fn remove_standbys<'a>(cx: &'a Context, request: v1::StandbysRequest) -> Result<Plan<'a>> {
     check_names(&request.names)?;
-    let (mut sources, mut removed, mut standbys) =
-        (cx.records.all::<StandbySource>(), Vec::new(), Vec::new());
+    let mut sources = cx.records.all::<StandbySource>();
+    let mut removed = Vec::new();
+    let mut standbys = Vec::new();
     for StandbySource { patterns, excluded, .. } in sources.iter_mut().map(|source| &mut source.value) {
         removed.extend(patterns.extract_if(.., |pattern| request.names.contains(pattern)));
         excluded.retain(|name| patterns.iter().any(|pattern| matches_pattern(pattern, name)));

@@ -22,7 +22,8 @@ fn tier_of(level: v1::TierLevel) -> Result<Tier> {
 pub fn list_tiers(cx: &Context, _: v1::ListRequest) -> Result<v1::Tiers> {
     let inventory = cx.inventory();
     let describe = |tier: Tier| {
-        let (config, (volumes, used_bytes)) = (inventory.config(tier)?, inventory.usage(tier));
+        let config = inventory.config(tier)?;
+        let (volumes, used_bytes) = inventory.usage(tier);
         Some(v1::Tier {
             tier: tier.to_api().into(),
             volumes: volumes as u64,
@@ -37,8 +38,8 @@ pub fn list_tiers(cx: &Context, _: v1::ListRequest) -> Result<v1::Tiers> {
 }
 
 pub fn list_volume_tiers(cx: &Context, request: v1::ListByVolumeRequest) -> Result<v1::VolumeTiers> {
-    let (only, inventory) =
-        (request.volume.map(|name| find_volume(cx.state, &name)).transpose()?, cx.inventory());
+    let only = request.volume.map(|name| find_volume(cx.state, &name)).transpose()?;
+    let inventory = cx.inventory();
     let describe = |volume: &v1::VolumeSummary| {
         let (tier, used_bytes) = inventory.placement(volume);
         v1::VolumeTier {
@@ -61,8 +62,8 @@ pub fn list_volume_tiers(cx: &Context, request: v1::ListByVolumeRequest) -> Resu
 
 pub fn set_tier<'a>(cx: &'a Context, request: v1::SetTierRequest) -> Result<Plan<'a>> {
     let tier = tier_of(request.tier())?;
-    let (kind, old) =
-        (tier.location_kind(), cx.records.value::<TierConfig>(tier.as_str()).unwrap_or_default());
+    let kind = tier.location_kind();
+    let old = cx.records.value::<TierConfig>(tier.as_str()).unwrap_or_default();
     let config = TierConfig {
         location: request.location.unwrap_or(old.location),
         max_bytes: request.max_bytes.or(old.max_bytes).filter(|max| *max > 0),
@@ -71,7 +72,8 @@ pub fn set_tier<'a>(cx: &'a Context, request: v1::SetTierRequest) -> Result<Plan
     let refuse = |message: String, fix: String| {
         Err(Failure::new(ErrorCode::INVALID_TIER_OR_RULE, message).fix(fix).into())
     };
-    let (location, other) = (&config.location, if tier == Tier::Hot { Tier::Warm } else { Tier::Hot });
+    let location = &config.location;
+    let other = if tier == Tier::Hot { Tier::Warm } else { Tier::Hot };
     let dependency = if location.is_empty() {
         return refuse(format!("the {tier} tier is a {kind}"), format!("name it with --{kind}"));
     } else if !(0.0..1e15).contains(&config.cost_per_gb) {
@@ -113,7 +115,9 @@ fn needs_recall(cx: &Context, volume: VolumeId) -> bool {
 
 /// If the plan starts no job, the I/O layer must then move the volume to the tier's pool.
 pub fn move_to_tier<'a>(cx: &'a Context, request: v1::MoveToTierRequest) -> Result<Plan<'a>> {
-    let (tier, name, inventory) = (tier_of(request.tier())?, request.name, cx.inventory());
+    let tier = tier_of(request.tier())?;
+    let name = request.name;
+    let inventory = cx.inventory();
     let id = find_volume(cx.state, &name)?;
     let (current, bytes) = inventory.placement(&cx.volume(id));
     let config = inventory

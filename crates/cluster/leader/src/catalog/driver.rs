@@ -16,9 +16,13 @@ impl Service {
         if self.expiries.seen == state.applied() && self.now < self.expiries.next {
             return;
         }
-        let (now, uptime_ms, at) = (self.now, self.uptime_ms(), self.stamp_ms());
-        let (is_paused, retry_at) = (now < self.expiries.paused_until, now + EXPIRY_RETRY);
-        (self.expiries.seen, self.expiries.next) = (state.applied(), Time::NEVER);
+        let now = self.now;
+        let uptime_ms = self.uptime_ms();
+        let at = self.stamp_ms();
+        let is_paused = now < self.expiries.paused_until;
+        let retry_at = now + EXPIRY_RETRY;
+        self.expiries.seen = state.applied();
+        self.expiries.next = Time::NEVER;
         for (volume, deadline) in
             state.expiries().filter(|(id, _)| state.hold(*id).is_none() && !state.is_paused())
         {

@@ -34,7 +34,8 @@ impl Uptime {
         let before = self.committed_ms.replace(committed);
         let is_own = leader && before.is_some_and(|before| (before..=self.at(now)).contains(&committed));
         if before != Some(committed) && !is_own {
-            (self.base_ms, self.base_at) = (committed, now);
+            self.base_ms = committed;
+            self.base_at = now;
         }
     }
 

@@ -266,9 +266,10 @@ impl Service {
         let AdminRequest::VolumeClone { name, size, class, prefer, config, .. } = request else {
             unreachable!("the caller matched the variant")
         };
-        let (row, source_size) = (&state.branches()[&branch], state.snapshots()[&(branch, generation)].size);
-        let (size, resolved) =
-            (size.unwrap_or(source_size), state.resolve_new(name, config, *class, Some(row.volume))?);
+        let row = &state.branches()[&branch];
+        let source_size = state.snapshots()[&(branch, generation)].size;
+        let size = size.unwrap_or(source_size);
+        let resolved = state.resolve_new(name, config, *class, Some(row.volume))?;
         check_size(size)?;
         check_copies(resolved.class.copies, resolved.class.min_in_sync)?;
         let geometry = Geometry { size, chunk_shift: row.geometry.chunk_shift };

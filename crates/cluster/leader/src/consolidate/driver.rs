@@ -24,7 +24,8 @@ impl Service {
         if !own.pending || self.now < own.next_scan {
             return;
         }
-        (own.seen, own.next_scan) = (state.applied(), self.now + SCAN_INTERVAL);
+        own.seen = state.applied();
+        own.next_scan = self.now + SCAN_INTERVAL;
         let running: BTreeMap<JobId, BranchId> = state
             .index()
             .jobs

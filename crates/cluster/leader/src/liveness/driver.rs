@@ -77,7 +77,8 @@ impl Service {
     fn check_isolation(&mut self, node: NodeId, period: Span) {
         let Some(heartbeat) = self.liveness.current(self.now, period, node) else { return };
         let is_live_peer = |(n, h): &(&NodeId, &LastHeartbeat)| **n != node && self.now.since(h.at) < period;
-        let (mut peers, mut reached) = (0, 0);
+        let mut peers = 0;
+        let mut reached = 0;
         // Both collections are sorted.
         let mut reaches = heartbeat.reaches.iter().peekable();
         for (peer, _) in self.liveness.heartbeats.iter().filter(is_live_peer) {
@@ -195,7 +196,8 @@ impl Service {
     /// session that the node should have but does not report is eventually released.
     fn check_sessions(&mut self, state: &MetaState, node: NodeId) {
         let Some(heartbeat) = self.liveness.heartbeats.get(&node) else { return };
-        let (process, now) = (heartbeat.process, self.now);
+        let process = heartbeat.process;
+        let now = self.now;
         let named: BTreeMap<(BranchId, Epoch), SessionStatus> =
             heartbeat.sessions.iter().map(|s| ((s.branch, s.epoch), s.clone())).collect();
         for (key, reported) in &named {

@@ -37,7 +37,10 @@ impl Service {
             let (at, hold) = self.liveness.slow_marks.entry(drive).or_insert((self.now, Span(0)));
             match (state.is_slow(drive), self.now.since(*at) < *hold) {
                 (true, true) => continue,
-                (false, false) => (*at, *hold) = (self.now, Span(2 * hold.0).clamp(MARK_MIN, MARK_MAX)),
+                (false, false) => {
+                    *at = self.now;
+                    *hold = Span(2 * hold.0).clamp(MARK_MIN, MARK_MAX);
+                }
                 _ => {}
             }
             let op = PoolOp::SetSlow { drive, slow: !state.is_slow(drive) };

@@ -313,7 +313,8 @@ impl<'a> Loads<'a> {
         if taken || !movable || balance.may_overstate(from) {
             return;
         }
-        let (state, drives) = (self.state, &self.drives);
+        let state = self.state;
+        let drives = &self.drives;
         let source = drives[&from];
         let placement = state.branch_placement(branch);
         let entry = self.sets.entry((placement.clone(), copies));
@@ -403,10 +404,12 @@ impl<'a> Loads<'a> {
         let mut copied = bytes;
         self.drives.entry(chosen.from).and_modify(|load| {
             copied = copied.saturating_add(std::mem::take(&mut load.overlooked));
-            (load.used, load.replicas) = (load.used.saturating_sub(bytes), load.replicas.saturating_sub(1));
+            load.used = load.used.saturating_sub(bytes);
+            load.replicas = load.replicas.saturating_sub(1);
         });
         self.drives.entry(chosen.to).and_modify(|load| {
-            (load.used, load.replicas) = (load.used.saturating_add(bytes), load.replicas + 1);
+            load.used = load.used.saturating_add(bytes);
+            load.replicas = load.replicas + 1;
             load.free_slots = load.free_slots.saturating_sub(1);
             load.accepts_replicas &= load.free_slots > 1;
         });

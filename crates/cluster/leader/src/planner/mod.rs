@@ -112,7 +112,8 @@ pub(crate) struct DriveConditions {
 /// node count as one copy, because they fail together.
 fn shares_node_with_member(config: &Configuration, m: &Member, conditions: &DriveConditions) -> bool {
     config.members.iter().any(|o| {
-        let (other, stays) = (o.location.drive, o.state == MemberState::InSync);
+        let other = o.location.drive;
+        let stays = o.state == MemberState::InSync;
         stays
             && o.location.node == m.location.node
             && other != m.location.drive
@@ -193,7 +194,8 @@ impl ChunkAssessment {
             .map(|m| m.location.drive);
         let missing = config.number.0 > 0 && kept.len() < copies;
         let apart = |m: &&Member| {
-            let (node, drive) = (m.location.node, m.location.drive);
+            let node = m.location.node;
+            let drive = m.location.drive;
             let mut others = config.members.iter().map(|o| o.location).filter(|o| kept.contains(&o.drive));
             !others.any(|o| o.node == node || conditions.share_zone(o.drive, drive))
         };
@@ -261,7 +263,8 @@ mod tests {
         };
         let assessment =
             |members| ChunkAssessment::of(&Configuration { number: ConfigNumber(5), members }, 3, &fine);
-        let (two, three) = (member(2, 20, MemberState::InSync), member(3, 30, MemberState::InSync));
+        let two = member(2, 20, MemberState::InSync);
+        let three = member(3, 30, MemberState::InSync);
         let fills = member(1, 11, MemberState::Stale);
         // The resyncing replica replaces the leaving one on the same node.
         let j = assessment([member(1, 10, MemberState::Leaving), two, three, fills].into_iter().collect());

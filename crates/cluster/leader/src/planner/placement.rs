@@ -141,14 +141,16 @@ impl Placer {
     }
 
     fn windows(&self, copies: u8, rings: u32) -> BTreeSet<Vec<NodeId>> {
-        let (zoned, copies) = (self.use_zones(copies), usize::from(copies));
+        let zoned = self.use_zones(copies);
+        let copies = usize::from(copies);
         let mut order: Vec<(NodeId, &str)> =
             self.nodes.keys().map(|node| (*node, self.zone(*node))).collect();
         let mut sets = Vec::new();
         for ring in 0..rings {
             order.sort_by_cached_key(|(node, _)| (mix(ring.into(), node.0.into()), *node));
             for start in 0..order.len() {
-                let (mut set, mut zones) = (Vec::new(), Vec::new());
+                let mut set = Vec::new();
+                let mut zones = Vec::new();
                 for (node, zone) in order[start..].iter().chain(&order[..start]) {
                     if set.len() == copies {
                         break;
@@ -459,7 +461,8 @@ mod tests {
             }
         }
         assert_eq!(count.values().sum::<u32>(), 1800);
-        let (roomy, other) = (count[&NodeId(6)], count[&NodeId(1)]);
+        let roomy = count[&NodeId(6)];
+        let other = count[&NodeId(1)];
         assert!(roomy > other * 5 / 4, "the drive with twice the space holds more: {count:?}");
         assert!(count.values().all(|c| *c > 150), "every node holds some: {count:?}");
     }
@@ -507,7 +510,8 @@ mod tests {
             BTreeSet::from_iter(sets.iter().filter(|set| set.contains(&NodeId(1))).flatten()).len() - 1
         };
         assert!(neighbors(15) <= 8 && neighbors(100) > 16 && neighbors(1000) > 28);
-        let (before, after) = (Placer::new(cluster(63)).copysets(3), Placer::new(cluster(64)).copysets(3));
+        let before = Placer::new(cluster(63)).copysets(3);
+        let after = Placer::new(cluster(64)).copysets(3);
         assert!(before.difference(&after).count() <= 8, "the new ring only adds copysets");
     }
 

@@ -57,7 +57,8 @@ impl DriveConditions {
         if !state.has_placements() {
             return conditions;
         }
-        let (placement, relocation) = (state.branch_placement(branch), Relocation::of(state, branch));
+        let placement = state.branch_placement(branch);
+        let relocation = Relocation::of(state, branch);
         for (drive, _) in state.drives_of(branch) {
             if state.allows(&placement, drive) {
                 if placement.domain == FailureDomain::Zone {
@@ -123,9 +124,11 @@ impl<'a> Relocation<'a> {
 
     /// Chooses up to `max` moves that can start now.
     pub(crate) fn choose(&self, placer: &mut Placer, max: usize) -> Vec<PlaceItem> {
-        let (state, row) = (self.state, &self.state.branches()[&self.branch]);
+        let state = self.state;
+        let row = &self.state.branches()[&self.branch];
         let Some(chunks) = state.chunks(self.branch) else { return Vec::new() };
-        let (copies, run) = (row.class.copies, placer.run(row.geometry.chunk_bytes()));
+        let copies = row.class.copies;
+        let run = placer.run(row.geometry.chunk_bytes());
         let mut items: Vec<PlaceItem> = Vec::new();
         let mut previous = (usize::MAX, Vec::new());
         let moving_members = |config: &Configuration| {

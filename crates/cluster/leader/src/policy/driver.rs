@@ -230,8 +230,8 @@ impl Service {
             .take_while(|(slot_ms, ..)| is_in_future(*slot_ms, wall_ms))
             .filter(|(_, branch, _)| state.volumes().contains_key(&state.branches()[branch].volume));
         let Some((_, branch, generation)) = future.next() else { return };
-        let (count, example) =
-            (counted(1 + future.count(), "scheduled snapshot"), state.snapshot_name(*branch, *generation));
+        let count = counted(1 + future.count(), "scheduled snapshot");
+        let example = state.snapshot_name(*branch, *generation);
         checks.push(HealthCheck {
 health: Health::Warn.into(),
 code: health_codes::SNAPSHOT_IN_FUTURE.into(),
@@ -251,7 +251,8 @@ action: "correct the clocks if they are behind; otherwise delete these snapshots
                 Err(next) => (next.unwrap_or(0), None),
             };
 
-            let (late, late_reason) = (waits.is_some(), waits.unwrap_or_default());
+            let late = waits.is_some();
+            let late_reason = waits.unwrap_or_default();
             Some(v1::PolicyVolume { name, last_run_ms: binding.last_run_ms, next_run_ms, late, late_reason })
         };
         v1::Policy {

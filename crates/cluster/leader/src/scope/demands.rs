@@ -203,7 +203,8 @@ fn is_looser(state: &MetaState, new: Option<&str>, old: Option<&str>) -> bool {
         return true;
     }
     Property::all().filter(|property| property.is_limit()).any(|property| {
-        let (new, old) = (limit(new, property), limit(old, property));
+        let new = limit(new, property);
+        let old = limit(old, property);
         match property {
             Property::Burst => is_throttled && new.unwrap_or(0) > old.unwrap_or(0),
             _ => new.unwrap_or(u64::MAX) > old.unwrap_or(u64::MAX),

@@ -216,7 +216,9 @@ impl<'a> Scope<'a> {
 
     fn redact_status(&self, state: &MetaState, view: &mut v1::ClusterStatus) {
         view.checks.clear();
-        (view.volumes, view.volumes_unhealthy, view.provisioned) = (0, 0, 0);
+        view.volumes = 0;
+        view.volumes_unhealthy = 0;
+        view.provisioned = 0;
         for volume in state.volumes().values().filter(|volume| self.contains(&volume.name)) {
             view.volumes += 1;
             view.volumes_unhealthy +=
@@ -232,7 +234,8 @@ impl<'a> Scope<'a> {
         if owner == Owner::Project {
             return view.name == project;
         }
-        (view.volumes, view.provisioned) = (0, 0);
+        view.volumes = 0;
+        view.provisioned = 0;
         for volume in state.volumes_of_project(project).filter(|id| state.class_of(*id) == Some(&view.name)) {
             view.volumes += 1;
             view.provisioned = view.provisioned.saturating_add(state.size_of(volume));

@@ -198,10 +198,12 @@ impl Measurement {
     }
     fn start_batch(&mut self, state: &MetaState, now: Time) {
         let counted = &mut self.branches[self.branch];
-        let (row, chunks) = (&state.branches()[&counted.branch], state.chunks(counted.branch));
+        let row = &state.branches()[&counted.branch];
+        let chunks = state.chunks(counted.branch);
         let left = chunks.map_or(0, |c| c.count().saturating_sub(self.chunk));
         let (Some(chunks), 1..) = (chunks, left) else {
-            (self.branch, self.chunk) = (self.branch + 1, 0);
+            self.branch = self.branch + 1;
+            self.chunk = 0;
             return;
         };
         self.len = left.min(batch_chunks(row, self.chunk, counted.taken));
@@ -235,7 +237,8 @@ impl Measurement {
                 let pending = self.pending.entry(m.location.node).or_insert_with(fresh);
                 let count_views = self.only.is_some() || representative == Some(*m);
                 pending.chunks += u32::from(count_views);
-                let (drive, incarnation) = (m.location.drive, m.location.incarnation);
+                let drive = m.location.drive;
+                let incarnation = m.location.incarnation;
                 pending.request.replicas.push(MeasuredReplica { drive, chunk, incarnation, count_views });
             }
         }
@@ -246,8 +249,10 @@ impl Measurement {
             return;
         }
         let o = self.pending.remove(&node).expect("just found");
-        let (counted, sums) = (&mut self.branches[self.branch], &measured.totals);
-        let (requested, counted_there) = (o.request.replicas.len() as u64, u64::from(sums.replicas));
+        let counted = &mut self.branches[self.branch];
+        let sums = &measured.totals;
+        let requested = o.request.replicas.len() as u64;
+        let counted_there = u64::from(sums.replicas);
         counted.add_missing(o.chunks.saturating_sub(sums.chunks), requested.saturating_sub(counted_there));
         counted.views.add(&sums.views);
         counted.taken += sums.allocated;

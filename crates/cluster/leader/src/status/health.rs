@@ -55,7 +55,8 @@ struct Totals {
 impl Service {
     pub(crate) fn cluster_view(&self, state: &MetaState) -> Result<v1::ClusterStatus, AdminRefusal> {
         let cluster = state.header().cluster.as_ref().ok_or(AdminRefusal::NoCluster)?;
-        let (conditions, placements) = (self.conditions(state), Placements::of(state));
+        let conditions = self.conditions(state);
+        let placements = Placements::of(state);
         let totals = self.totals(state, &conditions, &placements);
         let mut checks = Vec::new();
         frozen_checks(state, &mut checks);
@@ -81,7 +82,8 @@ impl Service {
         self.future_snapshot_check(state, &mut checks);
         checks.extend(self.backup_checks(state));
         let space: Vec<(u64, u64)> = state.drives().keys().map(|d| self.space(state, *d)).collect();
-        let (capacity, used) = (total(space.iter().map(|s| s.0)), total(space.iter().map(|s| s.1)));
+        let capacity = total(space.iter().map(|s| s.0));
+        let used = total(space.iter().map(|s| s.1));
         checks.extend(capacity_check(state, totals.raw_sizes, capacity, used));
         let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
         Ok(v1::ClusterStatus {
@@ -161,7 +163,8 @@ impl Service {
     fn volume_checks(&self, totals: &Totals, checks: &mut Vec<HealthCheck>) {
         let mut add = |n: u32, health: Health, code: &str, text: String, action: &str| {
             if n > 0 {
-                let (code, action) = (code.to_owned(), action.to_owned());
+                let code = code.to_owned();
+                let action = action.to_owned();
                 checks.push(HealthCheck {
                     health: health.into(),
                     code,
@@ -280,7 +283,8 @@ impl Service {
     /// Adds a check for each drive whose device has been enlarged.
     fn growth_checks(&self, state: &MetaState, checks: &mut Vec<HealthCheck>) {
         for (id, drive) in state.drives().iter().filter(|(id, _)| self.grown_by(state, **id) > 0) {
-            let (node, unused) = (state.node_name(drive.node), format_size(self.grown_by(state, *id)));
+            let node = state.node_name(drive.node);
+            let unused = format_size(self.grown_by(state, *id));
             checks.push(HealthCheck {
                 health: Health::Warn.into(),
                 code: health_codes::DRIVE_GROWN.into(),
@@ -309,7 +313,8 @@ impl Service {
     /// Returns the slice of the drive that has the most serious problem.
     fn worst_slice(&self, state: &MetaState, drive: DriveId) -> DriveId {
         let seriousness = |id: &DriveId| {
-            let (row, bad_blocks) = (&state.drives()[id], self.may_have_repairs(state, *id));
+            let row = &state.drives()[id];
+            let bad_blocks = self.may_have_repairs(state, *id);
             let outage = (row.rolled_back, row.down.is_some(), self.is_unserved(state, *id));
             (outage, row.fill.map(|(fill, _)| (fill, self.space(state, *id).1)), bad_blocks)
         };
@@ -458,7 +463,8 @@ fn fill_check(subject: &str, fill: Fill, percent: u64, full: u64) -> (Health, &'
 fn frozen_checks(state: &MetaState, checks: &mut Vec<HealthCheck>) {
     let Some(r) = state.recovery() else { return };
     let mut add = |health: Health, code: &str, text, action| {
-        let (code, since_ms) = (code.to_owned(), Some(r.restored_ms));
+        let code = code.to_owned();
+        let since_ms = Some(r.restored_ms);
         checks.push(HealthCheck { health: health.into(), code, text, since_ms, action });
     };
     if !state.frozen().is_empty() {

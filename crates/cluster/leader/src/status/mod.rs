@@ -255,7 +255,8 @@ impl Service {
         let found = state.found_by_drive();
         let reported = |d: &DriveId| state.recovery().is_some_and(|r| r.reported.contains(d));
         let view = |(id, row): (&DriveId, &meta::model::Drive)| {
-            let (to_erase, drive) = (state.garbage_count(*id), self.drive_view(state, *id));
+            let to_erase = state.garbage_count(*id);
+            let drive = self.drive_view(state, *id);
             let unknown = if reported(id) { found.get(id).copied().unwrap_or(0) } else { row.unknown };
             (to_erase > 0 || unknown > 0).then_some(v1::Orphans {
                 drive: id.0,
@@ -564,7 +565,8 @@ fn frozen_faults(state: &MetaState, branch: BranchId) -> Vec<v1::Fault> {
     let Some(since) = state.frozen().get(&branch).copied() else { return Vec::new() };
     let fault = |drive: DriveId, reason: String, action: String| {
         let node = state.drives().get(&drive).map_or(NodeId(0), |d| d.node);
-        let (node_name, since_ms) = (state.node_name(node), Some(since));
+        let node_name = state.node_name(node);
+        let since_ms = Some(since);
         v1::Fault { drive: drive.0, node: node.0, node_name, chunks: 0, reason, since_ms, action }
     };
     match state.blocker(branch) {

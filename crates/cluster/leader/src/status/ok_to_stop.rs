@@ -150,7 +150,8 @@ impl Service {
                 .filter(here)
                 .any(|m| self.availability_for_stop(state, branch, m, id) == availability)
         };
-        let (complete, in_doubt) = (count(Availability::Complete), count(Availability::InDoubt));
+        let complete = count(Availability::Complete);
+        let in_doubt = count(Availability::InDoubt);
         let short = complete < usize::from(min);
         if is(Availability::Complete) {
             return match (complete, in_doubt) {
@@ -180,7 +181,8 @@ impl Service {
         m: &Member,
         id: NodeId,
     ) -> Availability {
-        let (node, availability) = (m.location.node, self.availability(state, branch, m));
+        let node = m.location.node;
+        let availability = self.availability(state, branch, m);
         if node != id {
             // A node that has just exited still has a recent heartbeat.
             let stays = self.current_report(state, node).is_some()

@@ -16,7 +16,8 @@ pub(super) struct RawSizes {
 impl RawSizes {
     pub(super) fn add(&mut self, branch: &Branch) {
         let size = branch.geometry.size.saturating_mul(branch.class.copies.into());
-        (self.sum, self.largest) = (self.sum.saturating_add(size), self.largest.max(size));
+        self.sum = self.sum.saturating_add(size);
+        self.largest = self.largest.max(size);
     }
 }
 
@@ -28,7 +29,8 @@ pub(super) fn capacity_check(
     used: u64,
 ) -> Option<HealthCheck> {
     let warning = |code: &str, text: String, action: &str| {
-        let (code, action) = (code.to_owned(), action.to_owned());
+        let code = code.to_owned();
+        let action = action.to_owned();
         Some(HealthCheck { health: Health::Warn.into(), code, text, since_ms: None, action })
     };
     if state.drives().is_empty() {

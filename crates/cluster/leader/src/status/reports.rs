@@ -147,7 +147,8 @@ pub fn state_dir_check(owner: &str, space: FileSystemSpace) -> Option<HealthChec
     } else {
         return None;
     };
-    let (free, total) = (format_size(free), format_size(total));
+    let free = format_size(free);
+    let total = format_size(total);
     Some(HealthCheck {
         health: health.into(),
         code: code.into(),

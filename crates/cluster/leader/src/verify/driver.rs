@@ -25,7 +25,8 @@ impl Service {
         repair: bool,
     ) -> Result<AdminResponse, AdminRefusal> {
         self.verifications.expire(self.now);
-        let (row, report) = (&state.branches()[&branch], self.verifications.reports.get(&request));
+        let row = &state.branches()[&branch];
+        let report = self.verifications.reports.get(&request);
         let session = row.session.filter(|s| !state.node_down(s.node) && row.pending_placement().is_none());
         let node = report.map(|report| report.node).or(session.map(|session| session.node));
         let mut status = report.map(|report| report.status.clone());
@@ -62,7 +63,8 @@ impl Service {
 
     /// Proposes to record the drives that differ. Returns true if nothing is left to record.
     fn commit_result(&mut self, state: &MetaState, status: &VerifyStatus) -> bool {
-        let (branch, mut drives) = (status.branch, status.differing_drives());
+        let branch = status.branch;
+        let mut drives = status.differing_drives();
         let Some(row) = state.branches().get(&branch) else { return true };
         if status.error.is_some() {
             // A verification that ended early does not disprove earlier findings.
@@ -129,7 +131,8 @@ impl Service {
         for (_, row) in
             state.branches().iter().filter(|(id, row)| !row.differing.is_empty() && state.is_live(**id))
         {
-            let (name, differing) = (&state.volumes()[&row.volume].name, &row.differing);
+            let name = &state.volumes()[&row.volume].name;
+            let differing = &row.differing;
             checks.extend(differing.iter().map(|&drive| HealthCheck {
                 health: Health::Err.into(),
                 code: health_codes::REPLICA_DIFFERS.into(),

@@ -163,7 +163,9 @@ impl Service {
     pub(crate) fn send_size(&mut self, state: &MetaState, branch: BranchId) {
         let Some(row) = state.branches().get(&branch) else { return };
         if let Some(session) = row.session {
-            let (geometry, placement, index) = (row.geometry, row.pending_placement(), state.list_index());
+            let geometry = row.geometry;
+            let placement = row.pending_placement();
+            let index = state.list_index();
             self.notify(session.node, WatchUpdate::Resized { branch, index, geometry, placement });
         }
     }
@@ -171,7 +173,8 @@ impl Service {
     /// Sends the branch's running job, or the absence of one, to its session.
     pub(crate) fn send_job(&mut self, state: &MetaState, branch: BranchId) {
         if let Some(session) = state.branches().get(&branch).and_then(|b| b.session) {
-            let (index, job) = (state.list_index(), state.job_order(branch));
+            let index = state.list_index();
+            let job = state.job_order(branch);
             self.notify(session.node, WatchUpdate::Job { branch, index, job });
         }
     }
@@ -236,7 +239,8 @@ impl Service {
 
     fn send_nodes(&mut self, state: &MetaState) {
         let watchers: Vec<NodeId> = self.watch.watchers.keys().copied().collect();
-        let (nodes, down) = (summaries(state), state.drives_down());
+        let nodes = summaries(state);
+        let down = state.drives_down();
         if nodes != self.watch.nodes {
             self.watch.nodes.clone_from(&nodes);
             for w in &watchers {

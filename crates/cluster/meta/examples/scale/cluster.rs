@@ -49,11 +49,14 @@ impl Cluster {
         }
         cluster.send(ServiceEvent::BecameLeader);
         for node in (1..=nodes).map(NodeId) {
-            let (name, address) = (format!("node-{}", node.0), format!("host-{}:7000", node.0));
+            let name = format!("node-{}", node.0);
+            let address = format!("host-{}:7000", node.0);
             let identity = node.0.into();
             cluster.admin(AdminRequest::NodeAdd { name, zone: String::new(), address, identity });
             for drive in drives_of(node) {
-                let (path, mounts, replicas) = (drive.to_string(), vec![MountId(1)], Vec::new());
+                let path = drive.to_string();
+                let mounts = vec![MountId(1)];
+                let replicas = Vec::new();
                 cluster.admin(AdminRequest::DriveAdd { node, drive, capacity, path: path.clone() });
                 cluster.request(
                     node,
@@ -67,7 +70,8 @@ impl Cluster {
 
     /// Returns an independent copy, in which a new leader has started.
     pub fn fork(&self) -> Cluster {
-        let (state, replica_bytes) = (self.state.clone(), self.replica_bytes.clone());
+        let state = self.state.clone();
+        let replica_bytes = self.replica_bytes.clone();
         let mut copy =
             Cluster { state, replica_bytes, now: self.now, requests: self.requests, ..Cluster::default() };
         copy.start_leader();
@@ -105,13 +109,15 @@ impl Cluster {
 
     /// Delivers an event to the leader, and executes everything that follows. Returns the response, if there is one.
     fn send(&mut self, event: ServiceEvent) -> Option<ServiceEffect> {
-        let (mut events, mut reply) = (VecDeque::from([event]), None);
+        let mut events = VecDeque::from([event]);
+        let mut reply = None;
         while let Some(event) = events.pop_front() {
             self.service.handle(self.now, self.wall_ms(), &self.state, event);
             while let Some(effect) = self.service.poll() {
                 match effect {
                     ServiceEffect::Propose { proposal, command } => {
-                        let (response, index) = (self.commit(&command), self.state.header().applied);
+                        let response = self.commit(&command);
+                        let index = self.state.header().applied;
                         events.push_back(ServiceEvent::Applied { proposal, index, response });
                     }
                     // The model needs none of these lists. With 1,000 nodes, they would fill gigabytes of the inbox.

@@ -30,15 +30,18 @@ fn seconds(span: Span) -> f64 {
 /// Creates volumes of 32 GiB to 1 TiB, each 25% to 100% written, until the drives are full enough.
 fn fill(cluster: &mut Cluster) {
     let wanted = cluster.state.drives().len() as u64 * DRIVE_BYTES / 100 * FILL_PERCENT;
-    let (mut stored, mut random) = (0, 1_u64);
+    let mut stored = 0;
+    let mut random = 1_u64;
     for step in 1..=FILL_STEPS {
         while stored < wanted / FILL_STEPS * step {
             random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-            let (size, percent) = (32_u64 << 30 << ((random >> 33) % 6), 25 + (random >> 48) % 76);
+            let size = 32_u64 << 30 << ((random >> 33) % 6);
+            let percent = 25 + (random >> 48) % 76;
             // The last volume takes only what is left.
             let size = size.min(((wanted - stored) / 3 * 100 / percent + 1).next_multiple_of(1 << 30));
             let name = format!("volume-{}", cluster.state.volumes().len());
-            let (class, config) = (Class::of_copies(3), Default::default());
+            let class = Class::of_copies(3);
+            let config = Default::default();
             cluster.admin(AdminRequest::VolumeCreate {
                 name,
                 size,
@@ -102,7 +105,8 @@ fn rebuild(mut cluster: Cluster, node: NodeId, is_whole_node: bool) -> Rebuild {
     let (wait, real_wait) = if is_whole_node { (DOWN_OUT, DOWN_OUT_DEFAULT) } else { (Span(0), Span(0)) };
     let start = cluster.now + wait;
     let mut exposed_for: BTreeMap<BTreeSet<DriveId>, f64> = BTreeMap::new();
-    let (mut nodes, mut end) = (BTreeSet::new(), start);
+    let mut nodes = BTreeSet::new();
+    let mut end = start;
     while lost.iter().any(|drive| cluster.state.replicas_on(*drive) > 0) {
         assert!(cluster.now < start + REBUILD_MAX, "the rebuild does not end");
         let tick = if cluster.now < start + STARTUP { SHORT_TICK } else { LONG_TICK };
@@ -126,8 +130,10 @@ fn rebuild(mut cluster: Cluster, node: NodeId, is_whole_node: bool) -> Rebuild {
 pub fn measure(nodes: u32) -> Results {
     let mut cluster = Cluster::new(nodes, DRIVE_BYTES);
     let filling = cpu_seconds(|| fill(&mut cluster));
-    let (volumes, (emptiest, mean, fullest)) = (cluster.state.volumes().len() as f64, fill_levels(&cluster));
-    let (usage, rounds) = (cluster.usage(), 1 + 4_000 / nodes);
+    let volumes = cluster.state.volumes().len() as f64;
+    let (emptiest, mean, fullest) = fill_levels(&cluster);
+    let usage = cluster.usage();
+    let rounds = 1 + 4_000 / nodes;
     let heartbeats = cpu_seconds(|| (0..rounds).for_each(|_| cluster.send_heartbeats(&usage)));
     let [of_node, of_drive] =
         [true, false].map(|is_whole_node| rebuild(cluster.fork(), NodeId(1), is_whole_node));

@@ -50,7 +50,9 @@ fn create_volumes(cluster: &mut Cluster, volumes: u32) {
         cluster.apply(Op::VolumeCreate { name, geometry: GEOMETRY, class: Class::of_copies(3), plan });
         let branch = BranchId(cluster.state.header().last_branch);
         let row = &cluster.state.branches()[&branch];
-        let (epoch, placement, volume) = (row.epoch, row.placement, row.volume);
+        let epoch = row.epoch;
+        let placement = row.placement;
+        let volume = row.volume;
         cluster.apply(Op::Created {
             branch,
             epoch,
@@ -68,7 +70,8 @@ fn create_volumes(cluster: &mut Cluster, volumes: u32) {
 
 fn attach(cluster: &mut Cluster, branch: BranchId) {
     let node = NodeId(1 + u32::try_from(branch.0).expect("few branches") % NODES);
-    let (volume, kind) = (VolumeRef::Branch(branch), SessionKind::Guest);
+    let volume = VolumeRef::Branch(branch);
+    let kind = SessionKind::Guest;
     let op = Op::Attach {
         volume,
         node,
@@ -123,11 +126,13 @@ pub fn measure(volumes: u32) -> Results {
     let mut cluster = Cluster::new(NODES, DRIVE_BYTES);
     cluster.apply(Op::SettingSet { setting: Setting::DownOut(DOWN_OUT_DEFAULT.as_millis()) });
     let retention = Retention { last: 7, ..Retention::default() };
-    let (name, schedules) = ("daily".into(), vec!["0 3 * * *".into()]);
+    let name = "daily".into();
+    let schedules = vec!["0 3 * * *".into()];
     cluster.admin(AdminRequest::PolicyCreate { name, schedules, jitter_ms: 0, retention });
     let memory_before = resident_mib();
     create_volumes(&mut cluster, volumes);
-    let (pool, drives) = ("named".into(), cluster.state.drives().keys().copied().collect());
+    let pool = "named".into();
+    let drives = cluster.state.drives().keys().copied().collect();
     cluster.apply(Op::Pools(PoolOp::Assign { pool, create: true, from: None, drives, keep_data: true }));
     cluster.start_leader();
     let memory = resident_mib() - memory_before;
@@ -139,10 +144,12 @@ pub fn measure(volumes: u32) -> Results {
     let loading = cpu_seconds(|| loaded = MetaState::load(rows).ok());
     assert!(loaded.is_some_and(|loaded| loaded == cluster.state), "the indexes are up to date");
 
-    let (healthy, idle) = (status(&mut cluster), background_percent(&mut cluster));
+    let healthy = status(&mut cluster);
+    let idle = background_percent(&mut cluster);
     let listing = cpu_seconds(|| drop(cluster.admin(AdminRequest::VolumeList)));
     kill(&mut cluster, 1..=1);
-    let (one_down, degraded) = (status(&mut cluster), background_percent(&mut cluster));
+    let one_down = status(&mut cluster);
+    let degraded = background_percent(&mut cluster);
     kill(&mut cluster, 2..=10);
     let ten_down = status(&mut cluster);
     vec![

@@ -61,7 +61,8 @@ pub struct Session {
 
 impl Session {
     pub fn open(cluster: &mut Cluster, node: NodeId, attached: &Attached) {
-        let (branch, epoch) = (attached.branch, attached.epoch);
+        let branch = attached.branch;
+        let epoch = attached.epoch;
         let status = SessionStatus {
             branch,
             epoch,

@@ -27,7 +27,8 @@ impl MetaState {
         if !matches!(part, Part::Snapshot(_)) {
             let branch = &self.branches[&row.branch];
             if let Some(node) = branch.in_use_on(self.uptime_ms()) {
-                let (name, node_name) = (row.name.clone(), self.node_name(node));
+                let name = row.name.clone();
+                let node_name = self.node_name(node);
                 return Err(AdminRefusal::InUse { name, node, node_name, epoch: branch.epoch });
             }
             self.check_unpublished(volume)?;

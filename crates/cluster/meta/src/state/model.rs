@@ -444,7 +444,8 @@ impl Branch {
     /// Returns the settings that the branch's session must apply.
     pub fn session_settings(&self) -> SessionSettings {
         let Class { copies, wait_when_degraded, write_through, .. } = self.class;
-        let (revision, min_in_sync) = (self.settings_revision, self.min_in_force);
+        let revision = self.settings_revision;
+        let min_in_sync = self.min_in_force;
         SessionSettings { revision, copies, min_in_sync, wait_when_degraded, write_through }
     }
 

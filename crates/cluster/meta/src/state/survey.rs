@@ -47,7 +47,8 @@ impl Survey {
 
     /// Counts `chunks` chunks that have `good` usable replicas each.
     fn count(&mut self, row: &Branch, good: u8, chunks: u32) {
-        let (copies, min) = (row.class.copies, row.min_in_force);
+        let copies = row.class.copies;
+        let min = row.min_in_force;
         // The replicas needed after a node failure: `min_in_sync` if the class has a copy to spare, and at
         // least one.
         let need = min.min(copies.saturating_sub(1)).max(1);

@@ -134,7 +134,9 @@ impl CommandBuilder<'_> {
                 let grown = Geometry { size: row.geometry.size + size, ..row.geometry };
                 let placed = self.state.chunks(self.branch())?.count();
                 let added = grown.chunks().saturating_sub(placed);
-                let (volume, from, to) = (row.volume, row.geometry.size, grown.size);
+                let volume = row.volume;
+                let from = row.geometry.size;
+                let to = grown.size;
                 if to > 400 << 20 {
                     return None;
                 }
@@ -154,7 +156,8 @@ impl CommandBuilder<'_> {
 
     /// Builds a policy or quota command. The only policy retains one snapshot, and its runs may be outdated.
     fn policy(&self) -> Op {
-        let (policy, volume) = (meta::model::PolicyId(1), self.volume());
+        let policy = meta::model::PolicyId(1);
+        let volume = self.volume();
         match self.n[1] % 8 {
             0 => Op::PolicyCreate {
                 name: "p".into(),
@@ -218,7 +221,8 @@ impl CommandBuilder<'_> {
     }
 
     fn session(&self, kind: u8) -> Option<Op> {
-        let (branch, epoch) = (self.branch(), self.epoch());
+        let branch = self.branch();
+        let epoch = self.epoch();
         Some(match kind {
             8 | 9 => {
                 let branch = self.pending_branch();
@@ -258,7 +262,8 @@ impl CommandBuilder<'_> {
     }
 
     fn planned(&self, kind: u8) -> Option<Op> {
-        let (branch, epoch) = (self.branch(), self.epoch());
+        let branch = self.branch();
+        let epoch = self.epoch();
         let (chunk, c) = self.chunk(1)?;
         let member =
             |i: usize| c.members.get(self.n[i] as usize % c.members.len().max(1)).map(|m| m.location.drive);
@@ -314,7 +319,8 @@ impl CommandBuilder<'_> {
                 let (key, s) = chosen?;
                 let (branch, generation) = **key;
                 if self.n[2].is_multiple_of(3) {
-                    let (from, to) = (s.name.clone(), format!("s{}", self.n[3] % 7));
+                    let from = s.name.clone();
+                    let to = format!("s{}", self.n[3] % 7);
                     return Some(Op::SnapshotRename { branch, generation, from, to });
                 }
                 Op::SnapshotDelete { branch, generation, name: s.name.clone() }
@@ -345,9 +351,11 @@ impl CommandBuilder<'_> {
             }
             41..=43 => {
                 let ((branch, generation), s) = *chosen?;
-                let (branch, generation) = (*branch, *generation);
+                let branch = *branch;
+                let generation = *generation;
                 let geometry = Geometry { size: s.size, chunk_shift: 24 };
-                let (plan, class) = (self.plan(geometry.chunks()), Class::default());
+                let plan = self.plan(geometry.chunks());
+                let class = Class::default();
                 let name = format!("v{}", self.n[3] % 5);
                 Op::CloneCreate { branch, generation, name, size: s.size, class, plan }
             }
@@ -386,7 +394,8 @@ impl CommandBuilder<'_> {
             let all: Vec<(BranchId, &Branch)> =
                 self.state.branches().iter().filter(|(_, b)| can_shrink(b)).map(|(id, b)| (*id, b)).collect();
             let (branch, row) = *all.get(self.n[1] as usize % all.len().max(1))?;
-            let (volume, from) = (row.volume, row.geometry.size);
+            let volume = row.volume;
+            let from = row.geometry.size;
             let to = (from / 1000 * u64::from(self.n[2]) / (1 << 20)).max(1) << 20;
             return Some(Op::VolumeShrink { volume, branch, from, to, discard: self.n[3].is_multiple_of(2) });
         };
@@ -406,7 +415,8 @@ impl CommandBuilder<'_> {
     /// Builds the attach with which `node` opens its assigned maintenance session.
     fn maintenance_attach(&self, branch: BranchId, node: NodeId) -> Op {
         let process = self.state.nodes().get(&node).map_or(ProcessNumber(1), |n| n.process);
-        let (volume, kind) = (VolumeRef::Branch(branch), SessionKind::Maintenance);
+        let volume = VolumeRef::Branch(branch);
+        let kind = SessionKind::Maintenance;
         Op::Attach { volume, node, process, kind, force: false, holder_unreachable: true, after: None }
     }
 
@@ -488,7 +498,8 @@ fn memberships(state: &MetaState) -> Memberships {
 
 /// Checks the invariants that relate the states before and after `op`.
 fn check_step(op: &Op, before: &MetaState, after: &MetaState) {
-    let (old, new) = (memberships(before), memberships(after));
+    let old = memberships(before);
+    let new = memberships(after);
     for (key, (number, in_sync)) in &new {
         let Some((old_number, old_in_sync)) = old.get(key) else { continue };
         assert!(number >= old_number, "{key:?}: numbers only rise");

@@ -85,7 +85,8 @@ fn a_large_cluster_notices_a_failure_in_time_and_counts_its_degraded_volumes() {
 #[test]
 fn a_policy_runs_on_each_of_many_volumes() {
     let mut fleet = Fleet::new(5);
-    let (schedules, retention) = (vec!["* * * * *".into()], Retention { last: 1, ..Retention::default() });
+    let schedules = vec!["* * * * *".into()];
+    let retention = Retention { last: 1, ..Retention::default() };
     let create = AdminRequest::PolicyCreate { name: "p".into(), schedules, jitter_ms: 20_000, retention };
     fleet.admin(create).expect("the policy is valid");
     for volume in (0..110).map(|n| format!("v{n}")) {

@@ -114,7 +114,8 @@ impl Access {
         {
             tokens.remove(&first);
         }
-        let (expires_ms, expires_uptime_ms) = (at.saturating_add(ttl_ms), uptime_ms.saturating_add(ttl_ms));
+        let expires_ms = at.saturating_add(ttl_ms);
+        let expires_uptime_ms = uptime_ms.saturating_add(ttl_ms);
         tokens.entry(hash).or_insert(JoinToken { expires_ms, expires_uptime_ms, node_only, used: None });
         AccessEvent::TokenCreated { ttl_ms, node_only }
     }
@@ -149,7 +150,8 @@ impl Access {
             **other == id || known.name == metad.name || known.address == metad.address
         };
         if let Some((id, known)) = self.metads.iter().find(conflicts) {
-            let (name, address) = (known.name.clone(), known.address.clone());
+            let name = known.name.clone();
+            let address = known.address.clone();
             return Err(AccessRefusal::MetadExists { id: *id, name, address }.into());
         }
         self.metads.insert(id, metad);

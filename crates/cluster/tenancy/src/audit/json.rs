@@ -33,7 +33,9 @@ impl Record {
     #[must_use]
     pub fn to_json(&self) -> String {
         let Entry { time_ms, caller, address, action, object, detail, result } = self.entry.clone();
-        let (number, previous, hash) = (self.number, hex::encode(self.previous), hex::encode(self.hash));
+        let number = self.number;
+        let previous = hex::encode(self.previous);
+        let hash = hex::encode(self.hash);
         let line = Line { number, time_ms, caller, address, action, object, detail, result, previous, hash };
         serde_json::to_string(&line).expect("the line has only numbers and strings")
     }

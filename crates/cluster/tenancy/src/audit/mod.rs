@@ -94,8 +94,9 @@ impl Record {
     #[must_use]
     pub fn expected_hash(&self) -> Hash {
         let Entry { time_ms, caller, address, action, object, detail, result } = &self.entry;
-        let (number, time_ms, previous) =
-            (self.number.to_string(), time_ms.to_string(), hex::encode(self.previous));
+        let number = self.number.to_string();
+        let time_ms = time_ms.to_string();
+        let previous = hex::encode(self.previous);
         hash(&[&number, &time_ms, caller, address, action, object, detail, result, &previous])
     }
 }
@@ -117,7 +118,8 @@ impl Head {
         let mut record =
             Record { number: self.length + 1, entry, previous: self.hash, hash: Hash::default() };
         record.hash = record.expected_hash();
-        (self.length, self.hash) = (record.number, record.hash);
+        self.length = record.number;
+        self.hash = record.hash;
         record
     }
 }
@@ -135,7 +137,8 @@ impl FromStr for Head {
         let parse = || {
             let (range, hash) = text.split_once(':')?;
             let (first, length) = range.split_once('-')?;
-            let (dropped, length) = (first.parse::<u64>().ok()?.checked_sub(1)?, length.parse().ok()?);
+            let dropped = first.parse::<u64>().ok()?.checked_sub(1)?;
+            let length = length.parse().ok()?;
             Some(Head { dropped, length, hash: json::parse_hash(hash).ok()? }).filter(|_| dropped <= length)
         };
         parse().ok_or("expected FIRST-LAST:HASH, as `audit export` and `audit verify` print it")

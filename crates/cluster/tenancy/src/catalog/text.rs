@@ -23,10 +23,8 @@ impl fmt::Display for CatalogEvent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             CatalogEvent::Defined { owner, name, is_new, settings } => {
-                let (verb, colon) = (
-                    if *is_new { "Created" } else { "Changed" },
-                    if settings.is_empty() { "" } else { ": " },
-                );
+                let verb = if *is_new { "Created" } else { "Changed" };
+                let colon = if settings.is_empty() { "" } else { ": " };
                 write!(f, "{verb} {owner} {name}{colon}{}", settings.join(", "))
             }
             CatalogEvent::Deleted { name, is_preset: true, .. } => {

@@ -53,7 +53,8 @@ impl Gate {
             let address = address.map(|address| address.to_canonical().to_string()).unwrap_or_default();
             let mut origin = Origin { peer, ..Origin::new(&request, address) };
             let admitted = self.authenticate(&request, &mut origin).and_then(|()| origin.authorize());
-            let (routes, recorder) = (routes.clone(), self.driver.recorder.clone());
+            let routes = routes.clone();
+            let recorder = self.driver.recorder.clone();
             async move { origin.serve(admitted, Some(&recorder), &routes, request).await }
         })
     }
@@ -74,12 +75,14 @@ impl Gate {
     /// Replaces the anonymous caller in `origin` by the holder of the certificate, or by the account for which another
     /// metad has forwarded the request.
     fn authenticate(&self, request: &Request, origin: &mut Origin) -> Result<(), Status> {
-        let (path, action) = (request.uri().path(), calls::name(request.uri().path()));
+        let path = request.uri().path();
+        let action = calls::name(request.uri().path());
         let Some(peer) = origin.peer.clone().filter(|_| !calls::allow(&Principal::Anonymous, action)) else {
             return Ok(());
         };
         // In this order, the roster of a leader is at least as new as its leadership.
-        let (is_leader, roster) = (self.leadership.check().is_ok(), self.driver.roster());
+        let is_leader = self.leadership.check().is_ok();
+        let roster = self.driver.roster();
         origin.caller.entry.caller = match &peer.subject {
             Subject::Node(id) if roster.nodes.contains_key(id) => format!("node/{}", roster.nodes[id].0),
             subject => subject.to_string(),

@@ -67,7 +67,8 @@ tokio::task_local! {
 impl Origin {
     /// Returns an anonymous origin.
     fn new(request: &Request, address: String) -> Origin {
-        let (caller, action) = (tenancy::audit::ANONYMOUS.into(), calls::name(request.uri().path()).into());
+        let caller = tenancy::audit::ANONYMOUS.into();
+        let action = calls::name(request.uri().path()).into();
         let entry = tenancy::audit::Entry { caller, address, action, ..Default::default() };
         let is_stale = request.headers().contains_key(STALE_HEADER);
         Origin {
@@ -171,7 +172,8 @@ fn is_denial(status: &Status) -> bool {
 /// Returns the caller of the current request, which makes `request` of the leader.
 pub fn caller_of(request: &AdminRequest) -> Option<Caller> {
     let Origin { mut caller, object, .. } = ORIGIN.try_with(Origin::clone).ok()?;
-    (caller.entry.object, caller.entry.detail) = (request.audit_object(), request.audit_detail());
+    caller.entry.object = request.audit_object();
+    caller.entry.detail = request.audit_detail();
     object.get_or_init(|| caller.entry.object.clone());
     Some(caller)
 }

@@ -70,7 +70,8 @@ pub async fn label_snapshot(rpc: &ClusterRpc, args: v1::LabelSnapshotRequest) ->
 }
 
 pub async fn clone_volume(rpc: &ClusterRpc, args: v1::CloneVolumeRequest) -> RpcResult<v1::VolumeCreated> {
-    let (id, op) = (args.request_id.clone(), snapshots::clone(args)?);
+    let id = args.request_id.clone();
+    let op = snapshots::clone(args)?;
     rpc.create(&id, op).await
 }
 

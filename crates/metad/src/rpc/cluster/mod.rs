@@ -343,8 +343,8 @@ impl ClusterService for ClusterRpc {
         self.leadership.check()?;
         // A node that counts as down may only be cut off from its peers, and can then explain why.
         let nodes = Vec::from_iter(self.driver.roster().nodes.keys().copied());
-        let (id, examinations) =
-            (platform::random_u64().map_err(super::internal)?, &self.members.observer.examinations);
+        let id = platform::random_u64().map_err(super::internal)?;
+        let examinations = &self.members.observer.examinations;
         let order =
             v1::ExaminationOrder { id, request: Some(request.into_inner()), growth: None, host: None };
         Ok(Response::new(examinations.examine(&nodes, order).await))

@@ -85,7 +85,8 @@ pub async fn check_stop(rpc: &ClusterRpc, args: v1::CheckStopRequest) -> RpcResu
 }
 
 pub async fn add_drive(rpc: &ClusterRpc, args: v1::AddDriveToNodeRequest) -> RpcResult<Done> {
-    let (node, drive) = (NodeId(args.node), DriveId(args.drive));
+    let node = NodeId(args.node);
+    let drive = DriveId(args.drive);
     rpc.perform(&[], AdminRequest::DriveAdd { node, drive, capacity: args.capacity, path: args.path }).await
 }
 

@@ -49,7 +49,8 @@ pub async fn list_volumes(rpc: &ClusterRpc, _: v1::ListVolumesRequest) -> RpcRes
 
 pub async fn show_volume(rpc: &ClusterRpc, args: v1::ShowVolumeRequest) -> RpcResult<v1::VolumeDetail> {
     let view: v1::Volume = rpc.ask(AdminRequest::VolumeShow { name: args.name }).await?;
-    let (branch, volume) = (BranchId(view.branch), VolumeId(view.id));
+    let branch = BranchId(view.branch);
+    let volume = VolumeId(view.id);
     let space = rpc.members.observer.space();
     let end = args.first_chunk.saturating_add(args.chunk_limit.min(CHUNKS_MAX)).min(view.chunks);
     let chunks = rpc.driver.read(move |state| {
@@ -95,7 +96,9 @@ pub async fn rename_volume(rpc: &ClusterRpc, args: v1::RenameVolumeRequest) -> R
 }
 
 pub async fn set_volume(rpc: &ClusterRpc, args: v1::SetVolumeRequest) -> RpcResult<Done> {
-    let (change, config, name) = (class_change(&args)?, catalog::config(args.config.as_ref())?, args.name);
+    let change = class_change(&args)?;
+    let config = catalog::config(args.config.as_ref())?;
+    let name = args.name;
     let op = match config == Default::default() {
         true => AdminRequest::VolumeSet { name, change },
         false => AdminRequest::Catalog(CatalogRequest::Configure { name, change, config }),
@@ -115,7 +118,8 @@ pub async fn migrate_volume(
     rpc: &ClusterRpc,
     args: v1::MigrateVolumeRequest,
 ) -> RpcResult<v1::ConditionResponse> {
-    let (to, force) = (non_empty(args.to), non_empty(args.force));
+    let to = non_empty(args.to);
+    let force = non_empty(args.force);
     let op = AdminRequest::VolumeMigrate { name: args.name, to, force };
     rpc.check_condition(&args.request_id, op).await
 }

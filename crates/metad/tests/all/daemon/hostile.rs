@@ -63,7 +63,8 @@ async fn idle_and_half_open_connections_cost_little_and_block_no_client() {
         LocalServiceClient::connect(format!("unix://{}/sock", dir.path().display())).await.unwrap();
     local.init(InitRequest { name: "t".into(), host_name: "m1".into() }).await.unwrap();
     let read = |file| std::fs::read_to_string(dir.path().join("state").join(file)).unwrap();
-    let (port, metrics) = (read("metad.addr").trim().to_owned(), read("metrics.addr").trim().to_owned());
+    let port = read("metad.addr").trim().to_owned();
+    let metrics = read("metrics.addr").trim().to_owned();
     let credential = api::pki::Credential::from_pem(&read("credential.pem")).unwrap();
     let anonymous = Security::Joining(credential.authorities()[0].fingerprint());
     let member = Security::AnyMetad(api::pki::Tls::new(credential).unwrap());
@@ -86,7 +87,8 @@ async fn idle_and_half_open_connections_cost_little_and_block_no_client() {
     }
     let started = Instant::now();
     status().await.unwrap();
-    let (took, grown) = (started.elapsed(), metad.peak_memory() - before);
+    let took = started.elapsed();
+    let grown = metad.peak_memory() - before;
     println!("status took {took:?}, and memory grew by {grown} KiB");
     assert!(took < Duration::from_secs(1) && grown < 97_000);
     let mut scrape = TcpStream::connect(&metrics).unwrap();

@@ -88,7 +88,8 @@ async fn a_certificate_of_another_authority_is_refused_in_both_directions() {
     m1.init_alone().await;
     // The forger copies metad 1's identity, and trusts the real authority so that the handshake gets far enough.
     let real = m1.tls().credential();
-    let (forger, key) = (Authority::create(real.identity().cluster).unwrap(), Key::generate().unwrap());
+    let forger = Authority::create(real.identity().cluster).unwrap();
+    let key = Key::generate().unwrap();
     let identity = Identity { cluster: real.identity().cluster, subject: Subject::Metad(1) };
     let certificate = forger.issue(&identity, &key.public_key(), &[], real.certificate().expires()).unwrap();
     for (trusted, want) in
@@ -106,9 +107,11 @@ async fn a_certificate_of_another_authority_is_refused_in_both_directions() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_token_enrolls_one_daemon_until_it_expires() {
     let dir = tempfile::tempdir().unwrap();
-    let (m1, m2) = (start(dir.path(), 1).await, start(dir.path(), 2).await);
+    let m1 = start(dir.path(), 1).await;
+    let m2 = start(dir.path(), 2).await;
     m1.init_alone().await;
-    let (token, key) = (m1.token(0, true).await, Key::generate().unwrap());
+    let token = m1.token(0, true).await;
+    let key = Key::generate().unwrap();
     let refused = m2.bootstrap().join(v1::JoinRequest { token: token.to_string(), name: "m2".into() }).await;
     assert_eq!(refused.unwrap_err().message(), "The join token cannot enroll a metad");
 
@@ -134,7 +137,8 @@ async fn a_token_enrolls_one_daemon_until_it_expires() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn removal_takes_effect_on_established_connections() {
     let dir = tempfile::tempdir().unwrap();
-    let (m1, m2) = (start(dir.path(), 1).await, start(dir.path(), 2).await);
+    let m1 = start(dir.path(), 1).await;
+    let m2 = start(dir.path(), 2).await;
     m1.init_alone().await;
     m2.join(&m1).await;
 
@@ -177,7 +181,8 @@ async fn removal_takes_effect_on_established_connections() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_standby_forwards_in_its_callers_name_and_holds_no_metadata() {
     let dir = tempfile::tempdir().unwrap();
-    let (m1, m2) = (start(dir.path(), 1).await, start(dir.path(), 2).await);
+    let m1 = start(dir.path(), 1).await;
+    let m2 = start(dir.path(), 2).await;
     m1.init_alone().await;
     m2.join(&m1).await;
     m2.join(&m1).await;

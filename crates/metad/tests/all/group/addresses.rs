@@ -94,7 +94,8 @@ async fn a_running_leader_gives_way_when_it_no_longer_accepts_connections() {
     let dir = tempfile::tempdir().unwrap();
     let all = group(dir.path()).await;
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (address, target) = (listener.local_addr().unwrap().to_string(), all[0].address.clone());
+    let address = listener.local_addr().unwrap().to_string();
+    let target = all[0].address.clone();
     let proxy = tokio::spawn(async move {
         while let Ok((mut from, _)) = listener.accept().await {
             let mut to = tokio::net::TcpStream::connect(&target).await.unwrap();

@@ -22,7 +22,8 @@ async fn a_stopped_leader_has_a_successor_before_it_exits() {
             applied(m, index).await;
         }
         let stopped = all.remove(all.iter().position(TestMetad::is_leader).unwrap());
-        let (id, metrics) = (stopped.id, stopped.raft().metrics());
+        let id = stopped.id;
+        let metrics = stopped.raft().metrics();
         stopped.stop().await;
         let successor = metrics.borrow().current_leader;
         assert!(successor.is_some_and(|successor| successor != id), "{:?}", metrics.borrow());

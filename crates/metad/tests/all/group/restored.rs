@@ -46,7 +46,9 @@ async fn a_restored_majority_follows_the_intact_voter() {
     }
     back_up(dir, 1).await;
     back_up(dir, 2).await;
-    let (m3, m2, m1) = (start(dir, 3).await, start(dir, 2).await, start(dir, 1).await);
+    let m3 = start(dir, 3).await;
+    let m2 = start(dir, 2).await;
+    let m1 = start(dir, 1).await;
     add_everywhere(&[&m1, &m2, &m3], "a").await;
     add_everywhere(&[&m1, &m2, &m3], "b").await;
     for m in [m3, m2, m1] {
@@ -56,7 +58,9 @@ async fn a_restored_majority_follows_the_intact_voter() {
     restore_image(dir, 2).await;
     // A voter that does not respond within this time counts as absent, which a busy machine must not cause.
     let start = |id| start_configured(dir, id, "127.0.0.1", "election_ms = 3000");
-    let (m3, m2, m1) = (start(3).await, start(2).await, start(1).await);
+    let m3 = start(3).await;
+    let m2 = start(2).await;
+    let m1 = start(1).await;
     wait_until("the intact metad to lead", async || m3.is_leader()).await;
     add_everywhere(&[&m3, &m2, &m1], "c").await;
     assert_eq!(names(&m3).await, ["a", "b", "c"]);

@@ -177,7 +177,8 @@ fn volume_calls(volume: &str) -> Vec<Case> {
 /// The calls that would lift the limits of project `lab`, whose class is `standard`, and some that would not.
 #[rustfmt::skip]
 fn limit_calls() -> Vec<Case> {
-    let (id, replace) = ([1; 16], v1::WriteMode::Replace);
+    let id = [1; 16];
+    let replace = v1::WriteMode::Replace;
     cases! {
         ShowProject VIEWERS ShowProjectRequest { name: "lab" }
         ShowProject CLUSTER_VIEWERS ShowProjectRequest { name: "lab2" }
@@ -271,7 +272,9 @@ async fn start_with_projects(dir: &Path, config: &str) -> TestMetad {
 }
 
 async fn create_project(metad: &TestMetad, name: &str) {
-    let (name, mode, properties) = (name.into(), v1::WriteMode::Create.into(), pairs("class=standard"));
+    let name = name.into();
+    let mode = v1::WriteMode::Create.into();
+    let properties = pairs("class=standard");
     metad
         .local()
         .set_project(v1::SetDefinitionRequest { name, mode, properties, request_id: vec![] })
@@ -281,7 +284,8 @@ async fn create_project(metad: &TestMetad, name: &str) {
 
 /// Returns the token's name.
 async fn create_token(metad: &TestMetad, role: &str) -> String {
-    let (name, hash) = (role.replace(':', "-"), tenancy::audit::hash(&[role]).to_vec());
+    let name = role.replace(':', "-");
+    let hash = tenancy::audit::hash(&[role]).to_vec();
     let request = v1::CreateApiTokenRequest { name, role: role.into(), hash, ..Default::default() };
     metad.local().create_api_token(request).await.unwrap().into_inner().name
 }
@@ -289,7 +293,8 @@ async fn create_token(metad: &TestMetad, role: &str) -> String {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_call_admits_exactly_its_roles_within_their_project() {
     let dir = tempfile::tempdir().unwrap();
-    let (m1, standby) = (start_with_projects(dir.path(), "").await, start(dir.path(), 2).await);
+    let m1 = start_with_projects(dir.path(), "").await;
+    let standby = start(dir.path(), 2).await;
     standby.join(&m1).await;
     let anonymous = Security::Joining(m1.tls().credential().authorities()[0].fingerprint());
     walk("anonymous", &api::tls::channel(&m1.address, anonymous, KEEPALIVE).unwrap(), None).await;
@@ -350,7 +355,8 @@ async fn rights_are_not_gained_through_request_ids_or_a_new_project_of_the_same_
 async fn changes_and_denials_are_recorded_through_any_metad_and_copied_to_a_file() {
     let dir = tempfile::tempdir().unwrap();
     let config = "audit_file = 'audit.jsonl'\n";
-    let (m1, standby) = (start_with_projects(dir.path(), config).await, start(dir.path(), 2).await);
+    let m1 = start_with_projects(dir.path(), config).await;
+    let standby = start(dir.path(), 2).await;
     standby.join(&m1).await;
     let token = create_token(&m1, "admin").await;
     let mut request = tonic::Request::new(v1::SetAlertTargetRequest {
@@ -417,7 +423,8 @@ async fn changes_and_denials_are_recorded_through_any_metad_and_copied_to_a_file
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stream_delivers_changes_until_its_caller_loses_access() {
     let dir = tempfile::tempdir().unwrap();
-    let (m1, standby) = (start_with_projects(dir.path(), "").await, start(dir.path(), 2).await);
+    let m1 = start_with_projects(dir.path(), "").await;
+    let standby = start(dir.path(), 2).await;
     standby.join(&m1).await;
     let only_new = v1::ListEventsRequest { after: 0, limit: 0 };
     let mut ann = ClusterServiceClient::new(m1.channel(&create_user(&m1, "ann", "viewer").await));

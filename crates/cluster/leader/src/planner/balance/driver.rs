@@ -105,7 +105,8 @@ impl Service {
         let up = state.nodes().values().filter(|node| node.down.is_none()).count();
         let paused = is_balancing_paused(state, conditions);
         let budget = if paused { 0 } else { (PER_NODE * up).saturating_sub(count) };
-        let (mut shrinking, mut growing) = (state.garbage_drives(), BTreeSet::new());
+        let mut shrinking = state.garbage_drives();
+        let mut growing = BTreeSet::new();
         if budget == 0 {
             // There may be too many unhealthy chunks to examine each time.
             shrinking.extend(state.drives().keys());
@@ -119,7 +120,8 @@ impl Service {
                 growing.extend(on(MemberState::Stale));
             }
         }
-        let (balance, heartbeats) = (&mut self.planner.balance, &self.liveness.heartbeats);
+        let balance = &mut self.planner.balance;
+        let heartbeats = &self.liveness.heartbeats;
 
         let reported_at = |drive| Some(heartbeats.get(&state.drives().get(&drive)?.node)?.at);
         for (unsettled, mut changing) in
@@ -177,14 +179,16 @@ impl Service {
         let mut loads = Loads::of(self, state);
         loads.choose_for_space(budget);
         loads.choose_for_latency(budget);
-        let (mut cursor, mut scanned) = (self.planner.balance.run.cursor, 0);
+        let mut cursor = self.planner.balance.run.cursor;
+        let mut scanned = 0;
         let around = state.branches().range(cursor..).chain(state.branches().range(..cursor));
         for (branch, _) in around.take(BRANCHES_MAX) {
             if loads.is_complete(budget) {
                 break;
             }
             loads.choose_for_count(*branch, budget);
-            (cursor, scanned) = (BranchId(branch.0 + 1), scanned + 1);
+            cursor = BranchId(branch.0 + 1);
+            scanned = scanned + 1;
         }
         let chosen = loads.chosen().to_vec();
         let idle = chosen.is_empty() && self.planner.balance.is_settled();

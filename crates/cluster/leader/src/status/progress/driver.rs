@@ -60,7 +60,8 @@ impl Service {
     /// replicas that only await deletion.
     pub(crate) fn bytes_to_move(&self, state: &MetaState, kind: JobKind) -> u64 {
         let one = |drive| {
-            let (present, garbage) = (state.replicas_on(drive), state.garbage_count(drive));
+            let present = state.replicas_on(drive);
+            let garbage = state.garbage_count(drive);
             let used = u128::from(self.space(state, drive).1);
             u64::try_from(used * u128::from(present) / u128::from((present + garbage).max(1)))
                 .unwrap_or(u64::MAX)

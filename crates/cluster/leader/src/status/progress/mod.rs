@@ -37,7 +37,8 @@ impl Progress {
         let new = || History { samples: VecDeque::new(), counters, moved_at: now };
         let c = self.jobs.entry(job).or_insert_with(new);
         if c.counters != counters {
-            (c.counters, c.moved_at) = (counters, now);
+            c.counters = counters;
+            c.moved_at = now;
         }
         c.samples.push_back((now, left));
         while c.samples.front().is_some_and(|(at, _)| now.since(*at) > WINDOW) {
@@ -48,8 +49,10 @@ impl Progress {
     /// made no progress.
     pub(crate) fn seconds_left(&self, job: JobId) -> Option<u64> {
         let samples = &self.jobs.get(&job)?.samples;
-        let (&(began, first), &(ended, last)) = (samples.front()?, samples.back()?);
-        let (moved, took) = (first.checked_sub(last)?, ended.since(began).as_millis());
+        let &(began, first) = samples.front()?;
+        let &(ended, last) = samples.back()?;
+        let moved = first.checked_sub(last)?;
+        let took = ended.since(began).as_millis();
         (moved > 0)
             .then(|| u64::try_from(u128::from(last) * u128::from(took) / u128::from(moved) / 1000).ok())?
     }
@@ -114,7 +117,8 @@ mod tests {
 
     #[test]
     fn time_left_uses_the_rate_of_the_last_minute() {
-        let (mut p, job) = (Progress::default(), JobId(1));
+        let mut p = Progress::default();
+        let job = JobId(1);
         let at = |s| Time::ZERO + Span::secs(s);
         assert_eq!(p.seconds_left(job), None);
         p.note(at(10), job, 1000, (0, 0, 0));
@@ -134,7 +138,8 @@ mod tests {
 
     #[test]
     fn only_a_stalled_resync_is_retried_each_minute() {
-        let (mut f, b) = (ResyncWatchdog::default(), BranchId(1));
+        let mut f = ResyncWatchdog::default();
+        let b = BranchId(1);
         let at = |s| Time::ZERO + Span::secs(s);
         assert!(!f.should_retry(at(0), b, (100, 0, 3)));
         assert!(!f.should_retry(at(50), b, (99, 0, 3)));

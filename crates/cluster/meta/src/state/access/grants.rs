@@ -21,7 +21,8 @@ impl MetaState {
         user: &str,
         read_only: Option<bool>,
     ) -> Result<Option<AccessEvent>, AdminRefusal> {
-        let (volume, user) = (volume.to_owned(), user.to_owned());
+        let volume = volume.to_owned();
+        let user = user.to_owned();
         let Some((id, _)) = self.volume_named(&volume) else {
             return Err(AdminRefusal::NotFound { noun: ObjectKind::Volume, name: volume });
         };

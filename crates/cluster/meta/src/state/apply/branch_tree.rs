@@ -58,7 +58,9 @@ impl MetaState {
     /// parent, if it had a parent link.
     fn erase_branch(&mut self, branch: BranchId) -> Option<BranchId> {
         let row = &self.branches[&branch];
-        let (epoch, link, volume) = (row.epoch, row.parent_link(), row.volume);
+        let epoch = row.epoch;
+        let link = row.parent_link();
+        let volume = row.volume;
         if let Some(s) = row.session {
             self.record_change(Change::Fenced(s.node, branch, epoch.next().unwrap_or(epoch)));
         }
@@ -87,7 +89,8 @@ impl MetaState {
     pub(crate) fn relink(&mut self, branch: BranchId, onto: Option<Level>) {
         let row = self.branches.get_mut(&branch).expect("the caller looked it up");
         let old = row.parent_link().expect("the caller checked for a link");
-        (row.parent, row.parent_linked) = (onto.or(row.parent), onto.is_some());
+        row.parent = onto.or(row.parent);
+        row.parent_linked = onto.is_some();
         if let Some(level) = onto {
             self.index.forks.entry((level.branch, level.generation)).or_default().insert(branch);
         }

@@ -28,8 +28,10 @@ use std::collections::BTreeSet;
 impl MetaState {
     pub(crate) fn apply_volume_set(&mut self, at: u64, id: VolumeId, change: ClassChange) -> Decision {
         let volume = self.live_volume(id)?;
-        let (name, row) = (volume.name.clone(), &self.branches[&volume.branch]);
-        let (old, class) = (row.class, row.class.with(change));
+        let name = volume.name.clone();
+        let row = &self.branches[&volume.branch];
+        let old = row.class;
+        let class = row.class.with(change);
         check_copies(class.copies, class.min_in_sync)?;
         let mut branches: Vec<BranchId> = self.branches_of(id).collect();
         branches.iter().try_for_each(|branch| self.check_not_frozen(*branch))?;
@@ -60,7 +62,8 @@ impl MetaState {
         let class = self.branches[&branch].class.adjusted_to(copies);
         self.set_class(branch, class);
         self.update_branch_health(at, branch);
-        let (name, min_in_sync) = (self.branch_name(branch), class.min_in_sync);
+        let name = self.branch_name(branch);
+        let min_in_sync = class.min_in_sync;
         self.log_event(at, EventKind::VolumeClassChanged { name, copies, min_in_sync });
         true
     }
@@ -112,7 +115,8 @@ impl MetaState {
     /// Replaces the class of one branch. The caller must call `update_branch_health` afterwards.
     pub(crate) fn set_class(&mut self, branch: BranchId, class: Class) {
         let row = self.branches.get_mut(&branch).expect("the caller looked it up");
-        (row.class, row.min_in_force) = (class, row.min_in_force.min(class.min_in_sync));
+        row.class = class;
+        row.min_in_force = row.min_in_force.min(class.min_in_sync);
         let chunks = self.chunks.get_mut(&branch).expect("every branch has chunks");
         self.index.layouts.remove_branch(branch);
         chunks.set_copies(class.copies);

@@ -83,7 +83,8 @@ impl MetaState {
         }
         let source = self.sealed_point(point)?;
         let level = Level { branch: point.0, generation: point.1, size: source.size };
-        let (hidden, volume) = (source.is_fork_point(), source.volume);
+        let hidden = source.is_fork_point();
+        let volume = source.volume;
         let from =
             if hidden { self.volumes[&volume].name.clone() } else { self.snapshot_name(point.0, point.1) };
         if size < level.size {
@@ -191,8 +192,8 @@ impl MetaState {
         let geometry = self.check_rollback_plan(old, point, plan)?;
         let class = self.branches[&old].class;
         let level = Level { branch: point.0, generation: point.1, size: geometry.size };
-        let (key, new) =
-            (self.key_of_volume(volume), self.add_branch(at, volume, geometry, class, Some(level), plan));
+        let key = self.key_of_volume(volume);
+        let new = self.add_branch(at, volume, geometry, class, Some(level), plan);
         self.bind_key(new, key);
         self.volumes.get_mut(&volume).expect("checked above").branch = new;
         self.mark_dirty(Key::Volume(volume));

@@ -56,7 +56,8 @@ impl MetaState {
             let down = self.drive_down(slice).then_some(at);
             let row = self.drives.get_mut(&slice).expect("listed above");
             row.node = to;
-            (row.down, row.down_uptime_ms) = (down, uptime_ms);
+            row.down = down;
+            row.down_uptime_ms = uptime_ms;
             row.changes += 1;
             self.mark_dirty(Key::Drive(slice));
             for branch in self.branches_on(slice).cloned().unwrap_or_default().into_keys() {

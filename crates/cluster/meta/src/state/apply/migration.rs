@@ -41,7 +41,8 @@ impl MetaState {
         let volume = self.live_volume(id)?;
         self.check_unpublished(id)?;
         self.check_not_held(id)?;
-        let (name, branch) = (volume.name.clone(), volume.branch);
+        let name = volume.name.clone();
+        let branch = volume.branch;
         if let Some(node) = to.filter(|n| !self.nodes.contains_key(n)) {
             return Err(AdminRefusal::NotFound { noun: ObjectKind::Node, name: node.to_string() });
         }
@@ -65,7 +66,8 @@ impl MetaState {
         if let (Some(from), Some(to)) = (from, to)
             && (from != to || force.is_some())
         {
-            let (from, to) = (self.node_name(from), self.node_name(to));
+            let from = self.node_name(from);
+            let to = self.node_name(to);
             self.log_event(
                 at,
                 EventKind::MigrationAllowed { name, from, to, force: force.map(str::to_owned) },
@@ -132,7 +134,8 @@ impl MetaState {
             row.reserved_for = Some((to, until));
             self.mark_dirty(Key::Branch(branch));
             let name = self.branch_name(branch);
-            let (from, to) = (self.node_name(from), self.node_name(to));
+            let from = self.node_name(from);
+            let to = self.node_name(to);
             self.log_event(at, EventKind::HandedOver { name, from, to });
         }
         response

@@ -271,7 +271,8 @@ impl MetaState {
             return false;
         }
         let cause = if node.is_stopped() { DownCause::Stopped } else { cause };
-        (node.down, node.down_uptime_ms) = (Some((at, cause)), uptime_ms);
+        node.down = Some((at, cause));
+        node.down_uptime_ms = uptime_ms;
         node.changes += 1;
         let name = node.name.clone();
         self.mark_dirty(Key::Node(id));
@@ -289,11 +290,13 @@ impl MetaState {
             return false;
         }
         let uptime_ms = self.uptime_ms();
-        let (flap_count, was_mass_failure) = (self.flap_count(id), self.is_mass_failure());
+        let flap_count = self.flap_count(id);
+        let was_mass_failure = self.is_mass_failure();
         let node = self.nodes.get_mut(&id).expect("just seen");
         let came_back = node.down.take();
         if came_back.is_some() {
-            (node.up_uptime_ms, node.flap_count) = (uptime_ms, flap_count);
+            node.up_uptime_ms = uptime_ms;
+            node.flap_count = flap_count;
         }
         node.changes += 1;
         node.process = process;
@@ -325,7 +328,8 @@ impl MetaState {
             if d.node == node {
                 return Ok(AdminResponse::Done);
             }
-            let (node, name) = (d.node, self.node_name(d.node));
+            let node = d.node;
+            let name = self.node_name(d.node);
             return Err(AdminRefusal::DriveOnOtherNode { drive: id, node, name });
         }
         let drive = Drive {
@@ -449,7 +453,8 @@ impl MetaState {
             self.index.uses.get(&id).map(|u| u.keys().copied().collect()).unwrap_or_default();
         // Frozen branches are skipped: they will be reconstructed from the inventories of all drives.
         let branches = branches.into_iter().filter(|b| !self.is_frozen(*b)).collect::<Vec<_>>();
-        let (mut stale, mut last) = (0, 0);
+        let mut stale = 0;
+        let mut last = 0;
         for branch in branches {
             let mut changes: BTreeMap<ChunkIndex, Configuration> = BTreeMap::new();
             let chunks = &self.chunks[&branch];
@@ -492,7 +497,8 @@ impl MetaState {
         if drive.changes != seen || drive.down.is_some() {
             return false;
         }
-        (drive.down, drive.down_uptime_ms) = (Some(at), uptime_ms);
+        drive.down = Some(at);
+        drive.down_uptime_ms = uptime_ms;
         drive.changes += 1;
         let node = drive.node;
         self.mark_dirty(Key::Drive(id));
@@ -507,7 +513,8 @@ impl MetaState {
     /// Logs the return of a drive that was down `since` then, unless more of its slices are still down.
     fn log_drive_up(&mut self, at: u64, id: DriveId, since: u64) {
         if !self.has_faulty_sibling(id) {
-            let (drive, node) = (self.whole_drive(id), self.node_name(self.drives[&id].node));
+            let drive = self.whole_drive(id);
+            let node = self.node_name(self.drives[&id].node);
             self.log_event(at, EventKind::DriveUp { drive, node, down_ms: at.saturating_sub(since) });
         }
     }

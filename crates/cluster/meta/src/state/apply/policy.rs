@@ -101,7 +101,8 @@ impl MetaState {
         if let Some(quota) = self.quotas.get(&volume).filter(|q| !q.manual_only) {
             let needs = self.quota_demand(volume, Some(id));
             if needs > u64::from(quota.max) {
-                let (policy, max) = (policy.name.clone(), quota.max);
+                let policy = policy.name.clone();
+                let max = quota.max;
                 return Err(AdminRefusal::PolicyConflict { policy, name, needs, max });
             }
         }
@@ -135,7 +136,8 @@ impl MetaState {
     pub(crate) fn apply_quota(&mut self, at: u64, volume: VolumeId, quota: Option<Quota>) -> Decision {
         let name = self.live_name(volume)?;
         if let Some(q) = quota.filter(|q| !q.manual_only) {
-            let (needs, mut uses) = (self.quota_demand(volume, None), self.policies_of(volume));
+            let needs = self.quota_demand(volume, None);
+            let mut uses = self.policies_of(volume);
             if let Some(policy) = uses.next().filter(|_| needs > u64::from(q.max)) {
                 let policy = self.policies[&policy].name.clone();
                 return Err(AdminRefusal::PolicyConflict { policy, name, needs, max: q.max });
@@ -207,7 +209,8 @@ impl MetaState {
     /// attached policy and of `more`. A policy that has more snapshots than that, because some are protected
     /// or have clones, counts with its actual number.
     pub(crate) fn quota_demand(&self, volume: VolumeId, more: Option<PolicyId>) -> u64 {
-        let (mut manual, mut by_policy) = (0, BTreeMap::<PolicyId, u64>::new());
+        let mut manual = 0;
+        let mut by_policy = BTreeMap::<PolicyId, u64>::new();
         for s in self.charged_snapshots(volume) {
             match s.policy.filter(|_| !self.is_manual(s)) {
                 Some(m) => *by_policy.entry(m.policy).or_default() += 1,

@@ -236,7 +236,8 @@ impl MetaState {
 
     /// Marks the snapshots as sealed, and applies the retention rules of the policies that created them.
     pub(crate) fn finish_seal(&mut self, at: u64, branches: &BTreeSet<BranchId>) {
-        let (mut names, mut origin) = (Vec::new(), Vec::new());
+        let mut names = Vec::new();
+        let mut origin = Vec::new();
         for branch in branches {
             let row = self.branches.get_mut(branch).expect("the caller looked it up");
             let seal = row.sealing.take().expect("the branch has a seal in progress");
@@ -246,7 +247,8 @@ impl MetaState {
             let sealed_in = if row.guest().is_some() { Epoch::default() } else { row.epoch };
             let key = (*branch, seal.generation);
             let snapshot = self.snapshots.get_mut(&key).expect("a seal has a snapshot");
-            (snapshot.state, snapshot.sealed_in) = (SnapshotState::Sealed, sealed_in);
+            snapshot.state = SnapshotState::Sealed;
+            snapshot.sealed_in = sealed_in;
             self.index.sealing.remove(branch);
             self.mark_dirty(Key::Snapshot(key.0, key.1));
             self.queue_retention_lists(*branch);

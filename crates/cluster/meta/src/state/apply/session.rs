@@ -215,7 +215,8 @@ impl MetaState {
         forced: bool,
     ) -> MetaResponse {
         let Some(epoch) = self.next_epoch(branch) else { return refused(MetaRefusal::Exhausted) };
-        let (displaced, clean) = (self.branches[&branch].session, self.branches[&branch].clean);
+        let displaced = self.branches[&branch].session;
+        let clean = self.branches[&branch].clean;
         let row = self.branches.get_mut(&branch).expect("resolved above");
         if let Some(seal) = &mut row.sealing {
             // The new session may rewrite this generation while reconciling, so the group must wait for it
@@ -432,7 +433,9 @@ impl MetaState {
         let Some(row) = self.branches.get(&branch) else { return refused(MetaRefusal::NoSuchVolume) };
         let mut cursor = Cursor::default();
         let chunks = chunks.into_iter().filter_map(|c| Some((c, cursor.get(self, branch, c)?))).collect();
-        let (epoch, loss_accepted, settings) = (row.epoch, row.loss_accepted, row.session_settings());
+        let epoch = row.epoch;
+        let loss_accepted = row.loss_accepted;
+        let settings = row.session_settings();
         MetaResponse::Configurations { epoch, chunks, down: self.drives_down(), loss_accepted, settings }
     }
 

@@ -118,7 +118,8 @@ impl MetaState {
         let until_uptime_ms = self.protection_uptime(at, until_ms);
         let row = self.snapshots.get_mut(&key).expect("looked up above");
         let at_least = if shorter { 0 } else { row.protect_until_uptime_ms };
-        (row.protect_until_ms, row.protect_until_uptime_ms) = (until_ms, until_uptime_ms.max(at_least));
+        row.protect_until_ms = until_ms;
+        row.protect_until_uptime_ms = until_uptime_ms.max(at_least);
         self.mark_dirty(Key::Snapshot(key.0, key.1));
         let forced = force.filter(|_| shorter).cloned();
         self.log_event(at, EventKind::SnapshotProtected { name: full_name, until_ms, forced });

@@ -68,7 +68,8 @@ impl MetaState {
         if self.index.volume_names.contains_key(name) {
             return Err(AdminRefusal::RestoreNameTaken { name: name.to_owned(), volume: id });
         }
-        let (was, branch) = (row.volume.name.clone(), row.volume.branch);
+        let was = row.volume.name.clone();
+        let branch = row.volume.branch;
         let mut volume = self.trash.remove(&id).expect("looked up above").volume;
         name.clone_into(&mut volume.name);
         self.volumes.insert(id, volume);

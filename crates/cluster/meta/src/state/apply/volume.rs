@@ -239,7 +239,8 @@ impl MetaState {
         if self.index.volume_names.contains_key(to) {
             return Err(AdminRefusal::Exists { noun: ObjectKind::Volume, name: to.to_owned() });
         }
-        let (name, branch) = (from.to_owned(), volume.branch);
+        let name = from.to_owned();
+        let branch = volume.branch;
         self.check_not_frozen(branch)?;
         let row = &self.branches[&branch];
         // NBD clients reconnect by name, so a guest would lose its disk or get the name's next owner.
@@ -273,7 +274,8 @@ impl MetaState {
     ) -> Decision {
         check_size(to)?;
         let volume = self.live_volume(id)?;
-        let (name, branch) = (volume.name.clone(), volume.branch);
+        let name = volume.name.clone();
+        let branch = volume.branch;
         let row = &self.branches[&branch];
         if row.geometry.size != from {
             return Err(AdminRefusal::Changed { name });
@@ -339,7 +341,8 @@ impl MetaState {
         let mut page: Vec<(ChunkIndex, Configuration)> = Vec::new();
         let mut moved: BTreeSet<DriveId> = BTreeSet::new();
         let mut vacated: BTreeSet<DriveId> = BTreeSet::new();
-        let (copies, mut replaced) = (self.chunks[&branch].copies(), LayoutRuns::default());
+        let copies = self.chunks[&branch].copies();
+        let mut replaced = LayoutRuns::default();
         for (chunk, new) in changes {
             if page.first().is_none_or(|(first, _)| page_of(*first) != page_of(*chunk)) {
                 page = self.chunks[&branch].page(page_of(*chunk));
@@ -396,7 +399,8 @@ impl MetaState {
 
     pub(crate) fn set_session(&mut self, branch: BranchId, session: Option<Session>) {
         let row = self.branches.get_mut(&branch).expect("the caller looked it up");
-        let (old, volume) = (std::mem::replace(&mut row.session, session), row.volume);
+        let old = std::mem::replace(&mut row.session, session);
+        let volume = row.volume;
         let is_guest =
             |session: Option<Session>| session.is_some_and(|session| session.kind == SessionKind::Guest);
         if is_guest(old) || is_guest(session) {

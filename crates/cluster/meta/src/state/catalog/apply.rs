@@ -85,7 +85,8 @@ impl MetaState {
     ) -> Decision {
         check_name(name)?;
         self.check_references(edits)?;
-        let (old, name) = (self.defined(owner, name), name.to_owned());
+        let old = self.defined(owner, name);
+        let name = name.to_owned();
         let mut properties = match (mode, &old) {
             _ if matches!(&*name, "none" | "inherit") => return Err(CatalogRefusal::Reserved { name }.into()),
             (WriteMode::Create, Some(_)) => return Err(CatalogRefusal::Exists { owner, name }.into()),

@@ -94,7 +94,8 @@ impl MetaState {
     /// Checks the quotas for an existing volume that gets `size`, and optionally another name.
     fn check_change(&self, volume: VolumeId, name: Option<&str>, size: u64) -> Result<(), AdminRefusal> {
         let Some(row) = self.any_volume(volume) else { return Ok(()) };
-        let (name, copies) = (name.unwrap_or(&row.name), self.branches[&row.branch].class.copies);
+        let name = name.unwrap_or(&row.name);
+        let copies = self.branches[&row.branch].class.copies;
         let layers = self.layers(name, self.catalog_entry(volume).map(|entry| &entry.local));
         self.check_demand(&Demand {
             volume: Some(volume),

@@ -118,7 +118,8 @@ impl MetaState {
         self.check_references(&config.properties)?;
         let given =
             config.properties.iter().filter_map(|(property, value)| Some((*property, value.clone()?)));
-        let (mut local, mut initial) = (Properties::from_iter(given), BTreeMap::new());
+        let mut local = Properties::from_iter(given);
+        let mut initial = BTreeMap::new();
         let is_sibling = |source: &VolumeId| project_of(&self.volumes[source].name) == project_of(name);
         let model = source.filter(|source| !local.contains_key(&Property::Class) && is_sibling(source));
         if let Some(entry) = model.and_then(|model| self.catalog_entry(model)) {
@@ -257,8 +258,8 @@ impl MetaState {
 
     /// Describes the properties of a volume that is not in the trash.
     pub fn property_views(&self, volume: VolumeId) -> Vec<v1::PropertyValue> {
-        let (layers, entry) =
-            (self.layers_of(volume), self.catalog_entry(volume).cloned().unwrap_or_default());
+        let layers = self.layers_of(volume);
+        let entry = self.catalog_entry(volume).cloned().unwrap_or_default();
         // The built-in default is the volume's own choice where its class or project says otherwise.
         let overrides = |property, value: &Value| {
             (WRITE_RULES.contains(&property) || property == Property::ChunkSize)

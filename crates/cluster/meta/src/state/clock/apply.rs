@@ -30,7 +30,8 @@ impl MetaState {
             self.header.clock.jumped_uptime_ms = Some(uptime_ms);
             self.log_event(wall_ms, EventKind::ClockJumped { from_ms: expected_ms, to_ms: wall_ms });
         }
-        (self.header.clock.wall_ms, self.header.clock.uptime_ms) = (Some(wall_ms), uptime_ms);
+        self.header.clock.wall_ms = Some(wall_ms);
+        self.header.clock.uptime_ms = uptime_ms;
     }
 
     /// Returns the periods between the jumps of the wall clock, from which ages are computed.

@@ -71,7 +71,8 @@ impl MetaState {
         let displaced = self.displaced_volumes(pool, drives);
         let mut domains = BTreeMap::new();
         for volume in self.volumes.keys().chain(self.trash.keys()) {
-            let (placement, need) = (self.placement(*volume), self.copies_of(*volume));
+            let placement = self.placement(*volume);
+            let need = self.copies_of(*volume);
             let count =
                 |p: &Placement| [drives, &BTreeSet::new()].map(|without| self.count_domains(p, without));
             let [after, before] = *domains.entry(placement.clone()).or_insert_with_key(count);
@@ -238,7 +239,9 @@ impl MetaState {
         let row = self.live_volume(volume)?;
         self.branches_of(volume).try_for_each(|branch| self.check_not_frozen(branch))?;
         if let Some(job) = self.volume_move(volume).filter(|_| *to != self.placement(volume)) {
-            let (name, job, kind) = (row.name.clone(), job.to_string(), "move".to_owned());
+            let name = row.name.clone();
+            let job = job.to_string();
+            let kind = "move".to_owned();
             return Err(AdminRefusal::JobInProgress { name, job, kind });
         }
         // A pending placement was planned for the old pool.
@@ -259,7 +262,8 @@ impl MetaState {
         if let Some(job) = self.volume_move(volume) {
             return Ok(AdminResponse::JobStarted { job });
         }
-        let (name, old) = (self.volume_label(volume), self.placement(volume));
+        let name = self.volume_label(volume);
+        let old = self.placement(volume);
         // The new pool may allow more automatic copies.
         self.record_change(Change::Nodes);
         if self.misplaced_replicas(volume, &to) == 0 {

@@ -29,7 +29,8 @@ impl Placements {
     /// Collects the placements of all branches.
     pub fn of(state: &MetaState) -> Placements {
         let default = Placement::default();
-        let (mut known, mut all) = (BTreeMap::from([(&default, 0)]), vec![default.clone()]);
+        let mut known = BTreeMap::from([(&default, 0)]);
+        let mut all = vec![default.clone()];
         let mut numbers = Map::with_capacity_and_hasher(state.pools.volumes.len(), Default::default());
         // Both collections are in the order of the volumes.
         let mut branches = state.index.branches.iter().peekable();
@@ -251,8 +252,8 @@ impl MetaState {
     fn violates(&self, layout: &Layout, placement: &Placement) -> bool {
         // A chunk that is being repaired may have a replica and its replacement in one zone.
         let shares_zone = || {
-            let (members, zones) =
-                (layout.drives().count(), layout.drives().map(|drive| self.zone_of(drive)));
+            let members = layout.drives().count();
+            let zones = layout.drives().map(|drive| self.zone_of(drive));
             BTreeSet::from_iter(zones).len() < members && members <= usize::from(layout.copies)
         };
         layout.drives().any(|drive| !self.is_clearing(drive) && !self.allows(placement, drive))

@@ -81,7 +81,8 @@ impl MetaState {
     /// Refuses a volume that is published.
     pub(crate) fn check_unpublished(&self, volume: VolumeId) -> Result<(), AdminRefusal> {
         let Some(Publication { mut hosts, read_only, .. }) = self.publication(volume) else { return Ok(()) };
-        let (name, host) = (self.live_name(volume)?, hosts.pop_first().unwrap_or_default());
+        let name = self.live_name(volume)?;
+        let host = hosts.pop_first().unwrap_or_default();
         Err(ProvisioningRefusal::Published { name, host, read_only }.into())
     }
 

@@ -31,7 +31,8 @@ impl MetaState {
 
     /// Writes a record on metad's own behalf.
     pub(crate) fn put_record<T: backup::Record>(&mut self, name: &str, value: &T) {
-        let (key, version) = (T::key(name), self.applied().0);
+        let key = T::key(name);
+        let version = self.applied().0;
         // A commit in the same command counts its rows up from 0.
         let mut row = (version, u32::MAX);
         while self.records.rows.contains_key(&row) {

@@ -51,7 +51,8 @@ impl MetaState {
 
     fn adopt(&mut self, at: u64, adoption: Adoption, label: &VolumeLabel) -> Decision {
         self.check_volume_name(&label.name)?;
-        let (branch, recorded) = (adoption.new[0].0, adoption.new[0].1.label.clone());
+        let branch = adoption.new[0].0;
+        let recorded = adoption.new[0].1.label.clone();
         let volume = adoption.replaced.as_ref().map(|(b, _)| self.branches[b].volume).unwrap_or_else(|| {
             self.header.last_volume += 1;
             VolumeId(self.header.last_volume)

@@ -73,7 +73,8 @@ impl MetaState {
         let restarted = *mount != latest_mount;
         if restarted {
             // The drive was remounted, and its inventory starts over.
-            (*mount, *received) = (latest_mount, BTreeSet::new());
+            *mount = latest_mount;
+            *received = BTreeSet::new();
         }
         if part >= parts || !received.insert(part) {
             return MetaResponse::Ok;
@@ -228,7 +229,10 @@ impl MetaState {
         }
         let uncreated = found.chunks.iter().any(|c| c.number == ConfigNumber(0));
         let phase = if uncreated { row.phase } else { Phase::Ready };
-        (row.epoch, row.geometry, row.phase, row.clean) = (epoch, found.geometry, phase, false);
+        row.epoch = epoch;
+        row.geometry = found.geometry;
+        row.phase = phase;
+        row.clean = false;
         row.generation = row.generation.max(found.generation);
         row.unsealed = row.unsealed.max(found.list.first_unsealed);
         let volume = row.volume;
@@ -310,7 +314,8 @@ impl MetaState {
         for generation in deleted {
             self.remove_snapshot(branch, generation);
         }
-        let (volume, open) = (self.branches[&branch].volume, self.branches[&branch].unsealed);
+        let volume = self.branches[&branch].volume;
+        let open = self.branches[&branch].unsealed;
         let retained = self.retained(branch);
         let created: Vec<Generation> =
             found.list.retained.iter().filter(|g| *g < open && !retained.contains(*g)).collect();

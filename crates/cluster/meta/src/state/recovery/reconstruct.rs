@@ -188,7 +188,9 @@ impl Sources<'_> {
     /// Reconstructs the first `expected` chunks. Outstanding inventories take precedence over missing
     /// replicas as the error.
     fn reconstruct_chunks(&self, expected: u32) -> Result<Vec<Configuration>, Blocker> {
-        let (mut all, mut unreported, mut missing) = (Vec::new(), BTreeSet::new(), false);
+        let mut all = Vec::new();
+        let mut unreported = BTreeSet::new();
+        let mut missing = false;
         for chunk in (0..expected).map(ChunkIndex) {
             match self.reconstruct_chunk(chunk) {
                 Ok(Some(c)) => all.push(c),
@@ -247,7 +249,8 @@ impl MetaState {
     fn sources(&self, branch: BranchId) -> Option<Sources<'_>> {
         let recovery = self.recovery.as_ref()?;
         let reported = self.found_of(branch).filter(|(d, _)| recovery.reported.contains(d)).collect();
-        let (row, chunks) = (self.branches.get(&branch), self.chunks.get(&branch));
+        let row = self.branches.get(&branch);
+        let chunks = self.chunks.get(&branch);
         Some(Sources { branch, state: self, recovery, row, chunks, reported })
     }
 

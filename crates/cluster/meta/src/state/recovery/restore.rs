@@ -67,13 +67,15 @@ impl MetaState {
         let uptime_ms = self.uptime_ms();
         for node in self.nodes.values_mut() {
             node.down_uptime_ms = uptime_ms;
-            (node.down, node.changes) = (Some((at_ms, DownCause::NoHeartbeat)), node.changes + 1);
+            node.down = Some((at_ms, DownCause::NoHeartbeat));
+            node.changes = node.changes + 1;
         }
         for drive in self.drives.values_mut() {
             // The drive's bounded mount history may no longer contain the mount that the backup confirmed
             // last.
             drive.mounts.clear();
-            (drive.down, drive.unknown) = (None, 0);
+            drive.down = None;
+            drive.unknown = 0;
         }
         for t in self.trash.values_mut() {
             // Restart the retention period. The volume may have been restored from the trash since, and that
@@ -137,8 +139,11 @@ impl MetaState {
     /// running.
     fn abort_running_work(&mut self, at_ms: u64) {
         for b in self.branches.values_mut() {
-            (b.session, b.assigned, b.sealing) = (None, None, None);
-            (b.clean, b.loss_accepted) = (false, false);
+            b.session = None;
+            b.assigned = None;
+            b.sealing = None;
+            b.clean = false;
+            b.loss_accepted = false;
             // The backup does not know why replicas were dropped after it.
             b.has_outdated = true;
         }
@@ -147,7 +152,8 @@ impl MetaState {
             self.end_relocation(kind, JobState::Aborted);
         }
         for job in self.jobs.values_mut().filter(|j| j.state == JobState::Running) {
-            (job.state, job.ended_ms) = (JobState::Aborted, at_ms);
+            job.state = JobState::Aborted;
+            job.ended_ms = at_ms;
         }
     }
 
@@ -179,7 +185,8 @@ impl MetaState {
             let volume = self.snapshots[&key].volume;
             let name = self.free_snapshot_name(volume, key);
             let row = self.snapshots.get_mut(&key).expect("listed above");
-            (row.hidden, row.name) = (false, name);
+            row.hidden = false;
+            row.name = name;
         }
     }
 

@@ -233,7 +233,8 @@ impl MetaState {
         self.drop_points(&incomplete_points);
         // `None` sorts first, so one unknown time makes the result unknown.
         let since_ms = choices.iter().map(|choice| choice.staleness.since_ms).min().flatten();
-        let (chunks, reason) = (choices.len() as u64, reason.to_owned());
+        let chunks = choices.len() as u64;
+        let reason = reason.to_owned();
         self.log_event(at, EventKind::StaleAccepted { name, chunks, since_ms, snapshots, reason });
         Ok(AdminResponse::Done)
     }
@@ -248,14 +249,17 @@ impl MetaState {
         let next = self.next_epoch(branch);
         let row = self.branches.get_mut(&branch).expect("an affected branch exists");
         row.epoch = next.unwrap_or(row.epoch);
-        (row.clean, row.migration, row.reserved_for) = (false, None, None);
+        row.clean = false;
+        row.migration = None;
+        row.reserved_for = None;
         self.mark_dirty(Key::Branch(branch));
         self.invalidate_earlier_guests(branch);
     }
 
     /// Gives a snapshot a new name and ID, so that no backup takes it for the snapshot that it has copied.
     fn mark_incomplete(&mut self, at: u64, key: (BranchId, Generation)) {
-        let (volume, old) = (self.snapshots[&key].volume, self.snapshots[&key].name.clone());
+        let volume = self.snapshots[&key].volume;
+        let old = self.snapshots[&key].name.clone();
         let candidate = |number: u32| {
             let suffix = if number == 1 { ".incomplete".to_owned() } else { format!(".incomplete{number}") };
             old.chars().take(NAME_MAX - suffix.len()).chain(suffix.chars()).collect::<String>()
@@ -267,7 +271,8 @@ impl MetaState {
         self.index.snapshots.remove(&(volume, old));
         self.index.snapshots.insert((volume, new.clone()), key);
         let row = self.snapshots.get_mut(&key).expect("looked up above");
-        (row.name, row.id) = (new, row.id.wrapping_add(u128::from(self.header.applied.0) << 64));
+        row.name = new;
+        row.id = row.id.wrapping_add(u128::from(self.header.applied.0) << 64);
         self.mark_dirty(Key::Snapshot(key.0, key.1));
         let to = self.snapshot_name(key.0, key.1);
         self.log_event(at, EventKind::SnapshotRenamed { from, to });

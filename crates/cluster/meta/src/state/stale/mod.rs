@@ -23,8 +23,10 @@ impl MetaState {
         if old.number == ConfigNumber(0) {
             return;
         }
-        let (row, key) = (&self.branches[&branch], (branch, page_of(chunk)));
-        let (unsealed, parent_linked) = (row.unsealed, row.parent_linked);
+        let row = &self.branches[&branch];
+        let key = (branch, page_of(chunk));
+        let unsealed = row.unsealed;
+        let parent_linked = row.parent_linked;
         let record = Staleness { configuration: old.number, since_ms: at_ms, unsealed, parent_linked };
         for member in &old.members {
             let stale = new.members.iter().any(|now| now.location == member.location && !now.in_sync());

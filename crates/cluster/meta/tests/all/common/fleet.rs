@@ -211,7 +211,8 @@ impl Fleet {
             identity: u128::from(n),
         };
         self.admin(add).expect("a node joins");
-        let (node, drive) = (NodeId(n), drive(n));
+        let node = NodeId(n);
+        let drive = drive(n);
         let add = AdminRequest::DriveAdd { node, drive, capacity: 1 << 40, path: "p".into() };
         self.admin(add).expect("a drive is added");
         self.nodes.insert(node, FakeNode::default());
@@ -225,10 +226,12 @@ impl Fleet {
 
     /// Like [`Fleet::add_second_drive`], with any id.
     pub fn add_further_drive(&mut self, n: u32, drive: DriveId) {
-        let (node, capacity) = (NodeId(n), 1 << 40);
+        let node = NodeId(n);
+        let capacity = 1 << 40;
         self.admin(AdminRequest::DriveAdd { node, drive, capacity, path: "q".into() })
             .expect("a drive is added");
-        let (mounts, path) = (vec![MountId(1)], "q".into());
+        let mounts = vec![MountId(1)];
+        let path = "q".into();
         self.send(
             node,
             Purpose::Other,
@@ -254,8 +257,11 @@ impl Fleet {
         node.process += 1;
         node.last_mount += 1;
         node.mounts.push(MountId(node.last_mount));
-        let (mounts, process) = (node.mounts.clone(), ProcessNumber(node.process));
-        let (drive, capacity, path) = (drive(n), (1 << 40) + self.nodes[&id].added_capacity, "p".into());
+        let mounts = node.mounts.clone();
+        let process = ProcessNumber(node.process);
+        let drive = drive(n);
+        let capacity = (1 << 40) + self.nodes[&id].added_capacity;
+        let path = "p".into();
         let mounted = MetaRequest::DriveMounted { node: id, drive, mounts, capacity, replicas: vec![], path };
         self.send(id, Purpose::Other, mounted);
         self.event(ServiceEvent::WatchOpened { node: id, process });
@@ -356,7 +362,8 @@ impl Fleet {
     /// Submits an admin request as part of the dry run `run`, and returns the response. Panics if the
     /// state changes.
     pub fn dry_run(&mut self, run: u128, request: AdminRequest) -> Result<AdminResponse, AdminRefusal> {
-        let (token, before) = (self.next_token(), self.state.clone());
+        let token = self.next_token();
+        let before = self.state.clone();
         let id = Some(RequestId(token.0.into()));
         self.event(ServiceEvent::DryRun { token, run: RequestId(run), id, request });
         let response = self.response(token, 5);
@@ -465,7 +472,8 @@ impl Fleet {
                 }
                 (Purpose::Session(branch), MetaResponse::Job { job, geometry, .. }) => {
                     if let Some(s) = node.sessions.get_mut(&branch) {
-                        (s.job, s.size) = (job, geometry.size);
+                        s.job = job;
+                        s.size = geometry.size;
                     }
                 }
                 (Purpose::Session(branch), MetaResponse::Created { configurations, placement }) => {
@@ -662,7 +670,8 @@ impl Fleet {
             assert!(list.is_valid());
             let node = self.node_mut(id.0);
             node.lists += 1;
-            let (branch, index) = (list.branch, list.index);
+            let branch = list.branch;
+            let index = list.index;
             if node.kept.get(&branch).is_none_or(|l| l.index < index) {
                 node.kept.insert(branch, list);
             }
@@ -774,7 +783,9 @@ impl Fleet {
         let further = node.further_drives.iter().map(|&drive| DriveStatus { drive, ..first.clone() });
         let mut drives: Vec<DriveStatus> =
             [first.clone()].into_iter().chain(further).filter(|_| !node.drives_missing).collect();
-        let (stalls, state_dir, rebuild_cost) = (node.stalls.clone(), node.state_dir, node.rebuild_cost);
+        let stalls = node.stalls.clone();
+        let state_dir = node.state_dir;
+        let rebuild_cost = node.rebuild_cost;
         let process = ProcessNumber(node.process);
         for status in drives.iter_mut() {
             if let Some(usage) = self.usage_of(status.drive) {
@@ -954,7 +965,9 @@ impl Fleet {
 
 /// Builds a request to clone volume `v`, or one of its snapshots, with default options.
 pub fn clone_request(snapshot: Option<&str>, name: &str, id: u128) -> AdminRequest {
-    let (source, snapshot, name) = ("v".into(), snapshot.map(Into::into), name.into());
+    let source = "v".into();
+    let snapshot = snapshot.map(Into::into);
+    let name = name.into();
     AdminRequest::VolumeClone {
         source,
         snapshot,

@@ -300,11 +300,13 @@ impl World {
     }
 
     pub fn down(&mut self, n: u32) {
-        let (node, expected_changes) = (NodeId(n), self.state.nodes()[&NodeId(n)].changes);
+        let node = NodeId(n);
+        let expected_changes = self.state.nodes()[&NodeId(n)].changes;
         assert!(self.internal(Op::NodeDown { node, expected_changes, cause: DownCause::NoHeartbeat }));
     }
     pub fn up(&mut self, n: u32, process: u64) {
-        let (node, expected_changes) = (NodeId(n), self.state.nodes()[&NodeId(n)].changes);
+        let node = NodeId(n);
+        let expected_changes = self.state.nodes()[&NodeId(n)].changes;
         assert!(self.internal(Op::NodeUp { node, expected_changes, process: ProcessNumber(process) }));
     }
 }
@@ -333,19 +335,24 @@ pub fn attach_with(
 ) -> Op {
     let force = matches!(how, Takeover::Forced | Takeover::ForcedAndUnreachable);
     let holder_unreachable = matches!(how, Takeover::Unreachable | Takeover::ForcedAndUnreachable);
-    let (volume, node, process) = (VolumeRef::Branch(branch), NodeId(node), ProcessNumber(1));
+    let volume = VolumeRef::Branch(branch);
+    let node = NodeId(node);
+    let process = ProcessNumber(1);
     Op::Attach { volume, node, process, kind, force, holder_unreachable, after }
 }
 
 /// Builds a command that adds a node without a zone.
 pub fn node_add_op(name: &str, address: &str, identity: u128) -> Op {
-    let (name, address) = (name.into(), address.into());
+    let name = name.into();
+    let address = address.into();
     Op::NodeAdd { name, zone: String::new(), address, identity }
 }
 
 /// Builds the report of a mount of node `n`'s drive, with the given mount history.
 pub fn mount_op(n: u32, mounts: &[u64], capacity: u64, orphans: Vec<StoredReplica>, unknown: u32) -> Op {
-    let (node, drive, mounts) = (NodeId(n), drive_of(n), mounts.iter().copied().map(MountId).collect());
+    let node = NodeId(n);
+    let drive = drive_of(n);
+    let mounts = mounts.iter().copied().map(MountId).collect();
     Op::DriveMounted { node, drive, mounts, capacity, path: "/dev/x".into(), orphans, unknown }
 }
 

@@ -187,7 +187,8 @@ fn rules_wait_for_an_hour_after_the_clock_has_jumped() {
 
 #[test]
 fn an_unreadable_record_pauses_everything_until_it_is_discarded() {
-    let (mut fleet, key) = (fleet(), Policy::key("broken"));
+    let mut fleet = fleet();
+    let key = Policy::key("broken");
     change(&mut fleet, 1, policy("* * * * *")).unwrap();
     // The leader would refuse to propose this value.
     let op = Op::Records(Commit { writes: [(key.clone(), Some("[]".into()))].into(), ..Commit::default() });

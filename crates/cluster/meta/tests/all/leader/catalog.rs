@@ -27,7 +27,8 @@ impl Fleet {
     }
 
     pub(super) fn define(&mut self, owner: Owner, name: &str, pairs: &str) -> Result<(), ErrorCode> {
-        let (name, edits) = (name.to_owned(), edits(owner, pairs));
+        let name = name.to_owned();
+        let edits = edits(owner, pairs);
         self.code(AdminRequest::Catalog(CatalogRequest::Define {
             owner,
             name,
@@ -41,8 +42,10 @@ impl Fleet {
     }
 
     pub(super) fn create_with(&mut self, name: &str, mib: u64, pairs: &str) -> Result<(), ErrorCode> {
-        let (class, config) = (Class { automatic: true, ..Class::default() }, config(pairs));
-        let (name, size) = (name.to_owned(), mib * MIB);
+        let class = Class { automatic: true, ..Class::default() };
+        let config = config(pairs);
+        let name = name.to_owned();
+        let size = mib * MIB;
         self.code(AdminRequest::VolumeCreate { name, size, chunk_shift: None, class, prefer: None, config })?;
         self.settle(20);
         Ok(())
@@ -50,8 +53,12 @@ impl Fleet {
 
     fn clone_with(&mut self, source: &str, name: &str, pairs: &str) -> Result<(), ErrorCode> {
         let id = u128::from(self.state.applied().0);
-        let (source, name, config) = (source.to_owned(), name.to_owned(), config(pairs));
-        let (size, class, prefer) = (None, None, None);
+        let source = source.to_owned();
+        let name = name.to_owned();
+        let config = config(pairs);
+        let size = None;
+        let class = None;
+        let prefer = None;
         self.code(AdminRequest::VolumeClone {
             source,
             snapshot: None,
@@ -67,7 +74,9 @@ impl Fleet {
     }
 
     pub(super) fn configure(&mut self, name: &str, pairs: &str) -> Result<(), ErrorCode> {
-        let (name, change, config) = (name.to_owned(), ClassChange::default(), config(pairs));
+        let name = name.to_owned();
+        let change = ClassChange::default();
+        let config = config(pairs);
         self.code(AdminRequest::Catalog(CatalogRequest::Configure { name, change, config }))
     }
 
@@ -249,7 +258,8 @@ fn overcommit_counts_every_copy_of_every_volume_in_the_pool() {
 #[test]
 fn the_snapshot_limit_counts_what_the_policy_of_the_class_retains() {
     let mut fleet = Fleet::new(3);
-    let (schedules, retention) = (vec!["daily".into()], Retention { last: 2, ..Retention::default() });
+    let schedules = vec!["daily".into()];
+    let retention = Retention { last: 2, ..Retention::default() };
     assert_eq!(fleet.define(Owner::Class, "c", "snapshot_policy=daily"), Err(ErrorCode::NOT_FOUND));
     fleet
         .code(AdminRequest::PolicyCreate { name: "daily".into(), schedules, jitter_ms: 0, retention })

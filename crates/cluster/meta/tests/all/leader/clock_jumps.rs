@@ -26,8 +26,8 @@ fn boot_with_clock(fleet: &mut Fleet, clock_ahead_ms: u64, run_minutes: u64) {
 }
 
 fn attach_policy(fleet: &mut Fleet) {
-    let (schedules, retention) =
-        (vec!["*/10 * * * *".into()], schedule::Retention { last: 2, ..Default::default() });
+    let schedules = vec!["*/10 * * * *".into()];
+    let retention = schedule::Retention { last: 2, ..Default::default() };
     fleet
         .admin(AdminRequest::PolicyCreate { name: "p".into(), schedules, jitter_ms: 0, retention })
         .expect("valid");
@@ -149,7 +149,8 @@ fn snapshots_from_the_future_neither_silence_a_policy_nor_evict_others() {
     assert_eq!(slots(&fleet).len(), 5, "the policy goes on");
     assert_eq!(fleet.health_codes(), ["SNAPSHOT_IN_FUTURE"]);
     fleet.run(Span::millis(70 * MINUTE));
-    let (now, after) = (fleet.wall_ms(), slots(&fleet));
+    let now = fleet.wall_ms();
+    let after = slots(&fleet);
     assert_eq!((&after[..2], after.len()), (&with_future[2..], 4), "retention has resumed");
     assert!(after[2..].iter().all(|slot| (now - 20 * MINUTE..=now).contains(slot)), "{after:?}");
 }
@@ -168,7 +169,8 @@ fn a_jump_does_not_extend_a_migration_permit() {
     let mut fleet = fleet(3);
     let branch = fleet.state.volume_named("v").expect("created").1.branch;
     fleet.guest(1, branch);
-    let (to, force) = (Some("node-2".into()), Some("test".into()));
+    let to = Some("node-2".into());
+    let force = Some("test".into());
     fleet.admin(AdminRequest::VolumeMigrate { name: "v".into(), to, force }).expect("permitted");
     boot_with_clock(&mut fleet, RIGHT - YEAR, 10);
     assert!(fleet.try_guest(2, branch).is_some(), "the permit has expired");

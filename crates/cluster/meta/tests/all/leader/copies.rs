@@ -263,7 +263,8 @@ fn a_minimum_that_is_not_the_default_survives_a_change_of_copies() {
 }
 
 fn create_automatic(fleet: &mut Fleet, name: &str) {
-    let (class, chunk_shift) = (Class { automatic: true, ..Class::default() }, Some(24));
+    let class = Class { automatic: true, ..Class::default() };
+    let chunk_shift = Some(24);
     perform(
         fleet,
         AdminRequest::VolumeCreate {

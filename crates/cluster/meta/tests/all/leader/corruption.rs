@@ -28,7 +28,8 @@ fn a_maintenance_session_starts_only_while_a_drive_requests_repair() {
     fleet.until("a session", 5, |fleet| epoch(fleet) == Epoch(2));
     fleet.damage.insert(NodeId(2), damage(false));
     fleet.settle(10);
-    let (before, last) = (fleet.log.len(), epoch(&fleet));
+    let before = fleet.log.len();
+    let last = epoch(&fleet);
     fleet.run(Span::secs(90));
     assert_eq!((fleet.log.len(), epoch(&fleet)), (before, last), "bad blocks alone start no further session");
     let AdminResponse::Drives(drives) = fleet.admin(AdminRequest::DriveList).unwrap() else {

@@ -92,7 +92,8 @@ fn a_drain_reports_missing_capacity_and_resumes_when_a_node_is_added() {
 #[test]
 fn replicas_are_balanced_after_a_node_joins_and_then_stay_put() {
     let mut fleet = Fleet::new(4);
-    let (held, idle) = (fleet.ready("held", 480), fleet.ready("idle", 480));
+    let held = fleet.ready("held", 480);
+    let idle = fleet.ready("idle", 480);
     fleet.guest(1, held);
     assert_eq!(loads(&fleet).iter().sum::<u64>(), 180);
     fleet.add(5);

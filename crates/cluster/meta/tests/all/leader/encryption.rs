@@ -23,12 +23,17 @@ fn create(
     pairs: &str,
     id: u64,
 ) -> Result<(), ErrorCode> {
-    let (name, config) = (name.to_owned(), Config { key: Some(wrapped(id, "old")), ..config(pairs) });
-    let (class, prefer) = (Class::default(), None);
+    let name = name.to_owned();
+    let config = Config { key: Some(wrapped(id, "old")), ..config(pairs) };
+    let class = Class::default();
+    let prefer = None;
     fleet.code(match source.map(String::from) {
         None => AdminRequest::VolumeCreate { name, size: 8 << 20, chunk_shift: None, class, prefer, config },
         Some(source) => {
-            let (snapshot, size, class, id) = (None, None, None, id.into());
+            let snapshot = None;
+            let size = None;
+            let class = None;
+            let id = id.into();
             AdminRequest::VolumeClone { source, snapshot, name, size, class, prefer, id, config }
         }
     })?;

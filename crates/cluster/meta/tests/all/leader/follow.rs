@@ -52,7 +52,8 @@ fn replicas_follow_only_a_guest_that_stays() {
     assert_nothing_moves(&mut fleet, 15);
     fleet.guest(empty[0], branch);
     assert_nothing_moves(&mut fleet, 8);
-    let (to, force) = (Some(format!("n{}", empty[1])), Some("test".into()));
+    let to = Some(format!("n{}", empty[1]));
+    let force = Some("test".into());
     fleet.admin_delayed(AdminRequest::VolumeMigrate { name: "v".into(), to, force }).unwrap();
     fleet.guest(empty[1], branch);
     assert_nothing_moves(&mut fleet, 8);

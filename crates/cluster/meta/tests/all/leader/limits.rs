@@ -8,7 +8,8 @@ use proto::qos::{Limits, LimitsUpdate};
 
 fn set_iops(fleet: &mut Fleet, name: &str, value: &str) {
     let properties = property::parse(Owner::Volume, [("iops", value)]).expect("the value is valid");
-    let (change, config) = (ClassChange::default(), Config { properties, ..Config::default() });
+    let change = ClassChange::default();
+    let config = Config { properties, ..Config::default() };
     let request = CatalogRequest::Configure { name: name.into(), change, config };
     fleet.admin_delayed(AdminRequest::Catalog(request)).expect("the volume exists");
 }

@@ -33,12 +33,16 @@ fn assign(
     drives: impl IntoIterator<Item = DriveId>,
     keep_data: bool,
 ) -> Outcome {
-    let (create, drives) = (!fleet.state.pool_exists(pool), drives.into_iter().collect());
+    let create = !fleet.state.pool_exists(pool);
+    let drives = drives.into_iter().collect();
     change(fleet, PoolOp::Assign { pool: pool.into(), create, from: None, drives, keep_data })
 }
 
 fn move_to(fleet: &mut Fleet, name: &str, to: Placement) -> Outcome {
-    let (name, pool, domain, zones) = (name.into(), Some(to.pool), Some(to.domain), Some(to.zones));
+    let name = name.into();
+    let pool = Some(to.pool);
+    let domain = Some(to.domain);
+    let zones = Some(to.zones);
     fleet.admin(AdminRequest::Pools(PoolRequest::Move { name, pool, domain, zones, used: None }))
 }
 
@@ -49,7 +53,9 @@ fn by_zone() -> Placement {
 /// Gives node 1 the first letter of `zones` as its zone, and so on.
 pub fn set_zones(fleet: &mut Fleet, zones: &str) {
     for (n, zone) in (1..).zip(zones.chars()) {
-        let (node, zone, address) = (NodeId(n), zone.to_string(), format!("h{n}:1"));
+        let node = NodeId(n);
+        let zone = zone.to_string();
+        let address = format!("h{n}:1");
         let process = ProcessNumber(fleet.nodes[&node].process);
         let register = AdminRequest::NodeRegister { node, zone, address, identity: n.into(), process };
         fleet.admin(register).expect("the node registers");
@@ -123,7 +129,8 @@ fn a_move_covers_all_branches_keeps_the_redundancy_and_survives_an_election() {
     let name = SnapshotName { volume: "v".into(), snapshot: "s".into() };
     complete(&mut fleet, 3, AdminRequest::VolumeRollback { name, safety: None });
     complete(&mut fleet, 4, clone_request(Some("s"), "early", 3));
-    let (new, early) = (proto::BranchId(fleet.show("v").branch), proto::BranchId(fleet.show("early").branch));
+    let new = proto::BranchId(fleet.show("v").branch);
+    let early = proto::BranchId(fleet.show("early").branch);
     assert_eq!([old, new].map(|branch| pools_of(&fleet, branch)), ["default"; 2]);
 
     fleet.fill = 1;
@@ -147,7 +154,8 @@ fn a_move_covers_all_branches_keeps_the_redundancy_and_survives_an_election() {
 fn growth_clones_rebuilds_drains_and_balancing_stay_in_the_pool() {
     let mut fleet = two_pools(5);
     fleet.set("down_out", "10s");
-    let (v, other) = (fleet.ready("v", 160), fleet.ready("other", 16));
+    let v = fleet.ready("v", 160);
+    let other = fleet.ready("other", 16);
     let id = job(move_to(&mut fleet, "v", Placement::in_pool("fast")));
     finish(&mut fleet, id, 3);
     complete(&mut fleet, 1, AdminRequest::VolumeGrow { name: "v".into(), by: 160 << 20 });
@@ -214,8 +222,9 @@ fn a_cancelled_move_restores_the_placement_and_moves_nothing_more() {
 #[test]
 fn moves_that_would_not_fit_are_refused() {
     let mut fleet = two_pools(4);
-    let (large, also_large, ballast) =
-        (fleet.ready("v", 16), fleet.ready("w", 16), fleet.ready("ballast", 16));
+    let large = fleet.ready("v", 16);
+    let also_large = fleet.ready("w", 16);
+    let ballast = fleet.ready("ballast", 16);
     let id = job(move_to(&mut fleet, "ballast", Placement::in_pool("fast")));
     finish(&mut fleet, id, 3);
     fleet.replica_bytes = [(large, 400 << 30), (also_large, 400 << 30), (ballast, 650 << 30)].into();
@@ -363,7 +372,9 @@ fn a_change_of_zone_causes_a_warning_and_moves_nothing_by_itself() {
 #[test]
 fn a_drive_registers_with_its_pool_and_media_type() {
     let register = |fleet: &mut Fleet, n, pool: Option<&str>| {
-        let (node, path, pool) = (NodeId(1), "p".into(), pool.map(String::from));
+        let node = NodeId(1);
+        let path = "p".into();
+        let pool = pool.map(String::from);
         let registration =
             Registration { node, drive: drive(n), capacity: 1 << 40, path, pool, media: Some(Media::Hdd) };
         change(fleet, PoolOp::Register(registration)).expect("the drive is registered");

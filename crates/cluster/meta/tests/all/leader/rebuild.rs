@@ -34,7 +34,8 @@ fn chunks_with_one_copy_get_their_replacements_first() {
             (0..2000).map(ChunkIndex).filter(|&chunk| live_copies(&fleet, branch, chunk) == copies),
         )
     };
-    let (single, double) = (with_copies(1), with_copies(2));
+    let single = with_copies(1);
+    let double = with_copies(2);
     assert!(double[0] < single[0]);
     let placed = fleet.log.iter().find_map(|op| match op {
         Op::Place { items, .. } => Some(Vec::from_iter(items.iter().map(|item| item.chunk))),
@@ -61,7 +62,8 @@ fn volumes_with_one_copy_get_the_maintenance_sessions_first() {
             .map(|(id, _)| *id)
             .collect()
     };
-    let (single, double) = (affected(&fleet, 2), affected(&fleet, 3));
+    let single = affected(&fleet, 2);
+    let double = affected(&fleet, 3);
     assert!(!single.is_empty() && double.len() >= 48, "{} and {}", single.len(), double.len());
 
     fleet.resync_stalled = true;

@@ -10,7 +10,8 @@ use meta::records::{Commit, Hold};
 use proto::control::{MetaRefusal, VolumeRef};
 
 fn write(fleet: &mut Fleet, key: &str, expected: u64, value: Option<&str>) -> Result<(), ErrorCode> {
-    let (expected, writes) = ([(key.into(), expected)].into(), [(key.into(), value.map(Into::into))].into());
+    let expected = [(key.into(), expected)].into();
+    let writes = [(key.into(), value.map(Into::into))].into();
     fleet.code(AdminRequest::Records(Commit { expected, writes, ..Commit::default() }))
 }
 
@@ -48,7 +49,8 @@ fn a_record_is_written_only_at_the_expected_version() {
 #[test]
 fn a_held_volume_is_open_only_to_its_holder_even_after_the_trash() {
     let mut fleet = Fleet::new(3);
-    let (branch, used) = (fleet.ready("v", 8), fleet.ready("used", 8));
+    let branch = fleet.ready("v", 8);
+    let used = fleet.ready("used", 8);
     fleet.guest(1, used);
     assert_eq!(hold(&mut fleet, "used", Some(1)), Err(ErrorCode::VOLUME_ATTACHED));
     let volume = proto::VolumeId(fleet.show("used").id);

@@ -209,7 +209,8 @@ fn a_displaced_session_is_notified() {
 #[test]
 fn a_node_that_comes_back_in_time_is_only_resynced() {
     let mut fleet = Fleet::new(5);
-    let (held, idle) = (fleet.ready("held", 200), fleet.ready("idle", 200));
+    let held = fleet.ready("held", 200);
+    let idle = fleet.ready("idle", 200);
     // Two sets of three out of five nodes always overlap.
     let holds = |fleet: &Fleet, n: u32| (fleet.replicas_on_node(held, n), fleet.replicas_on_node(idle, n));
     let n = (1..=5).find(|n| holds(&fleet, *n).0 > 0 && holds(&fleet, *n).1 > 0).unwrap();
@@ -286,7 +287,8 @@ fn a_healthy_volume_shows_no_resync_backlog_despite_old_reports() {
 fn replicas_of_a_dead_node_are_rebuilt_elsewhere() {
     let mut fleet = Fleet::new(7);
     fleet.set("down_out", "20s");
-    let (held, idle) = (fleet.ready("held", 1000), fleet.ready("idle", 1000));
+    let held = fleet.ready("held", 1000);
+    let idle = fleet.ready("idle", 1000);
     fleet.guest(1, held);
     fleet.kill(3);
     fleet.run(Span::secs(19));

@@ -60,7 +60,8 @@ fn slices_are_listed_drained_and_removed_as_one_drive() {
 #[test]
 fn the_pool_and_the_media_type_apply_to_every_slice() {
     let mut fleet = fleet(2);
-    let (pool, drives) = ("fast".into(), [SLICED].into());
+    let pool = "fast".into();
+    let drives = [SLICED].into();
     for op in [
         PoolOp::Assign { pool, create: true, from: None, drives, keep_data: false },
         PoolOp::SetMedia { drive: SLICED, media: Some(Media::Hdd) },

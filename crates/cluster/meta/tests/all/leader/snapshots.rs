@@ -138,7 +138,8 @@ fn a_stalled_seal_is_aborted_after_five_seconds() {
     let session = &fleet.nodes[&NodeId(1)].sessions[&branch];
     assert_eq!(session.views.sealing, None, "the session learns of the abort");
     // The session eventually finishes flushing the aborted generation.
-    let (epoch, generation) = (session.epoch, Generation(1));
+    let epoch = session.epoch;
+    let generation = Generation(1);
     for _ in 0..2 {
         let request = proto::control::MetaRequest::Sealed { branch, epoch, generation };
         fleet.send(NodeId(1), Purpose::Session(branch), request);
@@ -205,7 +206,8 @@ fn a_group_is_sealed_together_or_aborted_after_five_seconds() {
 #[test]
 fn deleting_a_volume_aborts_the_seal_of_its_group() {
     let mut fleet = Fleet::new(4);
-    let (x, y) = (fleet.ready("x", 20), fleet.ready("y", 20));
+    let x = fleet.ready("x", 20);
+    let y = fleet.ready("y", 20);
     fleet.guest(1, x);
     fleet.guest(2, y);
     fleet.run(Span::secs(1));

@@ -133,7 +133,8 @@ fn expected(fleet: &Fleet, name: &str) -> v1::VolumeSpace {
         let name =
             fleet.state.snapshots().get(&(branch, generation)).filter(|s| !s.hidden).map(|s| s.name.clone());
         let freed_by_delete = if name.is_some() { exclusive } else { 0 };
-        let (clones, rollback_base) = (Vec::new(), false);
+        let clones = Vec::new();
+        let rollback_base = false;
         v.snapshots.push(v1::SnapshotSpace {
             name: name.unwrap_or_default(),
             branch: branch.0,
@@ -150,7 +151,8 @@ fn expected(fleet: &Fleet, name: &str) -> v1::VolumeSpace {
 
 /// Asserts equality, except for the single-copy totals, which depend on the replicas that the leader chose.
 fn assert_totals(mut found: v1::VolumeSpace, expected: &v1::VolumeSpace) {
-    (found.allocated, found.reclaimable) = (expected.allocated, expected.reclaimable);
+    found.allocated = expected.allocated;
+    found.reclaimable = expected.reclaimable;
     assert_eq!(&found, expected);
 }
 
@@ -160,7 +162,8 @@ fn each_replica_is_counted_once_and_each_chunk_by_one_in_sync_replica() {
     snapshot(&mut fleet, "v", "a");
     let first = space(&mut fleet, "v", REQUEST).unwrap();
     assert!(!first.finished && first.chunks == 5 && first.chunks_done == 0);
-    let (mut all, mut views) = (BTreeSet::new(), BTreeSet::new());
+    let mut all = BTreeSet::new();
+    let mut views = BTreeSet::new();
     for (node, order) in &fleet.measures {
         assert_eq!((order.branch, order.has_volume, order.retained.count()), (branch, true, 1));
         for r in &order.replicas {
@@ -337,8 +340,10 @@ fn earlier_branches_count_and_referenced_snapshots_free_nothing() {
     let mut wanted = expected(&fleet, "v");
     assert_eq!((wanted.chunks, wanted.snapshots.len()), (10, 2));
     wanted.parent = "v@a".into();
-    (wanted.snapshots[0].rollback_base, wanted.snapshots[0].freed_by_delete) = (true, 0);
-    (wanted.snapshots[1].clones, wanted.snapshots[1].freed_by_delete) = (vec!["c".into()], 0);
+    wanted.snapshots[0].rollback_base = true;
+    wanted.snapshots[0].freed_by_delete = 0;
+    wanted.snapshots[1].clones = vec!["c".into()];
+    wanted.snapshots[1].freed_by_delete = 0;
     assert_totals(found, &wanted);
     // Data that the clone inherits does not count toward the clone.
     space(&mut fleet, "c", 2).unwrap();
@@ -401,7 +406,8 @@ proptest! {
     fn totals_are_exact_or_report_the_missing_replicas(steps in prop::collection::vec(step(), 0..30)) {
         let (mut fleet, _) = Fleet::with_volume(4, VOLUME_MIB);
         space(&mut fleet, "v", REQUEST).unwrap();
-        let (mut snapshots, mut partly) = (0, false);
+        let mut snapshots = 0;
+        let mut partly = false;
         for step in steps {
             let ordered = fleet.measures.len();
             match step {

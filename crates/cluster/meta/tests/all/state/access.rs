@@ -14,7 +14,8 @@ fn create_token(world: &mut World, token: u8) {
 }
 
 fn enroll(token: u8, key: u128, id: Option<NodeId>) -> Op {
-    let (name, address) = (format!("host-{key}"), "10.0.0.9:1".into());
+    let name = format!("host-{key}");
+    let address = "10.0.0.9:1".into();
     let applicant = Applicant::Node { id, name, zone: String::new(), address, process: ProcessNumber(1) };
     Op::Access(AccessOp::Enroll { token: [token; 32], key, applicant })
 }
@@ -25,7 +26,8 @@ fn a_token_expires_by_either_clock() {
     world.at_ms += 10 * HOUR_MS;
     create_token(&mut world, 1);
     // The cluster is off for an hour.
-    (world.at_ms, world.stopped_ms) = (world.at_ms + HOUR_MS, HOUR_MS);
+    world.at_ms = world.at_ms + HOUR_MS;
+    world.stopped_ms = HOUR_MS;
     assert_eq!(world.admin(enroll(1, 7, None)), Err(AdminRefusal::BadToken));
     create_token(&mut world, 2);
     // An hour passes, and the wall clock is set back by as much.
@@ -102,7 +104,8 @@ fn the_clock_is_not_steady_until_an_hour_after_a_jump() {
     let jump_ms = 300 * 24 * HOUR_MS;
     assert!(world.state.is_clock_steady(world.at_ms + 60_000));
     assert!(!world.state.is_clock_steady(world.at_ms + jump_ms), "no command has recorded the jump yet");
-    (world.at_ms, world.stopped_ms) = (world.at_ms + jump_ms, jump_ms);
+    world.at_ms = world.at_ms + jump_ms;
+    world.stopped_ms = jump_ms;
     world.internal(Op::Tick);
     assert!(!world.state.is_clock_steady(world.at_ms));
     world.at_ms += HOUR_MS;

@@ -479,7 +479,8 @@ fn random_op(world: &World, kind: u8, n: [u32; 3]) -> Option<Op> {
         }
         18 => Op::VolumeDelete { volume: volume?.0, force: Some("test".into()), with_snapshots: true },
         19 | 20 => {
-            let (volume, force) = (volume?.0, Some("test".into()));
+            let volume = volume?.0;
+            let force = Some("test".into());
             Op::VolumeTrash { volume, force, with_snapshots: true, allow_clones: !n[2].is_multiple_of(3) }
         }
         21 => {

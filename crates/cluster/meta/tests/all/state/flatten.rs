@@ -19,7 +19,8 @@ fn volume_with_clone(world: &mut World) -> (VolumeId, BranchId, VolumeId, Branch
     world.admin(clone_op(b, 1, "c", SIZE)).expect("cloned");
     let (c, fork) = world.lookup("c");
     let a = world.maintenance(fork, 1);
-    let (epoch, placement) = (a.epoch, a.placement.expect("a placement is pending"));
+    let epoch = a.epoch;
+    let placement = a.placement.expect("a placement is pending");
     world.node(created_op(fork, epoch, placement));
     world.detach(fork, epoch);
     (v, b, c, fork)
@@ -57,7 +58,8 @@ fn detaching_from_the_parent_needs_the_current_epoch_and_job() {
     let (volume, branch, clone_id, fork) = volume_with_clone(&mut world);
     world.admin(flatten(clone_id, fork)).expect("a clone can be flattened");
     let attachment = world.guest(fork, 2);
-    let (epoch, job) = (attachment.epoch, JobId(1));
+    let epoch = attachment.epoch;
+    let job = JobId(1);
     let level = Level { branch, generation: Generation(1), size: SIZE };
     let order = JobAssignment { job, work: JobWork::Flatten };
     assert_eq!(

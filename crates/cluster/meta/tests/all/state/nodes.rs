@@ -172,7 +172,8 @@ fn liveness_commands_apply_only_at_the_expected_change_count() {
         "an older process is ignored"
     );
 
-    let (drive, expected_changes) = (drive_of(1), world.state.drives()[&drive_of(1)].changes);
+    let drive = drive_of(1);
+    let expected_changes = world.state.drives()[&drive_of(1)].changes;
     assert!(world.internal(Op::DriveDown { drive, expected_changes }));
     assert!(world.state.drive_down(drive));
     assert!(!world.internal(Op::DriveUp { drive, expected_changes }), "the change count is outdated");
@@ -248,10 +249,8 @@ fn replicas_of_a_rolled_back_drive_become_stale_unless_last_in_sync() {
 fn a_retired_drive_is_removed_when_empty() {
     let mut world = World::with_nodes(4);
     world.volume("v", MIB, &[1, 2, 3]);
-    let (retire, remove) = (
-        |n, retire| Op::DriveRetire { drive: drive_of(n), retire },
-        |n| Op::DriveRemove { drive: drive_of(n) },
-    );
+    let retire = |n, retire| Op::DriveRetire { drive: drive_of(n), retire };
+    let remove = |n| Op::DriveRemove { drive: drive_of(n) };
     let in_use = AdminRefusal::NotDrained { noun: ObjectKind::Drive, name: drive_of(4).to_string() };
     assert_eq!(world.admin(remove(4)), Err(in_use));
     assert_eq!(world.admin(retire(4, true)), Ok(AdminResponse::JobStarted { job: JobId(1) }));

@@ -113,10 +113,8 @@ fn a_slot_runs_once_and_sealing_deletes_expired_snapshots() {
     let kept: Vec<String> = slots[3..].iter().map(|s| format!("run-{s}")).collect();
     assert_eq!(world.snapshot_names(volume), [vec!["mine".to_owned()], kept.clone()].concat());
     // Retention spares a snapshot while it is protected or has clones.
-    let (last, before) = (
-        world.state.snapshot_named(volume, &kept[1]).unwrap().0,
-        world.state.snapshot_named(volume, &kept[0]).unwrap().0,
-    );
+    let last = world.state.snapshot_named(volume, &kept[1]).unwrap().0;
+    let before = world.state.snapshot_named(volume, &kept[0]).unwrap().0;
     let (branch, generation) = before;
     let until_ms = world.at_ms + 2 * DAY + DAY / 2;
     world
@@ -176,7 +174,8 @@ fn protected_policy_snapshots_count_toward_the_quota() {
         let slot = world.at_ms;
         let op = run_slot(&world, volume, slot);
         world.admin(op).expect("sealed at once");
-        let (name, generation) = (format!("run-{slot}"), world.state.branches()[&branch].generation);
+        let name = format!("run-{slot}");
+        let generation = world.state.branches()[&branch].generation;
         let generation = Generation(generation.0 - 1);
         let until_ms = world.at_ms + 100 * DAY;
         world
@@ -338,7 +337,8 @@ proptest! {
         let every = schedules[0].clone();
         world.admin(Op::PolicyCreate { name: "d".into(), schedules, jitter_ms: 0, retention, max_snapshots }).unwrap();
         world.admin(attach(v)).unwrap();
-        let (mut manual, mut last) = (BTreeSet::new(), 0);
+        let mut manual = BTreeSet::new();
+        let mut last = 0;
         for (i, (action, hours)) in steps.into_iter().enumerate() {
             world.at_ms += hours * 3_600_000;
             match action {

@@ -62,7 +62,8 @@ pub fn inventory_of(truth: &MetaState, drive: DriveId) -> Vec<BranchInventory> {
 /// Replaces the state and its rows, as a restore does, and sets the clock to the time of the restore.
 fn install_state(world: &mut World, state: MetaState) {
     world.rows = state.rows().map(|r| ((r.table, r.key), r.value)).collect();
-    (world.index, world.at_ms) = (state.header().applied.0, RESTORE_MS);
+    world.index = state.header().applied.0;
+    world.at_ms = RESTORE_MS;
     world.stopped_ms = RESTORE_MS - state.uptime_ms();
     world.state = state;
     world.compare();
@@ -91,7 +92,8 @@ fn report_with_mounts(
     mounts: Vec<MountId>,
     branches: Vec<BranchInventory>,
 ) -> MetaResponse {
-    let (node, drive) = (NodeId(n), drive_of(n));
+    let node = NodeId(n);
+    let drive = drive_of(n);
     let from = world.state.first_epoch();
     world.node(Op::Inventory { node, drive, from, mounts, part: 0, parts: 1, branches })
 }
@@ -113,7 +115,8 @@ fn attach(world: &mut World, branch: BranchId, node: u32, after: Option<Epoch>) 
 /// Rejoins node `n`, which the restored state does not know, and adds its drive.
 fn rejoin(world: &mut World, n: u32) {
     let (node, name, zone) = (NodeId(n), format!("node-{n}"), String::new());
-    let (identity, process) = (u128::from(n), ProcessNumber(1));
+    let identity = u128::from(n);
+    let process = ProcessNumber(1);
     let back = Op::NodeRejoin { node, name, zone, address: "a:1".into(), identity, process };
     assert_eq!(world.admin(back), Ok(AdminResponse::NodeAdded { node, cluster: ClusterId(77) }));
     let add = Op::DriveAdd { node, drive: drive_of(n), capacity: 1 << 40, path: "p".into() };
@@ -122,8 +125,11 @@ fn rejoin(world: &mut World, n: u32) {
 
 /// Creates a ready clone `c`, on the given nodes, of the first snapshot of the 48 MiB branch `b`.
 fn clone(world: &mut World, b: BranchId, on: [u32; 3]) -> BranchId {
-    let (branch, generation, class) = (b, Generation(1), meta::Class::default());
-    let (name, size) = ("c".into(), 48 * MIB);
+    let branch = b;
+    let generation = Generation(1);
+    let class = meta::Class::default();
+    let name = "c".into();
+    let size = 48 * MIB;
     let clone = Op::CloneCreate { branch, generation, name, size, class, plan: plan_on(on, 3) };
     world.admin(clone).expect("the clone is created");
     let c = world.lookup("c").1;
@@ -134,7 +140,8 @@ fn clone(world: &mut World, b: BranchId, on: [u32; 3]) -> BranchId {
 /// Runs a maintenance session on `node` that creates the pending replicas of `branch`.
 fn create_replicas(world: &mut World, branch: BranchId, node: u32) {
     let a = world.maintenance(branch, node);
-    let (placement, epoch) = (a.placement.expect("the branch has a pending placement"), a.epoch);
+    let placement = a.placement.expect("the branch has a pending placement");
+    let epoch = a.epoch;
     world.node(created_op(branch, epoch, placement));
     world.internal(Op::Assign { branch, epoch, node: None });
     assert_eq!(world.detach(branch, epoch), MetaResponse::Ok);
@@ -241,7 +248,9 @@ fn a_multipart_inventory_starts_over_after_a_new_mount() {
     let all = proto::inventory::split_into_parts(inventory_of(&truth, drive_of(3)), 1);
     assert_eq!(all.len(), 5, "four replicas and a final part");
     let part = |world: &mut World, mount: u64, i: usize| {
-        let (node, drive, mounts) = (NodeId(3), drive_of(3), vec![MountId(mount)]);
+        let node = NodeId(3);
+        let drive = drive_of(3);
+        let mounts = vec![MountId(mount)];
         let parts = u32::try_from(all.len()).unwrap();
         let part = u32::try_from(i).unwrap();
         let from = world.state.first_epoch();
@@ -497,7 +506,8 @@ fn a_restore_with_a_wrong_clock_skips_the_ids_issued_since_the_backup() {
             world.admin(create).expect("the volume is created");
         }
         let restored = backup.restored(wrong_ms);
-        let (new, lost) = (restored.header(), world.state.header());
+        let new = restored.header();
+        let lost = world.state.header();
         assert!(new.last_volume > lost.last_volume && new.last_branch > lost.last_branch);
         assert!(new.last_incarnation > lost.last_incarnation && new.applied > lost.applied);
         assert!(restored.is_withheld(world.lookup("c").1), "the volume's replicas must not be collected");
@@ -584,7 +594,8 @@ fn deleting_a_frozen_volume_deletes_its_earlier_branches() {
     let (mut world, volume, branch) = World::with_volume(3, 16 * MIB);
     world.snapshot(volume, "s").unwrap();
     let plan = plan_on([1, 2, 3], 1);
-    let (current_branch, generation) = (branch, Generation(1));
+    let current_branch = branch;
+    let generation = Generation(1);
     let rollback = Op::Rollback { volume, current_branch, branch, generation, plan, safety: None };
     world.admin(rollback).unwrap();
     let now = world.state.volumes()[&volume].branch;
@@ -708,7 +719,9 @@ fn a_rollback_since_the_backup_is_recovered_by_adopting_the_new_branch() {
     world.snapshot(v, "s").unwrap();
     let backup = world.state.clone();
     let plan = plan_on([1, 2, 3], 1);
-    let (volume, current_branch, generation) = (v, branch, Generation(1));
+    let volume = v;
+    let current_branch = branch;
+    let generation = Generation(1);
     world.admin(Op::Rollback { volume, current_branch, branch, generation, plan, safety: None }).unwrap();
     let now = world.state.volumes()[&v].branch;
     create_replicas(&mut world, now, 1);
@@ -924,7 +937,9 @@ fn a_volume_that_moved_after_the_backup_gets_the_pool_of_its_replicas() {
         let config = world.set_member(branch, 0, n + 3, InSync);
         let members = config.members.iter().copied().filter(|m| m.location.drive != drive_of(n)).collect();
         let cause = proto::control::ChangeCause::Removed;
-        let (chunk, from, only_if_down) = (ChunkIndex(0), config.number, Vec::new());
+        let chunk = ChunkIndex(0);
+        let from = config.number;
+        let only_if_down = Vec::new();
         world.propose(
             branch,
             epoch,

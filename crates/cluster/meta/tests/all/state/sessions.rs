@@ -162,7 +162,8 @@ fn a_proposal_needs_the_current_epoch_and_number_and_returns_the_current_state()
     let op = |epoch, changes| Op::Propose { branch, epoch, changes };
     let settings = attachment.settings;
     let present = |epoch, chunks| {
-        let (down, loss_accepted) = (vec![], false);
+        let down = vec![];
+        let loss_accepted = false;
         MetaResponse::Configurations { epoch, chunks, down, loss_accepted, settings }
     };
     let unchanged = present(attachment.epoch, vec![(ChunkIndex(0), config.clone())]);

@@ -82,7 +82,9 @@ fn a_shrink_job_blocks_attach_snapshot_and_growth() {
         "a different shrink is refused"
     );
     assert_eq!(world.snapshot(v, "a"), Err(job_in_progress(1)));
-    let (volume, branch, generation) = (v, b, world.state.branches()[&b].generation);
+    let volume = v;
+    let branch = b;
+    let generation = world.state.branches()[&b].generation;
     assert_eq!(
         world.admin(Op::ForkPoint { volume, branch, generation, id: 3, name: None }),
         Err(job_in_progress(1))

@@ -414,7 +414,8 @@ fn growth_sends_retention_lists_for_the_new_replicas() {
     world.admin(Op::VolumeResize { volume, from: 16 * MIB, to: 32 * MIB, plan }).unwrap();
     let attachment = world.maintenance(branch, 1);
     let failed = vec![drive_of(3)];
-    let (epoch, placement) = (attachment.epoch, attachment.placement.unwrap());
+    let epoch = attachment.epoch;
+    let placement = attachment.placement.unwrap();
     world.node(Op::Created { branch, epoch, placement, chunks: 0..u32::MAX, failed, replacements: vec![] });
     assert_eq!(world.pending_lists(), [1, 2, 3].map(|n| (drive_of(n), branch)));
     assert_eq!(

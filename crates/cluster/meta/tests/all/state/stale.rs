@@ -98,7 +98,8 @@ fn most_recent_stale_replica_of_each_lost_chunk_is_accepted() {
     assert_eq!(members(&world, branch, 2), [(1, InSync), (2, InSync), (3, Stale)], "this chunk is not lost");
     assert_eq!(world.state.garbage_count(drive_of(1)), 2, "the lost replicas are erased if they return");
     let event = world.state.events().values().last().expect("there are events").kind.clone();
-    let (name, reason) = ("v".into(), "fire".into());
+    let name = "v".into();
+    let reason = "fire".into();
     assert_eq!(event, EventKind::StaleAccepted { name, chunks: 2, since_ms, snapshots: 0, reason });
     assert!(is_superseded(&world.resume(branch, 4, guest)), "a guest that was away is fenced");
     world.guest(branch, 4);
@@ -194,8 +195,8 @@ fn replica_that_missed_a_flatten_lacks_data_in_all_snapshots() {
 fn leader_refuses_while_an_in_sync_replica_may_be_reachable() {
     let (mut fleet, branch) = Fleet::with_guest(3, 16);
     fleet.resync_stalled = true;
-    let (config, epoch) =
-        (fleet.state.configuration(branch, ChunkIndex(0)), fleet.state.branches()[&branch].epoch);
+    let config = fleet.state.configuration(branch, ChunkIndex(0));
+    let epoch = fleet.state.branches()[&branch].epoch;
     let drop = to(&config.expect("created"), 0, ChangeCause::Timeout, fleet::drive(3), Stale);
     fleet.send(NodeId(1), Purpose::Other, MetaRequest::Propose { branch, epoch, changes: vec![drop] });
     let ask = |fleet: &mut Fleet| fleet.admin(AdminRequest::VolumeStalePlan { name: "v".into() });
@@ -208,7 +209,9 @@ fn leader_refuses_while_an_in_sync_replica_may_be_reachable() {
     assert!(health.is_some_and(|check| check.action.contains("accept-stale")));
     assert!(fleet.show("v").faults.iter().any(|fault| fault.action.contains("accept-stale v")));
 
-    let (node, process, drives) = (NodeId(3), ProcessNumber(1), vec![]);
+    let node = NodeId(3);
+    let process = ProcessNumber(1);
+    let drives = vec![];
     let heartbeat = MetaRequest::Heartbeat {
         node,
         process,

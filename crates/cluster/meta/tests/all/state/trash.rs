@@ -45,7 +45,8 @@ fn a_trashed_volume_frees_its_name_and_is_restored_intact() {
     assert!(views.has_volume && views.retained.count() == 1, "{views:?}");
     // Delayed commands for the volume change nothing.
     let missing = |name: &str| err_not_found(ObjectKind::Snapshot, name);
-    let (branch, generation) = (b, Generation(1));
+    let branch = b;
+    let generation = Generation(1);
     assert_eq!(
         world.admin(Op::SnapshotRename { branch, generation, from: "a".into(), to: "z".into() }),
         missing("a")
@@ -84,7 +85,9 @@ fn protection_snapshots_and_guests_block_trashing() {
     let until_ms = world.at_ms + DAY;
     world.protected_snapshot(volume, "p", until_ms).expect("sealed at once");
     assert_eq!(world.admin(trash_op(volume)), Err(AdminRefusal::Protected { name: "v@p".into(), until_ms }));
-    let (branch, generation, name) = (b, Generation(1), "p".to_owned());
+    let branch = b;
+    let generation = Generation(1);
+    let name = "p".to_owned();
     world
         .admin(Op::SnapshotProtect { branch, generation, name, until_ms: 0, force: Some("x".into()) })
         .expect("by force");
@@ -251,10 +254,11 @@ fn deleting_the_last_clone_lets_its_expired_source_be_purged() {
 #[test]
 fn a_name_selects_the_last_deleted_volume_and_an_id_selects_any() {
     let mut fleet = Fleet::new(3);
-    let (mut ids, restore) = (Vec::new(), |name: &str, to: Option<&str>| AdminRequest::VolumeRestore {
+    let mut ids = Vec::new();
+    let restore = |name: &str, to: Option<&str>| AdminRequest::VolumeRestore {
         name: name.into(),
         to: to.map(Into::into),
-    });
+    };
     for _ in 0..3 {
         fleet.ready("v", 20);
         ids.push(fleet.state.volume_named("v").expect("creation succeeds").0);
@@ -302,7 +306,8 @@ fn the_trash_expires_on_time_despite_clock_skew() {
     let (mut fleet, _) = Fleet::with_volume(3, 20);
     fleet.set("trash", "10m");
     assert!(is_trashed(fleet.admin(delete_request("v", false, false))));
-    (fleet.clock_ahead_ms, fleet.behind_ms) = (2 * DAY, 2 * DAY);
+    fleet.clock_ahead_ms = 2 * DAY;
+    fleet.behind_ms = 2 * DAY;
     // By the leader's clock the volume has expired.
     fleet.run(Span::secs(590));
     assert_eq!(fleet.state.trash().len(), 1);

@@ -129,7 +129,8 @@ impl MetaState {
     /// index.
     pub(crate) fn close_job(&mut self, at: u64, job: JobId, state: JobState) {
         let row = self.jobs.get_mut(&job).expect("indexed as running");
-        (row.state, row.ended_ms) = (state, at);
+        row.state = state;
+        row.ended_ms = at;
         self.mark_dirty(Key::Job(job));
         let ended: Vec<JobId> =
             self.jobs.iter().filter(|(_, j)| j.state != JobState::Running).map(|(id, _)| *id).collect();

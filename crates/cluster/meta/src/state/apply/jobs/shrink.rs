@@ -140,7 +140,8 @@ impl MetaState {
     }
     pub(crate) fn job_in_progress(&self, job: JobId) -> AdminRefusal {
         let row = &self.jobs[&job];
-        let (kind, name) = (row.kind.to_api().to_string(), self.branch_name(row.branch));
+        let kind = row.kind.to_api().to_string();
+        let name = self.branch_name(row.branch);
         AdminRefusal::JobInProgress { name, job: job.to_string(), kind }
     }
 
