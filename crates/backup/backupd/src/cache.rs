@@ -187,7 +187,8 @@ pub(crate) async fn run(daemon: &Daemon) {
     let mut published = ChunkCacheStats::default();
     loop {
         cache.opened.notified().await;
-        let (mut used_at, mut is_idle) = (Instant::now(), false);
+        let mut used_at = Instant::now();
+        let mut is_idle = false;
         while !is_idle {
             sleep(REFRESH_INTERVAL).await;
             cache.refresh(&daemon.control).await;
@@ -233,7 +234,8 @@ impl Drop for Handle {
 
 impl repository::ChunkCache for Handle {
     fn get_decoded(&self, key: &str) -> Option<Bytes> {
-        let (mut state, key) = (locked(&self.cache.state), Arc::<str>::from(key));
+        let mut state = locked(&self.cache.state);
+        let key = Arc::<str>::from(key);
         state.chunks.touch(&key, self.reader);
         let recent = state.recent.iter().find(|(other, _)| *other == key).map(|(_, chunk)| chunk.clone());
         let chunk = recent.or_else(|| state.chunks.get(self.cache.now(), &key, self.reader));
@@ -246,13 +248,15 @@ impl repository::ChunkCache for Handle {
     }
 
     fn put_decoded(&self, key: &str, chunk: Bytes) {
-        let (mut state, key) = (locked(&self.cache.state), Arc::<str>::from(key));
+        let mut state = locked(&self.cache.state);
+        let key = Arc::<str>::from(key);
         state.chunks.insert(self.cache.now(), key.clone(), chunk.clone(), self.reader);
         state.remember(key, chunk);
     }
 
     fn get_sealed<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Option<Bytes>> {
-        let (state, (sender, receiver)) = (locked(&self.cache.state), oneshot::channel());
+        let state = locked(&self.cache.state);
+        let (sender, receiver) = oneshot::channel();
         if let Some(redis) = &state.redis {
             redis.get(vec![state.shared_name(key)], |values| drop(sender.send(values)));
         }
@@ -303,7 +307,8 @@ impl CachedReader {
     }
 
     fn read_ahead(&self, start: u64, end: u64) {
-        let (chunk_size, size) = (self.reader.chunk_size(), self.reader.size());
+        let chunk_size = self.reader.chunk_size();
+        let size = self.reader.size();
         let window =
             Window { length: locked(&self.cache.state).read_ahead_bytes, entry: chunk_size, end: size };
         let Some(ahead) = locked(&self.position).advance(start.min(size)..end.min(size), window) else {

@@ -38,8 +38,10 @@ pub struct Connection {
 impl Connection {
     /// Opens `export` with the metadata context `context`.
     pub async fn open(daemon: &Daemon, export: &str, context: &str) -> Result<Connection> {
-        let (uri, context) = (Uri::unix(&daemon.nbd_socket, export), context.to_owned());
-        let ((requests, receiver), (opened, result)) = (mpsc::unbounded_channel(), oneshot::channel());
+        let uri = Uri::unix(&daemon.nbd_socket, export);
+        let context = context.to_owned();
+        let (requests, receiver) = mpsc::unbounded_channel();
+        let (opened, result) = oneshot::channel();
         let settings = Settings { request_timeout: STALL_TIMEOUT, ..Settings::default() };
         let run = move || match Client::with_context(&uri, settings, &context) {
             Ok(client) => {

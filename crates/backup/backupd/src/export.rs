@@ -91,7 +91,8 @@ async fn execute(reader: &CachedReader, op: Op) -> repository::Result<Reply> {
 
 /// Converts extents that start at `offset` into runs of whole blocks. Only the first and last block can be partial.
 fn runs(offset: u64, extents: &[Extent]) -> Vec<Run> {
-    let (mut runs, mut block) = (Vec::new(), offset / BLOCK as u64);
+    let mut runs = Vec::new();
+    let mut block = offset / BLOCK as u64;
     for extent in extents {
         let end = (extent.offset + extent.length).div_ceil(BLOCK as u64);
         let state = if extent.allocated { BlockState::Data } else { BlockState::Absent };
@@ -113,7 +114,9 @@ struct Session {
 
 impl Session {
     fn run(mut self, mut stream: UnixStream) -> io::Result<()> {
-        let (mut input, mut output, mut unread) = (vec![0; RECEIVE_BUFFER], Vec::new(), 0..0);
+        let mut input = vec![0; RECEIVE_BUFFER];
+        let mut output = Vec::new();
+        let mut unread = 0..0;
         loop {
             self.respond();
             self.server.write_output(&mut output);

@@ -37,7 +37,8 @@ pub struct Invocation {
 
 /// Returns the path of the hook `name`, if it is safe to run.
 pub fn locate(options: &Options, name: &str) -> Result<PathBuf> {
-    let (dir, path) = (&options.hooks_dir, options.hooks_dir.join(name));
+    let dir = &options.hooks_dir;
+    let path = options.hooks_dir.join(name);
     let refuse = |cause: String| {
         Error::new(ErrorCode::UNUSABLE_HOOK, format!("cannot run the hook {name}"))
             .cause(cause)
@@ -194,8 +195,8 @@ pub async fn while_frozen<T>(
     };
     // Nothing is frozen unless the thaw can run.
     hooks.freeze.iter().chain(&hooks.thaw).try_for_each(|name| locate(options, name).map(drop))?;
-    let (hook, note) =
-        (hooks.thaw.as_ref().map(|name| invocation(name, "thaw")), format!("{THAW_PREFIX}{tag}"));
+    let hook = hooks.thaw.as_ref().map(|name| invocation(name, "thaw"));
+    let note = format!("{THAW_PREFIX}{tag}");
     if let Some(hook) = &hook {
         let json = serde_json::to_vec(hook).expect("the invocation serializes");
         platform::files::replace(&options.state_dir, &note, json)
@@ -250,7 +251,8 @@ mod tests {
     async fn the_thaw_runs_however_the_freeze_ends() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o700)).unwrap();
-        let (path, log) = (dir.path().to_owned(), dir.path().join("log"));
+        let path = dir.path().to_owned();
+        let log = dir.path().join("log");
         let options = Options {
             metad_socket: Vec::new(),
             blockd_socket: PathBuf::new(),
@@ -283,7 +285,8 @@ mod tests {
 
         // A cancellation drops the future, and a crash does not.
         for crashes in [false, true] {
-            let (hooks, (reached, is_frozen)) = (hooks("log.sh"), tokio::sync::oneshot::channel());
+            let hooks = hooks("log.sh");
+            let (reached, is_frozen) = tokio::sync::oneshot::channel();
             let work =
                 async { reached.send(()).map(|()| std::future::pending::<Result<()>>()).unwrap().await };
             let mut task = Box::pin(while_frozen(&options, &hooks, ("t", &volumes), work));

@@ -75,7 +75,9 @@ impl Job {
     /// Begins a step, such as `backing up web`. The progress is stored every few seconds.
     pub fn step(&self, message: impl Into<String>) {
         let mut task = self.task();
-        (task.message, task.done_bytes, task.total_bytes) = (message.into(), 0, 0);
+        task.message = message.into();
+        task.done_bytes = 0;
+        task.total_bytes = 0;
     }
 
     /// Reports the progress of the current step.
@@ -86,7 +88,8 @@ impl Job {
             task.waits = 0;
             task.failure = None;
         }
-        (task.done_bytes, task.total_bytes) = (done_bytes, total_bytes);
+        task.done_bytes = done_bytes;
+        task.total_bytes = total_bytes;
     }
 
     /// Asks metad whether the task was cancelled. Call this before a step that the cleanup does not undo.
@@ -137,7 +140,8 @@ impl Job {
 
     /// Stores the task with `change` applied, together with `commit`.
     pub(crate) async fn write(&self, commit: Commit, change: impl Fn(&mut Task)) -> Result<()> {
-        let (control, name) = (&self.daemon.control, self.task().id.record_name());
+        let control = &self.daemon.control;
+        let name = self.task().id.record_name();
         let mut version = self.version.lock().await;
         loop {
             let mut task = self.task().clone();

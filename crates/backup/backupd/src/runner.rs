@@ -163,7 +163,8 @@ impl Runner {
 
     async fn claim_tasks(&mut self, records: &Records) -> Result<()> {
         self.running.retain(|_, running| !running.thread.is_finished());
-        let (mut tasks, now) = (unblocked(records.all()), Instant::now());
+        let mut tasks = unblocked(records.all());
+        let now = Instant::now();
         let since = |task: &Stored<Task>| {
             let seen = self.seen.get(&task.value.id).filter(|(version, _)| *version == task.version);
             (task.value.id, seen.copied().unwrap_or((task.version, now)))
@@ -177,7 +178,8 @@ impl Runner {
         });
         let mut guests = None;
         for task in tasks {
-            let (id, waited) = (task.value.id, now - self.seen[&task.value.id].1);
+            let id = task.value.id;
+            let waited = now - self.seen[&task.value.id].1;
             if !self.has_slot_for(records, &task.value)
                 || waited < claim_delay(&task.value, &self.daemon.node)
             {
@@ -259,17 +261,20 @@ impl Runner {
     async fn claim(&mut self, stored: Stored<Task>) -> Result<()> {
         let Stored { name, value: mut task, version } = stored;
         task.failures += u32::from(task.state == TaskState::Running);
-        (task.state, task.node, task.claims) =
-            (TaskState::Running, self.daemon.node.clone(), task.claims + 1);
+        task.state = TaskState::Running;
+        task.node = self.daemon.node.clone();
+        task.claims = task.claims + 1;
         if task.started_ms == 0 {
             task.started_ms = self.daemon.now_ms();
         }
         let commit = Commit::new().replace(&name, version, &task);
         let Some(version) = commit.try_send(&self.daemon.control).await? else { return Ok(()) };
-        let (id, is_short, is_background) = (task.id, is_short(&task), is_background(&task.work));
+        let id = task.id;
+        let is_short = is_short(&task);
+        let is_background = is_background(&task.work);
         tracing::info!(task = %id.job(), kind = %task.work.kind(), target = task.work.target(), attempt = task.claims, "task started");
-        let (job, runtime) =
-            (Job::new(self.daemon.clone(), task, version), tokio::runtime::Handle::current());
+        let job = Job::new(self.daemon.clone(), task, version);
+        let runtime = tokio::runtime::Handle::current();
         let thread = std::thread::Builder::new().name(format!("task-{id}")).spawn(move || {
             if let Err(error) = runtime.block_on(attempt(&job)) {
                 tracing::warn!(task = %job.id(), %error, "cannot record the end of the task; it will be taken over");
@@ -357,7 +362,9 @@ async fn attempt(job: &Job) -> Result<()> {
         tracing::warn!(task = %job.id(), %error, "task will be retried");
         let failure = Some(error.failure().clone());
         let requeue = |task: &mut Task| {
-            (task.state, task.failures, task.failure) = (TaskState::Queued, failures, failure.clone());
+            task.state = TaskState::Queued;
+            task.failures = failures;
+            task.failure = failure.clone();
             task.waits = 0;
         };
         job.write(Commit::new(), requeue).await
@@ -389,8 +396,12 @@ async fn wait_out(job: &Job, error: &Error) -> Result<()> {
 async fn finish(job: &Job, outcome: Outcome) -> Result<()> {
     let Outcome { message, result, commit } = outcome;
     let end = |task: &mut Task| {
-        (task.state, task.ended_ms, task.failure) = (TaskState::Done, job.daemon.now_ms(), None);
-        (task.message, task.result, task.done_bytes) = (message.clone(), result.clone(), task.total_bytes);
+        task.state = TaskState::Done;
+        task.ended_ms = job.daemon.now_ms();
+        task.failure = None;
+        task.message = message.clone();
+        task.result = result.clone();
+        task.done_bytes = task.total_bytes;
         task.checkpoint.clear();
     };
     job.write(commit, end).await?;
@@ -407,7 +418,9 @@ async fn postpone(job: &Job, error: &Error) -> Result<()> {
         () = sleep(FROZEN_PAUSE) => {}
     }
     let requeue = |task: &mut Task| {
-        (task.state, task.claims, task.failure) = (TaskState::Queued, 1, Some(error.failure().clone()));
+        task.state = TaskState::Queued;
+        task.claims = 1;
+        task.failure = Some(error.failure().clone());
     };
     job.write(Commit::new(), requeue).await
 }
@@ -438,7 +451,9 @@ async fn give_up(job: &Job, work: &Work, error: Option<Error>) -> Result<()> {
     };
     let state = if failure.is_some() { TaskState::Failed } else { TaskState::Cancelled };
     let end = |task: &mut Task| {
-        (task.state, task.ended_ms, task.failure) = (state, job.daemon.now_ms(), failure.clone())
+        task.state = state;
+        task.ended_ms = job.daemon.now_ms();
+        task.failure = failure.clone();
     };
     job.write(commit, end).await?;
     match failure {

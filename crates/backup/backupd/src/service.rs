@@ -102,7 +102,8 @@ impl Daemon {
     }
 
     pub(crate) async fn follow_records(&self) {
-        let (mut watch, mut is_failing) = (Watch::new(backup::WATCHED), false);
+        let mut watch = Watch::new(backup::WATCHED);
+        let mut is_failing = false;
         loop {
             let result = watch.next(&self.control).await;
             match &result {

@@ -74,7 +74,8 @@ fn lock_state_dir(options: &Options) -> anyhow::Result<File> {
 ///
 /// Fails if the state directory or the socket cannot be used.
 pub async fn run(mut options: Options) -> anyhow::Result<()> {
-    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
     let mut stop =
         std::pin::pin!(futures_util::future::select(Box::pin(terminate.recv()), Box::pin(interrupt.recv())));
     let _lock = lock_state_dir(&options)?;

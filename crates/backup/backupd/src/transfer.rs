@@ -134,7 +134,8 @@ pub async fn back_up(
     snapshot: &v1::Snapshot,
     options: &BackupOptions,
 ) -> Result<Manifest> {
-    let (daemon, (volume, name)) = (&*job.daemon, volumes::names(snapshot));
+    let daemon = &*job.daemon;
+    let (volume, name) = volumes::names(snapshot);
     if !options.full
         && let Some(manifest) = backup_of(repo, snapshot).await?
     {

@@ -246,7 +246,8 @@ pub struct NewVolume<'a> {
 /// Creates a volume that reads as zeroes, holds it, and waits until it is ready. A later attempt of the same task gets
 /// the same volume, with whatever was written to it. [`omitted_properties`] tells which properties it lacks.
 pub async fn create_held(job: &Job, new: &NewVolume<'_>) -> Result<HeldVolume> {
-    let (daemon, name) = (&*job.daemon, new.name);
+    let daemon = &*job.daemon;
+    let name = new.name;
     let conflict =
         |message: String| Error::new(ErrorCode::UNUSABLE_RESTORE_TARGET, message).with_exit(exit::CONFLICT);
     let id = match (created_volume(job, name).await?, job.recall::<u64>(CREATED)) {
@@ -404,7 +405,8 @@ async fn create(job: &Job, new: &NewVolume<'_>) -> Result<u64> {
             ..Default::default()
         }
     };
-    let (mut accepted, mut omitted) = (spec.properties.clone(), Vec::new());
+    let mut accepted = spec.properties.clone();
+    let mut omitted = Vec::new();
     if !would_create(&job.daemon, request(&accepted)).await? {
         // This may be another cluster, which lacks a class, a pool or enough nodes.
         accepted.clear();

@@ -254,7 +254,8 @@ impl<'a> Upload<'a> {
     }
 
     async fn image(&self, run: &Run<'_>, kind: Kind) -> Result<Manifest> {
-        let (request, geometry) = (self.request.clone(), self.repository.geometry);
+        let request = self.request.clone();
+        let geometry = self.repository.geometry;
         let time = if request.time == 0 { self.started_ms / 1000 } else { request.time };
         // The date is only a lower bound, which keeps the order among backups that store no sequence.
         let sequence = time.saturating_mul(1000).max(self.after.saturating_add(1));

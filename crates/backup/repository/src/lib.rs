@@ -141,7 +141,8 @@ impl Repository {
             return Ok(Self::new(storage, config, keys));
         }
         let config = config::read(&storage).await?;
-        let (key, locked) = (key.clone(), config.clone());
+        let key = key.clone();
+        let locked = config.clone();
         let keys = blocking(move || Ok(locked.unlock(&key))).await?;
         let keys = keys.ok_or_else(|| Error::WrongKey { location: storage.url().to_owned() })?;
         Ok(Self::new(storage, config, keys))

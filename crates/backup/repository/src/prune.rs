@@ -178,7 +178,8 @@ impl Prune<'_> {
     }
 
     async fn mark_manifest(&mut self, id: &str) -> Result<()> {
-        let (repository, control) = (self.repository, self.control);
+        let repository = self.repository;
+        let control = self.control;
         let Some(manifest) = repository.load_manifest(id).await? else { return Ok(()) };
         let root = repository.load_root(&manifest, control).await?;
         self.live.insert(manifest.root_ref()?.fingerprint());
@@ -372,7 +373,8 @@ impl Prune<'_> {
 
     /// The runs that are still registered and may have begun before a garbage list was published.
     async fn waiting_for(&self, list: &List) -> Result<Vec<String>> {
-        let (repository, name) = (self.repository, list.name.replacen(GARBAGE, WAITS, 1));
+        let repository = self.repository;
+        let name = list.name.replacen(GARBAGE, WAITS, 1);
         let earlier: Option<Vec<String>> = split_damage(repository.get_json(&name).await)?.ok().flatten();
         let mut running = repository.ids(RUNS, "").await?;
         match earlier {

@@ -66,7 +66,8 @@ pub struct Reader {
 impl Repository {
     /// Opens a backup for random access, with three requests. Without a cache, each read downloads whole chunks.
     pub async fn reader(&self, id: &str, cache: Option<Arc<dyn ChunkCache>>) -> Result<Reader> {
-        let (manifest, control) = (self.manifest(id).await?, Control::default());
+        let manifest = self.manifest(id).await?;
+        let control = Control::default();
         let root = self.attribute(id, self.load_root(&manifest, &control).await).await?;
         let fetching = (0..=u8::MAX).map(|_| tokio::sync::Mutex::new(())).collect();
         let repository = self.clone();
@@ -101,7 +102,8 @@ impl Reader {
     ///
     /// [`Error::Invalid`] if the range exceeds the image, and [`Error::DamagedBackup`], among others.
     pub async fn read_at(&self, offset: u64, length: usize) -> Result<Bytes> {
-        let (range, size) = (self.range(offset, length as u64)?, self.chunk_size());
+        let range = self.range(offset, length as u64)?;
+        let size = self.chunk_size();
         let end = range.end;
         let read = |index: u64| self.piece(offset.max(index * size)..end.min((index + 1) * size));
         let indexes = offset / size..end.div_ceil(size);
@@ -126,7 +128,8 @@ impl Reader {
 
     /// Divides a range into stored and zero extents, which cover it exactly. It reads only the index.
     pub async fn block_status(&self, offset: u64, length: u64) -> Result<Vec<Extent>> {
-        let (range, geometry) = (self.range(offset, length)?, self.repository.geometry);
+        let range = self.range(offset, length)?;
+        let geometry = self.repository.geometry;
         let mut extents: Vec<Extent> = Vec::new();
         let mut offset = range.start;
         while offset < range.end {
@@ -158,7 +161,8 @@ impl Reader {
 
     /// Reads a range within one chunk.
     async fn piece(&self, range: Range<u64>) -> Result<Bytes> {
-        let (start, length) = (to_usize(range.start % self.chunk_size()), to_usize(range.end - range.start));
+        let start = to_usize(range.start % self.chunk_size());
+        let length = to_usize(range.end - range.start);
         let read = async {
             match self.locate(range.start).await? {
                 entry if entry.is_zero() => Ok(vec![0; length].into()),

@@ -119,7 +119,8 @@ impl Repository {
     ///
     /// [`Error::Invalid`] if the file exists, and the errors of [`Repository::restore`].
     pub async fn restore_to_file(&self, id: &str, file: &Path, control: &Control) -> Result<Manifest> {
-        let (size, target) = (self.manifest(id).await?.size, file.to_owned());
+        let size = self.manifest(id).await?.size;
+        let target = file.to_owned();
         let sink = blocking(move || FileSink::create(target, size)).await?;
         let manifest = self.restore(id, &sink, &RestoreOptions::default(), control).await?;
         blocking(move || sink.publish()).await?;
@@ -168,7 +169,8 @@ impl Restore<'_> {
 
     /// The steps for the range of one index page.
     async fn plan(&self, number: u64) -> Result<Vec<Step>> {
-        let (repository, geometry) = (self.repository, self.repository.geometry);
+        let repository = self.repository;
+        let geometry = self.repository.geometry;
         let start = number * geometry.page_span();
         let end = (start + geometry.page_span()).min(self.range.end);
         let new = page_at(&self.root, number).object;

@@ -101,7 +101,8 @@ impl<'a> Run<'a> {
 
     /// Publishes the backup. All its data objects must be durable.
     pub async fn commit(&self, manifest: &Manifest) -> Result<()> {
-        let (storage, name) = (&self.repository.storage, path(MANIFESTS, &self.id));
+        let storage = &self.repository.storage;
+        let name = path(MANIFESTS, &self.id);
         self.repository.put_json(&name, manifest).await?;
         // If the run is still registered now, every prune that stops waiting for it will see the manifest.
         if let Err(error) = self.check().await {

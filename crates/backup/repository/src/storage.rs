@@ -319,7 +319,8 @@ impl Storage {
 
     fn error(&self, action: &'static str, object: &str, error: &object_store::Error) -> Error {
         use object_store::Error::{PermissionDenied, Unauthenticated};
-        let (location, object) = (self.url.clone(), object.to_owned());
+        let location = self.url.clone();
+        let object = object.to_owned();
         let mut reason = error.to_string();
         // The HTTP client keeps the actual cause, such as a refused connection, at the end of the chain.
         let causes = std::iter::successors(std::error::Error::source(error), |cause| cause.source());
@@ -514,7 +515,9 @@ impl Storage {
     /// Makes the entries of a folder durable, including those that another process created.
     pub async fn sync_folder(&self, folder: &str) -> Result<()> {
         let Some(directory) = &self.directory else { return Ok(()) };
-        let (path, location, object) = (directory.join(folder), self.url.clone(), folder.to_owned());
+        let path = directory.join(folder);
+        let location = self.url.clone();
+        let object = folder.to_owned();
         blocking(move || match std::fs::File::open(path).and_then(|folder| folder.sync_all()) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
                 Err(Error::Storage { location, action: "sync", object, reason: error.to_string() })

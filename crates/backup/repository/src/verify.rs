@@ -186,7 +186,8 @@ impl Verify<'_> {
             }
         };
         self.clear_suspicion(manifest.root_ref()?).await;
-        let (mut damage, mut remaining) = (BTreeSet::new(), manifest.size);
+        let mut damage = BTreeSet::new();
+        let mut remaining = manifest.size;
         for page in root {
             if !page.object.is_zero() && !self.pages.contains_key(&page.object) {
                 let found = self.page(page.object).await?;
@@ -201,7 +202,8 @@ impl Verify<'_> {
     }
 
     async fn page(&mut self, page: Ref) -> Result<Vec<Damage>> {
-        let (repository, control) = (self.repository, self.control);
+        let repository = self.repository;
+        let control = self.control;
         let entries = match split_damage(repository.load_page(page, control).await)? {
             Ok(entries) => entries,
             Err(damage) => return Ok(vec![damage]),

@@ -82,7 +82,8 @@ fn outcome(work: &BackupWork, complete: &[CatalogEntry]) -> Outcome {
         _ => format!("{} volumes to {}", complete.len(), work.repository),
     };
     let sum = |bytes: fn(&CatalogEntry) -> u64| format_size(complete.iter().map(bytes).sum());
-    let (read, uploaded) = (sum(|entry| entry.read_bytes), sum(|entry| entry.uploaded_bytes));
+    let read = sum(|entry| entry.read_bytes);
+    let uploaded = sum(|entry| entry.uploaded_bytes);
     let message = format!("Backed up {what} (read {read}, uploaded {uploaded})");
     let outcome = Outcome::new(message, json!({"backups": complete}));
     // Scheduled backups would crowd everything else out of the event log.
@@ -91,7 +92,8 @@ fn outcome(work: &BackupWork, complete: &[CatalogEntry]) -> Outcome {
 
 /// Returns the snapshots to back up, and creates them unless an earlier attempt has.
 async fn take_snapshots(job: &Job, work: &BackupWork, names: &[String]) -> Result<Vec<v1::Snapshot>> {
-    let (daemon, tag) = (&*job.daemon, job.tag());
+    let daemon = &*job.daemon;
+    let tag = job.tag();
     let name = work.snapshot.clone().unwrap_or_else(|| format!("backup-{tag}"));
     // Once a volume is backed up, new snapshots would give the other volumes a later instant.
     let may_create = work.snapshot.is_none() && job.recall::<Vec<CatalogEntry>>(COMPLETE).is_none();
@@ -130,7 +132,9 @@ async fn back_up(
     members: &[String],
     snapshot: &v1::Snapshot,
 ) -> Result<CatalogEntry> {
-    let (daemon, volume, start) = (&*job.daemon, volumes::names(snapshot).0, Instant::now());
+    let daemon = &*job.daemon;
+    let volume = volumes::names(snapshot).0;
+    let start = Instant::now();
     if work.take_over {
         repo.promote(volume, &repo.cluster).await?;
     }
@@ -147,12 +151,15 @@ async fn back_up(
     if manifest.is_historical() {
         return Ok(entry);
     }
-    let (finished_ms, duration_ms) = (daemon.now_ms(), millis(start.elapsed()));
+    let finished_ms = daemon.now_ms();
+    let duration_ms = millis(start.elapsed());
     let succeed = |status: &mut VolumeStatus| {
         // The backup of an old snapshot does not change the recovery point.
         if work.snapshot.is_none() || status.last.as_ref().is_none_or(|last| last.sequence <= entry.sequence)
         {
-            let (repository, volume, last) = (repo.name.clone(), volume.to_owned(), Some(entry.clone()));
+            let repository = repo.name.clone();
+            let volume = volume.to_owned();
+            let last = Some(entry.clone());
             *status = VolumeStatus { repository, volume, last, finished_ms, duration_ms, failure: None };
         }
     };
@@ -161,7 +168,8 @@ async fn back_up(
 }
 
 async fn expire_snapshots(daemon: &Daemon, repository: &str, volume: &str) -> Result<()> {
-    let (snapshots, records) = (volumes::snapshots(daemon, volume).await?, daemon.records());
+    let snapshots = volumes::snapshots(daemon, volume).await?;
+    let records = daemon.records();
     let keep_local =
         |policy: &str| Some(records.value::<Policy>(policy).filter(|_| !records.is_paused())?.keep_local);
     for snapshot in backup::retention::expired_snapshots(&snapshots, repository, keep_local) {
@@ -182,7 +190,8 @@ pub async fn clean_up(job: &Job, work: &BackupWork, failure: Option<&Failure>) -
         {
             let incident = Incident { time_ms: daemon.now_ms(), message: failure.summary() };
             let fail = |status: &mut VolumeStatus| {
-                (status.repository, status.volume) = (work.repository.clone(), volume.clone());
+                status.repository = work.repository.clone();
+                status.volume = volume.clone();
                 status.failure = Some(incident.clone());
             };
             records::update(&daemon.control, &volume_record_name(&work.repository, volume), fail).await?;

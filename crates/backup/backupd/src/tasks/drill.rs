@@ -26,7 +26,8 @@ fn scratch_name(job: &Job) -> String {
 }
 
 pub async fn run(job: &Job, work: &DrillWork) -> Result<Outcome> {
-    let (daemon, start) = (&*job.daemon, Instant::now());
+    let daemon = &*job.daemon;
+    let start = Instant::now();
     work.command.iter().try_for_each(|name| hooks::locate(&daemon.options, name).map(drop))?;
     // A resumed restore would not measure the recovery time.
     erase_scratch(job).await?;
@@ -77,7 +78,8 @@ async fn create_scratch(job: &Job, manifest: &Manifest) -> Result<HeldVolume> {
     let mut spec = transfer::spec_of(manifest);
     spec.labels.clear();
     spec.properties.retain(|key, _| ["pool", "copies", "failure_domain", "zones"].contains(&key.as_str()));
-    let (name, reason) = (scratch_name(job), format!("the scratch volume of the drill {}", job.id()));
+    let name = scratch_name(job);
+    let reason = format!("the scratch volume of the drill {}", job.id());
     let overrides = BTreeMap::new();
     let new = NewVolume {
         name: &name,

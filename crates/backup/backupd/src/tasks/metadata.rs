@@ -28,8 +28,8 @@ pub async fn run(job: &Job, repository: &str, only_new_keys: bool) -> Result<Out
         return Ok(Outcome::new("The backup of the metadata has all keys", json!({"backups": []})));
     }
     let repo = repositories::open(daemon, repository).await?;
-    let (now, name) =
-        (daemon.now_ms(), format!("{METADATA_PREFIX}-{}", &repo.cluster[..repo.cluster.len().min(8)]));
+    let now = daemon.now_ms();
+    let name = format!("{METADATA_PREFIX}-{}", &repo.cluster[..repo.cluster.len().min(8)]);
     let request = BackupRequest {
         volume: name.clone(),
         time: now / 1000,
@@ -43,7 +43,9 @@ pub async fn run(job: &Job, repository: &str, only_new_keys: bool) -> Result<Out
     let file = repository::metadata::seal(&key, &download(daemon, &repo.cluster).await?);
     let manifest = repo.backup_blob(&request, file.into()).await?;
     let succeed = |status: &mut RepositoryStatus| {
-        (status.metadata_ms, status.metadata_keys, status.metadata_failure) = (now, keys.clone(), None);
+        status.metadata_ms = now;
+        status.metadata_keys = keys.clone();
+        status.metadata_failure = None;
     };
     repo.update_status(daemon, succeed).await?;
     // This task runs daily, so a node that was given a copy of the directory is found within a day.
@@ -68,7 +70,8 @@ async fn download(daemon: &Daemon, cluster: &str) -> Result<Vec<u8>> {
             .outage()
     };
     let mut parts = daemon.control.call(v1::BackupRequest { allow_stale: false }, Rpc::backup).await?;
-    let (mut file, mut header_bytes) = (Vec::new(), 0);
+    let mut file = Vec::new();
+    let mut header_bytes = 0;
     loop {
         let message = parts.message().await.map_err(|status| failed(status.message()))?;
         match message.and_then(|message| message.part) {

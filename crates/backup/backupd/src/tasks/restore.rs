@@ -148,7 +148,8 @@ pub async fn run(job: &Job, work: &RestoreWork) -> Result<Outcome> {
     }
     let repo = repositories::open(&job.daemon, &work.repository).await?;
     let manifest = find_and_pin(job, &repo, &work.backup).await?;
-    let (name, size) = (&work.volume, work.size.unwrap_or(manifest.size));
+    let name = &work.volume;
+    let size = work.size.unwrap_or(manifest.size);
     if size < manifest.size {
         return Err(Error::new(
             ErrorCode::UNUSABLE_RESTORE_TARGET,

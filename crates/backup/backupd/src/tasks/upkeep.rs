@@ -227,7 +227,9 @@ pub async fn prune(job: &Job, work: &PruneWork) -> Result<Outcome> {
 pub async fn delete(job: &Job, repository: &str, ids: &[String]) -> Result<Outcome> {
     let daemon = &*job.daemon;
     let repo = repositories::open(daemon, repository).await?;
-    let (is_repeated, mut volumes, mut result) = (job.task().claims > 1, BTreeSet::new(), Ok(()));
+    let is_repeated = job.task().claims > 1;
+    let mut volumes = BTreeSet::new();
+    let mut result = Ok(());
     for id in ids {
         // `None` refreshes the whole catalog, because a damaged backup does not tell its volume.
         volumes.insert(repo.manifest(id).await.ok().map(|manifest| manifest.volume));

@@ -98,7 +98,9 @@ async fn begin(daemon: &Daemon, volume: &v1::VolumeSummary, old: Option<&ColdVol
         let repo = repositories::open(daemon, &old.repository).await?;
         ColdPins::fetch(&repo).await?.release(&repo, cold_copy::id_of(old)).await?;
     }
-    let (branch, state, since_ms) = (volume.branch, ColdState::Archiving, daemon.now_ms());
+    let branch = volume.branch;
+    let state = ColdState::Archiving;
+    let since_ms = daemon.now_ms();
     let record = ColdVolume {
         volume: name.clone(),
         branch,
@@ -155,7 +157,8 @@ pub async fn volume(job: &Job, name: &str, rule: Option<&str>) -> Result<Outcome
     free(job, &held, &copy).await?;
     repo.refresh_catalog(daemon, Some(name)).await?;
     let by_rule = rule.map(|rule| format!(" by rule {rule}")).unwrap_or_default();
-    let (size, snapshots) = (format_size(copy.record.bytes), copy.snapshots.len());
+    let size = format_size(copy.record.bytes);
+    let snapshots = copy.snapshots.len();
     let message = format!("Moved volume {name} to the cold tier{by_rule} ({size}, snapshots: {snapshots})");
     let result =
         json!({"volume": name, "bytes": copy.record.bytes, "snapshots": snapshots, "backup": copy.contents});
@@ -186,7 +189,8 @@ async fn back_up_fully(job: &Job, repo: &Repo, snapshot: &v1::Snapshot) -> Resul
 /// affected snapshots again.
 async fn verify(job: &Job, repo: &Repo, backups: &[(v1::Snapshot, String)]) -> Result<()> {
     job.step("verifying the cold copy");
-    let (ids, control) = (Vec::from_iter(backups.iter().map(|(_, id)| id.clone())), repo.control(None));
+    let ids = Vec::from_iter(backups.iter().map(|(_, id)| id.clone()));
+    let control = repo.control(None);
     let report = with_progress(job, &control, repo.verify(Some(&ids), Depth::Data, &control)).await?;
     let mut failed = Vec::new();
     for backup @ (snapshot, id) in backups {
@@ -213,11 +217,13 @@ async fn verify(job: &Job, repo: &Repo, backups: &[(v1::Snapshot, String)]) -> R
 
 /// Backs up, pins, verifies and seals the snapshots and the contents of a held volume.
 async fn make_copy(job: &Job, repo: &Repo, volume: &HeldVolume, record: ColdVolume) -> Result<ColdCopy> {
-    let (daemon, name) = (&*job.daemon, &volume.name);
+    let daemon = &*job.daemon;
+    let name = &volume.name;
     let head =
         held::ensure_snapshot(job, volume, &format!("cold-{}", job.tag()), Marks::for_purpose(Purpose::Cold))
             .await?;
-    let (mut backups, mut snapshots) = (Vec::new(), Vec::new());
+    let mut backups = Vec::new();
+    let mut snapshots = Vec::new();
     let mut listed = Vec::new();
     for snapshot in
         volumes::snapshots(daemon, name).await?.into_iter().filter(|snapshot| !is_temporary(snapshot))
@@ -293,7 +299,8 @@ pub async fn clean_up(job: &Job, name: &str) -> Result<Commit> {
 }
 
 pub async fn snapshot(job: &Job, volume: &str, name: &str, rule: &str) -> Result<Outcome> {
-    let (daemon, object) = (&*job.daemon, format!("{volume}@{name}"));
+    let daemon = &*job.daemon;
+    let object = format!("{volume}@{name}");
     if !is_still_due(daemon, rule, &object).await? {
         return Ok(skipped(rule, &object));
     }

@@ -168,7 +168,8 @@ pub async fn schedule(daemon: &Daemon) {
     loop {
         tokio::time::sleep(TICK).await;
         let records = daemon.records();
-        let (mut sources, standbys) = (records.all::<StandbySource>(), records.all::<Standby>());
+        let mut sources = records.all::<StandbySource>();
+        let standbys = records.all::<Standby>();
         sources.retain(|source| {
             !source.value.patterns.is_empty()
                 || standbys.iter().any(|standby| standby.value.repository == source.name)
@@ -226,7 +227,8 @@ impl Watcher {
         source: &Stored<StandbySource>,
         cluster: &str,
     ) -> Result<()> {
-        let (records, now) = (daemon.records(), daemon.now_ms());
+        let records = daemon.records();
+        let now = daemon.now_ms();
         let index = Index::new(self.manifests.values());
         let mut standbys: BTreeMap<_, _> =
             records.all::<Standby>().into_iter().map(|found| (found.name, found.value)).collect();
@@ -237,7 +239,8 @@ impl Watcher {
             let local = volumes::list(daemon).await?;
             new.retain(|name| local.iter().all(|volume| volume.name != *name));
         }
-        let (repository, max_lag_ms) = (source.name.clone(), source.value.max_lag_ms);
+        let repository = source.name.clone();
+        let max_lag_ms = source.value.max_lag_ms;
         let fresh = Standby { repository, added_ms: now, max_lag_ms, ..Standby::default() };
         standbys.extend(new.into_iter().map(|name| (name, fresh.clone())));
         standbys.retain(|_, standby| standby.repository == source.name);
@@ -252,8 +255,8 @@ impl Watcher {
                 .await?;
         }
 
-        let (pending, retry_ms) =
-            (pending(&records), RETRY_INTERVALS.saturating_mul(source.value.interval_ms));
+        let pending = pending(&records);
+        let retry_ms = RETRY_INTERVALS.saturating_mul(source.value.interval_ms);
         let must_wait = |target: &&Manifest| {
             let standby = &standbys[&target.volume];
             let has_just_failed =

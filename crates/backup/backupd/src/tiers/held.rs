@@ -61,7 +61,8 @@ pub async fn is_empty(daemon: &Daemon, volume: &HeldVolume) -> Result<bool> {
 
 /// Returns whether the volume is known to equal its snapshot. It is not after a rollback.
 pub async fn equals(daemon: &Daemon, volume: &HeldVolume, snapshot: &v1::Snapshot) -> Result<bool> {
-    let (current, name) = (volumes::show(daemon, &volume.name).await?, volumes::names(snapshot).1);
+    let current = volumes::show(daemon, &volume.name).await?;
+    let name = volumes::names(snapshot).1;
     if (current.branch, current.size) != (snapshot.branch, snapshot.size) {
         return Ok(false);
     }
@@ -203,7 +204,8 @@ pub async fn ensure_snapshot(
 pub async fn preserve(job: &Job, volume: &HeldVolume, prefix: &str) -> Result<()> {
     let name = format!("{prefix}-{}", job.tag());
     ensure_snapshot(job, volume, &name, Marks::for_purpose(Purpose::Safety)).await?;
-    let (mut all, full_name) = (preserved(job), format!("{}@{name}", volume.name));
+    let mut all = preserved(job);
+    let full_name = format!("{}@{name}", volume.name);
     if !all.contains(&full_name) {
         all.push(full_name);
     }

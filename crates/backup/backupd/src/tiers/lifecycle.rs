@@ -24,7 +24,9 @@ pub async fn plan(daemon: &Daemon, rule: Option<&str>) -> Result<Vec<Step>> {
 pub async fn run(job: &Job) -> Result<Outcome> {
     let daemon = &*job.daemon;
     job.step("applying the rules");
-    let (mut lines, mut jobs, mut failed) = (Vec::new(), Vec::new(), 0);
+    let mut lines = Vec::new();
+    let mut jobs = Vec::new();
+    let mut failed = 0;
     for step in plan(daemon, None).await? {
         let what = match step.action {
             Action::Move(tier) => format!("move {} to the {tier} tier by rule {}", step.object(), step.rule),
@@ -61,7 +63,8 @@ pub async fn run(job: &Job) -> Result<Outcome> {
 
 /// Queues the move of an object to the cold tier, unless it is queued already.
 async fn archive(daemon: &Daemon, step: &Step) -> Result<Option<JobId>> {
-    let (volume, rule) = (step.volume.clone(), step.rule.clone());
+    let volume = step.volume.clone();
+    let rule = step.rule.clone();
     let work = match step.snapshot.clone() {
         Some(snapshot) => TierWork::ArchiveSnapshot { volume, snapshot, rule },
         None => TierWork::Archive { volume, rule: Some(rule) },
@@ -74,7 +77,9 @@ async fn archive(daemon: &Daemon, step: &Step) -> Result<Option<JobId>> {
 
 /// Takes a step that needs only a request to metad, and returns its description.
 async fn take(job: &Job, step: &Step) -> Result<String> {
-    let (control, name, rule) = (&job.daemon.control, step.volume.clone(), &step.rule);
+    let control = &job.daemon.control;
+    let name = step.volume.clone();
+    let rule = &step.rule;
 
     let (kind, text) = match (step.action, step.snapshot.clone()) {
         (Action::Move(tier), _) => {

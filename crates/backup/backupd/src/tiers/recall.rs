@@ -87,7 +87,8 @@ pub async fn run(job: &Job, name: &str, tier: Option<Tier>, skip_damaged: bool) 
     held::write(job, &repo, &manifest, &held, &progress.start).await?;
     held::resize(job, &held, manifest.size.max(progress.size)).await?;
 
-    let (snapshots, preserved) = (copy.snapshots.len() - progress.skipped.len(), held::preserved(job));
+    let snapshots = copy.snapshots.len() - progress.skipped.len();
+    let preserved = held::preserved(job);
     let mut lines = vec![format!("Recalled volume {name} from {} (snapshots: {snapshots})", repo.name)];
     lines.extend(preserved.iter().map(|name| format!("The previous contents are in snapshot {name}")));
     lines.extend(progress.skipped.iter().map(|reason| format!("Left out snapshot {reason}")));

@@ -46,8 +46,10 @@ fn connected(records: &Records) -> Vec<String> {
 }
 
 pub async fn schedule(daemon: &Daemon) {
-    let (mut known, mut repositories) = (BTreeSet::new(), Vec::new());
-    let (mut due, mut listed) = (Instant::now(), Instant::now());
+    let mut known = BTreeSet::new();
+    let mut repositories = Vec::new();
+    let mut due = Instant::now();
+    let mut listed = Instant::now();
     // The branches that have a cold copy but no hold.
     let mut unheld = BTreeSet::new();
     loop {
@@ -109,7 +111,8 @@ async fn check_volumes(daemon: &Daemon, records: &Records, unheld: &BTreeSet<u64
                 .await?;
         }
     }
-    let (mut cold, mut resets) = (records.all::<ColdVolume>(), records.all::<AgeReset>());
+    let mut cold = records.all::<ColdVolume>();
+    let mut resets = records.all::<AgeReset>();
     cold.retain(|cold| !is_live(&cold.name) && cold.value.state != ColdState::Recalled);
     resets.retain(|reset| !is_live(&reset.name));
     if !cold.is_empty() || !resets.is_empty() {
@@ -136,7 +139,8 @@ async fn check_pins(daemon: &Daemon, name: &str, unheld: &mut BTreeSet<u64>) -> 
     let pins = repo.pins().await?;
     let after = records::read(&daemon.control, backup::WATCHED).await?;
     let cold_pins = ColdPins::select(&repo.cluster, &pins);
-    let (earlier, mut cold) = (before.all::<ColdVolume>(), after.all::<ColdVolume>());
+    let earlier = before.all::<ColdVolume>();
+    let mut cold = after.all::<ColdVolume>();
     cold.retain(|cold| cold.value.repository == name);
     let mut changed = BTreeSet::new();
     for id in cold_pins.ids() {
@@ -198,7 +202,8 @@ fn unneeded_by_standby<'a>(daemon: &Daemon, repo: &Repo, records: &Records, pin:
 async fn hold_again(daemon: &Daemon, repo: &Repo, records: &Records, copy: &ColdCopy) -> Result<()> {
     let volume = volumes::list(daemon).await?.into_iter().find(|volume| volume.branch == copy.record.branch);
     let Some(volume) = volume.filter(|volume| volume.hold.is_none()) else { return Ok(()) };
-    let (key, name) = (volume.id.to_string(), &volume.name);
+    let key = volume.id.to_string();
+    let name = &volume.name;
     let record = ColdVolume { repository: repo.name.clone(), ..copy.record.clone() };
     let state = records.value::<ColdVolume>(&key).map(|old| old.state);
     let commit = if !volume.in_use {

@@ -57,8 +57,8 @@ fn add_reports(job: &Job, new: Vec<Report>) {
 
 /// Returns the outcome of a task, with a line from `describe` for each standby.
 fn outcome(job: &Job, describe: impl Fn(&str, Option<String>) -> String) -> Outcome {
-    let (reports, preserved): (Vec<Report>, _) =
-        (job.recall(REPORTS).unwrap_or_default(), held::preserved(job));
+    let reports: Vec<Report> = job.recall(REPORTS).unwrap_or_default();
+    let preserved = held::preserved(job);
     let line = |report: &Report| {
         let point = report.point.as_ref().map(|point| {
             let text = format!("backup {} of {}", point.backup, format_date(point.taken_ms));
@@ -158,7 +158,9 @@ async fn list_backups(daemon: &Daemon, repo: &Repo, index: &Index<'_>) -> Result
 
 /// Holds the volume of a standby with a new ticket. It is created if it does not exist yet.
 async fn acquire(job: &Job, repo: &Repo, standby: &Standby, target: &Manifest) -> Result<HeldVolume> {
-    let (daemon, name, spec) = (&*job.daemon, &target.volume, transfer::spec_of(target));
+    let daemon = &*job.daemon;
+    let name = &target.volume;
+    let spec = transfer::spec_of(target);
     let refuse = |cause: &str, fix: &str| {
         Err(Error::new(ErrorCode::CANNOT_BE_STANDBY, format!("volume {name} cannot be a standby"))
             .cause(cause)
@@ -169,7 +171,8 @@ async fn acquire(job: &Job, repo: &Repo, standby: &Standby, target: &Manifest) -
     let held = match volumes::find(daemon, name).await?.filter(|volume| !is_unfinished(volume)) {
         None if standby.volume_id != 0 => return refuse("it was deleted", "add the standby again"),
         None => {
-            let (size, overrides) = (target.size, &BTreeMap::new());
+            let size = target.size;
+            let overrides = &BTreeMap::new();
             let new =
                 NewVolume { name, size, spec: &spec, overrides, kind: HoldKind::Standby, reason: &reason };
             volumes::forget_other_created(job, name).await?;
@@ -268,7 +271,8 @@ async fn resume(
 
 /// Makes a standby equal to `target`, and snapshots it. The caller records the new recovery point.
 async fn update(job: &Job, repo: &Repo, target: &Manifest) -> Result<(HeldVolume, Report)> {
-    let (daemon, name) = (&*job.daemon, &target.volume);
+    let daemon = &*job.daemon;
+    let name = &target.volume;
     let standby = load(daemon, name).await?.value;
     let volume = acquire(job, repo, &standby, target).await?;
     let note = format!("the base of a standby in cluster {}", repo.cluster_name);
@@ -305,7 +309,8 @@ async fn write(
     from: Start,
     target: &Manifest,
 ) -> Result<(v1::Snapshot, u64)> {
-    let (daemon, name) = (&*job.daemon, &volume.name);
+    let daemon = &*job.daemon;
+    let name = &volume.name;
     let update =
         Update { from: from.clone(), to: target.id.clone(), position: position(daemon, name).await? };
     store(job, name, |standby| standby.update = Some(update)).await?;
@@ -332,18 +337,21 @@ async fn write(
 /// Updates the members of a group, and then moves their recovery points together.
 async fn update_group(job: &Job, repo: &Repo, targets: &[&Manifest]) -> Result<Vec<HeldVolume>> {
     let daemon = &*job.daemon;
-    let (mut held, mut reports) = (Vec::new(), Vec::new());
+    let mut held = Vec::new();
+    let mut reports = Vec::new();
     for target in targets {
         let (volume, report) = Box::pin(update(job, repo, target)).await?;
         held.push(volume);
         reports.push(report);
     }
-    let (mut commit, mut outdated) = (Commit::new(), Vec::new());
+    let mut commit = Commit::new();
+    let mut outdated = Vec::new();
     for Report { volume, point, .. } in &reports {
         let advance = |standby: &mut Standby| {
             let old = std::mem::replace(&mut standby.point, point.clone()).map(|old| old.backup);
             outdated.extend(old.filter(|old| follow::current(standby) != Some(old)).map(|old| (volume, old)));
-            (standby.update, standby.failure) = (None, None);
+            standby.update = None;
+            standby.failure = None;
         };
         commit = edit(daemon, commit, volume, advance).await?;
     }
@@ -406,7 +414,8 @@ fn names_of(targets: &[&Manifest]) -> Vec<String> {
 /// Refuses a standby that would replace this cluster's own volume, and forgets it if it has not begun.
 async fn check_foreign(job: &Job, repo: &Repo, standby: &Stored<Standby>, index: &Index<'_>) -> Result<()> {
     let has_backups = !index.followed(&standby.name, &standby.value).is_empty();
-    let (daemon, name) = (&*job.daemon, &standby.name);
+    let daemon = &*job.daemon;
+    let name = &standby.name;
     let volume = volumes::find(daemon, name).await?;
     let is_held = volume.as_ref().is_some_and(is_standby);
     let cause = match is_owner(repo, index.source(standby)).await? {
@@ -434,7 +443,8 @@ pub async fn sync(job: &Job, repository: &str, names: &[String]) -> Result<Outco
     let listing = repo.list(None).await?;
     let index = Index::new(listing.backups.iter());
     let backups = list_backups(daemon, &repo, &index).await?;
-    let (mut failures, mut targets) = (Failures::default(), Vec::new());
+    let mut failures = Failures::default();
+    let mut targets = Vec::new();
     for standby in &standbys {
         let checked = check_foreign(job, &repo, standby, &index).await;
         if failures.note(vec![standby.name.clone()], checked)?.is_some() {
@@ -502,7 +512,8 @@ pub async fn promote(job: &Job, repository: &str, names: &[String], latest: bool
 async fn promote_online(job: &Job, repository: &str, names: &[String], latest: bool) -> Result<()> {
     let daemon = &*job.daemon;
     let repo = repositories::open(daemon, repository).await?;
-    let (mut failures, mut taken) = (Failures::default(), Vec::new());
+    let mut failures = Failures::default();
+    let mut taken = Vec::new();
     let listing = repo.list(None).await?;
     let index = Index::new(listing.backups.iter());
     // All are taken over before any is listed, so that no further backup can complete a group.
@@ -517,8 +528,8 @@ async fn promote_online(job: &Job, repository: &str, names: &[String], latest: b
         }
     }
     let listing = repo.list(None).await?;
-    let (backups, mut targets) =
-        (list_backups(daemon, &repo, &Index::new(listing.backups.iter())).await?, Vec::new());
+    let backups = list_backups(daemon, &repo, &Index::new(listing.backups.iter())).await?;
+    let mut targets = Vec::new();
     for Stored { name, value, .. } in &taken {
         let complete = follow::target(&backups, name, follow::current(value)).filter(|_| !latest);
         let target =
@@ -582,7 +593,8 @@ async fn undo_update(job: &Job, standby: &Standby, volume: &HeldVolume) -> Resul
 
 /// Ends a standby without using its repository.
 async fn release(job: &Job, standby: &Stored<Standby>, is_promotion: bool) -> Result<()> {
-    let (daemon, name) = (&*job.daemon, &standby.name);
+    let daemon = &*job.daemon;
+    let name = &standby.name;
     let volume = volumes::find(daemon, name).await?.filter(is_standby);
     if is_promotion && (volume.is_none() || standby.value.point.is_none()) {
         return Err(nothing_to_promote(name));

@@ -204,7 +204,8 @@ impl Config {
 
     fn wrapping_keys(&self, key: &Key) -> Keys {
         let iterations = NonZeroU32::new(self.iterations).unwrap_or(NonZeroU32::MIN);
-        let (salt, mut secret) = (self.salt.as_bytes(), Zeroizing::new([0; 32]));
+        let salt = self.salt.as_bytes();
+        let mut secret = Zeroizing::new([0; 32]);
         pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, iterations, salt, key.0.as_bytes(), &mut *secret);
         Keys::derive(&*secret)
     }

@@ -9,12 +9,14 @@ use crate::{Error, Repository, Result, blocking};
 
 impl Repository {
     pub(crate) async fn seal(&self, name: &str, content: Bytes) -> Result<Bytes> {
-        let (keys, name) = (self.keys.clone(), name.to_owned());
+        let keys = self.keys.clone();
+        let name = name.to_owned();
         blocking(move || Ok(keys.seal(&name, &content))).await
     }
 
     pub(crate) async fn unseal(&self, name: &str, sealed: Bytes) -> Result<Bytes> {
-        let (keys, name) = (self.keys.clone(), name.to_owned());
+        let keys = self.keys.clone();
+        let name = name.to_owned();
         blocking(move || keys.unseal(&name, sealed).ok_or_else(|| Error::corrupt(&name))).await
     }
 

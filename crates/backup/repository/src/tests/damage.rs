@@ -28,7 +28,8 @@ async fn objects(repository: &Repository, backup: &Manifest) -> Vec<String> {
 #[tokio::test]
 async fn verify_names_exactly_the_backups_that_need_a_damaged_object() {
     let fixture = Fixture::with(Format::Loose).await;
-    let (repository, mut rng) = (&fixture.repository, Rng::new(7));
+    let repository = &fixture.repository;
+    let mut rng = Rng::new(7);
     let mut data = vec![0; 20 * CHUNK];
     let mut needs: Vec<(Manifest, Vec<String>)> = Vec::new();
     for chunk in [0, 17, 1, 17] {
@@ -40,7 +41,8 @@ async fn verify_names_exactly_the_backups_that_need_a_damaged_object() {
     }
     for object in needs.iter().flat_map(|(_, names)| names).collect::<BTreeSet<_>>() {
         let affected: Vec<_> = needs.iter().filter(|(_, names)| names.contains(object)).collect();
-        let (file, original) = (fixture.file(object), std::fs::read(fixture.file(object)).unwrap());
+        let file = fixture.file(object);
+        let original = std::fs::read(fixture.file(object)).unwrap();
         for (problem, depth) in [(Problem::Corrupt, Depth::Data), (Problem::Missing, Depth::Existence)] {
             match problem {
                 Problem::Corrupt => flip_a_bit(&file, &mut rng),
@@ -56,7 +58,8 @@ async fn verify_names_exactly_the_backups_that_need_a_damaged_object() {
                     .all(|found| found.damage == [Damage { object: object.clone(), problem }])
             );
             assert_eq!(report.intact.len() + found.len(), needs.len());
-            let (backup, control) = (&affected[0].0, Control::default());
+            let backup = &affected[0].0;
+            let control = Control::default();
             let selected = repository.verify(Some(std::slice::from_ref(&backup.id)), depth, &control).await;
             assert_eq!(selected.unwrap().damaged.len(), 1);
             assert!(restored(repository, backup).await.unwrap_err().to_string().contains(&backup.id));
@@ -69,7 +72,8 @@ async fn verify_names_exactly_the_backups_that_need_a_damaged_object() {
 #[tokio::test]
 async fn the_next_backup_repairs_what_verify_found() {
     let fixture = Fixture::with(Format::Loose).await;
-    let (repository, mut rng) = (&fixture.repository, Rng::new(8));
+    let repository = &fixture.repository;
+    let mut rng = Rng::new(8);
     let data = rng.bytes(40 * CHUNK);
     let mut last = back_up(repository, "v", &data, None).await;
     let names = objects(repository, &last).await;
@@ -88,7 +92,8 @@ async fn the_next_backup_repairs_what_verify_found() {
 #[tokio::test]
 async fn prune_frees_nothing_while_an_index_is_unreadable() {
     let fixture = Fixture::with(Format::Loose).await;
-    let (repository, mut rng) = (&fixture.repository, Rng::new(9));
+    let repository = &fixture.repository;
+    let mut rng = Rng::new(9);
     for damage_manifest in [false, true] {
         let backup = back_up(repository, "v", &rng.bytes(3 * CHUNK), None).await;
         let page = objects(repository, &backup).await.swap_remove(1);

@@ -93,7 +93,8 @@ impl Drop for Garage {
 #[tokio::test]
 #[ignore = "needs garage"]
 async fn backups_on_s3_restore_exactly() {
-    let (garage, key) = (Garage::new(), Key::generate());
+    let garage = Garage::new();
+    let key = Key::generate();
     let location = garage.location("s3://backups/site/one");
     for missing in [&location, &garage.location("s3://no-such-bucket")] {
         let error = Repository::open(missing, &key).await.unwrap_err();
@@ -138,7 +139,8 @@ async fn keep_backing_up(repository: &Repository, seed: u64, stop: &AtomicBool) 
         rng.mutate(&mut image, CHUNK);
         let base = backups.last();
         let request = request(&format!("v{seed}"), image.len(), base.map(|(manifest, _)| manifest));
-        let (source, control) = (Image::new(&image, base.map_or(&[], |(_, data)| data)), Control::default());
+        let source = Image::new(&image, base.map_or(&[], |(_, data)| data));
+        let control = Control::default();
         let timeout = Duration::from_millis(if rng.one_in(4) { rng.below(200) as u64 } else { 60_000 });
         match tokio::time::timeout(timeout, repository.backup(&request, &source, &control)).await {
             Ok(Ok(manifest)) => backups.push((manifest, image.clone())),
@@ -151,7 +153,8 @@ async fn keep_backing_up(repository: &Repository, seed: u64, stop: &AtomicBool) 
 
 /// Deletes every backup whose number is not a multiple of three, and sometimes fences the running ones.
 async fn keep_pruning(repository: &Repository, seed: u64, stop: &AtomicBool) -> u64 {
-    let (mut rng, mut freed) = (Rng::new(seed), 0);
+    let mut rng = Rng::new(seed);
+    let mut freed = 0;
     while !stop.load(Ordering::Relaxed) {
         let backups = repository.list(None).await.unwrap_or_default().backups;
         let delete =

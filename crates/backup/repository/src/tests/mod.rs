@@ -152,7 +152,8 @@ async fn restore_over(
     options: &RestoreOptions,
 ) -> Result<(Vec<u8>, Progress)> {
     content.resize(to_usize(backup.size), 0);
-    let (sink, control) = (Memory(Mutex::new(content)), Control::default());
+    let sink = Memory(Mutex::new(content));
+    let control = Control::default();
     repository.restore(&backup.id, &sink, options, &control).await?;
     Ok((sink.0.into_inner().unwrap(), control.progress()))
 }

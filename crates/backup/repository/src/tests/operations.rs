@@ -114,7 +114,8 @@ async fn an_interrupted_backup_resumes_despite_a_prune() {
 async fn bandwidth_is_limited_and_a_backup_can_be_cancelled() {
     let Fixture { repository, temporary: _temporary, .. } = Fixture::new().await;
     let data = Rng::new(3).bytes(20 * CHUNK);
-    let (request, image) = (request("v", data.len(), None), Image::new(&data, &[]));
+    let request = request("v", data.len(), None);
+    let image = Image::new(&data, &[]);
     let control = Control::new(Some(1));
     let cancel = async {
         while control.progress().processed == 0 {
@@ -287,8 +288,8 @@ async fn the_order_of_backups_does_not_follow_a_wrong_clock() {
 #[expect(dead_code, reason = "it only has to compile")]
 fn operations_can_be_spawned(fixture: Fixture, source: Image, sink: Memory) {
     tokio::spawn(async move {
-        let (repository, control) =
-            (Repository::open(&fixture.location, &fixture.key).await?, Control::default());
+        let repository = Repository::open(&fixture.location, &fixture.key).await?;
+        let control = Control::default();
         repository.backup(&BackupRequest::default(), &source, &control).await?;
         repository.restore("", &sink, &RestoreOptions::default(), &control).await?;
         repository.prune(&PruneOptions::default(), &control).await?;

@@ -480,7 +480,8 @@ fn interleave(seed: u64) {
     let mut world = World::with(seed, if seed.is_multiple_of(3) { Format::Loose } else { Format::Patched });
     world.run(Backup("a", "123"));
     let mut processes: Vec<(usize, Process)> = Vec::new();
-    let (mut started, burst) = (0, 2 + world.rng.below(8));
+    let mut started = 0;
+    let burst = 2 + world.rng.below(8);
     while started < 12 || !processes.is_empty() {
         let mut index = world.rng.below(processes.len() + 1);
         if index == processes.len() {
