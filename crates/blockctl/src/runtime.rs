@@ -43,7 +43,8 @@ pub fn handle_interrupts() -> Result<()> {
         let _guard = runtime.enter();
         signal(kind).map_err(|error| Failure::io("signal handling", &error))
     };
-    let (mut terminate, mut interrupt) = (listen(SignalKind::terminate())?, listen(SignalKind::interrupt())?);
+    let mut terminate = listen(SignalKind::terminate())?;
+    let mut interrupt = listen(SignalKind::interrupt())?;
     let mut hangup = (!ignores_hangup()).then(|| listen(SignalKind::hangup())).transpose()?;
     std::thread::spawn(move || {
         runtime.block_on(async {

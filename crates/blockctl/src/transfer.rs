@@ -242,7 +242,8 @@ impl ImportImage {
         let json = json!({
             "name": name, "source": from, "format": format, "size_bytes": size, "data_bytes": data_bytes,
         });
-        let (size, data) = (exact_size(size), format_size(data_bytes));
+        let size = exact_size(size);
+        let data = format_size(data_bytes);
         if let Some(preview) = context.preview(&format!("create volume {name} ({size}) from {from}")) {
             return Ok(preview);
         }

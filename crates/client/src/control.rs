@@ -561,7 +561,8 @@ mod tests {
     use super::*;
 
     fn tls() -> Tls {
-        let (cluster, key) = (proto::ClusterId(1), api::pki::Key::generate().unwrap());
+        let cluster = proto::ClusterId(1);
+        let key = api::pki::Key::generate().unwrap();
         let authority = api::pki::Authority::create(cluster).unwrap();
         let identity = api::pki::Identity { cluster, subject: api::pki::Subject::User("ann".into()) };
         let certificate =

@@ -58,7 +58,8 @@ pub fn discover(
     timeout: Duration,
 ) -> Result<Control, ControlError> {
     let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
-    let (mut endpoints, mut denied) = (endpoints.to_vec(), false);
+    let mut endpoints = endpoints.to_vec();
+    let mut denied = false;
     if endpoints.is_empty() && config.is_none() {
         match UnixStream::connect(LOCAL_SOCKET) {
             Ok(_) => endpoints.push(LOCAL_SOCKET.into()),

@@ -15,7 +15,8 @@ impl From<ControlError> for Failure {
                     .fix("start the metads, and check the addresses, the network and the client certificate")
             }
             ControlError::NoQuorum { reachable, unreachable, outcome_unknown } => {
-                let (up, all) = (reachable.len(), reachable.len() + unreachable.len());
+                let up = reachable.len();
+                let all = reachable.len() + unreachable.len();
                 let message = format!(
                     "the metads have lost their quorum: {up} of {all} reachable, {} needed",
                     all / 2 + 1

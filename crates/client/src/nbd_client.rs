@@ -469,7 +469,8 @@ impl Client {
     pub fn block_status(&mut self, offset: u64, len: u64) -> Result<Vec<Extent>, Error> {
         // Only extended headers have a 64-bit length field.
         let len_max = if self.negotiated.mode == Mode::Extended { u64::MAX } else { 1 << 31 };
-        let (mut at, end) = (offset, offset + len);
+        let mut at = offset;
+        let end = offset + len;
         let mut merged: Vec<Extent> = Vec::new();
         while at < end {
             let query_len = (end - at).min(len_max);

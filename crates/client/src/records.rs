@@ -164,7 +164,9 @@ impl Commit {
 
     /// Adds an entry to the event log. A commit has at most one.
     pub fn event(mut self, kind: v1::EventKind, text: &str) -> Commit {
-        (self.0.event_kind, self.0.event, self.0.event_is_warning) = (kind.into(), one_line(text), false);
+        self.0.event_kind = kind.into();
+        self.0.event = one_line(text);
+        self.0.event_is_warning = false;
         self
     }
 

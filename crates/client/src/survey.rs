@@ -19,7 +19,9 @@ impl Survey {
     /// Contacts `endpoints` and all members that they name. Stops early once a majority has responded.
     /// Without `tls`, a member is contacted through the local socket that has named it.
     pub(crate) async fn take(endpoints: Vec<String>, tls: Option<&Tls>) -> Survey {
-        let (mut survey, mut contacted, mut probes) = (Survey::default(), BTreeSet::new(), JoinSet::new());
+        let mut survey = Survey::default();
+        let mut contacted = BTreeSet::new();
+        let mut probes = JoinSet::new();
         // Pairs of the metad to ask, and the endpoint to connect to.
         let mut queue: Vec<_> = endpoints.into_iter().map(|endpoint| (endpoint.clone(), endpoint)).collect();
         while !survey.has_majority() {

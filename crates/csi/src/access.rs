@@ -65,7 +65,8 @@ impl Access {
         let mount = match capability.access_type.as_ref().ok_or_else(|| missing("access_type"))? {
             AccessType::Block(_) => None,
             AccessType::Mount(mount) => {
-                let (name, file_system) = (&mount.fs_type, FileSystem::parse(&mount.fs_type));
+                let name = &mount.fs_type;
+                let file_system = FileSystem::parse(&mount.fs_type);
                 if file_system.is_none() && !name.is_empty() {
                     let message = format!("the file system {name} is not supported; use ext4 or xfs");
                     return Err(Status::invalid_argument(message));

@@ -36,7 +36,8 @@ pub struct Calls {
 
 impl Calls {
     pub fn new() -> Calls {
-        let (totals, running) = (Family::default(), Family::default());
+        let totals = Family::default();
+        let running = Family::default();
         let histogram: fn() -> Histogram = || Histogram::new(exponential_buckets(0.005, 2.0, 15));
         let durations = Family::new_with_constructor(histogram);
         let mut registry = Registry::with_prefix("blockd_csi");
@@ -148,7 +149,8 @@ mod tests {
     #[tokio::test]
     async fn a_call_keeps_its_lock_after_its_caller_has_left() {
         let calls = Arc::new(Calls::new());
-        let ((start, started), (finish, finished)) = (oneshot::channel(), oneshot::channel());
+        let (start, started) = oneshot::channel();
+        let (finish, finished) = oneshot::channel();
         let work = async {
             start.send(()).unwrap();
             finished.await.map_err(|_| Status::internal("dropped"))

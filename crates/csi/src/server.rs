@@ -120,7 +120,8 @@ async fn serve(command: Command) -> Result<()> {
     if let Some(address) = common.http {
         serve_pages(address, calls, role.clone()).await?;
     }
-    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
     let endpoint = common.endpoint.display();
     let socket = listen(&common.endpoint).with_context(|| format!("cannot listen on {endpoint}"))?;
     tracing::info!(version = env!("CARGO_PKG_VERSION"), %endpoint, "serving");

@@ -87,7 +87,8 @@ fn build() -> Result<PathBuf> {
 fn fuzz(fuzzer: &Path, target: &str, secs: u64) -> Result<()> {
     let dir = target_dir().join("fuzz");
     // libFuzzer adds new inputs to the first directory only, so the committed corpus stays unchanged.
-    let (generated, committed) = (dir.join("found").join(target), Path::new(CORPUS_DIR).join(target));
+    let generated = dir.join("found").join(target);
+    let committed = Path::new(CORPUS_DIR).join(target);
     std::fs::create_dir_all(&generated)?;
     let outcome = Command::new(fuzzer)
         .env("FUZZ_TARGET", target)

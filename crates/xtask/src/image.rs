@@ -83,7 +83,8 @@ fn bin_dir(options: &Options) -> Result<PathBuf> {
 }
 
 fn stage_driver(bin_dir: &Path, root: &Path) -> Result<()> {
-    let (bin, doc) = (root.join("usr/bin"), root.join("usr/share/doc").join(PROGRAM));
+    let bin = root.join("usr/bin");
+    let doc = root.join("usr/share/doc").join(PROGRAM);
     fs::create_dir_all(&bin)?;
     fs::create_dir_all(&doc)?;
     for program in PROGRAMS {

@@ -177,7 +177,8 @@ impl Tree {
 
     /// Adds the programs, and the manual pages and completion scripts that they generate.
     fn add_programs(&self, bin_dir: &Path) -> Result<()> {
-        let (bin, manual) = (self.directory("usr/bin")?, self.directory("usr/share/man/man1")?);
+        let bin = self.directory("usr/bin")?;
+        let manual = self.directory("usr/share/man/man1")?;
         for program in binaries::PACKAGED {
             let mut strip = Command::new("strip");
             strip.words("--strip-unneeded --remove-section=.comment -o").arg(bin.join(program));
@@ -257,9 +258,11 @@ pub fn linked_libraries(packages: &str) -> Result<Vec<Value>> {
 /// Lists the [`linked_libraries`], followed by the license files that they ship.
 pub fn third_party_licenses(packages: &str) -> Result<String> {
     let libraries = linked_libraries(packages)?;
-    let (mut list, mut users_by_text) = (String::new(), BTreeMap::<String, Vec<&str>>::new());
+    let mut list = String::new();
+    let mut users_by_text = BTreeMap::<String, Vec<&str>>::new();
     for package in &libraries {
-        let (name, version) = (package.string("name")?, package.string("version")?);
+        let name = package.string("name")?;
+        let version = package.string("version")?;
         list += &format!("{name} v{version}: {}\n", package.string("license").unwrap_or("see below"));
         for entry in fs::read_dir(Path::new(package.string("manifest_path")?).with_file_name(""))? {
             let entry = entry?;

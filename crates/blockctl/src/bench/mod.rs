@@ -80,7 +80,8 @@ impl Bench {
         let runtime = runtime()?;
         let node = runtime.block_on(self.local.status(context))?;
         let request = self.volume_request(node.node);
-        let (name, size) = (request.name.clone(), exact_size(request.size));
+        let name = request.name.clone();
+        let size = exact_size(request.size);
         let change = context.change(&format!("create, measure and delete a scratch volume of {size}"))?;
         interrupt::defer();
         if runtime.block_on(change.send(request, Rpc::create_volume))?.is_none() {
@@ -89,7 +90,8 @@ impl Bench {
 
         let scratch = Scratch { runtime, control: context.control()?, name, node };
         let measured = scratch.measure(self.secs);
-        let (name, deleted) = (&scratch.name, scratch.delete());
+        let name = &scratch.name;
+        let deleted = scratch.delete();
         match (measured, deleted) {
             (Ok(report), Ok(())) => Ok(report.output(&self.require)),
             (Err(error), Ok(())) => Err(error.cause(format!("the scratch volume {name} was deleted"))),
@@ -120,12 +122,14 @@ impl Bench {
 
 impl Scratch {
     fn measure(&self, duration: Duration) -> Result<Report> {
-        let (control, name) = (&self.control, self.name.as_str());
+        let control = &self.control;
+        let name = self.name.as_str();
         let (volume, properties, drives) = self.runtime.block_on(async {
             volume::wait_until_ready(control, name).await?;
             let properties =
                 control.call(v1::GetPropertiesRequest { name: name.into() }, Rpc::get_properties);
-            let (volume, properties) = (control.volume(name).await?, properties.await?.properties);
+            let volume = control.volume(name).await?;
+            let properties = properties.await?.properties;
             let drives = control.call(v1::ListDrivesRequest {}, Rpc::list_drives).await?.drives;
             Ok::<_, Failure>((volume, properties, drives))
         })?;
@@ -147,19 +151,22 @@ impl Scratch {
 
     /// The I/O runs on another thread, so that this one notices a signal even while a request hangs.
     fn run_tests(&self, size: u64, duration: Duration) -> Result<Vec<Measurement>> {
-        let (uri, (sender, steps)) = (Uri::unix(&self.node.nbd_socket, &self.name), channel());
+        let uri = Uri::unix(&self.node.nbd_socket, &self.name);
+        let (sender, steps) = channel();
         std::thread::spawn(move || {
             if let Err(error) = fill_and_test(&uri, duration, &sender, || interrupt::check().is_err()) {
                 let _ = sender.send(Step::Failed(error.to_string()));
             }
         });
-        let (mut progress, mut results) = (Progress::new(), Vec::new());
+        let mut progress = Progress::new();
+        let mut results = Vec::new();
         while let Some(step) = receive(&steps)? {
             match step {
                 Step::Filled(bytes) => progress.report(bytes, size, || "filling the scratch volume".into()),
                 Step::Measured(result) => {
                     results.push(result);
-                    let (done, all) = (results.len() as u64, TESTS.len() as u64);
+                    let done = results.len() as u64;
+                    let all = TESTS.len() as u64;
                     progress.report(done, all, || format!("completed {done} of {all} tests"));
                 }
                 Step::Failed(cause) => {
@@ -205,7 +212,8 @@ fn check_space(volume: &v1::Volume, drives: &[v1::Drive]) -> Result<()> {
         let mut parts = [("would fill", drive.used, drive.capacity)].into_iter().chain(slices);
         let overfilled = parts.find(|(_, used, capacity)| used + needed > capacity / 100 * FILL_PERCENT_MAX);
         if let Some((fills, used, capacity)) = overfilled {
-            let (path, node) = (&drive.path, &drive.node_name);
+            let path = &drive.path;
+            let node = &drive.node_name;
             let [used, capacity, needed] = [used, capacity, needed].map(format_size);
             let message = format!("the benchmark {fills} drive {path} on {node} beyond {FILL_PERCENT_MAX} %");
             return Err(Failure::new(ErrorCode::BENCH_NO_SPACE, message)
@@ -232,7 +240,8 @@ mod tests {
 
         let check_slice = |used_mib: u64| {
             let slice = |used| v1::DriveSlice { capacity: 1000 << 20, used, ..Default::default() };
-            let (used, slices) = (used_mib << 20, vec![slice(0), slice(used_mib << 20)]);
+            let used = used_mib << 20;
+            let slices = vec![slice(0), slice(used_mib << 20)];
             let drive = v1::Drive { id: 7, capacity: 2000 << 20, used, slices, ..Default::default() };
             check_space(&volume, &[drive]).map_err(|error| error.code)
         };

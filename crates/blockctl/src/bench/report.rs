@@ -135,7 +135,8 @@ impl Report {
     fn heading(&self) -> String {
         let shown = ["pool", "class", "iops", "throughput"].into_iter();
         let shown = shown.filter_map(|key| Some(format!(", {key} {}", self.property(key)?)));
-        let (size, copies) = (exact_size(self.volume.size), count(self.volume.copies, "replica"));
+        let size = exact_size(self.volume.size);
+        let copies = count(self.volume.copies, "replica");
         let encrypted = text_if(!self.volume.key.is_empty(), ", encrypted");
         format!(
             "Measured a volume from {} ({size}, {copies}{}{encrypted})",
@@ -146,14 +147,16 @@ impl Report {
 
     /// Formats the report. The command fails if one of the `required` promises does not hold.
     pub fn output(&self, required: &[Promise]) -> Output {
-        let (mut rows, mut tests) = (Vec::new(), serde_json::Map::new());
+        let mut rows = Vec::new();
+        let mut tests = serde_json::Map::new();
         for (test, result) in TESTS.iter().zip(&self.results) {
             let floor_us = self.floor.as_ref().ok().and_then(|floor| floor.of(test));
             let rates = [format!("{:.0}", result.iops), format!("{:.1}", result.bytes_per_s / 1e6)];
             let latencies = [Some(result.p50_us), Some(result.p99_us), floor_us].map(latency);
             rows.push([&[test.title.into(), test.depth.to_string()][..], &rates, &latencies].concat());
             let mut json = json!(result);
-            (json["block_bytes"], json["depth"]) = (test.block.into(), test.depth.into());
+            json["block_bytes"] = test.block.into();
+            json["depth"] = test.depth.into();
             json["floor_us"] = floor_us.into();
             tests.insert(test.id.into(), json);
         }

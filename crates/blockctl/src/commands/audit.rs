@@ -144,7 +144,8 @@ async fn follow(context: &Context, mut filter: ListAuditRequest) -> Result<Outpu
     }
     loop {
         if let Some(Log { records, head, .. }) = stream.tolerate(fetch(&control, filter.clone()).await)? {
-            (filter.after, filter.limit) = (filter.after.max(head.length), None);
+            filter.after = filter.after.max(head.length);
+            filter.limit = None;
             for record in records {
                 match context.format {
                     Format::Table => stream.write_line(&to_line(to_row(record))),
@@ -209,8 +210,8 @@ impl Verify {
         let fail = |defect: Defect| damaged(&subject, defect);
         let head = match (&self.file, self.head) {
             (None, noted) => {
-                let (log, mut verifier) =
-                    (fetch(&context.control()?, ListAuditRequest::default()).await?, Verifier::default());
+                let log = fetch(&context.control()?, ListAuditRequest::default()).await?;
+                let mut verifier = Verifier::default();
                 log.records.iter().try_for_each(|record| verifier.push(record)).map_err(fail)?;
                 verifier.finish(&log.head).map_err(fail)?;
                 if let Some(noted) = noted.filter(|noted| noted.length > 0) {

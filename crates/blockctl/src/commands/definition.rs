@@ -123,7 +123,8 @@ impl Kind {
 
     /// Returns all projects or all classes.
     pub async fn fetch(self, context: &Context) -> Result<Vec<v1::Definition>> {
-        let (control, request) = (context.control()?, v1::ListDefinitionsRequest {});
+        let control = context.control()?;
+        let request = v1::ListDefinitionsRequest {};
         Ok(match self {
             Kind::Project => control.call(request, Rpc::list_projects).await?.definitions,
             Kind::Class => control.call(request, Rpc::list_classes).await?.definitions,
@@ -192,7 +193,8 @@ impl Kind {
 
     /// Returns the project or class `name`, or the error that metad gives for a missing one.
     pub async fn find(self, context: &Context, name: &str) -> Result<v1::Definition> {
-        let (noun, title) = (self.noun(), if self == Kind::Project { "Project" } else { "Class" });
+        let noun = self.noun();
+        let title = if self == Kind::Project { "Project" } else { "Class" };
         let missing = || Failure::new(ErrorCode::NOT_FOUND, format!("{title} {name} not found"));
         let found = self.fetch(context).await?.into_iter().find(|row| row.name == name);
         found.ok_or_else(|| missing().fix(format!("blockctl {noun} list")))

@@ -159,17 +159,20 @@ fn affected(schema: &str, action: &str, daemons: &[Daemon]) -> Output {
 }
 
 async fn status(cluster: &DevCluster) -> Result<Output> {
-    let (mut rows, mut processes) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut processes = Vec::new();
     for daemon in cluster.daemons()? {
         let process = dev_cluster::Process::find(cluster, daemon)?;
-        let (pid, state) =
-            (process.map(|p| p.pid), process.map_or(ProcessState::Dead, dev_cluster::Process::state));
+        let pid = process.map(|p| p.pid);
+        let state = process.map_or(ProcessState::Dead, dev_cluster::Process::state);
         let (socket, address) = match daemon.role {
             Role::Blockd => (Some(cluster.nbd_socket(daemon.number).display().to_string()), None),
             Role::Backup => (Some(cluster.backup_socket(daemon.number).display().to_string()), None),
             Role::Metad => (None, cluster.metad_address(daemon)?),
         };
-        let (name, role, state) = (daemon.to_string(), daemon.role.program(), state.as_str());
+        let name = daemon.to_string();
+        let role = daemon.role.program();
+        let state = state.as_str();
         processes.push(json!({
             "name": name, "role": role, "pid": pid, "state": state, "socket": socket, "address": address,
             "log": cluster.log(daemon).display().to_string(),

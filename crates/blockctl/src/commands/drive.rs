@@ -414,7 +414,8 @@ fn format_drive(drive: &v1::Drive) -> Output {
         ("Bad blocks", text_if(drive.bad_blocks > 0, drive.bad_blocks.to_string())),
     ]);
     let rows = drive.slices.iter().map(|slice| {
-        let (used, capacity) = (format_size(slice.used), format_size(slice.capacity));
+        let used = format_size(slice.used);
+        let capacity = format_size(slice.capacity);
         [drive_id(slice.id), slice.state().to_string(), slice.replicas.to_string(), used, capacity]
     });
     let slices = table(&["SLICE", "STATE", "REPLICAS", "USED", "CAPACITY"], rows);

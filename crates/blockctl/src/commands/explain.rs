@@ -11,7 +11,9 @@ pub fn explain(input: &str) -> Result<Output> {
         return Err(Failure::new(ErrorCode::UNKNOWN_CODE, format!("unknown code \"{input}\""))
             .fix("give an error code such as E1203, or a health code such as NODE_DOWN"));
     };
-    let (code, title, text) = (entry.code, entry.title, entry.text());
+    let code = entry.code;
+    let title = entry.title;
+    let text = entry.text();
     let json = json!({"code": code, "title": title, "text": text});
     Ok(Output::new("explain/1", json, format!("{code}: {title}\n\n{text}")))
 }

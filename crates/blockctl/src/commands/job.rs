@@ -174,7 +174,8 @@ impl Waiting {
             _ => {}
         }
         let mut output = Output::new(schema, json::of(&accepted), &accepted.message);
-        let (mut failed, mut first_error) = (Vec::new(), None);
+        let mut failed = Vec::new();
+        let mut first_error = None;
         for (id, name) in accepted.jobs.iter().zip(&names) {
             match succeed(change.control(), *id).await {
                 Ok(job) => add_result(&mut output, &job),

@@ -103,7 +103,8 @@ fn generate(context: &Context, file: Option<PathBuf>) -> Result<Output> {
         (None, Some(cluster)) => (cluster.info().map(|_| cluster.key_file())?, true),
         (None, None) => (key_wrapping::DEFAULT_FILE.into(), false),
     };
-    let (file, is_new) = (path.display().to_string(), !path.exists());
+    let file = path.display().to_string();
+    let is_new = !path.exists();
     let unusable = |error: key_wrapping::Error| {
         Failure::new(ErrorCode::KEY_UNAVAILABLE, format!("Cannot add a wrapping key to {file}"))
             .cause(error.to_string())

@@ -71,7 +71,8 @@ impl Load {
             return Ok(format_report("load.check/1", &report, report.to_string(), report.ok()));
         }
         let (uri, log) = self.uri.zip(self.log).expect("clap requires both unless there is a subcommand");
-        let (volume, duration) = (&uri.export, format_duration(self.secs));
+        let volume = &uri.export;
+        let duration = format_duration(self.secs);
         let action =
             format!("overwrite volume {volume} for {duration} ({uri}), logging to {}", log.display());
         if let Some(output) = context.confirm(&action, volume)? {

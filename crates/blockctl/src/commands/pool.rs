@@ -93,7 +93,8 @@ impl AssignOptions {
         for query in drives {
             request.drives.push(drive::find(context, query).await?.id);
         }
-        (request.keep_data, request.request_id) = (self.keep_data, request_id());
+        request.keep_data = self.keep_data;
+        request.request_id = request_id();
         let change = context.change(&format!("{verb} {object}"))?;
         let Some(response) = change.send(request, Rpc::assign_drives).await? else {
             return Ok(change.preview());
@@ -137,7 +138,9 @@ async fn show(context: &Context, name: &str) -> Result<Output> {
     let mut drives = drive::list(context).await?;
     drives.retain(|drive| pool.drives.contains(&drive.id));
     let lines = drives.iter().map(|drive| {
-        let (id, used, capacity) = (drive_id(drive.id), format_size(drive.used), format_size(drive.capacity));
+        let id = drive_id(drive.id);
+        let used = format_size(drive.used);
+        let capacity = format_size(drive.capacity);
         format!("{id} on {} at {} ({}, {used} of {capacity})", drive.node_name, drive.path, drive.state())
     });
     let capacity = pool.capacity.clone().unwrap_or_default();

@@ -179,8 +179,8 @@ pub struct Create {
 
 /// Returns the current time in a form that can be part of a name, such as `20261226-140509`.
 pub fn time_suffix() -> String {
-    let (now, digits) =
-        (now_ms(), |text: &str| text.chars().filter(char::is_ascii_digit).collect::<String>());
+    let now = now_ms();
+    let digits = |text: &str| text.chars().filter(char::is_ascii_digit).collect::<String>();
     format!("{}-{}", digits(&format_date(now)[..10]), digits(&time_of_day(now)))
 }
 
@@ -217,7 +217,9 @@ impl Create {
         // A volume that is not healthy may delay the next one by several seconds.
         volumes.sort_by_key(|volume| volume.unhealthy_chunks > 0);
         let change = context.change("")?.with_timeout(SEAL_TIMEOUT);
-        let (mut created, mut failed, mut lines) = (Vec::new(), Vec::new(), String::new());
+        let mut created = Vec::new();
+        let mut failed = Vec::new();
+        let mut lines = String::new();
         let names = Vec::from_iter(volumes.iter().map(|volume| SnapshotName::new(&volume.name, &name)));
         let mut queue = VecDeque::from(by_guest(&names, &volumes));
         let mut separated = Vec::new();
@@ -482,14 +484,16 @@ async fn protect(
         _ => ("protect", "Protected", format!("snapshot {name} until {}", format_date(until_ms))),
     };
     let change = context.change(&format!("{verb} {object}"))?;
-    let (name, force) = (Some(name.clone()), force.unwrap_or_default());
+    let name = Some(name.clone());
+    let force = force.unwrap_or_default();
     let request = v1::ProtectSnapshotRequest { name, until_ms, force, request_id: request_id() };
     change.send(request, Rpc::protect_snapshot).await?;
     Ok(change.done("snapshot.protect/1", format!("{past_tense} {object}")))
 }
 
 async fn label(context: &Context, name: &SnapshotName, labels: &[String]) -> Result<Output> {
-    let (mut set, mut remove) = (std::collections::BTreeMap::new(), Vec::new());
+    let mut set = std::collections::BTreeMap::new();
+    let mut remove = Vec::new();
     for label in labels {
         if let Some((key, value)) = label.split_once('=') {
             set.insert(key.into(), value.into());

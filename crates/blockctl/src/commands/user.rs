@@ -169,7 +169,9 @@ impl Create {
         }
         let invalid = |error| Failure::io("the credential", &std::io::Error::other(error));
         let key = api::pki::Key::generate().map_err(invalid)?;
-        let (public_key, ttl_ms, request_id) = (key.public_key(), values::millis(ttl), request_id());
+        let public_key = key.public_key();
+        let ttl_ms = values::millis(ttl);
+        let request_id = request_id();
         let request = v1::CreateUserRequest {
             name: name.clone(),
             role: role.clone(),

@@ -186,7 +186,8 @@ impl Bundle {
         let file = tempfile::NamedTempFile::new_in(transfer::directory_of(path))?;
         let mut archive = tar::Builder::new(GzEncoder::new(file, Compression::default()));
         for (name, text) in &self.files {
-            let (text, mut header) = (redact(text), tar::Header::new_gnu());
+            let text = redact(text);
+            let mut header = tar::Header::new_gnu();
             header.set_size(text.len() as u64);
             header.set_mode(0o600);
             header.set_mtime(mtime_secs);
@@ -235,7 +236,8 @@ mod tests {
     #[test]
     fn the_archive_is_private_and_redacted_and_replaces_no_file() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, mut bundle) = (dir.path().join("b.tar.gz"), Bundle::default());
+        let path = dir.path().join("b.tar.gz");
+        let mut bundle = Bundle::default();
         bundle.add("nodes/n1.log", format!("token {}", api::pki::generate_api_token()));
         bundle.save(&path, 0).unwrap();
         assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);

@@ -254,7 +254,8 @@ async fn create_token(control: &Control, node_only: bool) -> Result<String> {
 
 /// Polls until `is_reached` returns true or `timeout` has passed, and returns which it was. A long wait is reported.
 async fn wait_for(what: &str, timeout: Duration, mut is_reached: impl AsyncFnMut() -> bool) -> bool {
-    let (start, mut report_at) = (Instant::now(), REPORT_INTERVAL);
+    let start = Instant::now();
+    let mut report_at = REPORT_INTERVAL;
     while !is_reached().await {
         if start.elapsed() > timeout {
             return false;
@@ -285,7 +286,8 @@ impl Host {
     fn examine(options: NodeOptions) -> Result<Host> {
         let NodeOptions { storage_address, node_name, zone, installation } = options;
         let [metad, blockd] = installation.daemons()?;
-        let (metad_credential, blockd_credential) = (credential_of(&metad)?, credential_of(&blockd)?);
+        let metad_credential = credential_of(&metad)?;
+        let blockd_credential = credential_of(&blockd)?;
         let configured = blockd.setting("name");
         if let (Some(old), Some(new), Some(_)) = (&configured, &node_name, &blockd_credential)
             && old != new
@@ -483,9 +485,11 @@ impl Host {
         control: Option<&Control>,
         next: &str,
     ) -> Result<Output> {
-        let (address, storage) = (self.metad.setting("address"), self.blockd.setting("data_address"));
+        let address = self.metad.setting("address");
+        let storage = self.blockd.setting("data_address");
         let mut json = json!({"changed": self.changed, "node": self.name, "address": address, "storage_address": storage});
-        let (mut cluster, mut metad) = (String::new(), String::new());
+        let mut cluster = String::new();
+        let mut metad = String::new();
         if let Some(control) = control {
             let (role, settled) = metad_role(control, address.as_deref().unwrap_or_default()).await;
             let status = control.call(v1::StatusRequest {}, Rpc::status).await?;

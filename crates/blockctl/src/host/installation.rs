@@ -238,7 +238,8 @@ fn systemctl(arguments: &[&str]) -> Result<(), String> {
     let failed = |cause: &dyn std::fmt::Display| format!("systemctl {}: {cause}", arguments.join(" "));
     let mut command = Command::new("systemctl");
     command.args(arguments).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
-    let (mut child, start) = (command.spawn().map_err(|error| failed(&error))?, Instant::now());
+    let mut child = command.spawn().map_err(|error| failed(&error))?;
+    let start = Instant::now();
     while child.try_wait().map_err(|error| failed(&error))?.is_none() {
         if start.elapsed() > SYSTEMCTL_TIMEOUT {
             let _ = child.kill().and_then(|()| child.wait());

@@ -150,8 +150,8 @@ impl Report {
             Err(error) => return self.warnings.push(format!("{path}: cannot be measured: {error}")),
         };
         self.warnings.extend(shortcomings(device, speed).iter().map(|text| format!("{path}: {text}")));
-        let (test, protection) =
-            (if speed.flush.is_some() { "write" } else { "read" }, protection(device.cache, speed.flush));
+        let test = if speed.flush.is_some() { "write" } else { "read" };
+        let protection = protection(device.cache, speed.flush);
         let json = json!({
             "path": path, "size_bytes": device.size, "test": test, "bytes_per_sec": speed.bytes_per_sec,
             "iops": speed.iops, "flush_us": speed.flush.map(|flush| flush.as_micros()),

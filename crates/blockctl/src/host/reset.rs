@@ -104,7 +104,9 @@ async fn leave(metad: &Daemon) -> Result<()> {
 fn empty(directory: &Path, keep_from: u64, kept: &mut Vec<PathBuf>) -> io::Result<()> {
     for entry in std::fs::read_dir(directory)? {
         let entry = entry?;
-        let (path, meta, before) = (entry.path(), entry.metadata()?, kept.len());
+        let path = entry.path();
+        let meta = entry.metadata()?;
+        let before = kept.len();
         if meta.is_dir() {
             empty(&path, keep_from, kept)?;
             if kept.len() == before {

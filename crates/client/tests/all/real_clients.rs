@@ -36,7 +36,8 @@ fn skip(reason: &str) {
 
 fn run(program: &str, args: &[&str], dir: &Path) -> String {
     let out = Command::new(program).args(args).current_dir(dir).output().unwrap();
-    let (text, errors) = (String::from_utf8_lossy(&out.stdout), String::from_utf8_lossy(&out.stderr));
+    let text = String::from_utf8_lossy(&out.stdout);
+    let errors = String::from_utf8_lossy(&out.stderr);
     assert!(out.status.success(), "{program} {args:?}: {}\n{text}\n{errors}", out.status);
     text.into_owned()
 }

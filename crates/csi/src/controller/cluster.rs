@@ -208,7 +208,8 @@ impl Cluster {
     }
 
     pub async fn release_snapshot(&self, volume: &str, snapshot: &str) -> Result<()> {
-        let (volume, snapshot) = (volume.into(), snapshot.into());
+        let volume = volume.into();
+        let snapshot = snapshot.into();
         let request = meta::ReleaseSnapshotRequest { volume, snapshot, request_id: request_id() };
         let result = self.0.call(request, Rpc::release_snapshot).await.map(drop).map_err(status);
         // The snapshot may still exist, because retiring its volume changes its full name.

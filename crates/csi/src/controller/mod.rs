@@ -64,9 +64,11 @@ impl Controller {
         T: Send + 'static,
         F: Future<Output = Result<T>> + Send + 'static,
     {
-        let (cluster, request) = (self.cluster(), request.into_inner());
+        let cluster = self.cluster();
+        let request = request.into_inner();
         let work = async move {
-            let (cluster, start) = (cluster?, Instant::now());
+            let cluster = cluster?;
+            let start = Instant::now();
             (move || handler(cluster.clone(), request.clone()))
                 .retry(BACKOFF)
                 .when(|error| error.code() == Code::Aborted && start.elapsed() < RETRY_TIMEOUT)

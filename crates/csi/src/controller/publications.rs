@@ -15,8 +15,8 @@ pub async fn publish(
     cluster: Cluster,
     request: v1::ControllerPublishVolumeRequest,
 ) -> Result<v1::ControllerPublishVolumeResponse> {
-    let (name, node_id) =
-        (required("volume_id", &request.volume_id)?, required("node_id", &request.node_id)?);
+    let name = required("volume_id", &request.volume_id)?;
+    let node_id = required("node_id", &request.node_id)?;
     let access = Access::parse(request.volume_capability.as_ref())?;
     let read_only = access.read_only || request.readonly;
     let host = names::host(node_id).ok_or_else(|| {

@@ -127,9 +127,10 @@ impl NewVolume {
     }
 
     async fn create(&self, cluster: &Cluster, near: u32, nodes: &[meta::StorageNode]) -> Result<()> {
-        let (name, request_id) = (self.name.clone(), request_id());
-        let (min_in_sync, write_through) =
-            (self.parameters.min_in_sync.unwrap_or(0), self.parameters.write_through.then_some(true));
+        let name = self.name.clone();
+        let request_id = request_id();
+        let min_in_sync = self.parameters.min_in_sync.unwrap_or(0);
+        let write_through = self.parameters.write_through.then_some(true);
         let config =
             Some(meta::VolumeConfig { labels: self.labels.clone(), ..self.parameters.config(&self.mutable) });
         let origin = self.origin(cluster).await?;

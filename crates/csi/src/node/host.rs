@@ -99,7 +99,8 @@ impl<'a> Staging<'a> {
 
 impl Host {
     pub fn new(name: String, mapping_socket: &Path, credential: PathBuf, max_volumes: u32) -> Host {
-        let (mapper, map_permits) = (Client::new(mapping_socket), Semaphore::new(CONCURRENT_MAPS));
+        let mapper = Client::new(mapping_socket);
+        let map_permits = Semaphore::new(CONCURRENT_MAPS);
         Host { name, mapper, map_permits, credential, max_volumes }
     }
 
@@ -163,7 +164,9 @@ impl Host {
     }
 
     fn map_by(&self, staging: &Staging, call: MapCall) -> Result<Device> {
-        let (volume, host, snapshot) = (staging.volume.into(), self.name.clone(), staging.snapshot.cloned());
+        let volume = staging.volume.into();
+        let host = self.name.clone();
+        let snapshot = staging.snapshot.cloned();
         let request = MapRequest { volume, host, snapshot };
         let map = || {
             let _permit = Handle::current().block_on(self.map_permits.acquire());
@@ -222,7 +225,8 @@ impl Host {
     }
 
     fn mount(&self, staging: &Staging, device: &Device) -> Result<()> {
-        let (volume, existing) = (staging.volume, staging.mount_of(device, staging.path)?);
+        let volume = staging.volume;
+        let existing = staging.mount_of(device, staging.path)?;
         if let Some(Mount { file_system, .. }) = &existing {
             let accepts = |options: &MountOptions| {
                 options.file_system.is_none_or(|wanted| wanted.name() == file_system)
@@ -289,7 +293,8 @@ impl Host {
             &request.publish_context,
             &request.volume_context,
         )?;
-        let (volume, is_block) = (staging.volume, staging.access.mount.is_none());
+        let volume = staging.volume;
+        let is_block = staging.access.mount.is_none();
         // If a host was fenced and gets the volume back, its kubelet may believe that the volume is still staged.
         let mut device =
             if staging.access.migratable { self.map_for_pod(&staging)? } else { self.map(&staging)? };
@@ -332,7 +337,8 @@ impl Host {
 
     /// Returns the device of a volume and its mount at `path`, or NOT_FOUND.
     fn find(&self, volume: &str, path: &str) -> Result<(Device, Mount)> {
-        let (volume, path) = (required("volume_id", volume)?, required("volume_path", path)?);
+        let volume = required("volume_id", volume)?;
+        let path = required("volume_path", path)?;
         let found = self.device(volume)?.zip(mounts::at(Path::new(path)).map_err(failure(volume))?);
         // A failed device may have lost its node.
         found

@@ -118,19 +118,22 @@ pub fn unmount(path: &Path) -> Result<()> {
 #[expect(unsafe_code, reason = "rustix has no wrapper for mount_setattr")]
 pub fn bind(source: &Path, target: &Path, read_only: bool) -> Result<()> {
     let check = |call: &str, result: libc::c_long| {
-        let (error, source, target) = (io::Error::last_os_error(), source.display(), target.display());
+        let error = io::Error::last_os_error();
+        let source = source.display();
+        let target = target.display();
         ensure!(result >= 0, "cannot mount {source} at {target}: {call}: {error}");
         Ok(result)
     };
-    let (from, to) =
-        (CString::new(source.as_os_str().as_bytes())?, CString::new(target.as_os_str().as_bytes())?);
+    let from = CString::new(source.as_os_str().as_bytes())?;
+    let to = CString::new(target.as_os_str().as_bytes())?;
     let flags = libc::OPEN_TREE_CLONE | libc::OPEN_TREE_CLOEXEC;
     // SAFETY: the path is a C string that outlives the call.
     let result = unsafe { libc::syscall(libc::SYS_open_tree, libc::AT_FDCWD, from.as_ptr(), flags) };
     let fd = RawFd::try_from(check("open_tree", result)?)?;
     // SAFETY: the call has returned a new descriptor, which has no other owner.
     let tree = unsafe { OwnedFd::from_raw_fd(fd) };
-    let (fd, empty) = (tree.as_raw_fd(), c"".as_ptr());
+    let fd = tree.as_raw_fd();
+    let empty = c"".as_ptr();
     if read_only {
         let change =
             libc::mount_attr { attr_set: libc::MOUNT_ATTR_RDONLY, attr_clr: 0, propagation: 0, userns_fd: 0 };
@@ -155,7 +158,8 @@ mod tests {
     fn a_line_with_escapes_and_optional_fields_is_parsed() {
         let mount =
             Mount::parse(br"90 25 43:64 /sub /a\040b\134c ro,noatime shared:4 master:1 - xfs /dev/nbd64 rw");
-        let (root, path) = ("/sub".into(), r"/a b\c".into());
+        let root = "/sub".into();
+        let path = r"/a b\c".into();
         let device = rustix::fs::makedev(43, 64);
         assert_eq!(mount, Some(Mount { device, root, path, read_only: true, file_system: "xfs".into() }));
     }

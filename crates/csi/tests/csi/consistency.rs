@@ -202,7 +202,8 @@ fn run(snapshots: usize, endings: [Ending; 2]) -> Result<()> {
     let cluster = start_cluster(&Host::shared()?, "2GiB")?;
     cluster.enable_nbd_tcp("n3")?;
     let controller = Plugin::controller(&cluster)?;
-    let (node, guest) = (Worker::start(&cluster, "n1")?, Worker::start(&cluster, "vm")?);
+    let node = Worker::start(&cluster, "n1")?;
+    let guest = Worker::start(&cluster, "vm")?;
     for ((kind, writer), ending) in [("ext4", &guest), ("xfs", &node)].into_iter().zip(endings) {
         let scenario = Scenario { cluster: &cluster, controller: &controller, writer, reader: &node };
         let claim = Claim::new(kind, kind);

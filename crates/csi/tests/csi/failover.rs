@@ -90,7 +90,9 @@ fn only_a_dead_node_loses_its_pods_and_one_that_is_cut_off_keeps_writing() -> Re
     populate(&kubernetes)?;
     let controller = Plugin::with_failover(&cluster, kubernetes.port, &kubernetes.dir)?;
     let [n1, n2, n3] = ["n1", "n2", "n3"].map(|name| Worker::start(&cluster, name));
-    let (n1, n2, n3) = (n1?, n2?, n3?);
+    let n1 = n1?;
+    let n2 = n2?;
+    let n3 = n3?;
     let claim = |name: &str| Claim::new(name, "block");
     for name in ["written", "read", "moved", "kept", "beside"] {
         controller.call(claim(name).create(16))?;

@@ -17,7 +17,8 @@ fn failures_lose_no_data_and_need_no_cleaning() -> Result<()> {
     let cluster = start_cluster(&Host::shared()?, "1GiB")?;
     cluster.enable_nbd_tcp("n3")?;
     let controller = Plugin::controller(&cluster)?;
-    let (node, guest) = (Worker::start(&cluster, "n1")?, Worker::start(&cluster, "vm")?);
+    let node = Worker::start(&cluster, "n1")?;
+    let guest = Worker::start(&cluster, "vm")?;
     foreign_data_is_not_formatted(&controller, &node).context("foreign data")?;
     interrupted_mkfs(&controller, &node).context("interrupted mkfs")?;
     forced_move(&controller, &guest, &node).context("forced move")?;
@@ -61,7 +62,8 @@ fn forced_move(controller: &Plugin, old: &Worker, new: &Worker) -> Result<()> {
 fn foreign_data_is_not_formatted(controller: &Plugin, worker: &Worker) -> Result<()> {
     const LAST_BYTE: u64 = (320 << 20) - 1;
     const BETWEEN_SAMPLES: u64 = (270 << 20) + 12_345;
-    let (raw, mounted) = (Claim::new("used", "block").on(worker)?, Claim::new("used", "ext4").on(worker)?);
+    let raw = Claim::new("used", "block").on(worker)?;
+    let mounted = Claim::new("used", "ext4").on(worker)?;
     let set = |offset, byte| {
         worker.plugin.call(raw.stage())?;
         let device = File::options().read(true).write(true).open(worker.device("used")?.path)?;

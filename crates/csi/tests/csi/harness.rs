@@ -53,8 +53,8 @@ pub fn check_empty(cluster: &Cluster, workers: &[&Worker]) -> Result<()> {
         ensure!(worker.mapped().is_empty(), "leftover devices: {:?}", worker.mapped());
     }
     eventually(120, || {
-        let (live, trash) =
-            (cluster.volumes()?, cluster.json("volume list --trash")?.strings("volumes", "name")?);
+        let live = cluster.volumes()?;
+        let trash = cluster.json("volume list --trash")?.strings("volumes", "name")?;
         ensure!(
             live.is_empty() && trash.is_empty(),
             "leftover volumes: {live:?}, and in the trash: {trash:?}"
@@ -211,7 +211,8 @@ impl<'a> Worker<'a> {
         fs::create_dir_all(dir.join("bin"))?;
         let is_node = cluster.nodes().iter().any(|node| node == name);
         let admin_socket = if is_node { cluster.admin_socket(name) } else { dir.join("admin.sock") };
-        let (mapping_socket, socket) = (dir.join("map.sock"), dir.join("csi.sock"));
+        let mapping_socket = dir.join("map.sock");
+        let socket = dir.join("csi.sock");
         let mut serve = cluster.host().command("blockd-map");
         serve.arg("serve").arg("--socket").arg(&mapping_socket).arg("--state-dir").arg(&dir);
         serve.arg("--admin-socket").arg(&admin_socket).env("BLOCKD_LINK_DIR", dir.join("dev"));
@@ -219,7 +220,8 @@ impl<'a> Worker<'a> {
         let mut node = Plugin::command(cluster, "node", &socket);
         node.args(["--node-id", name, "--mapping-socket"]).arg(&mapping_socket);
         node.env("PATH", format!("{}/bin:{}", dir.display(), std::env::var("PATH")?));
-        let (plugin, mapper) = (Plugin(Service::start(node, socket)?), Client::new(&mapping_socket));
+        let plugin = Plugin(Service::start(node, socket)?);
+        let mapper = Client::new(&mapping_socket);
         Ok(Worker { name, plugin, mapper, dir, mapping_service, admin_socket, cluster })
     }
 

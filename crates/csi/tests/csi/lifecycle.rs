@@ -79,8 +79,9 @@ impl Scenario<'_> {
     }
 
     fn run(&self, kind: &'static str) -> Result<()> {
-        let (original, restored, copy) =
-            (Claim::new("original", kind), Claim::new("restored", kind), Claim::new("copy", kind));
+        let original = Claim::new("original", kind);
+        let restored = Claim::new("restored", kind);
+        let copy = Claim::new("copy", kind);
         let can_grow = kind != "ext4" || can_grow_ext4()?;
         let volume = self.control(original.create(SMALL))?.volume.context("no volume")?;
         assert_eq!((volume.volume_id.as_str(), volume.capacity_bytes), ("original", SMALL * MIB));
@@ -133,7 +134,8 @@ impl Scenario<'_> {
         let hosts: Vec<_> =
             volumes.into_iter().map(|entry| entry.status.unwrap_or_default().published_node_ids).collect();
         assert_eq!(hosts, [vec![], vec![self.node(v1::NodeGetInfoRequest {})?.node_id], vec![]]);
-        let (volume_id, volume_capabilities) = (pod.claim.name.clone(), vec![pod.claim.capability()]);
+        let volume_id = pod.claim.name.clone();
+        let volume_capabilities = vec![pod.claim.capability()];
         let request =
             v1::ValidateVolumeCapabilitiesRequest { volume_id, volume_capabilities, ..Default::default() };
         assert!(self.control(request)?.confirmed.is_some());
@@ -154,7 +156,8 @@ fn run(cases: &[(Repeat, &'static str)]) -> Result<()> {
         return Ok(());
     }
     let cluster = start_cluster(&Host::shared()?, "1GiB")?;
-    let (controller, worker) = (Plugin::controller(&cluster)?, Worker::start(&cluster, "n1")?);
+    let controller = Plugin::controller(&cluster)?;
+    let worker = Worker::start(&cluster, "n1")?;
     for &(repeat, kind) in cases {
         let interrupted = Cell::new(0);
         let scenario =

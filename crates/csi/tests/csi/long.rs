@@ -39,7 +39,8 @@ impl<'a> Database<'a> {
         [&dir, &data.target, &wal.target]
             .iter()
             .try_for_each(|path| chown(path, Some(POSTGRES_UID), Some(POSTGRES_UID)))?;
-        let (data, wal) = (data.target.join("data"), wal.target.join("wal"));
+        let data = data.target.join("data");
+        let wal = wal.target.join("wal");
         if data.exists() {
             // These refer to the server that is still running on the original volumes.
             ["postmaster.pid", "pg_wal"].iter().try_for_each(|name| fs::remove_file(data.join(name)))?;
@@ -100,7 +101,8 @@ fn postgresql_recovers_from_a_group_snapshot_taken_under_load() -> Result<()> {
     let cluster = start_cluster(&Host::exclusive()?, "1GiB")?;
     fs::set_permissions(cluster.path(""), fs::Permissions::from_mode(0o755))?;
     let controller = Plugin::controller(&cluster)?;
-    let (first, second) = (Worker::start(&cluster, "n1")?, Worker::start(&cluster, "n2")?);
+    let first = Worker::start(&cluster, "n1")?;
+    let second = Worker::start(&cluster, "n2")?;
     let [data, wal] = [("data", "ext4"), ("wal", "xfs")].map(|(name, kind)| {
         let claim = Claim::new(name, kind);
         controller.call(claim.create(512))?;
@@ -127,8 +129,8 @@ fn postgresql_recovers_from_a_group_snapshot_taken_under_load() -> Result<()> {
     let restored_volumes = [data?, wal?];
     let restored = Database::start(&cluster, &restored_volumes)?;
     assert!(fs::read_to_string(restored.dir.join("log"))?.contains("redo done"));
-    let (recovered, total) =
-        (restored.transactions()?, restored.number("SELECT sum(delta) FROM pgbench_history")?);
+    let recovered = restored.transactions()?;
+    let total = restored.number("SELECT sum(delta) FROM pgbench_history")?;
     println!(
         "{before} transactions before the snapshot, {recovered} recovered, {after} at the end; balance {total}"
     );

@@ -32,13 +32,15 @@ fn check_between(first: &'static str, second: &'static str, nbd_nodes: &[&str]) 
     let cluster = start_cluster(&Host::shared()?, "1GiB")?;
     nbd_nodes.iter().try_for_each(|node| cluster.enable_nbd_tcp(node).map(drop))?;
     let controller = Plugin::controller(&cluster)?;
-    let (first, second) = (Worker::start(&cluster, first)?, Worker::start(&cluster, second)?);
+    let first = Worker::start(&cluster, first)?;
+    let second = Worker::start(&cluster, second)?;
     let claim = Claim::new("vm", "block").with_mode(Mode::MultiNodeMultiWriter);
     controller.refuses(claim.create(16), Code::InvalidArgument, "liveMigration")?;
     let mut create = claim.create(16);
     create.parameters.insert("liveMigration".into(), "true".into());
     controller.call(create)?;
-    let (here, there) = (claim.on(&first)?, claim.on(&second)?);
+    let here = claim.on(&first)?;
+    let there = claim.on(&second)?;
     there_and_back(&controller, &here, &there).context("there and back")?;
 
     two_writers(&cluster, &controller, &here, &there).context("two writers")?;

@@ -16,7 +16,8 @@ fn objects_behave_as_kubernetes_expects() -> Result<()> {
     }
     let cluster = start_cluster(&Host::shared()?, "512MiB")?;
     let controller = Plugin::controller(&cluster)?;
-    let (first, second) = (Worker::start(&cluster, "n1")?, Worker::start(&cluster, "n2")?);
+    let first = Worker::start(&cluster, "n1")?;
+    let second = Worker::start(&cluster, "n2")?;
     deletion_in_any_order(&cluster, &controller, &first).context("deletion")?;
     access_modes(&cluster, &controller, &first, &second).context("access modes")?;
     parameters_and_topology(&cluster, &controller, &second).context("parameters")?;
@@ -144,7 +145,8 @@ fn other_volumes_are_out_of_reach(cluster: &Cluster, controller: &Plugin, worker
     cluster.ctl("snapshot create foreign@kept")?;
     let snapshot_id = cluster.json("snapshot show foreign@kept")?.string("id")?.replace('-', "");
     let snapshot = v1::Snapshot { snapshot_id, ..Default::default() };
-    let (foreign, thief) = (Claim::new("foreign", "block"), Claim::new("thief", "block"));
+    let foreign = Claim::new("foreign", "block");
+    let thief = Claim::new("thief", "block");
     let mut pod = foreign.on(worker)?;
     assert!(list_volumes(controller)?.is_empty() && list_snapshots(controller)?.is_empty());
     controller.refuses(foreign.create(16), Code::AlreadyExists, "foreign")?;

@@ -110,7 +110,8 @@ fn the_credential_sets_only_limits(cluster: &Cluster) -> Result<()> {
 
 /// The volume `v` exists outside the project too.
 fn quotas(cluster: &Cluster, controller: &Plugin, worker: &Worker) -> Result<()> {
-    let (in_lab, claim) = (|request| with("project=lab", request), block("lab/v"));
+    let in_lab = |request| with("project=lab", request);
+    let claim = block("lab/v");
     let volume = controller.call(in_lab(block("v").create(8)))?.volume.context("no volume")?;
     assert_eq!(volume.volume_id, "lab/v");
     let pod = claim.on(worker)?.start(controller)?;

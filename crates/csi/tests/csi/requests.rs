@@ -137,7 +137,8 @@ impl Claim {
     }
 
     pub fn create(&self, mib: i64) -> CreateVolumeRequest {
-        let (name, volume_capabilities) = (self.name.clone(), vec![self.capability()]);
+        let name = self.name.clone();
+        let volume_capabilities = vec![self.capability()];
         CreateVolumeRequest { name, volume_capabilities, capacity_range: range(mib), ..Default::default() }
     }
 
@@ -165,7 +166,8 @@ impl Claim {
     pub fn on<'a>(&self, worker: &'a Worker) -> Result<Use<'a>> {
         let dir = worker.dir.join("volumes").join(&self.name);
         fs::create_dir_all(dir.join("staging"))?;
-        let (node_id, node) = (format!("blockd:{}", worker.name), &worker.plugin);
+        let node_id = format!("blockd:{}", worker.name);
+        let node = &worker.plugin;
         Ok(Use { claim: self.clone(), node_id, node, target: dir.join("pod"), dir, context: HashMap::new() })
     }
 }
@@ -196,7 +198,8 @@ impl<'a> Use<'a> {
     }
 
     pub fn attach(&self) -> ControllerPublishVolumeRequest {
-        let (node_id, volume_capability) = (self.node_id.clone(), Some(self.claim.capability()));
+        let node_id = self.node_id.clone();
+        let volume_capability = Some(self.claim.capability());
         ControllerPublishVolumeRequest { volume_id: self.id(), node_id, volume_capability, readonly: false }
     }
 
@@ -235,7 +238,8 @@ impl<'a> Use<'a> {
     }
 
     pub fn expand(&self, mib: i64) -> NodeExpandVolumeRequest {
-        let (volume_path, volume_capability) = (text(&self.target), Some(self.claim.capability()));
+        let volume_path = text(&self.target);
+        let volume_capability = Some(self.claim.capability());
         NodeExpandVolumeRequest {
             volume_id: self.id(),
             volume_path,

@@ -66,7 +66,8 @@ fn stored_token(cluster: &DevCluster) -> Result<Option<String>> {
 ///
 /// The cluster is usable without a token, so only a failure to store it is an error.
 pub(super) async fn ensure_token(cluster: &DevCluster, sockets: Vec<String>) -> Result<()> {
-    let (control, path) = (Control::new(sockets, TIMEOUT)?, cluster.token_file());
+    let control = Control::new(sockets, TIMEOUT)?;
+    let path = cluster.token_file();
     if let Some(hash) = stored_token(cluster)?.as_deref().and_then(api::pki::api_token_hash) {
         let request = v1::CheckApiTokenRequest { hash: hash.0.to_vec() };
         match control.call(request, Rpc::check_api_token).await {

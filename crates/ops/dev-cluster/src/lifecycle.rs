@@ -43,7 +43,8 @@ pub async fn resolve(cluster: &DevCluster, names: &[String]) -> Result<Vec<Daemo
 
 /// Requests a metad's address and own status. Returns `None` if it does not respond.
 pub(super) async fn probe_metad(cluster: &DevCluster, metad: Daemon) -> Option<(String, v1::MetadInfo)> {
-    let (socket, request) = (cluster.metad_socket(metad), v1::MetadRequest::default());
+    let socket = cluster.metad_socket(metad);
+    let request = v1::MetadRequest::default();
     let status = control::call_local(&socket, PROBE_TIMEOUT, request, LocalRpc::metad).await.ok()?;
     Some((status.address.clone(), status))
 }

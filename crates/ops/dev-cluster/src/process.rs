@@ -182,7 +182,8 @@ pub(super) struct Spawned {
 impl Spawned {
     /// Starts `daemon` in its own process group, so that Ctrl-C in the terminal does not reach it.
     pub fn new(cluster: &DevCluster, daemon: Daemon) -> Result<Spawned> {
-        let (program, log) = (sibling_program(daemon.role.program())?, cluster.log(daemon));
+        let program = sibling_program(daemon.role.program())?;
+        let log = cluster.log(daemon);
         let stdout = open_log(&log).map_err(io_error(&log))?;
         let stderr = stdout.try_clone().map_err(io_error(&log))?;
         // The shell becomes the daemon only after its PID is recorded. If this process is killed before that, the

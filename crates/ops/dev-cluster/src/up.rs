@@ -203,7 +203,8 @@ impl<'a> Creation<'a> {
     }
 
     async fn run(&mut self, drive_size: u64, options: &Options) -> Result<ClusterInfo> {
-        let (cluster, settings) = (self.cluster, &options.settings);
+        let cluster = self.cluster;
+        let settings = &options.settings;
         for metad in Daemon::metads() {
             write_durably(&cluster.config(metad), &metad_config(metad.number))?;
             self.spawned.push(Spawned::new(cluster, metad)?);
@@ -217,7 +218,8 @@ impl<'a> Creation<'a> {
         apply_settings(&control, settings).await?;
         write_durably(&cluster.addresses_file(), &(addresses.join("\n") + "\n"))?;
         for node in 1..=self.nodes {
-            let (name, data_address) = (format!("n{node}"), "127.0.0.1:0".into());
+            let name = format!("n{node}");
+            let data_address = "127.0.0.1:0".into();
             let request =
                 v1::AddNodeRequest { name, zone: String::new(), data_address, request_id: request_id() };
             control.call(request, Rpc::add_node).await?;

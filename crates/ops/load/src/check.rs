@@ -215,7 +215,8 @@ impl History {
             }
             // Find the most recently sent write that must survive. It supersedes every write that was
             // acknowledged before it was sent.
-            let (flushed_only, flushed) = (self.flushed_only, self.flushed);
+            let flushed_only = self.flushed_only;
+            let flushed = self.flushed;
             let must_survive = |candidate: &&Candidate| {
                 candidate.acknowledged_at != NEVER
                     && (!flushed_only || candidate.acknowledged_at < flushed || candidate.fua)
@@ -292,7 +293,8 @@ impl History {
         let Some(&Candidate { value, sent_at, acknowledged_at, .. }) = newest else {
             return reason.to_owned();
         };
-        let (run, sequence) = (value >> SEQUENCE_BITS, value & ((1 << SEQUENCE_BITS) - 1));
+        let run = value >> SEQUENCE_BITS;
+        let sequence = value & ((1 << SEQUENCE_BITS) - 1);
         format!(
             "{reason}; newest acknowledged write: {sequence} of run {run} (lines {sent_at}, {acknowledged_at})"
         )
@@ -419,8 +421,10 @@ mod tests {
 
     fn build_scenario(steps: &[Step]) -> Scenario {
         let mut scenario = Scenario { lines: vec![], history: vec![], values: vec![ZERO] };
-        let (mut run, mut sequence) = (1, 0);
-        let (mut sent, mut flushes): (Vec<u64>, Vec<u64>) = (vec![], vec![]);
+        let mut run = 1;
+        let mut sequence = 0;
+        let mut sent: Vec<u64> = vec![];
+        let mut flushes: Vec<u64> = vec![];
         scenario.lines.push(Line::Run { unix_ns: 0, run, size: BLOCKS * 4096 });
         for s in steps {
             let op = |run: u64, sequence| OpId((run << SEQUENCE_BITS) | sequence);
@@ -429,7 +433,8 @@ mod tests {
             match s {
                 Step::Send { first, count, fua } => {
                     sequence += 1;
-                    let (offset, len) = (first * 4096, count * 4096);
+                    let offset = first * 4096;
+                    let len = count * 4096;
                     scenario.lines.push(Line::Sent { sequence, offset, len, fua: *fua });
                     let op = op(run, sequence);
                     let span = Span { first: *first, count: *count };
@@ -454,10 +459,12 @@ mod tests {
                     scenario.history.push(done(op(run, number)));
                 }
                 Step::Lost | Step::NewRun => {
-                    (sent, flushes) = (vec![], vec![]);
+                    sent = vec![];
+                    flushes = vec![];
                     scenario.lines.push(Line::Disconnected);
                     if matches!(s, Step::NewRun) {
-                        (run, sequence) = (run + 1, 0);
+                        run = run + 1;
+                        sequence = 0;
                         scenario.lines.push(Line::Run { unix_ns: 0, run, size: BLOCKS * 4096 });
                     }
                 }
@@ -485,7 +492,8 @@ mod tests {
             for block in history.blocks.keys().copied() {
                 for &value in &scenario.values {
                     let mut checker = unpruned_checker(&scenario, flushed_only);
-                    let (op, kind) = (OpId(u64::MAX), OpKind::Read { span: span(block, 1) });
+                    let op = OpId(u64::MAX);
+                    let kind = OpKind::Read { span: span(block, 1) };
                     let ask = Entry::Invoke { op, volume: VOLUME, client: 2, kind };
                     checker.record(ask).expect("a request alone is never a violation");
                     let outcome = oracle::Outcome::Read(vec![value]);

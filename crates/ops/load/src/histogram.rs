@@ -42,8 +42,8 @@ mod tests {
         assert_eq!(histogram.percentile(50), Duration::ZERO);
         (1..=1000).for_each(|micros| histogram.add(Duration::from_micros(micros)));
         for percent in [1, 50, 99, 100] {
-            let (expected, actual) =
-                (Duration::from_micros(10) * percent.into(), histogram.percentile(percent));
+            let expected = Duration::from_micros(10) * percent.into();
+            let actual = histogram.percentile(percent);
             assert!(actual.abs_diff(expected) <= expected / 1000, "p{percent}: {actual:?}");
         }
         assert_eq!(histogram.percentile(100), Duration::from_micros(1000));

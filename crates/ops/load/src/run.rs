@@ -293,7 +293,8 @@ impl Runner<'_> {
         }
         let Some(client) = &mut self.client else { return };
         self.sequence += 1;
-        let (sequence, offset) = (self.sequence, first * BLOCK as u64);
+        let sequence = self.sequence;
+        let offset = first * BLOCK as u64;
         let len = count * BLOCK as u64;
         let data = &mut self.buffer[..usize::try_from(len).expect("a write has at most 64 KiB")];
         for (i, block) in data.chunks_exact_mut(BLOCK).enumerate() {

@@ -110,7 +110,8 @@ mod tests {
 
     #[test]
     fn a_mix_of_two_writes_is_torn() {
-        let (mut a, mut b) = (vec![0; BLOCK], vec![0; BLOCK]);
+        let mut a = vec![0; BLOCK];
+        let mut b = vec![0; BLOCK];
         Stamp { run: 7, offset: 0, sequence: 1 }.fill(&mut a);
         Stamp { run: 7, offset: 0, sequence: 2 }.fill(&mut b);
         for sectors in 1..8 {

@@ -130,7 +130,8 @@ impl Checker {
         let state = self.volume(volume);
         for (register, value) in values {
             let r = state.registers.entry(*register).or_default();
-            let (op, read) = (OpId(0), value.unwrap_or_default());
+            let op = OpId(0);
+            let read = value.unwrap_or_default();
             let violation = |detail| Violation {
                 rule: Rule::Linearizable,
                 volume,

@@ -30,11 +30,13 @@ impl Checker {
         let none = VolumeNumber(0);
         let Some(requested) = self.snapshots.remove(&snapshot) else {
             let detail = "snapshot was created without a request";
-            let (rule, op) = (Rule::Log, OpId(snapshot.0));
+            let rule = Rule::Log;
+            let op = OpId(snapshot.0);
             return Err(Violation { rule, volume: none, register: 0, op, value: 0, detail });
         };
         let bound = |at| Bound { at, volume: none, register: 0, value: 0 };
-        let (mut from, mut to) = (bound(requested), bound(NEVER));
+        let mut from = bound(requested);
+        let mut to = bound(NEVER);
         for (volume, values) in volumes {
             // A power loss was resolved after the request. The session may have sealed the snapshot before
             // that loss, and the registers no longer have their history from before it.
@@ -73,7 +75,9 @@ impl Checker {
 
 fn inconsistent_cut(snapshot: SnapshotNumber, b: Bound) -> Violation {
     let detail = "snapshot contains this write but lacks one that was acknowledged before it was invoked";
-    let (volume, register, value) = (b.volume, b.register, b.value);
+    let volume = b.volume;
+    let register = b.register;
+    let value = b.value;
     Violation { rule: Rule::Snapshot, volume, register, op: OpId(snapshot.0), value, detail }
 }
 

@@ -125,8 +125,8 @@ impl Cluster {
 
     /// Opens an export. Its block status reports the changes since the snapshot `base` of the same volume.
     pub(crate) fn connect_for_changes(&self, export: &str, base: &str) -> Result<Client> {
-        let (uri, context) =
-            (Uri::unix(&self.socket, export), format!("{}{base}", nbd::wire::changed::PREFIX));
+        let uri = Uri::unix(&self.socket, export);
+        let context = format!("{}{base}", nbd::wire::changed::PREFIX);
         let client = Client::with_context(&uri, Settings::default(), &context).map_err(nbd_error(export))?;
         if client.negotiated().context.is_none() {
             return Err(Failure::new(
@@ -190,7 +190,8 @@ pub fn local_nbd_error(export: &str) -> impl Fn(Error) -> Failure + Copy {
 
 /// Checks that `older` precedes `newer` in the history of one volume. A rollback starts a higher branch.
 pub fn check_comparable(older: &v1::Snapshot, newer: &v1::Snapshot) -> Result<()> {
-    let (from, to) = (SnapshotName::of(older), SnapshotName::of(newer));
+    let from = SnapshotName::of(older);
+    let to = SnapshotName::of(newer);
     let error = Failure::new(ErrorCode::NOT_EXPORTABLE, format!("cannot compare {from} with {to}"));
     if from.volume != to.volume {
         Err(error.cause("they belong to different volumes").fix("give two snapshots of the same volume"))

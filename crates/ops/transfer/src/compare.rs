@@ -54,7 +54,8 @@ impl View {
         let mut differences = Ranges::default();
         for (offset, len) in reads(&suspect) {
             interrupt::check()?;
-            let (ours, theirs) = (self.read(offset, len)?, other.read(offset, len)?);
+            let ours = self.read(offset, len)?;
+            let theirs = other.read(offset, len)?;
             for (index, (a, b)) in ours.chunks(unit).zip(theirs.chunks(unit)).enumerate() {
                 if a != b {
                     differences.push(offset + (index * unit) as u64, a.len() as u64);
@@ -80,7 +81,8 @@ pub fn reads(ranges: &Ranges) -> impl Iterator<Item = (u64, usize)> {
 ///
 /// Fails unless `from` precedes `to` in the history of one volume.
 pub fn diff(cluster: &Cluster, from: &SnapshotName, to: &SnapshotName) -> Result<(Ranges, u64)> {
-    let (older, newer) = (cluster.snapshot(from)?, cluster.snapshot(to)?);
+    let older = cluster.snapshot(from)?;
+    let newer = cluster.snapshot(to)?;
     check_comparable(&older, &newer)?;
     let changed =
         changes(cluster, &older, &newer).map_err(|error| cluster.diagnose(&[&older, &newer], error))?;
@@ -94,7 +96,8 @@ pub fn changes(cluster: &Cluster, older: &v1::Snapshot, newer: &v1::Snapshot) ->
     let changed = if older.branch == newer.branch {
         tracked_changes(cluster, &export, &base, newer.size)?
     } else {
-        let (mut old, mut new) = (View::open(cluster, &base.to_string())?, View::open(cluster, &export)?);
+        let mut old = View::open(cluster, &base.to_string())?;
+        let mut new = View::open(cluster, &export)?;
         let changed = new.differences(&mut old, &Ranges::single(0, newer.size), BLOCK)?;
         old.client.disconnect();
         new.client.disconnect();

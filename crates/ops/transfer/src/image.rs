@@ -82,7 +82,8 @@ impl Source {
         observer: &dyn Observer,
         mut write: impl FnMut(u64, &[u8]) -> Result<()>,
     ) -> Result<u64> {
-        let (size, is_nbd) = (self.size, matches!(self.reader, Reader::Nbd(_)));
+        let size = self.size;
+        let is_nbd = matches!(self.reader, Reader::Nbd(_));
         let (sender, receiver) = sync_channel(QUEUE_DEPTH);
         let reader = std::thread::spawn(move || self.read(&sender));
         let mut copied = 0;
@@ -112,7 +113,8 @@ impl Source {
     }
 
     fn read(mut self, sender: &SyncSender<Piece>) -> Result<()> {
-        let (name, size) = (self.name.as_str(), self.size);
+        let name = self.name.as_str();
+        let size = self.size;
         // If the writer has given up, it reports its own error instead of this one.
         let emit = |offset, bytes: Vec<u8>| {
             let piece = Piece { offset, runs: zero_runs(&bytes), bytes };
@@ -209,7 +211,8 @@ fn read_nbd(
         }
         let mut reads = data.iter().flat_map(|(offset, len)| splitter.split(offset..offset + len));
         // Replies arrive in any order, but the pieces must be emitted in the order of the requests.
-        let (mut pending, mut arrived) = (VecDeque::new(), BTreeMap::new());
+        let mut pending = VecDeque::new();
+        let mut arrived = BTreeMap::new();
         loop {
             for (offset, len) in reads.by_ref().take(QUEUE_DEPTH - pending.len()) {
                 pending

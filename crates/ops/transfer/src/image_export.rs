@@ -51,7 +51,8 @@ impl ImageExport {
     ///
     /// Fails if the destination is unsuitable, or if the data cannot be read or written.
     pub fn run(&self, cluster: &Cluster) -> Result<Copied> {
-        let (name, to) = (&self.name, self.destination_name());
+        let name = &self.name;
+        let to = self.destination_name();
         let given = name.split_once('@').map(|(volume, snapshot)| SnapshotName::new(volume, snapshot));
         let given = given.map(|name| cluster.snapshot(&name)).transpose()?;
         let volume = cluster.volume(name.split_once('@').map_or(name, |(volume, _)| volume))?;
@@ -146,7 +147,8 @@ impl ImageExport {
     }
 
     fn write(&self, cluster: &Cluster, snapshot: &v1::Snapshot, destination: Destination) -> Result<Copied> {
-        let (name, to) = (SnapshotName::of(snapshot).to_string(), self.destination_name());
+        let name = SnapshotName::of(snapshot).to_string();
+        let to = self.destination_name();
         let client = cluster.connect_locally(&name)?;
         let source = Source { name, size: client.size(), reader: Reader::Nbd(client.into()) };
         cluster.check_unchanged(&[snapshot])?;
@@ -215,7 +217,8 @@ fn write_sequentially(
         while position < end {
             interrupt::check()?;
             // Unlike a discard, this fails unless the device guarantees that the range reads as zeroes.
-            let (punch, len) = (FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, end - position);
+            let punch = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+            let len = end - position;
             if is_device && fallocate(file, punch, position, len.min(ZERO_RANGE_BYTES)).is_ok() {
                 position =
                     file.seek(SeekFrom::Start(position + len.min(ZERO_RANGE_BYTES))).map_err(io_error)?;
@@ -227,7 +230,8 @@ fn write_sequentially(
         }
         Ok(())
     };
-    let (size, mut position) = (source.size, 0);
+    let size = source.size;
+    let mut position = 0;
     let bytes = source.copy(observer, |offset, data| {
         zero(position, offset)?;
         position = offset + data.len() as u64;

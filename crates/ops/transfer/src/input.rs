@@ -39,7 +39,8 @@ impl ValidatedStream {
             let mut file = File::open(path).map_err(io_error)?;
             if file.metadata().map_err(io_error)?.is_file() { file } else { spool(&mut file)? }
         };
-        let (mut header, mut ranges) = (None, Ranges::default());
+        let mut header = None;
+        let mut ranges = Ranges::default();
         let mut data_bytes = 0;
         read_items(&file, |item| {
             match item {

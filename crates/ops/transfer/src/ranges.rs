@@ -86,7 +86,8 @@ mod tests {
     proptest! {
         #[test]
         fn operations_match_a_bitmap(a in any::<[bool; 24]>(), b in any::<[bool; 24]>()) {
-            let (x, y) = (from_bits(&a), from_bits(&b));
+            let x = from_bits(&a);
+            let y = from_bits(&b);
             let zip = |f: fn(bool, bool) -> bool| -> Vec<bool> {
                 a.iter().zip(&b).map(|(a, b)| f(*a, *b)).collect()
             };

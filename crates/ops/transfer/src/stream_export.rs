@@ -52,7 +52,8 @@ pub fn export(
         return cluster.query(&name.to_string()).map(|()| None);
     }
     let mut sink = Sink::open(path, resume, &header, !volume.key.is_empty())?;
-    let (file, to_stdout) = (path.display().to_string(), sink.file.is_none());
+    let file = path.display().to_string();
+    let to_stdout = sink.file.is_none();
     let destination = if to_stdout { "standard output" } else { &file };
     cluster.warn_of_plaintext(&volume, destination);
     let Some(writer) = sink.writer(&header)? else { return Ok(None) };
@@ -194,7 +195,8 @@ fn open_error(path: &Path, error: &std::io::Error) -> Failure {
 fn scan_existing(file: &mut File, path: &Path, header: &Begin) -> Result<(u64, Existing)> {
     let mut reader = Reader::new();
     let mut buffer = vec![0; 1 << 20];
-    let (mut header_matches, mut complete) = (false, false);
+    let mut header_matches = false;
+    let mut complete = false;
     'file: loop {
         let len = file.read(&mut buffer).map_err(|error| Failure::io(path.display(), &error))?;
         let mut input = &buffer[..len];
@@ -288,7 +290,8 @@ impl Source {
 
     /// Reads the pieces that are not holes concurrently, and returns their data by offset.
     fn read(&mut self, pieces: &[Piece]) -> Result<BTreeMap<u64, Vec<u8>>, Error> {
-        let (mut offsets, mut data) = (BTreeMap::new(), BTreeMap::new());
+        let mut offsets = BTreeMap::new();
+        let mut data = BTreeMap::new();
         for &Piece { offset, len, .. } in pieces.iter().filter(|piece| !piece.hole) {
             let len = u32::try_from(len).expect("a data piece has at most READ_BYTES");
             offsets.insert(self.data.submit(Command::Read { offset, len, dont_fragment: false }), offset);
@@ -372,7 +375,8 @@ mod tests {
 
     #[test]
     fn pieces_are_ordered_and_split_at_fixed_offsets() {
-        let (mut wanted, mut holes) = (Ranges::default(), Ranges::default());
+        let mut wanted = Ranges::default();
+        let mut holes = Ranges::default();
         wanted.push(READ_BYTES - 4096, 3 * READ_BYTES);
         holes.push(0, READ_BYTES);
         holes.push(2 * READ_BYTES, 8192);

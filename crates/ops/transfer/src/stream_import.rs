@@ -227,7 +227,8 @@ impl Import<'_> {
 
     /// Makes the checks of an incremental import that need no data.
     fn prepare(&self, base: &SnapshotRef) -> Result<Target> {
-        let (name, Begin { to, size, .. }) = (self.volume, &self.stream.header);
+        let name = self.volume;
+        let Begin { to, size, .. } = &self.stream.header;
         let request = v1::ListSnapshotsRequest { volume: name.into(), include_cold: false };
         let snapshots = self.cluster.call(request, Rpc::list_snapshots)?.snapshots;
         let volume = self.cluster.volume(name)?;

@@ -189,12 +189,16 @@ mod tests {
     #[test]
     fn a_partition_table_gives_the_least_size_of_its_disk() {
         let mut head = [0u8; 1024];
-        (head[450], head[454], head[458]) = (0x83, 8, 100);
+        head[450] = 0x83;
+        head[454] = 8;
+        head[458] = 100;
         assert_eq!(partitioned_size(&head), None);
-        (head[510], head[511]) = (0x55, 0xaa);
+        head[510] = 0x55;
+        head[511] = 0xaa;
         assert_eq!(partitioned_size(&head), Some(108 * SECTOR));
         head[512..520].copy_from_slice(b"EFI PART");
-        (head[450], head[544]) = (0xee, 199);
+        head[450] = 0xee;
+        head[544] = 199;
         assert_eq!(partitioned_size(&head), Some(200 * SECTOR));
     }
 }

@@ -99,7 +99,8 @@ impl Targets {
     /// Learns the addresses in `sample`, forgets the daemons that were removed, and returns the others.
     fn update(&self, sample: &ClusterSample) -> Vec<TargetGroup> {
         let mut known = locked(&self.0);
-        let (mut previous, mut groups) = (std::mem::take(&mut *known), Vec::new());
+        let mut previous = std::mem::take(&mut *known);
+        let mut groups = Vec::new();
         let cluster = sample.status.as_ref().map_or("", |status| &status.name);
         let mut add = |key: (&'static str, u64), address: &str, is_up: bool, own: &[(&str, &str)]| {
             let remembered = previous.remove(&key).filter(|_| address.is_empty() && !is_up);

@@ -135,8 +135,10 @@ mod tests {
 
     #[test]
     fn sessions_expire_and_are_limited_per_token() {
-        let (sessions, start) = (Sessions::default(), Instant::now());
-        let (ann, bob) = (Fingerprint::of(b"ann"), Fingerprint::of(b"bob"));
+        let sessions = Sessions::default();
+        let start = Instant::now();
+        let ann = Fingerprint::of(b"ann");
+        let bob = Fingerprint::of(b"bob");
         let open = |token, ms| {
             SessionId::of(&sessions.open(Session::new(
                 token,

@@ -42,7 +42,8 @@ pub fn run(gib: u64) -> Result<()> {
     let run_guest = || cluster.fio("n1", "guest", &job.fio_options())?.finish();
 
     cluster.kill(&victim)?;
-    let (failure, traffic_at_failure) = (Instant::now(), drive_traffic(&cluster)?);
+    let failure = Instant::now();
+    let traffic_at_failure = drive_traffic(&cluster)?;
     let mut baseline = Vec::new();
     while failure.elapsed().as_secs() + 2 * job.secs < DOWN_OUT_SECS {
         baseline.push(run_guest()?);
@@ -50,7 +51,8 @@ pub fn run(gib: u64) -> Result<()> {
     let used_before = used_by_survivors()?;
     wait_until("the rebuild to start", 2 * DOWN_OUT_SECS, || Ok(remaining_bytes(&cluster)? > 0))?;
 
-    let (start, traffic_at_start) = (Instant::now(), drive_traffic(&cluster)?);
+    let start = Instant::now();
+    let traffic_at_start = drive_traffic(&cluster)?;
     let mut during = Vec::new();
     while remaining_bytes(&cluster)? > 0 {
         ensure!(start.elapsed() < TIMEOUT, "the rebuild has not finished after {TIMEOUT:?}");

@@ -31,7 +31,8 @@ type Window = (Duration, Duration);
 
 pub fn run(gib: u64) -> Result<()> {
     prerequisites::require(&["fio", "qemu-io"])?;
-    let (storage, mut limits) = (storage_dir(), Limits::default());
+    let storage = storage_dir();
+    let mut limits = Limits::default();
     // After a snapshot every random write allocates an extent, so the drives need ample extra space.
     let builder = Host::optimized()?.cluster(3).drive_size(&format!("{}GiB", 2 * gib + 150));
     let cluster = builder.stored_in(&storage).sparse_zeroes().start()?;
@@ -44,7 +45,8 @@ pub fn run(gib: u64) -> Result<()> {
     cluster.wait("v", "detached")?;
     // Let the writeback of the guest's data subside.
     sleep(Duration::from_secs(5));
-    let (mut clones, mut rollbacks) = (Vec::new(), Vec::new());
+    let mut clones = Vec::new();
+    let mut rollbacks = Vec::new();
     for number in 0..REPETITIONS {
         // Both commands return once the new branch exists on all its drives.
         clones.push(timed(|| cluster.ctl(&format!("volume clone v@s0 copy{number}")))?);

@@ -30,7 +30,8 @@ const FILES: &[(&str, &str, u32)] = &[
 
 /// Builds the package in the directory `output`, and returns its path.
 pub fn build(version: &str, time: &str, output: &Path) -> Result<PathBuf> {
-    let (source, scratch) = (Path::new(SOURCE), tempfile::tempdir()?);
+    let source = Path::new(SOURCE);
+    let scratch = tempfile::tempdir()?;
     let tree = Tree(scratch.path().join("blockd-pve"));
     for &(file, destination, mode) in FILES {
         tree.write(destination, fs::read(source.join(file))?, mode)?;

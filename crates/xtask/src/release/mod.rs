@@ -64,7 +64,8 @@ pub fn build(options: &Options, dir: &Path) -> Result<()> {
     if dir.exists() {
         fs::remove_dir_all(dir)?;
     }
-    let (files, site) = (dir.join("files"), dir.join("site"));
+    let files = dir.join("files");
+    let site = dir.join("site");
     manual::build(&site, &publisher)?;
     // A mistake in this list should fail before the long builds.
     options.include.iter().try_for_each(|file| add_to_site(file, &site))?;

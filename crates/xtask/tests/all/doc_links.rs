@@ -37,7 +37,8 @@ fn parse(markdown: &str) -> Parser<'_> {
 
 /// Returns the anchors that GitHub and mdBook generate for the headings of a document.
 fn anchors(markdown: &str) -> BTreeSet<String> {
-    let (mut anchors, mut heading) = (BTreeSet::new(), String::new());
+    let mut anchors = BTreeSet::new();
+    let mut heading = String::new();
     for event in parse(markdown) {
         match event {
             Event::Start(Tag::Heading { .. }) => heading.clear(),
@@ -46,7 +47,8 @@ fn anchors(markdown: &str) -> BTreeSet<String> {
                 let mut base = heading.to_lowercase().replace(' ', "-");
                 base.retain(|c| c.is_alphanumeric() || c == '-' || c == '_');
                 // Repeated headings are numbered.
-                let (mut anchor, mut repeats) = (base.clone(), 0);
+                let mut anchor = base.clone();
+                let mut repeats = 0;
                 while !anchors.insert(anchor) {
                     repeats += 1;
                     anchor = format!("{base}-{repeats}");

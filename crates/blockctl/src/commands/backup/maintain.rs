@@ -33,7 +33,8 @@ pub struct Verify {
 
 impl Verify {
     pub async fn run(self, context: &Context) -> Result<Output> {
-        let (Verify { backup, quick, .. }, bwlimit) = (&self, self.limit.bwlimit);
+        let Verify { backup, quick, .. } = &self;
+        let bwlimit = self.limit.bwlimit;
         let action = format!("verify {}", backup.as_deref().unwrap_or("all backups"));
         if self.source.url.is_some() {
             let (repository, control) = (self.source.open(context).await?, repository::Control::new(bwlimit));

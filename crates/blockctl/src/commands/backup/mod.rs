@@ -134,7 +134,8 @@ impl Create {
 
 /// Runs an operation on a repository in this process, and reports the progress of its `control`.
 async fn with_progress<T>(control: &repository::Control, operation: impl Future<Output = T>) -> T {
-    let (mut operation, mut progress) = (std::pin::pin!(operation), Progress::new());
+    let mut operation = std::pin::pin!(operation);
+    let mut progress = Progress::new();
     loop {
         if let Ok(result) = tokio::time::timeout(Duration::from_millis(250), &mut operation).await {
             return result;

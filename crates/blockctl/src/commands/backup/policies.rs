@@ -193,7 +193,8 @@ async fn list_policies(control: &Control) -> Result<Output> {
 }
 
 fn show(policy: v1::BackupPolicy) -> Output {
-    let (json, spec) = (json::of(&policy), policy.spec.unwrap_or_default());
+    let json = json::of(&policy);
+    let spec = policy.spec.unwrap_or_default();
     let head = details(&[
         ("Name", spec.name),
         ("Repository", spec.repository.unwrap_or_default()),

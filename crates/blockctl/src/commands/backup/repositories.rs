@@ -123,7 +123,8 @@ impl Add {
             text += &format!("\nIts key is:\n\n    {key}\n\n");
             text += "Store the key outside this cluster now. If the cluster is lost, no backup can be read without it.";
         }
-        let (created, backups) = (json.get("created"), json.get("backups"));
+        let created = json.get("created");
+        let backups = json.get("backups");
         let json =
             json!({"repository": name, "url": url, "created": created, "backups": backups, "key": new_key});
         Ok(change.report(Output::new("repository.add/1", json, text)))

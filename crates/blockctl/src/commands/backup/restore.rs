@@ -57,7 +57,8 @@ impl Restore {
         if let Some(path) = &self.to_file {
             return self.write_file(context, path).await;
         }
-        let (backup, volume) = (self.backup, self.volume.unwrap_or_default());
+        let backup = self.backup;
+        let volume = self.volume.unwrap_or_default();
         let change = context.change(&format!("restore backup {backup} as volume {volume}"))?;
         self.claim.check(change.control(), Some(&volume)).await?;
         if context.dry_run {

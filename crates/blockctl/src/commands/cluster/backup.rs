@@ -63,7 +63,8 @@ pub struct Backup {
 
 impl Backup {
     pub async fn run(self, context: &Context) -> Result<Output> {
-        let (path, file) = (&self.file, self.file.display());
+        let path = &self.file;
+        let file = self.file.display();
 
         if path.exists() {
             return Err(Failure::new(ErrorCode::FILE_EXISTS, format!("{file} already exists"))
@@ -121,7 +122,9 @@ async fn download(path: &Path, parts: &mut tonic::Streaming<v1::BackupPart>) -> 
     let file = File::options().write(true).create_new(true).mode(0o600).open(path);
     let mut out = BufWriter::new(file.map_err(io_error)?);
     out.write_all(line.as_bytes()).map_err(io_error)?;
-    let (mut length, mut state_crc, mut file_crc) = (0_u64, 0, crc32c::crc32c(line.as_bytes()));
+    let mut length = 0_u64;
+    let mut state_crc = 0;
+    let mut file_crc = crc32c::crc32c(line.as_bytes());
     loop {
         match next().await? {
             Part::Chunk(chunk) => {
@@ -194,7 +197,8 @@ impl BackupFile {
             let send = |part| sender.blocking_send(v1::BackupPart { part: Some(part) }).ok();
             let mut file = File::open(&self.path).ok()?;
             file.seek(SeekFrom::Start(self.state_offset)).ok()?;
-            let (mut remaining, mut crc) = (self.state_length, 0);
+            let mut remaining = self.state_length;
+            let mut crc = 0;
             while remaining > 0 {
                 let mut chunk = vec![0; usize::try_from(remaining).map_or(PART_BYTES, |n| n.min(PART_BYTES))];
                 file.read_exact(&mut chunk).ok()?;
@@ -225,7 +229,8 @@ pub struct Restore {
 impl Restore {
     pub async fn run(self, context: &Context) -> Result<Output> {
         let backup = BackupFile::verify(&self.file)?;
-        let (socket, name) = (context.local_socket()?, &backup.header.name);
+        let socket = context.local_socket()?;
+        let name = &backup.header.name;
         let age = ago(backup.header.taken_ms);
         let action = format!("restore cluster {name} on this host from a backup taken {age} {WARNING}");
         context.confirm(&action, name)?;
@@ -275,8 +280,9 @@ impl RecoverFromDrives {
         if !self.offline {
             confirm_cluster_id(context, &hex::encode(self.cluster))?;
         }
-        let (socket, name, host_name) =
-            (context.local_socket()?, self.name, self.node_name.unwrap_or_default());
+        let socket = context.local_socket()?;
+        let name = self.name;
+        let host_name = self.node_name.unwrap_or_default();
         let action = format!("rebuild the metadata of cluster {name} on this host from the drives {WARNING}");
         context.confirm(&action, &name)?;
         let change = context.local_change(&action)?;
@@ -321,7 +327,8 @@ fn parse_cluster_id(text: &str) -> Result<[u8; 16], &'static str> {
 
 /// Describes a restored cluster. `next` is the operator's next step.
 fn report(restored: &v1::RestoreResponse, next: &str) -> Output {
-    let (cluster, name) = (hex::encode(&restored.cluster), &restored.name);
+    let cluster = hex::encode(&restored.cluster);
+    let name = &restored.name;
     let text = format!(
         "Restored cluster {name} ({cluster}) with one metad\n{next}\n\
          Volumes stay frozen until their drives have reported. To follow this, run: blockctl status\n\

@@ -77,7 +77,8 @@ pub async fn list(context: &Context) -> Result<Output> {
 fn format_orphans(drives: &[v1::Orphans], found: &[v1::FoundVolume]) -> Output {
     let rows = drives.iter().map(|drive| {
         let state = format!("{}{}", drive.state(), lasting(drive.down_since_ms));
-        let (to_erase, unknown) = (drive.to_erase.to_string(), drive.unknown.to_string());
+        let to_erase = drive.to_erase.to_string();
+        let unknown = drive.unknown.to_string();
         [drive_id(drive.drive), drive.node_name.clone(), state, to_erase, unknown]
     });
     let mut text = match drives {

@@ -46,11 +46,13 @@ fn health_name(health: v1::Health) -> &'static str {
 }
 
 fn resync_text(status: &v1::ClusterStatus) -> String {
-    let (left, rate) = (format_size(status.resync_left), format_size(status.resync_rate));
+    let left = format_size(status.resync_left);
+    let rate = format_size(status.resync_rate);
     let resync =
         v1::ResyncProgress { left_bytes: status.resync_left, rate: status.resync_rate, ..Default::default() };
     let Some(seconds) = resync.seconds_left() else { return format!("{left} remaining, {rate}/s") };
-    let (pace, share) = (status.rebuild_pace(), status.rebuild_share_percent);
+    let pace = status.rebuild_pace();
+    let share = status.rebuild_share_percent;
     let pace = text_if(share > 0, format!(" (pace {pace}: copying {share} % of the time)"));
     format!("{left} remaining, {rate}/s, about {} left{pace}", approximate_duration(seconds))
 }
@@ -62,7 +64,8 @@ fn to_text(status: &v1::ClusterStatus, capacity: Option<&v1::CapacitySummary>) -
         let name = |m: &v1::EnrolledMetad| format!("{}{}", m.name, text_if(m.id == leader, " (leader)"));
         list(&Vec::from_iter(status.metads.iter().filter(|m| m.voter == voter).map(name)))
     };
-    let (volumes, unhealthy) = (status.volumes, status.volumes_unhealthy);
+    let volumes = status.volumes;
+    let unhealthy = status.volumes_unhealthy;
     let survives = if status.survives_one_node { "can" } else { "cannot" };
     let details = details(&[
         ("Cluster", format!("{} ({})", status.name, hex::encode(&status.cluster))),

@@ -88,7 +88,9 @@ impl Create {
         warn_if_not_in_force(&token.not_in_force);
         if context.format == Format::Table {
             let until = token.expires_ms.map(|expires| format!(", valid until {}", format_date(expires)));
-            let (name, role, until) = (&token.name, describe_role(&token.role), until.unwrap_or_default());
+            let name = &token.name;
+            let role = describe_role(&token.role);
+            let until = until.unwrap_or_default();
             eprintln!("Created token {name} with role {role}{until}. Its secret cannot be shown again.");
         }
         let mut json = json::of(&token);

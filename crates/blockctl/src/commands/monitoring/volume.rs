@@ -61,7 +61,8 @@ impl Report {
     }
 
     fn to_text(&self) -> String {
-        let (volume, now) = (&self.volume, self.now.clone().unwrap_or_default());
+        let volume = &self.volume;
+        let now = self.now.clone().unwrap_or_default();
         let attached = match volume.guest() {
             None => "no, so there are no I/O statistics".into(),
             Some(session) if !session.node_up => format!("on {}, which is down", session.node_name),
@@ -93,7 +94,8 @@ impl Report {
     }
 
     fn to_json(&self) -> Value {
-        let (volume, now) = (&self.volume, self.now.as_ref());
+        let volume = &self.volume;
+        let now = self.now.as_ref();
         json!({
             "name": volume.name, "state": volume.state().to_string(), "size_bytes": volume.size, "used_bytes": volume.used,
             "attached": volume.guest().map(|session| &session.node_name),
@@ -110,7 +112,8 @@ fn merge(mut sum: IoTotals, other: IoTotals) -> IoTotals {
     for (sum, other) in
         [(&mut sum.read, other.read), (&mut sum.write, other.write), (&mut sum.flush, other.flush)]
     {
-        let (sum, other) = (sum.get_or_insert_default(), other.unwrap_or_default());
+        let sum = sum.get_or_insert_default();
+        let other = other.unwrap_or_default();
         sum.count += other.count;
         sum.bytes += other.bytes;
         sum.errors += other.errors;
@@ -151,8 +154,8 @@ fn totals_table(
     let rows = operations(totals).map(|(name, operation)| {
         let [count, bytes] = amounts(&operation);
         let [p50, p99, p999] = QUANTILES.map(|quantile| latency(operation.quantile_seconds(quantile)));
-        let (bytes, mean) =
-            (text_if(name != "flush", bytes), mean_latency(operation.count as f64, operation.mean_seconds()));
+        let bytes = text_if(name != "flush", bytes);
+        let mean = mean_latency(operation.count as f64, operation.mean_seconds());
         [name.into(), count, bytes, mean, p50, p99, p999, operation.errors.to_string()]
     });
     table(&[&title(header[0]), header[1], header[2], "MEAN", "P50", "P99", "P99.9", "ERRORS"], rows)

@@ -30,7 +30,8 @@ const EXIT_CODES: &str = "\
 pub fn all_commands() -> Vec<(String, Command)> {
     let mut root = Cli::command().disable_help_subcommand(true);
     root.build();
-    let (mut commands, mut stack) = (Vec::new(), vec![("blockctl".to_owned(), root)]);
+    let mut commands = Vec::new();
+    let mut stack = vec![("blockctl".to_owned(), root)];
     while let Some((name, command)) = stack.pop() {
         let children: Vec<_> = command.get_subcommands().cloned().collect();
         stack.extend(children.into_iter().rev().map(|child| (format!("{name} {}", child.get_name()), child)));
@@ -78,7 +79,8 @@ fn command_section(name: &str, mut command: Command) -> String {
         text += "\n| Command | Description |\n| --- | --- |\n";
     }
     for child in command.get_subcommands() {
-        let (anchor, child_name) = (name.replace(' ', "-"), child.get_name());
+        let anchor = name.replace(' ', "-");
+        let child_name = child.get_name();
         let summary = child.get_about().map(sentence).unwrap_or_default();
         text += &format!("| [`{child_name}`](#{anchor}-{child_name}) | {summary} |\n");
     }

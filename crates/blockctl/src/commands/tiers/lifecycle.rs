@@ -118,7 +118,8 @@ impl Set {
             action: self.to.map_or(Action::Delete, Action::Move),
             changed_ms: 0,
         };
-        let (name, description) = (&self.name, rule.describe());
+        let name = &self.name;
+        let description = rule.describe();
         let action = format!("set rule {name}: {description}");
         let change = context.risky_change(&action, name, rule.enabled && rule.action == Action::Delete)?;
         let request = v1::SetLifecycleRuleRequest { rule: Some(rule.to_api(name)), request_id: request_id() };
@@ -137,8 +138,8 @@ async fn enable(context: &Context, name: String, enabled: bool) -> Result<Output
 async fn list_rules(control: &Control) -> Result<Output> {
     let listed = control.call(v1::ListRequest {}, Rpc::list_lifecycle_rules).await?;
     let row = |rule: &v1::LifecycleRule| {
-        let (enabled, objects) =
-            (if rule.enabled { "yes" } else { "no" }, if rule.snapshots { "snapshots" } else { "volumes" });
+        let enabled = if rule.enabled { "yes" } else { "no" };
+        let objects = if rule.snapshots { "snapshots" } else { "volumes" };
         let (conditions, action) = Rule::from_api(rule)
             .map(|rule| (list(&rule.conditions()), rule.action.to_string()))
             .unwrap_or_default();
@@ -181,8 +182,8 @@ impl Run {
         let texts = |key: &str| -> Vec<String> {
             run.json.get(key).and_then(|all| serde_json::from_value(all.clone()).ok()).unwrap_or_default()
         };
-        let (mut lines, mut failed) =
-            (texts("steps"), run.json.get("failed").and_then(Value::as_u64).unwrap_or(0));
+        let mut lines = texts("steps");
+        let mut failed = run.json.get("failed").and_then(Value::as_u64).unwrap_or(0);
         // The first job is the run itself, and the others are the moves that it has started.
         for id in texts("jobs").iter().skip(1) {
             let result = job::succeed(control, job::parse_id(id)?).await;

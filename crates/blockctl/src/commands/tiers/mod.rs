@@ -94,7 +94,8 @@ pub struct Set {
 
 impl Set {
     async fn run(self, context: &Context) -> Result<Output> {
-        let (tier, kind) = (self.tier, self.tier.location_kind());
+        let tier = self.tier;
+        let kind = self.tier.location_kind();
         let change = context.change(&format!("set the {tier} tier"))?;
         let (location, other) =
             if tier == Tier::Cold { (self.repository, self.pool) } else { (self.pool, self.repository) };
@@ -153,9 +154,11 @@ pub async fn cost(context: &Context) -> Result<Output> {
     let control = context.control()?;
     let tiers = control.call(v1::ListRequest {}, Rpc::list_tiers).await?.tiers;
     let volumes = control.call(v1::ListByVolumeRequest::default(), Rpc::list_volume_tiers).await?.volumes;
-    let (mut projects, mut total) = (BTreeMap::<Option<&str>, Amounts>::new(), Amounts::default());
+    let mut projects = BTreeMap::<Option<&str>, Amounts>::new();
+    let mut total = Amounts::default();
     for volume in &volumes {
-        let (tier, bytes) = (Tier::from_api(volume.tier()), volume.used_bytes);
+        let tier = Tier::from_api(volume.tier());
+        let bytes = volume.used_bytes;
         let column = Tier::ALL.iter().position(|each| Some(*each) == tier).unwrap_or(Tier::ALL.len());
         projects.entry(project_of(&volume.volume)).or_default()[column] += bytes;
         total[column] += bytes;

@@ -87,7 +87,8 @@ fn format_usage(export: &v1::VhostUserExport) -> Output {
     let device = format!("-device vhost-user-blk-pci,chardev={id}");
     let memory =
         "-object memory-backend-memfd,id=blockd-ram,size=MEMORY,share=on -machine memory-backend=blockd-ram";
-    let (qemu, proxmox) = (format!("{chardev} {device}"), format!("args: {memory} {chardev} {device}"));
+    let qemu = format!("{chardev} {device}");
+    let proxmox = format!("args: {memory} {chardev} {device}");
     let libvirt = format!(
         "<disk type='vhostuser' device='disk'>
   <driver name='qemu' type='raw'/>

@@ -181,7 +181,8 @@ impl Unmap {
 
 /// Describes the failure of `verb`, such as `map`, for `name`.
 fn convert(error: Error, verb: &str, name: &str) -> Failure {
-    let (message, cause) = (format!("cannot {verb} {name}"), error.to_string());
+    let message = format!("cannot {verb} {name}");
+    let cause = error.to_string();
     let new = |code| Failure::new(code, &message).cause(&cause);
     let force = format!("blockctl volume detach --device {name} --disconnect");
     match error {
@@ -241,7 +242,8 @@ impl LocalDevices {
         let Some((_, status)) = self.mappings.iter().find(|(_, status)| is_stuck(&status.record)) else {
             return Ok(());
         };
-        let (volume, device) = (&self.volume, device(status).unwrap_or_default());
+        let volume = &self.volume;
+        let device = device(status).unwrap_or_default();
         Err(Failure::new(
             ErrorCode::DEVICE_NOT_RESIZED,
             format!("cannot resize volume {volume} while it is mapped"),

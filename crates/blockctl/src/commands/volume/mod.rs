@@ -142,7 +142,8 @@ impl Migrate {
     async fn run(self, context: &Context) -> Result<Output> {
         let Migrate { volume, to, force, cancel } = self;
         // An empty target cancels the migration.
-        let (node, forced) = (to.unwrap_or_default(), force.is_some());
+        let node = to.unwrap_or_default();
+        let forced = force.is_some();
         let action = match (cancel, forced) {
             (true, _) => format!("cancel the migration of volume {volume}"),
             (false, true) => format!("allow node {node} to take over volume {volume} by force"),

@@ -184,8 +184,8 @@ async fn points(control: &Control, name: &str, volume: Option<&v1::Volume>) -> R
 
 fn overview(name: &str, findings: &[String], points: &[Point]) -> String {
     let row = |(point, number): (&Point, usize)| {
-        let (taken, place) =
-            (format!("{} ({})", format_date(point.taken_ms), ago(point.taken_ms)), point.repository.clone());
+        let taken = format!("{} ({})", format_date(point.taken_ms), ago(point.taken_ms));
+        let place = point.repository.clone();
         [number.to_string(), point.kind().into(), point.name.clone(), taken, place.unwrap_or_default()]
     };
     let older = points.len().saturating_sub(POINTS_SHOWN);
@@ -203,7 +203,8 @@ fn cannot(name: &str, cause: impl AsRef<str>, fix: impl Into<String>) -> Failure
 
 impl Recover {
     pub async fn run(self, context: &Context) -> Result<Output> {
-        let (control, name) = (context.control()?, &self.volume);
+        let control = context.control()?;
+        let name = &self.volume;
         let volume = match control.volume(name).await.map_err(Failure::from) {
             Err(error) if error.exit == exit::NOT_FOUND => None,
             volume => Some(volume?),
@@ -275,7 +276,8 @@ impl Recover {
         if context.dry_run {
             return Ok(change.preview());
         }
-        let (change, suffix) = (change.with_timeout(SEAL_TIMEOUT), time_suffix());
+        let change = change.with_timeout(SEAL_TIMEOUT);
+        let suffix = time_suffix();
         let mut lines = Vec::new();
         let previous = match (&point.repository, replaced) {
             (None, Some(_)) => Some(roll_back(&change, &point.name).await?),
@@ -399,7 +401,8 @@ async fn replace(change: &Change, repository: &str, point: &Point, name: &str, o
 /// Attaches the snapshot policies of `volume` to the volume that has taken its name. Returns what stays with `old`.
 async fn inherit(change: &Change, volume: &v1::Volume, old: &str) -> Result<Vec<String>> {
     let name = &volume.name;
-    let (mut notes, attached) = (Vec::new(), change.control().volume(name).await?.policies);
+    let mut notes = Vec::new();
+    let attached = change.control().volume(name).await?.policies;
     for policy in volume.policies.iter().filter(|policy| !attached.contains(policy)) {
         let request = v1::AttachPolicyRequest {
             name: policy.clone(),

@@ -87,7 +87,8 @@ fn set_request(words: &[String]) -> Result<v1::SetVolumeRequest> {
         let parse = |value: String| value.parse().map_err(|_| usage(format!("expected a number for {key}")));
         properties.remove(key).map(parse).transpose()
     };
-    let (copies, min_in_sync) = (number("copies")?, number("min_in_sync")?);
+    let copies = number("copies")?;
+    let min_in_sync = number("min_in_sync")?;
     Ok(v1::SetVolumeRequest {
         copies,
         min_in_sync,
@@ -111,8 +112,10 @@ async fn send(change: &Change, names: &[String], request: &v1::SetVolumeRequest)
 
 impl Set {
     pub async fn run(self, context: &Context) -> Result<Output> {
-        let ((names, words), control) = (self.targets.resolve(context).await?, context.control()?);
-        let (request, (object, confirmation)) = (set_request(words)?, describe(&names));
+        let (names, words) = self.targets.resolve(context).await?;
+        let control = context.control()?;
+        let request = set_request(words)?;
+        let (object, confirmation) = describe(&names);
         let mut before = Vec::new();
         for name in &names {
             before.push(control.volume(name).await?);
@@ -154,7 +157,8 @@ fn report(before: &v1::Volume, after: &v1::Volume, request: &v1::SetVolumeReques
         lines.push(format!("The new replicas are filled in the background: blockctl volume wait {name}"));
     }
     if let Some(inherited) = inherited_copies.filter(|inherited| *inherited < copies) {
-        let (parent, replicas) = (&after.parent, count(inherited, "replica"));
+        let parent = &after.parent;
+        let replicas = count(inherited, "replica");
         lines.push(format!(
             "The data that it reads from {parent} has only {replicas}: blockctl volume flatten {name}"
         ));

@@ -121,7 +121,8 @@ fn session_text(session: &v1::Session) -> String {
     let down = text_if(!session.node_up, ", node is down");
     let is_reported = session.state() != v1::SessionState::Unspecified;
     let state = text_if(is_reported, format!(", state {}", session.state()));
-    let (node, epoch) = (&session.node_name, session.epoch);
+    let node = &session.node_name;
+    let epoch = session.epoch;
     format!("on {node}{}, epoch {epoch}{state}{down}", lasting(Some(session.since_ms)))
 }
 
@@ -131,7 +132,8 @@ fn locality_text(locality: &v1::Locality) -> String {
 }
 
 fn migration_text(migration: &v1::Migration) -> String {
-    let (node, until) = (&migration.node_name, format_date(migration.until_ms));
+    let node = &migration.node_name;
+    let until = format_date(migration.until_ms);
     format!("to {node}{}, permitted until {until}", text_if(migration.force, " by force"))
 }
 
@@ -261,7 +263,8 @@ mod tests {
             resync: Some(v1::ResyncProgress { left_bytes: 100 << 20, moved_bytes: 5, rate: 10 << 20 }),
             ..Default::default()
         };
-        let (text, json) = (to_text(&volume), json::of(&volume));
+        let text = to_text(&volume);
+        let json = json::of(&volume);
         assert!(
             text.contains("degraded\nUnhealthy:  2 of 4 chunks; the worst has 2 of 3 replicas"),
             "{text}"

@@ -94,7 +94,8 @@ fn format_space(space: &v1::VolumeSpace) -> Output {
         text += &format!("\n\n{}", table(&header, rows));
     }
     text += &missing_chunks_warning(space);
-    let (missing, replicas) = (space.replicas_missing, space.replicas + space.replicas_missing);
+    let missing = space.replicas_missing;
+    let replicas = space.replicas + space.replicas_missing;
     if missing > 0 {
         text += &format!(
             "\nINCOMPLETE: the totals omit {missing} of {} (unreachable)",

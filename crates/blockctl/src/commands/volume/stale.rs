@@ -38,7 +38,8 @@ impl AcceptStale {
             eprintln!("{}\n", describe(&plan));
         }
         context.confirm(&format!("accept {object}, and give up the data that they lack"), &volume)?;
-        let (name, fingerprint) = (volume.clone(), plan.fingerprint);
+        let name = volume.clone();
+        let fingerprint = plan.fingerprint;
         let request = v1::AcceptStaleRequest { name, fingerprint, reason, request_id: request_id() };
         control.call(request, Rpc::accept_stale).await?;
         Ok(report(true, format!("Accepted {object}. Restart its guests, and check their file systems")))
@@ -47,7 +48,8 @@ impl AcceptStale {
 
 fn describe(plan: &v1::StalePlan) -> String {
     let rows = plan.ranges.iter().map(|range| {
-        let (first, end) = (u64::from(range.first), u64::from(range.first) + u64::from(range.chunks));
+        let first = u64::from(range.first);
+        let end = u64::from(range.first) + u64::from(range.chunks);
         let since = range.stale_since_ms.map_or_else(|| "unknown".to_owned(), format_date);
         [
             range.branch.clone(),

@@ -38,7 +38,8 @@ impl Verify {
     }
 
     pub async fn run(self, context: &Context) -> Result<Output> {
-        let (start, control) = (Instant::now(), context.control()?);
+        let start = Instant::now();
+        let control = context.control()?;
         let mut result = self.verify(&control, self.repair && !context.dry_run, start).await?;
         let mut repaired = Vec::new();
         if self.repair && result.error.is_empty() && !result.faulty.is_empty() {
@@ -71,7 +72,8 @@ impl Verify {
     async fn verify_once(&self, control: &Control, repair: bool, start: Instant) -> Result<v1::Verification> {
         let volume = &self.volume;
         let request = v1::VerifyVolumeRequest { name: volume.clone(), request_id: request_id(), repair };
-        let (mut progress, mut last_report) = (Progress::new(), Instant::now());
+        let mut progress = Progress::new();
+        let mut last_report = Instant::now();
         let mut has_started = false;
         loop {
             let state = match control.call(request.clone(), Rpc::verify_volume).await.map_err(Failure::from) {
@@ -90,7 +92,8 @@ impl Verify {
             if state.finished {
                 return Ok(state);
             }
-            let (done, total) = (state.checked_bytes, state.total_bytes);
+            let done = state.checked_bytes;
+            let total = state.total_bytes;
             let status = format!("verified {} of {}", format_size(done), format_size(total));
             self.check_timeout(start, &status)?;
             if state.started {
@@ -114,7 +117,8 @@ impl Verify {
         faulty: &[v1::FaultyDrive],
         start: Instant,
     ) -> Result<()> {
-        let (mut progress, began) = (Progress::new(), Instant::now());
+        let mut progress = Progress::new();
+        let began = Instant::now();
         let status = "repairing the faulty replicas";
         loop {
             let volume = control.volume(&self.volume).await?;
@@ -141,7 +145,9 @@ impl Verify {
 fn describe(faulty: &v1::FaultyDrive) -> String {
     let kinds = [(faulty.differing_extents, "outdated extent"), (faulty.corrupt_extents, "corrupt extent")];
     let faults: Vec<String> = kinds.iter().filter(|(n, _)| *n > 0).map(|(n, kind)| count(n, kind)).collect();
-    let (drive, node, offset) = (drive_id(faulty.drive), &faulty.node_name, faulty.first_offset);
+    let drive = drive_id(faulty.drive);
+    let node = &faulty.node_name;
+    let offset = faulty.first_offset;
     format!("drive {drive} on {node}: {}, first at byte {offset}", faults.join(" and "))
 }
 
@@ -151,7 +157,8 @@ fn format_result(
     repaired: &[v1::FaultyDrive],
     elapsed: Duration,
 ) -> Output {
-    let (seconds, checked) = (elapsed.as_secs_f64(), format_size(state.checked_bytes));
+    let seconds = elapsed.as_secs_f64();
+    let checked = format_size(state.checked_bytes);
     let clean = state.faulty.is_empty() && state.error.is_empty();
     let mut lines: Vec<String> = repaired.iter().map(|old| format!("Repaired {}", describe(old))).collect();
     if clean {

@@ -48,7 +48,8 @@ pub fn check_local(option: &str, address: &Address, ours: bool) -> Result<IpAddr
 pub fn route_to(peers: &[String]) -> Result<IpAddr, String> {
     let (sender, results) = std::sync::mpsc::channel();
     for peer in peers {
-        let (peer, sender) = (peer.clone(), sender.clone());
+        let peer = peer.clone();
+        let sender = sender.clone();
         std::thread::spawn(move || {
             sender.send(connect(&peer).map_err(|error| format!("{peer}: {error}"))).is_ok()
         });

@@ -85,7 +85,8 @@ fn volume(state: &State, old: &VolumeState, now_ms: u64) -> Volume {
 }
 
 fn properties(state: &State, old: &VolumeState, now_ms: u64) -> Properties {
-    let (info, mut properties) = (&old.info, Properties::default());
+    let info = &old.info;
+    let mut properties = Properties::default();
     let inherited = |key| inherited(state, info, key);
     for (key, default) in [("pool", DEFAULT_POOL), ("failure_domain", "node"), ("zones", "none")] {
         // The pool that a media type selects depends on the drives.

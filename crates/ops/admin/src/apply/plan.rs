@@ -56,7 +56,9 @@ pub struct Step {
 
 impl Step {
     pub fn new(kind: Kind, name: &Text, details: Vec<String>, request: Request) -> Step {
-        let (name, keys, consent) = (name.clone(), Arc::default(), Consent::None);
+        let name = name.clone();
+        let keys = Arc::default();
+        let consent = Consent::None;
         Step { kind, name, keys, is_new: false, details, request, consent, is_dependent: false }
     }
 
@@ -150,7 +152,8 @@ impl Planner<'_> {
 
     /// Checks that the object is in the file or in the cluster. Returns whether a step changes it.
     pub fn refer(&self, kind: Kind, name: &str, line: u64) -> Result<bool, Problem> {
-        let (file, state) = (self.file, self.state);
+        let file = self.file;
+        let state = self.state;
         let exists = match kind {
             Kind::Pool => file.pools.contains_key(name) || state.pools.contains(name),
             Kind::Policy => file.policies.contains_key(name) || state.policies.contains_key(name),
@@ -242,7 +245,8 @@ impl Planner<'_> {
         old: Option<&Values>,
         wrap: fn(v1::SetDefinitionRequest) -> Request,
     ) -> Result<(), Problem> {
-        let (is_dependent, new) = (self.refer_all(properties)?, properties.to_strings());
+        let is_dependent = self.refer_all(properties)?;
+        let new = properties.to_strings();
         let keys = BTreeSet::from_iter(new.keys().chain(old.into_iter().flat_map(Values::keys)));
         let old_value = |key: &str| old.and_then(|old| old.get(key)).map(String::as_str);
         let changed = Vec::from_iter(keys.into_iter().filter(|key| {

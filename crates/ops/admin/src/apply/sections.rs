@@ -334,7 +334,8 @@ fn plain(value: &Value) -> String {
 
 /// Describes the values that differ between two entries of the file.
 fn differences(old: Option<&impl Serialize>, new: &impl Serialize) -> Vec<String> {
-    let (old, new) = (serde_json::json!(old), serde_json::json!(new));
+    let old = serde_json::json!(old);
+    let new = serde_json::json!(new);
     let keys =
         BTreeSet::from_iter([&old, &new].into_iter().filter_map(Value::as_object).flat_map(|map| map.keys()));
 
@@ -368,7 +369,8 @@ pub fn plan(planner: &mut Planner<'_>, file: &File) -> Result<(), Problem> {
         if !names.insert(name) {
             return Err(name.invalid(format!("rule {name} is defined twice")));
         }
-        let (rule, old) = (entry.to_rule(name, enabled)?, planner.state.rules.get(&**name));
+        let rule = entry.to_rule(name, enabled)?;
+        let old = planner.state.rules.get(&**name);
         if old != Some(&rule) {
             let consent = if rule.enabled && rule.action == Action::Delete {
                 Consent::Confirmation
@@ -405,8 +407,8 @@ fn plan_tier(
     let max_bytes = entry.max_size.as_ref().map(Text::size).transpose()?.filter(|max| *max > 0);
     let cost_per_gb = parse(entry.cost_per_gb.as_ref(), parse_price)?.unwrap_or_default();
 
-    let (new, old) =
-        (v1::Tier { location, max_bytes, cost_per_gb, ..Default::default() }, state.tiers.get(&tier));
+    let new = v1::Tier { location, max_bytes, cost_per_gb, ..Default::default() };
+    let old = state.tiers.get(&tier);
     let details = differences(old.map(|old| TierEntry::of(tier, old)).as_ref(), &TierEntry::of(tier, &new));
     let request = v1::SetTierRequest {
         tier: tier.to_api().into(),

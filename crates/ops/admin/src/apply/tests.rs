@@ -36,7 +36,9 @@ fn volume(name: &str, class: &str, own: &str) -> (String, VolumeState) {
 
 fn cluster() -> State {
     let drive = |id, path: &str, pool: &str, replicas| {
-        let (node_name, path, pool) = ("n1".into(), path.into(), pool.into());
+        let node_name = "n1".into();
+        let path = path.into();
+        let pool = pool.into();
         v1::Drive { id, node_name, path, pool, replicas, ..Default::default() }
     };
     let nightly = v1::Policy {
@@ -46,7 +48,8 @@ fn cluster() -> State {
         ..Default::default()
     };
     let mut db = volume("db", "", "iops=3000 throughput=125MB/s zones=a,b");
-    (db.1.info.labels, db.1.info.policies) = (pairs("app=shop id=007"), vec!["nightly".into()]);
+    db.1.info.labels = pairs("app=shop id=007");
+    db.1.info.policies = vec!["nightly".into()];
     State {
         pools: ["default".into(), "fast".into()].into(),
         drives: vec![drive(1, "/a", "default", 4), drive(2, "/b", "fast", 0), drive(3, "/c", "default", 0)],

@@ -79,7 +79,8 @@ fn attachment(volume: &Text, policy: &str, detach: bool) -> Step {
 }
 
 fn creation(name: &Text, new: &Volume) -> Result<Vec<Step>, Problem> {
-    let (size, labels) = (new.size.size()?, new.labels.clone().unwrap_or_default());
+    let size = new.size.size()?;
+    let labels = new.labels.clone().unwrap_or_default();
     let mut properties = new.properties.clone().unwrap_or_default().to_strings();
     properties.extend(new.class.as_ref().map(|class| ("class".into(), class.to_string())));
     let mut policies = new.policies.iter().flatten();
@@ -137,7 +138,9 @@ impl Difference<'_> {
 
     /// Refuses a change of the settings that a volume keeps for life.
     fn check_fixed(&self) -> Result<(), Problem> {
-        let (name, old, new) = (self.name, &self.old.info, self.new);
+        let name = self.name;
+        let old = &self.old.info;
+        let new = self.new;
         let chunk_size = new.chunk_size.as_ref().map(Text::size).transpose()?;
         let flag = |new: Option<bool>, old: bool| new.filter(|new| *new != old).map(|_| old.to_string());
         let encrypts = new.property("encryption").and_then(|value| is_encrypting(value));
@@ -163,8 +166,11 @@ impl Difference<'_> {
     }
 
     fn growth(&self) -> Result<Option<Step>, Problem> {
-        let (name, old, size) = (self.name, self.old.info.size, self.new.size.size()?);
-        let (from, to) = (size_text(old), size_text(size));
+        let name = self.name;
+        let old = self.old.info.size;
+        let size = self.new.size.size()?;
+        let from = size_text(old);
+        let to = size_text(size);
         if size > old {
             let request = v1::ResizeVolumeRequest { name: name.to_string(), size, ..Default::default() };
             let details = vec![transition("size", Some(&from), Some(&to))];
@@ -205,7 +211,8 @@ impl Difference<'_> {
 
     /// Returns the properties to send, each with its old and its new value.
     fn properties(&self) -> BTreeMap<&str, (Option<&str>, Option<&str>)> {
-        let (old, mut changes) = (self.old, BTreeMap::new());
+        let old = self.old;
+        let mut changes = BTreeMap::new();
         if let Some(class) = self.new.class.as_deref().filter(|class| *class != old.value("class")) {
             changes.insert("class", (Some(old.value("class")), Some(class)));
         }
@@ -234,7 +241,9 @@ impl Difference<'_> {
 
     /// Returns the step that changes the class, the limits, the copies and the labels.
     fn settings(&self) -> Result<Option<Step>, Problem> {
-        let (old, mut config, mut details) = (&self.old.info, v1::VolumeConfig::default(), Vec::new());
+        let old = &self.old.info;
+        let mut config = v1::VolumeConfig::default();
+        let mut details = Vec::new();
         for (key, (old, new)) in self.properties() {
             config.properties.insert(key.into(), new.unwrap_or("inherit").into());
             details.push(transition(key, old, new));
@@ -244,13 +253,15 @@ impl Difference<'_> {
             .get("expires_after")
             .is_some_and(|value| value != "none")
             || config.properties.get("rewind").is_some_and(|new| is_shorter(new, self.old.value("rewind")));
-        let (copies, min_in_sync) = (self.new.count("copies")?, self.new.count("min_in_sync")?);
+        let copies = self.new.count("copies")?;
+        let min_in_sync = self.new.count("min_in_sync")?;
         let mut changes_replication = false;
         for (key, old, new) in [("copies", old.copies, copies), ("min_in_sync", old.min_in_sync, min_in_sync)]
         {
             if let Some(new) = new.filter(|new| *new != old) {
                 details.push(format!("{key} {old} -> {new}"));
-                (changes_replication, needs_confirmation) = (true, needs_confirmation || new < old);
+                changes_replication = true;
+                needs_confirmation = needs_confirmation || new < old;
             }
         }
         if let Some(labels) = &self.new.labels {
@@ -268,7 +279,8 @@ impl Difference<'_> {
         }
         // Both numbers are sent together, because the minimum would otherwise follow the copies.
         let (copies, min_in_sync) = if changes_replication { (copies, min_in_sync) } else { (None, None) };
-        let (name, config) = (self.name.to_string(), Some(config));
+        let name = self.name.to_string();
+        let config = Some(config);
         let request = v1::SetVolumeRequest { name, copies, min_in_sync, config, request_id: Vec::new() };
         let consent = if needs_confirmation { Consent::Confirmation } else { Consent::None };
         let step = Step { consent, ..Step::new(Kind::Volume, self.name, details, Request::Set(request)) };

@@ -44,7 +44,8 @@ pub async fn gather(control: &Control, mut survey: Survey, evidence: &mut Eviden
         Err(error @ ControlError::Refused(_)) => return Err(error.into()),
         Err(error) => evidence.leader_error = Some(error.into()),
     }
-    (evidence.metads, evidence.silent_metads) = (survey.metads, survey.silent);
+    evidence.metads = survey.metads;
+    evidence.silent_metads = survey.silent;
     evidence.now_ms = wall_ms();
     Ok(())
 }
@@ -140,7 +141,9 @@ impl Survey {
     async fn ask(&mut self, addresses: Vec<String>, relay: Option<String>) {
         let mut calls = JoinSet::new();
         for address in addresses {
-            let (tls, relay, logs) = (self.tls.clone(), relay.clone(), self.logs);
+            let tls = self.tls.clone();
+            let relay = relay.clone();
+            let logs = self.logs;
             calls.spawn(async move { (ask_metad(&address, relay, tls, logs).await, address) });
         }
         for (response, address) in calls.join_all().await {

@@ -50,7 +50,8 @@ mod tests {
 
     #[test]
     fn real_keys_tokens_and_urls_are_removed_from_text_and_json() {
-        let (metads, authority) = (vec!["10.0.0.1:7400".into()], Fingerprint::of(b"authority"));
+        let metads = vec!["10.0.0.1:7400".into()];
+        let authority = Fingerprint::of(b"authority");
         let join = Token { metads, authority, secret: Secret::generate(), node_only: false }.to_string();
         let key = Key::generate().unwrap().pem().trim().to_owned();
         let url = "https://ann:secret@hooks.example.com/T0/B0?key=é".to_owned();

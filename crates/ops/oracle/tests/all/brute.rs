@@ -110,7 +110,8 @@ fn the_generator_produces_valid_and_invalid_histories() {
     use proptest::strategy::ValueTree;
     use proptest::test_runner::TestRunner;
     let mut runner = TestRunner::deterministic();
-    let (mut good, mut bad) = (0, 0);
+    let mut good = 0;
+    let mut bad = 0;
     for _ in 0..2000 {
         let ops = history().new_tree(&mut runner).unwrap().current();
         if explained(&ops, 0, ZERO) { good += 1 } else { bad += 1 }

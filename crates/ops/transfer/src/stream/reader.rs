@@ -161,7 +161,8 @@ impl Reader {
                     self.state = State::Payload(raw, kind);
                 }
                 State::Payload(raw, kind) => {
-                    let (raw, kind) = (*raw, *kind);
+                    let raw = *raw;
+                    let kind = *kind;
                     return self.frame(&raw, kind, bytes).map(Some);
                 }
                 State::Finished | State::Failed(_) => unreachable!("these states return above"),
@@ -181,7 +182,8 @@ impl Reader {
         if (kind == Kind::Begin) != (index == 0) {
             return malformed("the first frame, and no other, must be a begin frame");
         }
-        let (length, stored) = (raw.length.get(), raw.stored.get());
+        let length = raw.length.get();
+        let stored = raw.stored.get();
         let valid_length = match kind {
             Kind::Begin | Kind::End => stored <= TEXT_MAX && length == u64::from(stored),
             Kind::Data => {
@@ -197,7 +199,8 @@ impl Reader {
             return malformed("invalid length or codec");
         }
         if matches!(kind, Kind::Data | Kind::Zero) {
-            let (offset, size) = (raw.offset.get(), self.volume_size.unwrap_or(0));
+            let offset = raw.offset.get();
+            let size = self.volume_size.unwrap_or(0);
             let aligned = length > 0 && offset.is_multiple_of(SECTOR) && length.is_multiple_of(SECTOR);
             let within = offset.checked_add(length).is_some_and(|end| end <= size);
             if !aligned || !within || offset < self.verified.position {
@@ -212,7 +215,8 @@ impl Reader {
         if crc32c::crc32c(&stored) != raw.checksum.get() {
             return Err(StreamError::Checksum(index));
         }
-        let (offset, length) = (raw.offset.get(), raw.length.get());
+        let offset = raw.offset.get();
+        let length = raw.length.get();
         let mut totals = self.verified.totals;
         let item = match kind {
             Kind::Begin => {

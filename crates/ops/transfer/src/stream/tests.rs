@@ -67,7 +67,8 @@ fn encode(items: &[Item]) -> Vec<u8> {
 /// Reads `bytes` in pieces of `step` bytes. Returns the items, the reader, and whether the stream was
 /// complete.
 fn read(bytes: &[u8], step: usize) -> (Vec<Item>, Reader, Result<(), StreamError>) {
-    let (mut r, mut got) = (Reader::new(), vec![]);
+    let mut r = Reader::new();
+    let mut got = vec![];
     for mut piece in bytes.chunks(step.max(1)) {
         loop {
             match r.next(&mut piece) {
@@ -159,7 +160,8 @@ fn reordered_missing_and_repeated_frames_are_detected() {
     let all = items(&[(0, 1, 2), (0, 1, 2), (0, 1, 4)]);
     let complete = encode(&all);
     let mut ends = vec![];
-    let (mut r, mut input) = (Reader::new(), &complete[..]);
+    let mut r = Reader::new();
+    let mut input = &complete[..];
     while let Some(_item) = r.next(&mut input).unwrap() {
         ends.push(usize::try_from(r.resume_point().bytes).unwrap());
     }

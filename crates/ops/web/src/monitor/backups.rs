@@ -153,7 +153,8 @@ mod tests {
             created_ms: 0,
         };
         let task = backup::Task::new(backup::TaskId(1), backup::Work::Scan { repository: "r".into() }, 0);
-        let (policy, task) = (serde_json::to_string(&policy).unwrap(), serde_json::to_string(&task).unwrap());
+        let policy = serde_json::to_string(&policy).unwrap();
+        let task = serde_json::to_string(&task).unwrap();
         let records = [
             ("policy/p", &*policy),
             ("task/1", &*task),
@@ -173,8 +174,8 @@ mod tests {
             version: 1,
         });
         let render = |records| {
-            let (mut page, volume) =
-                (Page::default(), v1::VolumeSummary { used: Some(7), ..Default::default() });
+            let mut page = Page::default();
+            let volume = v1::VolumeSummary { used: Some(7), ..Default::default() };
             add_to(
                 &mut page,
                 &v1::ClusterSample { time_ms: 86_400_000, records, ..Default::default() },

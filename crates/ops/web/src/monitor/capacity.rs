@@ -127,7 +127,8 @@ pub fn limit_to_pools(cluster: CapacitySummary, pools: &[Pool]) -> CapacitySumma
         return cluster;
     }
     let parts = || pools.iter().filter_map(|pool| pool.capacity.as_ref());
-    let (stored, usable_free) = (parts().map(|p| p.stored).sum(), parts().map(|p| p.usable_free).sum());
+    let stored = parts().map(|p| p.stored).sum();
+    let usable_free = parts().map(|p| p.usable_free).sum();
     let after_loss = || parts().filter_map(|part| Some((part.free_after_node_loss?, &part.critical_node)));
     let worst = after_loss().min();
     CapacitySummary {

@@ -115,7 +115,8 @@ impl Monitor {
 
     /// Writes the history to the state directory, and logs a failure.
     pub async fn save(&self) {
-        let (save, dir) = (self.history().saver(), self.state_dir.clone());
+        let save = self.history().saver();
+        let dir = self.state_dir.clone();
         if let Ok(Err(error)) = tokio::task::spawn_blocking(move || save(&dir)).await {
             tracing::warn!(%error, "cannot save the history in state_dir");
         }
@@ -125,7 +126,8 @@ impl Monitor {
     pub async fn run(&self) {
         let control = self.control.with_timeout(POLL_TIMEOUT);
         let mut journal = Journal::default();
-        let (mut forecast_at, mut save_at) = (Instant::now(), Instant::now() + SAVE_INTERVAL);
+        let mut forecast_at = Instant::now();
+        let mut save_at = Instant::now() + SAVE_INTERVAL;
         loop {
             let started = Instant::now();
             if started >= forecast_at {

@@ -115,7 +115,8 @@ impl<T: Default> Series<T> {
     /// Calls `add` on the sum of the slot that contains `secs`, in each of `ranges`.
     fn add(&mut self, ranges: &[Range], secs: u64, add: impl Fn(&mut T)) {
         for range in ranges {
-            let (slots, slot) = (&mut self.0[*range as usize], range.slot(secs));
+            let slots = &mut self.0[*range as usize];
+            let slot = range.slot(secs);
             if slots.back().is_none_or(|(last, _)| *last != slot) {
                 // Later slots exist only if the clock was set back.
                 slots.truncate(slots.partition_point(|(other, _)| *other < slot));
@@ -133,7 +134,8 @@ impl<T: Default> Series<T> {
 
     /// Converts each slot of the period that ends at `secs`, and marks the gaps.
     fn points<P>(&self, range: Range, secs: u64, convert: impl Fn(u32, &T) -> P) -> Points<P> {
-        let (mut points, mut previous) = (Vec::new(), None);
+        let mut points = Vec::new();
+        let mut previous = None;
         for (slot, sum) in self.0[range as usize].iter().filter(|(slot, _)| *slot >= range.first_slot(secs)) {
             if let Some(previous) = previous.replace(*slot).filter(|previous| slot - previous > GAP_SLOTS) {
                 points.push((u64::from(previous + 1) * range.step_secs(), None));
@@ -352,7 +354,8 @@ mod tests {
 
     #[test]
     fn each_range_keeps_only_its_period_and_survives_a_restart() {
-        let (mut history, dir) = (History::default(), tempfile::tempdir().unwrap());
+        let mut history = History::default();
+        let dir = tempfile::tempdir().unwrap();
         (0..400 * 24).for_each(|hour| history.record(&sample(hour * 3600, hour, f64::from(hour < 24))));
         assert!(history.io.is_empty(), "the volume has been idle for a month");
         history.saver()(dir.path()).unwrap();

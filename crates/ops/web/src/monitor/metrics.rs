@@ -93,8 +93,9 @@ impl Cluster {
             |sample| FloatGauge(sample.clock_offset_ms as f64 / 1000.0),
         );
         let drives = self.sample.drives.iter().filter_map(|sample| sample.drive.as_ref()).map(|drive| {
-            let (node, id, path) =
-                (drive.node_name.clone(), DriveId(drive.id).to_string(), drive.path.clone());
+            let node = drive.node_name.clone();
+            let id = DriveId(drive.id).to_string();
+            let path = drive.path.clone();
             let is_up = matches!(drive.state(), v1::DriveState::Up | v1::DriveState::Draining);
             (vec![("node", node), ("drive", id), ("path", path)], Gauge(is_up.into()))
         });

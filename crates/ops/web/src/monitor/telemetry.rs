@@ -229,7 +229,8 @@ mod tests {
 
     #[test]
     fn a_volume_is_summed_over_the_nodes_that_still_report() {
-        let (mut telemetry, start) = (Telemetry::default(), Instant::now());
+        let mut telemetry = Telemetry::default();
+        let start = Instant::now();
         telemetry.record(1, reading(200), start, 1000);
         telemetry.record(2, reading(20), start + Duration::from_secs(5), 1000);
         let at =
@@ -248,7 +249,8 @@ mod tests {
 
     #[test]
     fn space_is_requested_again_after_a_gap() {
-        let (mut telemetry, start) = (Telemetry::default(), Instant::now());
+        let mut telemetry = Telemetry::default();
+        let start = Instant::now();
         let mut needs_space = |secs, space| {
             let report = NodeReport { space, ..NodeReport::default() };
             telemetry.record(1, report, start + Duration::from_secs(secs), 0).needs_space
@@ -261,7 +263,9 @@ mod tests {
     #[test]
     fn device_health_and_certificates_cause_warnings() {
         let codes = |health: DeviceHealth, days_left: u64| {
-            let (mut telemetry, now, wall_ms) = (Telemetry::default(), Instant::now(), 10 * DAY_MS);
+            let mut telemetry = Telemetry::default();
+            let now = Instant::now();
+            let wall_ms = 10 * DAY_MS;
             let drives = vec![DriveActivity { health: Some(health), ..DriveActivity::default() }];
             let certificate_expires_ms = wall_ms + days_left * DAY_MS;
             telemetry.record(

@@ -68,7 +68,8 @@ pub async fn search(
     caller: &Caller,
     query: v1::SearchVolumesRequest,
 ) -> Result<v1::VolumeMatches> {
-    let (mut volumes, sample) = (app.volumes().await?, app.sample().await?);
+    let mut volumes = app.volumes().await?;
+    let sample = app.sample().await?;
     let project = caller.token.rights().and_then(|rights| rights.project);
     let selector = query.selector.as_deref().map(str::parse::<Selector>).transpose();
     let selector = selector.map_err(|error| Error::malformed(error.to_string()))?;

@@ -74,9 +74,12 @@ impl Meter {
     ) -> Result<Sample> {
         let profile = self.profile.as_deref().map(|file| Profile::start(&self.daemons, file)).transpose()?;
         let cpu = || CpuTimes::now(&self.daemons, &self.related);
-        let (written, start, started) = (self.written_bytes()?, cpu()?, Instant::now());
+        let written = self.written_bytes()?;
+        let start = cpu()?;
+        let started = Instant::now();
         let stats = job()?;
-        let (during, elapsed) = (cpu()?.since(start), started.elapsed());
+        let during = cpu()?.since(start);
+        let elapsed = started.elapsed();
         profile.map_or(Ok(()), Profile::finish)?;
         settle()?;
         let per_io = |times: CpuTimes| times.measured as f64 / stats.ios.max(1) as f64;
@@ -156,7 +159,8 @@ mod tests {
             used = CpuTimes::now(&[pid], &[])?.since(before);
             Ok(used.measured >= 200_000)
         });
-        let (listed, unlisted) = (CpuTimes::now(&[], &[pid]).unwrap(), CpuTimes::now(&[], &[]).unwrap());
+        let listed = CpuTimes::now(&[], &[pid]).unwrap();
+        let unlisted = CpuTimes::now(&[], &[]).unwrap();
         child.kill().unwrap();
         child.wait().unwrap();
         waited.unwrap();

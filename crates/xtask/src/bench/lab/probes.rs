@@ -132,7 +132,8 @@ impl Turn<'_> {
         let cleaned = || cluster.node_metric("n1", "blockd_drive_cleaned_bytes_total");
         let cleaned_before = cleaned()?;
         let mut sample = meter.run(|| {
-            let (before, stats) = (requests()?, fio.finish()?);
+            let before = requests()?;
+            let stats = fio.finish()?;
             // fio's own count begins a moment later than the meter.
             let ios = requests()? - before;
             Ok(Stats { ios, bytes: ios * 4096, ..stats })
@@ -196,7 +197,8 @@ impl Turn<'_> {
     pub fn beside_stream(&self) -> Result<Sample> {
         let bytes = || self.cluster.node_metric("n1", "blockd_volume_bytes_total");
         self.beside("stream", Job::new("write", "1m", 16, 0), |figures| {
-            let (before, since) = (bytes()?, Instant::now());
+            let before = bytes()?;
+            let since = Instant::now();
             let stats = self.start(0, self.job.secs)?.finish()?;
             let own = if self.job.node.is_none() { stats.bytes } else { 0 };
             let mib = bytes()?.saturating_sub(before + own) >> 20;
@@ -286,7 +288,8 @@ fn cpu_us(pid: u32) -> Result<f64> {
 
 /// Returns the growth of a counter per second during the next `period`.
 fn rate(period: Duration, counter: impl Fn() -> Result<u64>) -> Result<f64> {
-    let (before, since) = (counter()?, Instant::now());
+    let before = counter()?;
+    let since = Instant::now();
     sleep(period);
     Ok(counter()?.saturating_sub(before) as f64 / since.elapsed().as_secs_f64())
 }

@@ -27,6 +27,7 @@ pub fn run(job: &Job, requests: u64, qemu_img: impl FnOnce(&str) -> Result<Strin
     let secs =
         output.lines().find_map(|line| line.strip_prefix("Run completed in ")?.strip_suffix(" seconds."));
     let secs: f64 = secs.with_context(|| format!("qemu-img printed no duration: {output}"))?.parse()?;
-    let (iops, runtime) = (requests as f64 / secs, Duration::from_secs_f64(secs));
+    let iops = requests as f64 / secs;
+    let runtime = Duration::from_secs_f64(secs);
     Ok(Stats { ios: requests, bytes: requests * 4096, iops, runtime, ..Stats::default() })
 }

@@ -220,7 +220,8 @@ fn attach(cluster: &Cluster, node: &str, volume: &str) -> Result<UnixStream> {
     const NBD_OPT_EXPORT_NAME: u32 = 1;
     let mut socket = UnixStream::connect(cluster.nbd_socket(node))?;
     socket.set_read_timeout(Some(Duration::from_secs(10)))?;
-    let (mut greeting, mut size_and_flags) = ([0; 18], [0; 10]);
+    let mut greeting = [0; 18];
+    let mut size_and_flags = [0; 10];
     socket.read_exact(&mut greeting)?;
     let request = [
         &FIXED_NEWSTYLE_AND_NO_ZEROES.to_be_bytes()[..],

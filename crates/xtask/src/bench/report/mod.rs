@@ -222,7 +222,8 @@ impl<'a> Report<'a> {
 
 /// Replaces the text between the HTML comments `SECTION: begin` and `SECTION: end` in a document.
 fn replace_section(document: &str, section: &str, contents: &str) -> Result<()> {
-    let (begin, end) = (format!("<!-- {section}: begin -->"), format!("<!-- {section}: end -->"));
+    let begin = format!("<!-- {section}: begin -->");
+    let end = format!("<!-- {section}: end -->");
     let text = std::fs::read_to_string(document).with_context(|| format!("cannot read {document}"))?;
     let (head, rest) = text.split_once(&begin).with_context(|| format!("{document} lacks `{begin}`"))?;
     let (_, tail) = rest.split_once(&end).with_context(|| format!("{document} lacks `{end}`"))?;

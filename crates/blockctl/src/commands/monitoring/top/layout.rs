@@ -52,7 +52,8 @@ fn clip(text: &str, width: usize) -> String {
 
 /// Returns the cluster's health and totals.
 fn summary(sample: &ClusterSample) -> [Line; SUMMARY_LINES] {
-    let (status, io) = (sample.status.clone().unwrap_or_default(), sample.io.unwrap_or_default());
+    let status = sample.status.clone().unwrap_or_default();
+    let io = sample.io.unwrap_or_default();
     let style = match status.health() {
         Health::Ok => Style::Good,
         Health::Err => Style::Error,
@@ -154,12 +155,14 @@ fn name_of(value: &impl ValueEnum) -> String {
 
 /// Returns exactly `height` lines of at most `width` characters, and limits the scroll position to the table.
 pub fn frame(state: &mut State, width: usize, height: usize) -> Vec<Line> {
-    let (mut lines, mut position) = (Vec::new(), String::new());
+    let mut lines = Vec::new();
+    let mut position = String::new();
     if let Some(overview) = &state.overview {
         lines.extend(summary(&overview.sample));
         lines.push(line(Style::Plain, ""));
         lines.truncate(if height < FULL_HEIGHT_MIN { 2 } else { lines.len() });
-        let (rows, page) = (overview.rows(state.view, state.sort), visible_rows(height));
+        let rows = overview.rows(state.view, state.sort);
+        let page = visible_rows(height);
         let grid = Grid::new(state.view, &rows, width);
         lines.push(line(Style::Bar, grid.header()));
         state.scroll = state.scroll.min(rows.len().saturating_sub(page));
@@ -223,7 +226,8 @@ mod tests {
                 ..Default::default()
             },
         ];
-        let (nodes, drives) = (vec![NodeSample::default()], vec![DriveSample::default()]);
+        let nodes = vec![NodeSample::default()];
+        let drives = vec![DriveSample::default()];
         let sample = ClusterSample { volumes, nodes, drives, ..Default::default() };
         State {
             overview: Some(Overview { sample, volumes: names.map(summary).collect() }),
@@ -239,7 +243,8 @@ mod tests {
         {
             for view in View::value_variants() {
                 for (width, height) in [(1, 1), (10, 3), (40, 13), (80, 14), (80, 24), (300, 100)] {
-                    (state.view, state.scroll) = (*view, usize::MAX);
+                    state.view = *view;
+                    state.scroll = usize::MAX;
                     let lines = frame(&mut state, width, height);
                     assert_eq!(lines.len(), height);
                     assert!(lines.iter().all(|line| line.text.len() <= width && !line.text.contains('\x1b')));
@@ -251,7 +256,9 @@ mod tests {
     #[test]
     fn a_narrow_screen_keeps_the_rates_of_the_busiest_volume() {
         let lines = frame(&mut state(), 80, 24);
-        let (header, stalled, first) = (&lines[6].text, &lines[7].text, &lines[8].text);
+        let header = &lines[6].text;
+        let stalled = &lines[7].text;
+        let first = &lines[8].text;
         assert!(stalled.starts_with("y@"), "{stalled}");
         assert!(header.contains("W-LAT") && !header.contains("SIZE"), "{header}");
         assert!(first.starts_with("xxx") && first.contains("x~") && first.contains("1234"), "{first}");

@@ -101,18 +101,21 @@ async fn run_live(control: Control, mut state: State) -> Result<Output> {
             break;
         }
         tokio::select! {
-            () = &mut requests => break,
-            Some(result) = results.recv() => match result {
-                Ok(overview) => (state.overview, state.error) = (Some(overview), None),
-                Err(error) if watch::is_transient(&error) => state.error = Some(error),
-                Err(error) => return Err(error),
-            },
-            event = screen.next_event() => match event {
-                Some(Event::Key(key)) if !press(&mut state, key, layout::visible_rows(height)) => break,
-                Some(_) => {}
-                None => break,
-            },
+                    () = &mut requests => break,
+                    Some(result) = results.recv() => match result {
+                        Ok(overview) => {
+        state.overview = Some(overview);
+        state.error = None;
         }
+                        Err(error) if watch::is_transient(&error) => state.error = Some(error),
+                        Err(error) => return Err(error),
+                    },
+                    event = screen.next_event() => match event {
+                        Some(Event::Key(key)) if !press(&mut state, key, layout::visible_rows(height)) => break,
+                        Some(_) => {}
+                        None => break,
+                    },
+                }
     }
     Ok(Output::default())
 }

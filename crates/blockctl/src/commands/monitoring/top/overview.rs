@@ -188,7 +188,8 @@ impl Overview {
         }
         for sample in &self.sample.volumes {
             let volume = volumes.entry(&sample.name).or_default();
-            (volume.name, volume.sample) = (&sample.name, sample.clone());
+            volume.name = &sample.name;
+            volume.sample = sample.clone();
         }
         volumes.into_values().collect()
     }
@@ -205,7 +206,8 @@ impl Overview {
 
     /// Returns all three tables in the order `sort`.
     pub fn to_json(&self, sort: Sort) -> Value {
-        let (sample, status) = (&self.sample, self.sample.status.clone().unwrap_or_default());
+        let sample = &self.sample;
+        let status = self.sample.status.clone().unwrap_or_default();
         let array = |rows: Vec<(Row, Value)>| Value::from_iter(rows.into_iter().map(|(_, json)| json));
         json!({
             "time_ms": sample.time_ms, "health": status.health().as_str_name(),

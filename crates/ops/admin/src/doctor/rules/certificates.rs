@@ -62,7 +62,8 @@ fn check_daemons(evidence: &Evidence, report: &mut Report, latest_ms: u64) {
     // The lifetime is configurable, and only the leader knows it. A daemon that renews has two thirds of it left.
     let lead_ms = LEAD_MS.min(latest_ms.saturating_sub(evidence.now_ms) / 3);
     for (id, metad) in &evidence.metads {
-        let (name, expires_ms) = (evidence.metad_name(*id), metad.info.certificate_expires_ms);
+        let name = evidence.metad_name(*id);
+        let expires_ms = metad.info.certificate_expires_ms;
         let subject = format!("The certificate of metad {id} at {}", metad.info.address);
         let severity = if expires_ms <= evidence.now_ms { Grade::Error } else { Grade::Warning };
         report.findings.extend(expiring(evidence, &subject, expires_ms, lead_ms).map(|finding| {

@@ -52,7 +52,8 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
         _ => finding,
     });
     let is_up = |drive: &Drive| matches!(drive.state(), v1::DriveState::Up | v1::DriveState::Draining);
-    let (up, all) = (evidence.drives().filter(|(drive, _)| is_up(drive)).count(), evidence.drives().count());
+    let up = evidence.drives().filter(|(drive, _)| is_up(drive)).count();
+    let all = evidence.drives().count();
     let smart = evidence.drives().filter(|(_, sample)| sample.health.is_some()).count();
     let slowest =
         evidence.drives().filter_map(|(drive, _)| evidence.test_read_seconds(drive)).max_by(f64::total_cmp);
@@ -114,7 +115,8 @@ fn measurements(
 /// Returns whether a drive with the load `other` has at least half the load `own`. Little load counts as none.
 fn is_as_busy(other: Option<IoRates>, own: Option<IoRates>) -> bool {
     const LITTLE_BYTES_PER_SECOND: f64 = 1e6;
-    let (other, own) = (other.unwrap_or_default(), own.unwrap_or_default());
+    let other = other.unwrap_or_default();
+    let own = own.unwrap_or_default();
     other.iops() * 2.0 + MANY_PER_SECOND >= own.iops()
         && other.bytes_per_second() * 2.0 + LITTLE_BYTES_PER_SECOND >= own.bytes_per_second()
 }
@@ -188,8 +190,8 @@ fn check_capacity(evidence: &Evidence, report: &mut Report) {
 
 fn forecasts(capacity: &CapacitySummary) -> impl Iterator<Item = Finding> {
     let filling = capacity.days_until_full.filter(|days| *days < FORECAST_DAYS).map(|days| {
-        let (free, growth) =
-            (format_size(capacity.usable_free), capacity.growth_per_day() / f64::from(1 << 30));
+        let free = format_size(capacity.usable_free);
+        let growth = capacity.growth_per_day() / f64::from(1 << 30);
         Finding::new(
             Area::Capacity,
             health_codes::CLUSTER_FILLING_UP,

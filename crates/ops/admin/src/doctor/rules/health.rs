@@ -150,7 +150,8 @@ fn convert(evidence: &Evidence, check: &HealthCheck) -> Finding {
 fn check_requests(evidence: &Evidence, report: &mut Report) {
     let volumes = &evidence.sample.volumes;
     for volume in volumes.iter().filter(|volume| volume.oldest_request_ms >= STALLED_MS) {
-        let (nodes, age) = (volume.nodes.join(", "), approximate_duration(volume.oldest_request_ms / 1000));
+        let nodes = volume.nodes.join(", ");
+        let age = approximate_duration(volume.oldest_request_ms / 1000);
         let summary = format!("A request to volume {} on {nodes} has been in flight for {age}", volume.name);
         let name = volume.name.split('@').next().unwrap_or_default();
         let scope = Scope::Volume(name.into());

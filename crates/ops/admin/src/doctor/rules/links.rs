@@ -63,7 +63,8 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
         let probes = evidence.examinations.iter().flatten().flat_map(|examination| &examination.links);
         let slowest = probes.filter_map(|probe| probe.round_trip_seconds).max_by(f64::total_cmp);
         let slowest = slowest.map(|seconds| format!("; round trip up to {}", milliseconds(seconds)));
-        let (working, all) = (tested.len() - faults.len(), count(tested.len(), "link"));
+        let working = tested.len() - faults.len();
+        let all = count(tested.len(), "link");
         report.areas.insert(
             Area::Links,
             format!("{working} of {all} passed with large packets{}", slowest.unwrap_or_default()),
@@ -114,12 +115,14 @@ fn most_common_end<'a>(faults: &[Fault<'a>]) -> Option<(Fault<'a>, u32, bool)> {
 /// Returns the finding for the links between `node` and `others`, of which `example` is one.
 fn describe(evidence: &Evidence, example: Fault, node: u32, as_source: bool, others: Vec<u32>) -> Finding {
     let Fault { kind, probe, .. } = example;
-    let (hub, rest) =
-        (evidence.node_name(node), list(&Vec::from_iter(others.iter().map(|id| evidence.node_name(*id)))));
+    let hub = evidence.node_name(node);
+    let rest = list(&Vec::from_iter(others.iter().map(|id| evidence.node_name(*id))));
     let (sources, targets) = if as_source { (&hub, &rest) } else { (&rest, &hub) };
-    let (from, to, address) =
-        (evidence.node_name(example.from), evidence.node_name(example.to), &probe.address);
-    let (host, error) = (host_of(address), &probe.small_error);
+    let from = evidence.node_name(example.from);
+    let to = evidence.node_name(example.to);
+    let address = &probe.address;
+    let host = host_of(address);
+    let error = &probe.small_error;
     let finding = |code, summary| {
         Finding::new(Area::Links, code, summary)
             .error()

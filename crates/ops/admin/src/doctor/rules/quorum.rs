@@ -40,7 +40,8 @@ pub fn check(evidence: &Evidence, report: &mut Report) {
             .push("Everything that only the leader knows, such as the other hosts' links and drives".into());
     } else {
         for voter in down {
-            let (name, reason) = (evidence.metad_name(voter.id), reason(evidence, voter));
+            let name = evidence.metad_name(voter.id);
+            let reason = reason(evidence, voter);
             report.gaps.push(format!("The clock and certificate of the metad on {name}: {reason}"));
             let at = format!(" at {} ", voter.address);
             report.refine(&[health_codes::METAD_DOWN], |finding| {

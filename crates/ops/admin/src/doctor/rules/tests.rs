@@ -11,7 +11,8 @@ const REFUSED: &str = "Connection refused (os error 111)";
 
 /// Returns hosts `h1` to `h4` with one drive each, whose id is that of the node. The first three are voters.
 fn healthy() -> Evidence {
-    let (ids, expires_ms) = (|| 1..=4_u32, NOW_MS + 300 * DAY_MS);
+    let ids = || 1..=4_u32;
+    let expires_ms = NOW_MS + 300 * DAY_MS;
     let member = |id| MetadMember { id, address: format!("10.0.0.{id}:7400"), voter: true, matched: None };
     let info = |id| MetadInfo {
         id,
@@ -22,12 +23,15 @@ fn healthy() -> Evidence {
         ..Default::default()
     };
     let node = |id| {
-        let (name, data_address) = (format!("h{id}"), format!("10.0.0.{id}:7420"));
+        let name = format!("h{id}");
+        let data_address = format!("10.0.0.{id}:7420");
         let node = Some(Node { id, name, data_address, up: true, ..Default::default() });
         NodeSample { node, reporting: true, certificate_expires_ms: expires_ms, ..Default::default() }
     };
     let drive = |node: u32| {
-        let (id, node_name, state) = (node.into(), format!("h{node}"), api::v1::DriveState::Up.into());
+        let id = node.into();
+        let node_name = format!("h{node}");
+        let state = api::v1::DriveState::Up.into();
         let drive = Drive { id, node, node_name, state, capacity: 100, used: 10, ..Default::default() };
         DriveSample { drive: Some(drive), ..Default::default() }
     };
@@ -48,7 +52,8 @@ fn healthy() -> Evidence {
     let enrolled = |id| EnrolledMetad { id, name: format!("h{id}"), ..Default::default() };
     let status =
         ClusterStatus { metad: Some(info(1)), metads: (1..=3).map(enrolled).collect(), ..Default::default() };
-    let (nodes, drives) = (ids().map(node).collect(), ids().map(drive).collect());
+    let nodes = ids().map(node).collect();
+    let drives = ids().map(drive).collect();
     Evidence {
         now_ms: NOW_MS,
         metads: (1..=3)
@@ -106,7 +111,8 @@ impl Evidence {
         let shares = (1..=3)
             .map(|node| DriveShare { node, drive: node.into(), chunks: 1, ..Default::default() })
             .collect();
-        let (name, state) = ("web".to_owned(), api::v1::VolumeState::Healthy.into());
+        let name = "web".to_owned();
+        let state = api::v1::VolumeState::Healthy.into();
         self.volume_name = Some(name.clone());
         self.volume = Some(Volume { name, state, session, shares, chunks: 1, ..Default::default() });
         let write = OperationTotals {
@@ -286,7 +292,8 @@ fn a_full_drive_is_balanced_only_if_its_replicas_can_move() {
     evidence.sample.drives[0].drive.as_mut().unwrap().used = 91;
     evidence.add_check(Health::Err, "DRIVE_NEARLY_FULL", "Drive 0000000000000001 on node h1 is 91% full");
     assert_eq!(next(&evidence.verdict()), (Some("h1"), "blockctl drive add DEVICE"));
-    let (free_after_node_loss, days_until_full) = (Some(-5), Some(3.0));
+    let free_after_node_loss = Some(-5);
+    let days_until_full = Some(3.0);
     evidence.sample.capacity =
         Some(CapacitySummary { free_after_node_loss, days_until_full, ..Default::default() });
     assert_eq!(next(&evidence.verdict()), (None, "blockctl cluster balance"));

@@ -154,7 +154,8 @@ fn latency(evidence: &Evidence, volume: &Volume, guest: u32) -> Option<PathLaten
         slowest(Stage::Network, links),
         slowest(Stage::Drive, drives),
     ];
-    let (mut stages, total_seconds) = (Vec::from_iter(slowest.into_iter().flatten()), totals.mean_seconds());
+    let mut stages = Vec::from_iter(slowest.into_iter().flatten());
+    let total_seconds = totals.mean_seconds();
     // The parts cannot exceed the total. The event loop's figure is a single sample, so it gets only what is left.
     let mut seconds = total_seconds;
     for stage in stages.iter_mut().rev() {
@@ -184,7 +185,8 @@ fn slow(evidence: &Evidence, path: &VolumePath, latency: &PathLatency) -> Option
         .iter()
         .find(|stage| stage.stage == latency.dominant)
         .filter(|_| latency.total_seconds > SLOW_SECONDS && latency.requests >= REQUESTS_MIN)?;
-    let (name, total) = (&path.name, milliseconds(latency.total_seconds));
+    let name = &path.name;
+    let total = milliseconds(latency.total_seconds);
     let summary = format!(
         "Volume {name} is slow: its {} take {total}, and the largest stage is {}",
         latency.operation(),
