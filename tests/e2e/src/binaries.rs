@@ -72,7 +72,8 @@ pub fn optimized_with_test_tools() -> Result<PathBuf> {
 /// Makes hard links, because `blockctl` looks for the daemons beside its own file.
 fn link_programs(names: &[&str], from: &Path, to: &Path) -> Result<()> {
     for name in names {
-        let (source, link) = (from.join(name), to.join(name));
+        let source = from.join(name);
+        let link = to.join(name);
         // The link does not exist before the first build.
         let _ = std::fs::remove_file(&link);
         std::fs::hard_link(&source, &link)

@@ -31,7 +31,8 @@ pub struct ClusterBuilder {
 
 impl ClusterBuilder {
     pub(crate) fn new(host: Host, nodes: u32) -> Self {
-        let (drive_size, settings) = ("512MiB".into(), Vec::new());
+        let drive_size = "512MiB".into();
+        let settings = Vec::new();
         ClusterBuilder { host, nodes, drive_size, settings, parent: None, sparse_zeroes: false, shards: None }
     }
 

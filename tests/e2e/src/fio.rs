@@ -43,7 +43,8 @@ impl Stats {
         let runtime = Duration::from_millis(job["job_runtime"].as_u64().unwrap_or(0));
         let mut stats = Stats { errno: job.uint("error")?, runtime, ..Stats::default() };
         for direction in ["read", "write", "trim"].map(|name| &job[name]) {
-            let (ios, latency) = (direction["total_ios"].as_u64().unwrap_or(0), &direction["clat_ns"]);
+            let ios = direction["total_ios"].as_u64().unwrap_or(0);
+            let latency = &direction["clat_ns"];
             let weighted_us =
                 |key: &str| latency["percentile"][key].as_f64().unwrap_or(0.0) / 1e3 * ios as f64;
             let longest = Duration::from_nanos(latency["max"].as_u64().unwrap_or(0));

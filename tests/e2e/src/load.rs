@@ -209,7 +209,8 @@ impl Cluster {
         if !options.contains("--secs") {
             load.arg(format!("--secs={UNLIMITED_SECS}"));
         }
-        let (process, log) = (load.start()?, BufReader::new(file));
+        let process = load.start()?;
+        let log = BufReader::new(file);
         Ok(Load { process, log, partial_line: String::new(), progress: Progress::default() })
     }
 
@@ -243,7 +244,8 @@ pub fn copy_log_from_offset(log: &Path, copy: &Path, start: u64) -> Result<()> {
     for line in std::fs::read_to_string(log)?.lines() {
         if let ["S", time, sequence, offset, len, fua] = line.split(' ').collect::<Vec<_>>()[..] {
             let offset: u64 = offset.parse()?;
-            let (begin, end) = (offset.max(start), offset + len.parse::<u64>()?);
+            let begin = offset.max(start);
+            let end = offset + len.parse::<u64>()?;
             if begin < end {
                 writeln!(lines, "S {time} {sequence} {begin} {} {fua}", end - begin)?;
             }

@@ -88,7 +88,8 @@ fn write_with_qemu(cluster: &Cluster, writes: &AtomicU64, done: &AtomicBool) -> 
     let mut output = BufReader::new(child.stdout.take().context("no standard output")?).lines();
     let mut longest = Duration::ZERO;
     while !done.load(Ordering::Relaxed) {
-        let (number, started) = (writes.load(Ordering::Relaxed), Instant::now());
+        let number = writes.load(Ordering::Relaxed);
+        let started = Instant::now();
         input.write_all(format!("write {}\n", pattern(number)).as_bytes())?;
         let result = output.next().context("qemu-io has exited")??;
         ensure!(result.contains("wrote 4096/4096"), "write {number}: {result}");
@@ -125,7 +126,8 @@ pub fn after_work(cluster: &Cluster, count: u32, work: impl FnOnce() -> Result<(
     settle()?;
     work()?;
     let remote = cluster.start_load("n2", "remote", "remote.log", "")?;
-    let (writes, done) = (AtomicU64::new(0), AtomicBool::new(false));
+    let writes = AtomicU64::new(0);
+    let done = AtomicBool::new(false);
     let local_pause = std::thread::scope(|scope| {
         let guest = scope.spawn(|| write_with_qemu(cluster, &writes, &done));
         let progress = || {

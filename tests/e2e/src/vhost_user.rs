@@ -124,7 +124,8 @@ impl Client {
 
     /// Reads `len` bytes at byte `offset`.
     pub fn read(&mut self, offset: u64, len: usize) -> Result<Vec<u8>> {
-        let (address, mut data) = (self.address, vec![0xee; len]);
+        let address = self.address;
+        let mut data = vec![0xee; len];
         self.buffer.write_all_at(&data, 0)?;
         self.call(|queue| Client::transfer(address, queue, false, offset, 0, len))?;
         self.buffer.read_exact_at(&mut data, 0)?;
@@ -168,7 +169,9 @@ impl Client {
         let noise = Vec::from_iter((0..depth * BLOCK).map(|_| next().to_le_bytes()[2]));
         self.buffer.write_all_at(&noise, 0)?;
         let mut free = Vec::from_iter((0..depth).map(|slot| slot * BLOCK));
-        let (start, mut ios, mut in_flight) = (Instant::now(), 0, 0);
+        let start = Instant::now();
+        let mut ios = 0;
+        let mut in_flight = 0;
         loop {
             if start.elapsed() < duration {
                 for buffer in &free {

@@ -22,7 +22,8 @@ pub struct Disk {
 impl Disk {
     /// Creates `folder` and mounts the file system inside it. Returns `None` if FUSE is unavailable.
     pub fn mount(program: &Path, folder: PathBuf, seed: u64) -> Result<Option<Disk>> {
-        let (backing_dir, at) = (folder.join("beneath"), folder.join("d"));
+        let backing_dir = folder.join("beneath");
+        let at = folder.join("d");
         std::fs::create_dir_all(&backing_dir)?;
         std::fs::create_dir_all(&at)?;
         let mut c = Command::new(program);

@@ -233,7 +233,8 @@ mod tests {
         fixture.drive.write(f, 0, &vec![3; PAGES * PAGE]).unwrap();
         let cut = fixture.drive.power_off().unwrap();
         let bytes = std::fs::read(&fixture.path).unwrap();
-        let (mut old, mut torn) = (0, 0);
+        let mut old = 0;
+        let mut torn = 0;
         for page in bytes.chunks(PAGE) {
             assert!(page.chunks(SECTOR).all(|s| s == [1; SECTOR] || s == [3; SECTOR]));
             old += usize::from(page == [1; PAGE]);

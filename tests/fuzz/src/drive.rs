@@ -93,7 +93,8 @@ pub fn damaged(mut data: &[u8]) {
         let ([how, at0, at1, x0, x1], rest) = split_prefix(data);
         data = rest;
         let sector = |a, b| u64::from(u16::from_le_bytes([a, b])) % (SIZE / BLOCK as u64) * BLOCK as u64;
-        let (at, other) = (sector(at0, at1), u16::from_le_bytes([x0, x1]));
+        let at = sector(at0, at1);
+        let other = u16::from_le_bytes([x0, x1]);
         match how % 4 {
             0 | 1 => medium.flip_bit(at, u32::from(other)),
             2 => {

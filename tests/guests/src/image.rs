@@ -50,7 +50,8 @@ fn build(dir: &Path) -> Result<()> {
     ensure!(rustix::process::geteuid().is_root(), "building the guests' image needs root");
     prerequisites::require(&["mmdebstrap", "mke2fs", "xz"])?;
     fs::create_dir(dir)?;
-    let (tree, hook) = (dir.join("root"), dir.join("add-kernel.sh"));
+    let tree = dir.join("root");
+    let hook = dir.join("add-kernel.sh");
     fs::write(&hook, ADD_KERNEL)?;
     let mut mmdebstrap = Command::new("mmdebstrap");
     mmdebstrap.words(&format!("--variant=essential --architectures=amd64 --include={PACKAGES}"));

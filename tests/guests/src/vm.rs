@@ -218,7 +218,8 @@ impl Vm<'_> {
         let mut disk = File::options().write(true).open(self.machine.dir.path().join("upload.raw"))?;
         let bytes = std::io::copy(&mut source, &mut disk)?;
         ensure!(bytes <= UPLOAD_DISK_BYTES, "{} is too large to upload", file.display());
-        let (device, path) = (self.disk("upload")?, format!("/root/{}", name.display()));
+        let device = self.disk("upload")?;
+        let path = format!("/root/{}", name.display());
         // Direct I/O bypasses what the guest has cached of an earlier upload.
         let read = format!("dd if={device} of='{path}' iflag=direct bs=1M count={}", bytes.div_ceil(1 << 20));
         self.sh(&format!("{read}; truncate -s {bytes} '{path}'; chmod {mode:o} '{path}'"))?;

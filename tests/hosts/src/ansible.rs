@@ -37,7 +37,8 @@ impl<'lab> Ansible<'lab> {
     /// Runs a playbook of the collection, such as `deploy`, successfully or not. `inventory` has the structure of
     /// a YAML inventory.
     pub fn play(&self, playbook: &str, inventory: &Value, options: &str) -> Result<Play> {
-        let (path, start) = (self.lab.path("inventory.json"), Instant::now());
+        let path = self.lab.path("inventory.json");
+        let start = Instant::now();
         std::fs::write(&path, inventory.to_string())?;
         let mut command = self.command("ansible-playbook")?;
         let outcome =

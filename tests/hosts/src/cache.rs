@@ -26,7 +26,8 @@ pub fn cached(name: &str, recipe: &str, create: impl FnOnce(&Path) -> Result<()>
     fs::create_dir_all(&cache).with_context(|| format!("cannot create {}", cache.display()))?;
     let lock = File::create(cache.join("lock"))?;
     lock.lock()?;
-    let (entry, stamp) = (cache.join(name), cache.join(format!("{name}.recipe")));
+    let entry = cache.join(name);
+    let stamp = cache.join(format!("{name}.recipe"));
     if !entry.exists() || !fs::read_to_string(&stamp).is_ok_and(|text| text == recipe) {
         eprintln!("Creating {}", entry.display());
         // An interrupted mmdebstrap can leave /dev and /proc mounted in the entry.

@@ -289,7 +289,8 @@ impl Cluster {
         let dir = self.handle.process_dir(Process::Blockd(n));
         let drive = self.handle.drive(n);
         File::create_new(&drive)?.set_len(DRIVE_BYTES)?;
-        let (drive, socket) = (drive.display().to_string(), dir.join("admin.sock").display().to_string());
+        let drive = drive.display().to_string();
+        let socket = dir.join("admin.sock").display().to_string();
         eventually(READY_TIMEOUT_SECS, || self.handle.ctl(&["drive", "add", &drive, "--socket", &socket]))?;
         Ok(())
     }

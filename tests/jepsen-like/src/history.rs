@@ -212,7 +212,8 @@ mod tests {
             volumes: vec![(volume, vec![(3, 1)])],
         });
         let dir = tempfile::tempdir().unwrap();
-        let (path, lines) = (dir.path().join("h"), history.take());
+        let path = dir.path().join("h");
+        let lines = history.take();
         write(&path, &lines).unwrap();
         assert_eq!(read(&path).unwrap(), lines);
         assert_eq!(std::fs::read_to_string(&path).unwrap().lines().count(), 8);

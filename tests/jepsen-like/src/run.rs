@@ -98,7 +98,8 @@ pub fn run(options: &Options, dir: &Path) -> Result<u8> {
         test.stop.store(true, Ordering::Relaxed);
         result
     });
-    let (executed, mut anomalies) = (nemesis.executed, nemesis.unexpected_exits);
+    let executed = nemesis.executed;
+    let mut anomalies = nemesis.unexpected_exits;
     let length = micros(test.start);
     test.read_all()?;
     anomalies.extend(operator::check_commands(&test.handle));
@@ -143,7 +144,8 @@ impl<'a> TestRun<'a> {
     fn new(options: &'a Options, handle: ClusterHandle) -> Result<TestRun<'a>> {
         for (i, name) in ALL_VOLUMES.iter().enumerate() {
             let size = if i == FILES { files::SIZE } else { CHUNK * CHUNKS };
-            let (size, chunk) = (size.to_string(), CHUNK.to_string());
+            let size = size.to_string();
+            let chunk = CHUNK.to_string();
             handle.ctl(&["volume", "create", name, "--size", &size, "--chunk-size", &chunk])?;
             handle.ctl(&["volume", "wait", name])?;
         }

@@ -94,8 +94,8 @@ mod tests {
     #[test]
     fn only_directories_of_exited_runs_are_removed() {
         let dir = tempfile::tempdir().unwrap();
-        let (dead, alive) =
-            (dir.path().join(format!("{FOLDER}4294967295")), dir.path().join(format!("{FOLDER}1")));
+        let dead = dir.path().join(format!("{FOLDER}4294967295"));
+        let alive = dir.path().join(format!("{FOLDER}1"));
         let other = dir.path().join(format!("{FOLDER}x"));
         for d in [&dead, &alive, &other] {
             std::fs::create_dir(d).unwrap();

@@ -50,7 +50,8 @@ impl Verdict {
 
 /// Checks a history. `names` holds the volume names, indexed by volume number.
 pub fn check_history(lines: &[Line], names: &[&str]) -> Verdict {
-    let (mut checker, mut verdict) = (Checker::default(), Verdict::default());
+    let mut checker = Checker::default();
+    let mut verdict = Verdict::default();
     for line in lines {
         if let Err(v) = checker.record(line.entry.clone()) {
             verdict.violation(line.us, &v, names);
@@ -72,7 +73,8 @@ mod tests {
 
     #[test]
     fn lost_write_is_reported_with_its_volume_name() {
-        let (volume, span) = (VolumeNumber(1), Span { first: 5, count: 1 });
+        let volume = VolumeNumber(1);
+        let span = Span { first: 5, count: 1 };
         let ask = |op, kind| Entry::Invoke { op: OpId(op), volume, client: 1, kind };
         let answer = |op, outcome| Entry::Complete { op: OpId(op), outcome };
         let history = |read| {

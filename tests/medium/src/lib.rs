@@ -187,7 +187,8 @@ impl Medium {
                 Pending::Write { first, blocks, fua }
             }
             IoOp::Discard { offset, blocks } => {
-                let (blocks, garbage) = (u64::from(blocks), Payload::copy_of(&DISCARDED));
+                let blocks = u64::from(blocks);
+                let garbage = Payload::copy_of(&DISCARDED);
                 let first = self.sector(offset, blocks);
                 (first..first + blocks).for_each(|at| self.begin_write(io, at, garbage.clone()));
                 Pending::Discard { first, blocks }
@@ -214,7 +215,8 @@ impl Medium {
                 self.stamp += 1;
                 let mut fua = matches!(pending, Pending::Write { fua: true, .. });
                 if fua && let Some(ignored_flush) = &mut self.ignored_flush {
-                    (*ignored_flush, fua) = (self.stamp, false);
+                    *ignored_flush = self.stamp;
+                    fua = false;
                 }
                 for at in first..first + blocks {
                     self.complete_sector(io, at, fua);

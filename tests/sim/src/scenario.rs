@@ -263,7 +263,9 @@ impl Scenario {
             Scenario { bandwidth, ..Scenario::draw_with_unlimited_network(seed, nodes, focus) };
         if bandwidth == Some(SURGE_BANDWIDTH) {
             // During the surge, no drive may give a real reason to drop it.
-            (scenario.latency.stalls, scenario.late_drives, scenario.journal) = (0, Span(0), 8 << 20);
+            scenario.latency.stalls = 0;
+            scenario.late_drives = Span(0);
+            scenario.journal = 8 << 20;
             scenario.redundancy.outage_before_creation = None;
         }
         scenario.add_pools(focus);
@@ -470,7 +472,8 @@ impl Scenario {
         volumes.iter_mut().for_each(|(_, mix)| mix.no_hole = no_hole);
         let mut feature_rng = Rng::new(seed ^ 0x5a17);
         let snapshots = feature_rng.pick(&[0, 4, 12, 12, 40]);
-        let (groups, snapshots_max) = (feature_rng.pick(&[0, 200, 500]), feature_rng.pick(&[2, 4, 8]));
+        let groups = feature_rng.pick(&[0, 200, 500]);
+        let snapshots_max = feature_rng.pick(&[2, 4, 8]);
         let clones = feature_rng.pick(&[0, 0, 200, 400, 700]);
         let small_drives = (rng.permille(200) && focus != Focus::Large) || focus == Focus::Full;
         // Half of the seeds with metadata loss have no snapshots, so that their volumes can grow.
@@ -487,7 +490,8 @@ impl Scenario {
         let mut drive_rng = Rng::new(seed ^ 0xf0_11);
         let min_extents = draw_min_extents(&volumes, &mut drive_rng);
         let extents: Vec<u64> = (0..nodes).map(|_| min_extents + drive_rng.below(min_extents / 2)).collect();
-        let (long_stops, drive_loss) = (drive_rng.permille(100), drive_rng.permille(300));
+        let long_stops = drive_rng.permille(100);
+        let drive_loss = drive_rng.permille(300);
         let restores = restores && clones == 0;
         let cuts = [0xc070, 0x1e55].map(|salt| Rng::new(seed ^ salt).permille(250));
         // Growth excludes snapshots, because a snapshot taken before it would not cover the whole region.

@@ -79,7 +79,8 @@ fn disturb_guest(host: &Host) -> Result<()> {
 
 /// Opens connections that send nothing, half of the client flags, an option of 4 GiB, or random bytes.
 fn connect_bad_clients(socket: &Path) -> Result<Vec<UnixStream>> {
-    let (client_flags, nbd_opt_go) = (3u32.to_be_bytes(), 7u32.to_be_bytes());
+    let client_flags = 3u32.to_be_bytes();
+    let nbd_opt_go = 7u32.to_be_bytes();
     let huge_option = [&client_flags[..], b"IHAVEOPT", &nbd_opt_go, &u32::MAX.to_be_bytes()].concat();
     let handshakes: [&[u8]; 4] = [b"", b"\0\0", &huge_option, &random_bytes(8192)];
     let mut clients = Vec::new();

@@ -63,7 +63,9 @@ fn nonzero_blocks(offset: u64, data: &[u8]) -> Blocks {
 fn snapshot_content(cluster: &Cluster, snapshot: &str) -> Result<Blocks> {
     cluster.ctl(&format!("snapshot export {snapshot} --output {snapshot}.stream"))?;
     let bytes = std::fs::read(cluster.path(&format!("{snapshot}.stream")))?;
-    let (mut reader, mut input, mut blocks) = (transfer::stream::Reader::new(), &bytes[..], Blocks::new());
+    let mut reader = transfer::stream::Reader::new();
+    let mut input = &bytes[..];
+    let mut blocks = Blocks::new();
     while let Some(item) = reader.next(&mut input)? {
         if let transfer::stream::Item::Data { offset, bytes } = item {
             blocks.extend(nonzero_blocks(offset, &bytes));

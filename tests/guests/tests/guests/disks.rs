@@ -55,7 +55,8 @@ impl Scenario<'_> {
     }
 
     fn create_file_system(&mut self) -> Result<()> {
-        let (disk, queues) = (&self.disk, self.disk.replace("/dev/", "/sys/block/") + "/mq");
+        let disk = &self.disk;
+        let queues = self.disk.replace("/dev/", "/sys/block/") + "/mq";
         assert_eq!(self.vm.sh(&format!("ls {queues}"))?, "0\n1", "expected one queue per CPU");
         let options = "-q -b 4096 -E lazy_itable_init=0,lazy_journal_init=0";
         self.vm.sh(&format!("dmesg --clear; mkfs.ext4 {options} {disk}; mount {disk} /mnt")).map(drop)
@@ -107,7 +108,9 @@ impl Scenario<'_> {
 
     fn migrate(&mut self) -> Result<()> {
         // The order is that of Proxmox: the target opens the disk, then the memory is transferred.
-        let (cluster, machine, transport) = (self.cluster, self.machine, self.transport);
+        let cluster = self.cluster;
+        let machine = self.machine;
+        let transport = self.transport;
         let prepare_target = |node: &str| {
             cluster.ctl(&format!("volume migrate v --to {node}"))?;
             machine.await_migration(&transport.qemu_arguments(cluster, node)?)

@@ -31,7 +31,8 @@ fn publish(cluster: &Cluster) -> Result<Map<String, Value>> {
     cluster.ctl("volume grant v k8s")?;
     let (config, tls) = client::discovery::load(&cluster.path("k8s").join(CONFIG_FILE))?;
     let control = Control::with_tls(config.endpoints, tls, DEFAULT_TIMEOUT)?;
-    let (name, host) = ("v".into(), "guest".into());
+    let name = "v".into();
+    let host = "guest".into();
     let request = client::v1::PublishVolumeRequest {
         name,
         host,
@@ -129,7 +130,8 @@ fn scenario(cluster: &Cluster, vm: &mut Vm, in_container: bool) -> Result<()> {
            --verify_backlog=32 --verify_state_save=0 & echo $! > fio.pid; wait $! || true; touch fio.exited; } &> fio.log &")?;
     wait_for_writes(vm)?;
 
-    let (node, start) = (cluster.show("v")?.string("session/node")?.to_owned(), Instant::now());
+    let node = cluster.show("v")?.string("session/node")?.to_owned();
+    let start = Instant::now();
     cluster.kill(&node)?;
     wait_for_writes(vm)?;
     eprintln!("a hundred writes have completed {:.1?} after the kill of {node}", start.elapsed());

@@ -7,7 +7,8 @@ use std::collections::BTreeSet;
 
 #[test]
 fn samples_have_every_key_and_are_valid_when_uncommented() -> Result<()> {
-    let (programs, file) = (e2e::Host::shared()?, tempfile::NamedTempFile::new()?);
+    let programs = e2e::Host::shared()?;
+    let file = tempfile::NamedTempFile::new()?;
     for daemon in ["blockd", "metad"] {
         let check = |text: &str| {
             std::fs::write(&file, text)?;

@@ -41,7 +41,8 @@ pub fn corrupt(drive: &Path, start: u64, rng: &mut Rng) -> Result<u64> {
 }
 
 fn guest_block_offsets(file: &File, start: u64) -> Result<Vec<u64>> {
-    let (mut all, mut at) = (Vec::new(), start);
+    let mut all = Vec::new();
+    let mut at = start;
     let mut piece = vec![0; usize::try_from(PIECE)?];
     loop {
         // Skip the holes, which make up most of the file.
@@ -70,7 +71,8 @@ mod tests {
         file.set_len(8 << 20).unwrap();
         let mut block = vec![0; BLOCK];
         Stamp { run: 1, offset: 0, sequence: 1 }.fill(&mut block);
-        let (before, inside) = (BLOCK as u64, 3 * PIECE + 2 * BLOCK as u64);
+        let before = BLOCK as u64;
+        let inside = 3 * PIECE + 2 * BLOCK as u64;
         file.write_all_at(&block, before).unwrap();
         file.write_all_at(&block, inside).unwrap();
         file.write_all_at(&[7; BLOCK], inside + PIECE).unwrap();

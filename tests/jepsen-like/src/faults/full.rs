@@ -55,7 +55,8 @@ impl Threshold {
     /// Sets whether the drives should count as full.
     pub fn set(&mut self, full: bool) {
         if self.wanted != full {
-            (self.wanted, self.since) = (full, Instant::now());
+            self.wanted = full;
+            self.since = Instant::now();
         }
     }
 

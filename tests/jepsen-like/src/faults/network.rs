@@ -64,7 +64,8 @@ impl Network {
                 }
                 tc.run()?;
             }
-            let (new, old) = (blocked_sources(target, n), blocked_sources(&self.applied, n));
+            let new = blocked_sources(target, n);
+            let old = blocked_sources(&self.applied, n);
             if new != old {
                 command_on(n).args(["nft", &rules(&new)]).run()?;
             }

@@ -132,7 +132,8 @@ pub fn plan(seed: u64, nodes: u32, length_ms: u64) -> Vec<Fault> {
 
 /// Places corruption faults in the gaps between `others`, which must be sorted by start time.
 fn corruption_faults(others: &[Fault]) -> Vec<Fault> {
-    let (mut all, mut at_ms) = (Vec::new(), CORRUPTION_TIMES_MS.0);
+    let mut all = Vec::new();
+    let mut at_ms = CORRUPTION_TIMES_MS.0;
     for f in others {
         if at_ms < f.at_ms {
             all.push(Fault { at_ms, length_ms: 0, kind: Kind::Corruption, nodes: Vec::new() });
@@ -326,7 +327,8 @@ mod tests {
 
     #[test]
     fn overlapping_faults_combine() {
-        let (kill, machine) = (fault(Kind::Kill, &[2]), fault(Kind::Machine, &[2]));
+        let kill = fault(Kind::Kill, &[2]);
+        let machine = fault(Kind::Machine, &[2]);
         let both = TargetState::of([&kill, &machine], 5);
         assert_eq!(both.dead, BTreeSet::from([Process::Metad(2), Process::Blockd(2)]));
         assert_eq!(TargetState::of([&kill], 5).dead, BTreeSet::from([Process::Blockd(2)]));

@@ -111,7 +111,8 @@ impl Chart<'_> {
         // For each node, the x coordinate up to which the upper half of its row is occupied.
         let mut taken: BTreeMap<u32, u64> = BTreeMap::new();
         for s in self.executed.iter().filter(|s| s.fault.kind != Kind::Move) {
-            let (x, end) = (self.x(s.from_us), self.x(s.to_us));
+            let x = self.x(s.from_us);
+            let end = self.x(s.to_us);
             let width = end.saturating_sub(x).max(3);
             let nodes = match s.fault.kind {
                 Kind::Everything => (1..=self.nodes).collect(),
@@ -140,7 +141,8 @@ impl Chart<'_> {
         for ((moves, colour), shift) in self.moves.iter().zip(GUESTS).zip([22, 25]) {
             let mut path = String::new();
             for m in moves.iter().filter(|m| m.us < self.length) {
-                let (x, y) = (self.x(m.us), Chart::row(m.at.node) + shift);
+                let x = self.x(m.us);
+                let y = Chart::row(m.at.node) + shift;
                 let _ = if path.is_empty() { write!(path, "M{x} {y}") } else { write!(path, " H{x} V{y}") };
             }
             let _ =
@@ -173,7 +175,8 @@ impl Chart<'_> {
         }
         for ((x, s), count) in cells {
             let strength = (count.ilog2() + 1).min(5);
-            let (x, y) = (LEFT + x * CELL.0, top + (STEPS.1 - s) * CELL.1);
+            let x = LEFT + x * CELL.0;
+            let y = top + (STEPS.1 - s) * CELL.1;
             let _ = write!(svg, "<rect class=\"h{strength}\" x=\"{x}\" y=\"{y}\" width=\"4\" height=\"2\"/>");
         }
         for (x, count) in lost {

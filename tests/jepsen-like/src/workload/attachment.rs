@@ -68,7 +68,8 @@ impl Attachment {
     pub fn new(nodes: u32, start: Instant, mut rng: Rng) -> Attachment {
         let node = u32::try_from(rng.within(1, nodes.into())).expect("the node number fits in u32");
         let (now, since, retry_period) = (Placement { client: 1, node }, Instant::now(), RETRY_PERIODS[2]);
-        let (open, moves) = (BTreeMap::new(), vec![Move { us: 0, at: now }]);
+        let open = BTreeMap::new();
+        let moves = vec![Move { us: 0, at: now }];
         let state = Mutex::new(State { now, since, retry_period, open, rng, moves });
         Attachment { nodes, start, state, announced: Mutex::default() }
     }
@@ -108,7 +109,8 @@ impl Attachment {
         });
         state.retry_period = state.rng.pick(&RETRY_PERIODS);
         let at = Placement { client: from.client + 1, node };
-        (state.now, state.since) = (at, Instant::now());
+        state.now = at;
+        state.since = Instant::now();
         state.moves.push(Move { us: micros(self.start), at });
     }
 

@@ -164,7 +164,8 @@ impl<'a> Bank<'a> {
         }
         client.write(0, &data)?;
         client.flush()?;
-        (self.done, self.pending) = (0, None);
+        self.done = 0;
+        self.pending = None;
         self.expected = vec![Account { number: 0, balance: INITIAL_BALANCE }; (1..=ACCOUNTS).count()];
         Ok(())
     }
@@ -205,14 +206,16 @@ impl<'a> Bank<'a> {
             ));
         }
         // Continue from the actual state, so that each anomaly is reported once.
-        (self.expected, self.done) = (disk.accounts, number);
+        self.expected = disk.accounts;
+        self.done = number;
         Ok(())
     }
 
     fn apply(&mut self, t: Transfer) {
         let mut after = Disk { journal: t, accounts: std::mem::take(&mut self.expected) };
         after.redo();
-        (self.expected, self.done) = (after.accounts, t.number);
+        self.expected = after.accounts;
+        self.done = t.number;
     }
 
     fn transfer(&mut self, client: &mut Client) -> Result<(), Error> {
@@ -232,7 +235,9 @@ impl<'a> Bank<'a> {
         for account in [from, to] {
             self.write_account(client, account, after[usize::try_from(account - 1).unwrap_or(0)])?;
         }
-        (self.expected, self.done, self.pending) = (after, t.number, None);
+        self.expected = after;
+        self.done = t.number;
+        self.pending = None;
         Ok(())
     }
 

@@ -126,7 +126,8 @@ impl Files<'_> {
 
     /// Builds an ext4 image with random files.
     fn image(&mut self) -> Result<Vec<u8>> {
-        let (source, path) = (self.dir.join("source"), self.dir.join("image"));
+        let source = self.dir.join("source");
+        let path = self.dir.join("image");
         std::fs::create_dir_all(&source)?;
         for i in 0..FILES {
             let lines = self.rng.within(0, 8_000);

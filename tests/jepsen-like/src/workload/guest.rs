@@ -159,7 +159,9 @@ impl Guest<'_> {
         placement: Placement,
         in_flight: &mut BTreeMap<u64, InFlight>,
     ) -> Result<(), Error> {
-        let (mut linger, mut drain, mut at) = (None, None, Instant::now());
+        let mut linger = None;
+        let mut drain = None;
+        let mut at = Instant::now();
         let mut first = self.pattern.first(&mut self.rng);
         let mut served = false;
         loop {
@@ -229,7 +231,8 @@ impl Guest<'_> {
         in_flight: &mut BTreeMap<u64, InFlight>,
     ) -> Result<bool, Error> {
         let mut done = false;
-        let (pattern, rng) = (&mut self.pattern, &mut self.rng);
+        let pattern = &mut self.pattern;
+        let rng = &mut self.rng;
         let (op, kind) = self.history.issue(self.number, placement.client, |value| {
             kind.or_else(|| pattern.next(rng, value)).unwrap_or_else(|| {
                 done = true;

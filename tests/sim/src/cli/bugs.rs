@@ -94,13 +94,15 @@ impl Cli {
     /// Runs a mode for all bugs, or for the one that `--bug` names. Returns whether it succeeded.
     pub(super) fn run_bugs(&self, mode: BugsMode) -> bool {
         let bugs = self.bug.as_ref().map_or(Bug::ALL, std::slice::from_ref);
-        let (start, mut passed) = (Instant::now(), 0);
+        let start = Instant::now();
+        let mut passed = 0;
         // Each bug's seeds run in order on one thread, so that the result does not depend on the number of threads.
         let work = |index| {
             let bug = bugs[usize::try_from(index).expect("there are few bugs")];
             (index, self.check_bug(mode, bug))
         };
-        let (mut finished, mut next) = (BTreeMap::new(), 0);
+        let mut finished = BTreeMap::new();
+        let mut next = 0;
         self.in_parallel(0..bugs.len() as u64, work, |(index, result)| {
             finished.insert(index, result);
             while let Some((ok, text)) = finished.remove(&next) {
@@ -122,7 +124,8 @@ impl Cli {
 
     /// Returns whether one bug passed, and its lines of output.
     fn check_bug(&self, mode: BugsMode, bug: Bug) -> (bool, String) {
-        let (seeds, sample) = (self.seed_range(SEARCH_SEEDS), self.seed_range(SAMPLE_SEEDS));
+        let seeds = self.seed_range(SEARCH_SEEDS);
+        let sample = self.seed_range(SAMPLE_SEEDS);
         let find = |cached: Option<u64>| {
             let others = seeds.clone().filter(|seed| Some(*seed) != cached);
             search(cached.into_iter().chain(others), |seed, enabled| run(bug, seed, enabled))
@@ -149,7 +152,9 @@ impl Cli {
 
 /// Describes how many of `seeds` reach and detect the bug, and which properties they violate.
 fn rates(bug: Bug, seeds: Range<u64>) -> String {
-    let (mut reached, mut steps, mut properties) = (0, 0, BTreeMap::<_, u64>::new());
+    let mut reached = 0;
+    let mut steps = 0;
+    let mut properties = BTreeMap::<_, u64>::new();
     for outcome in seeds.clone().map(|seed| run(bug, seed, true)) {
         reached += u64::from(outcome.reached);
         steps += outcome.steps;
@@ -157,7 +162,8 @@ fn rates(bug: Bug, seeds: Range<u64>) -> String {
             *properties.entry(failure.property).or_default() += 1;
         }
     }
-    let (count, detected) = ((seeds.end - seeds.start).max(1), properties.values().sum::<u64>());
+    let count = (seeds.end - seeds.start).max(1);
+    let detected = properties.values().sum::<u64>();
     let [reached, detected] = [reached, detected].map(|part| 100 * part / count);
     let mut text =
         format!("reached {reached:3} %  detected {detected:3} %  {:6} steps per seed ", steps / count);

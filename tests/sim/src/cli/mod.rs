@@ -222,7 +222,10 @@ impl Cli {
         std::thread::scope(|s| {
             let threads = self.threads.or_else(|| std::thread::available_parallelism().ok());
             for _ in 0..threads.map_or(2, NonZero::get) {
-                let (sender, next, stop, work) = (sender.clone(), &next, &stop, &work);
+                let sender = sender.clone();
+                let next = &next;
+                let stop = &stop;
+                let work = &work;
                 s.spawn(move || {
                     while !stop.load(Ordering::Relaxed) {
                         let number = next.fetch_add(1, Ordering::Relaxed);
@@ -244,9 +247,11 @@ impl Cli {
 
     fn run_batch(&self) -> bool {
         let start = Instant::now();
-        let (mut done, mut failed) = (0u64, 0u64);
+        let mut done = 0u64;
+        let mut failed = 0u64;
         let mut counts = Counts::default();
-        let (mut steps, mut millis) = (0u64, 0u64);
+        let mut steps = 0u64;
+        let mut millis = 0u64;
         self.each_seed(|outcome| {
             done += 1;
             counts.add(&outcome.counts);

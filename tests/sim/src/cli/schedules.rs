@@ -8,7 +8,8 @@ impl Cli {
         let seeds = self.seed.map_or_else(|| self.seed_range(SEEDS_DEFAULT), |seed| seed..seed + 1);
         let command = std::env::var("SIM_COMMAND").unwrap_or_else(|_| "sim".into());
         let mut coverage = Coverage::from_iter(Event::ALL.iter().map(|event| (*event, 0)));
-        let (mut done, mut failed) = (0u64, 0u64);
+        let mut done = 0u64;
+        let mut failed = 0u64;
         let run = |seed: u64| (seed, schedules::run(seed, self.steps));
         self.in_parallel(seeds, run, |(seed, outcome)| {
             done += 1;

@@ -25,7 +25,8 @@ impl World {
         let Some(settings) = self.scenario.cache else { return };
         let restored_ms = self.metad.state.recovery().map_or(0, |recovery| recovery.restored_ms);
         let namespace = proto::checksum::xxh3(restored_ms, &self.caches.clears.to_le_bytes());
-        let (after, run_id) = (Span::millis(self.rng.below(200)), self.hosts[host].run_id);
+        let after = Span::millis(self.rng.below(200));
+        let run_id = self.hosts[host].run_id;
         self.schedule_event(
             after,
             host,

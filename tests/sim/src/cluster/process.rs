@@ -37,7 +37,8 @@ impl World {
         self.slow_down_mounts(host);
         let machine = &mut self.hosts[host];
         let run_id = machine.run_id;
-        let (mut drives, mut reset) = (vec![], vec![]);
+        let mut drives = vec![];
+        let mut reset = vec![];
         for (i, d) in machine.disks.iter_mut().enumerate() {
             if std::mem::take(&mut d.failing) && d.failed {
                 // The drive was reset and lost its cache, although the machine kept running.
@@ -100,7 +101,8 @@ impl World {
 
     /// Creates the state machines of a new process.
     fn create_shards(&mut self, host: HostIndex) {
-        let (now, machine) = (self.now, &mut self.hosts[host]);
+        let now = self.now;
+        let machine = &mut self.hosts[host];
         let params = NodeParams {
             cluster: self.metad.cluster(),
             node: machine.id,

@@ -51,7 +51,8 @@ impl Shards {
     /// Creates `count` shards. Their `shard` and `seed` are derived from `params`.
     pub fn new(params: &NodeParams, count: u8, now: Time) -> Shards {
         let create = |index| {
-            let (shard, seed) = (ShardId { index, count }, params.seed ^ u64::from(index) << 40);
+            let shard = ShardId { index, count };
+            let seed = params.seed ^ u64::from(index) << 40;
             Node::new(NodeParams { shard, seed, ..params.clone() }, now)
         };
         Shards {

@@ -74,20 +74,32 @@ impl Feature {
             Feature::Calm => scenario.operations /= 4,
             Feature::LargeRequests => mix.extents = 700,
             Feature::Discards => mix.discard = 40,
-            Feature::Reads => (mix.read, mix.writers) = (120, 2),
+            Feature::Reads => {
+                mix.read = 120;
+                mix.writers = 2;
+            }
             Feature::OnlyReads => mix.writers = 0,
-            Feature::Flushes => (mix.flush, mix.fua) = (15, 300),
+            Feature::Flushes => {
+                mix.flush = 15;
+                mix.fua = 300;
+            }
             Feature::NoFlushes => mix.flush = 0,
             Feature::Extents(count) => layout.blocks = count * u64::from(BLOCKS_PER_EXTENT),
             Feature::Chunks(count) => scenario.sizing.large = Some(count),
             Feature::Growth => {
                 layout.first = CHUNK_BLOCKS - u64::from(BLOCKS_PER_EXTENT);
-                (scenario.sizing.chunks, scenario.sizing.grows) = (2, true);
+                scenario.sizing.chunks = 2;
+                scenario.sizing.grows = true;
             }
             Feature::SubBlockWrites => mix.sub_block = 700,
-            Feature::DeepQueue => (mix.depth, mix.writers, mix.longest) = (32, 32, 15),
+            Feature::DeepQueue => {
+                mix.depth = 32;
+                mix.writers = 32;
+                mix.longest = 15;
+            }
             Feature::OneLocalCopy => {
-                (scenario.redundancy.copies, scenario.guest_has_replica) = (vec![1], Some(true))
+                scenario.redundancy.copies = vec![1];
+                scenario.guest_has_replica = Some(true);
             }
             Feature::RemoteGuest => {
                 scenario.nodes += 1;
@@ -109,14 +121,16 @@ impl Feature {
             }
             Feature::TightDrives => {
                 scenario.extents = vec![layout.blocks / u64::from(BLOCKS_PER_EXTENT) + 6; scenario.nodes];
-                (scenario.small_drives, scenario.data_fits) = (true, true);
+                scenario.small_drives = true;
+                scenario.data_fits = true;
             }
             Feature::SmallJournals => scenario.journal = 1 << 17,
             Feature::BlockMap(bytes) => scenario.block_map = Some(bytes),
             Feature::FastScrub => scenario.scrub = Span::secs(1),
             Feature::SlowMetad => scenario.meta_delay = Span::millis(100),
             Feature::Surge => {
-                (scenario.bandwidth, scenario.journal) = (Some(SURGE_BANDWIDTH), 8 << 20);
+                scenario.bandwidth = Some(SURGE_BANDWIDTH);
+                scenario.journal = 8 << 20;
                 Feature::FastDrives.apply(scenario);
             }
             Feature::Shards => scenario.shards = &[2, 3, 4],

@@ -80,7 +80,8 @@ impl World {
         if !alone {
             return d.medium.honor_flushes();
         }
-        (d.lost_flushed, d.reverted) = (true, true);
+        d.lost_flushed = true;
+        d.reverted = true;
         d.corrupt_blocks.clear();
         self.record_fault(Fault::FlushedWritesLost, host);
         let downtime = self.rng.pick(&[100, 300, 1000, 4000]);
@@ -161,15 +162,20 @@ impl World {
                 .schedule(RETRY_INTERVAL, Scheduled::FaultStep(FaultStep::ReplaceDrive { host, disk }));
         }
         self.crash_for(host, Span::millis(50));
-        let (cluster, journal) = (self.metad.cluster(), Some(self.scenario.journal));
-        let (node, d) = (self.hosts[host].id, &mut self.hosts[host].disks[disk]);
+        let cluster = self.metad.cluster();
+        let journal = Some(self.scenario.journal);
+        let node = self.hosts[host].id;
+        let d = &mut self.hosts[host].disks[disk];
         let old = d.id;
         d.id = DriveId(old.0 + 10);
         d.grown_to = 0;
         d.medium = Medium::new(d.medium.size(), d.medium.is_volatile());
         let params = FormatParams { size: d.medium.size(), cluster, node, drive: d.id, journal };
         d.medium.format(&params).expect("the simulated drives can be formatted");
-        (d.reverted, d.lost_flushed, d.image, d.write_fault) = (false, false, None, None);
+        d.reverted = false;
+        d.lost_flushed = false;
+        d.image = None;
+        d.write_fault = None;
         d.corrupt_blocks.clear();
         let new = d.id;
         self.trace.note(self.now, || format!("{new} replaces {old}"));
@@ -179,8 +185,10 @@ impl World {
     /// Issues the next admin request of a replacement, until metad has added the new drive and removed the
     /// old one.
     pub fn remove_old_drive(&mut self, host: HostIndex, disk: usize, old: DriveId) {
-        let (node, d) = (self.hosts[host].id, &self.hosts[host].disks[disk]);
-        let (drive, capacity) = (d.id, d.medium.size());
+        let node = self.hosts[host].id;
+        let d = &self.hosts[host].disks[disk];
+        let drive = d.id;
+        let capacity = d.medium.size();
         let known = self.metad.state.drives();
         let request = match known.get(&old) {
             _ if !known.contains_key(&drive) => {

@@ -332,7 +332,8 @@ impl World {
         if v.clients[i].state != ClientState::Open {
             return false;
         }
-        let (host, number) = (v.clients[i].host, v.clients[i].number);
+        let host = v.clients[i].host;
+        let number = v.clients[i].number;
         if kind == Fault::CleanMove {
             v.clients[i].state = ClientState::Leaving;
             self.schedule(Span(1), Scheduled::Guest { volume });
@@ -360,7 +361,8 @@ impl World {
             return false;
         }
         v.clients[i].displaced = true;
-        let (host, number) = (v.clients[i].host, v.clients[i].number);
+        let host = v.clients[i].host;
+        let number = v.clients[i].number;
         let elsewhere = self.other_host(host);
         let n = self.hosts.len();
         let style = self.rng.below(5);
@@ -433,7 +435,8 @@ impl World {
     pub fn partition_for(&mut self, cuts: Vec<(HostIndex, HostIndex)>, least: u64, most: u64) {
         for (a, b) in &cuts {
             self.net.cut(*a, *b);
-            (self.hosts[*a].last_fault, self.hosts[*b].last_fault) = (self.now, self.now);
+            self.hosts[*a].last_fault = self.now;
+            self.hosts[*b].last_fault = self.now;
         }
         let after = Span::millis(self.rng.within(least, most));
         self.schedule_step(after, FaultStep::Data { cuts });
@@ -449,7 +452,8 @@ impl World {
             }
             FaultStep::Data { cuts } => {
                 for (a, b) in cuts {
-                    (self.hosts[a].last_fault, self.hosts[b].last_fault) = (self.now, self.now);
+                    self.hosts[a].last_fault = self.now;
+                    self.hosts[b].last_fault = self.now;
                     let transits = self.net.heal(self.now, a, b, &mut self.rng);
                     self.schedule_transits(transits);
                 }
@@ -484,7 +488,8 @@ impl World {
 
     /// Sets the drive usage, in percent, above which guests cannot allocate space.
     pub fn set_full_threshold(&mut self, percent: u64) {
-        let (key, value) = ("full_percent".into(), percent.to_string());
+        let key = "full_percent".into();
+        let value = percent.to_string();
         self.submit_admin(leader::AdminRequest::SettingSet { key, value });
     }
 

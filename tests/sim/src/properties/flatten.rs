@@ -14,7 +14,8 @@ impl World {
     pub fn check_flatten(&mut self, branch: BranchId) {
         self.counts.operator(Operator::Detached);
         let Some(volume) = self.volume_of_branch(branch) else { return };
-        let (old, new) = (self.volumes[volume].parent, self.metad.state.branches()[&branch].parent_link());
+        let old = self.volumes[volume].parent;
+        let new = self.metad.state.branches()[&branch].parent_link();
         let kept = self.metad.state.retained(branch);
         let views: Vec<View> = kept.iter().map(View::At).chain([View::Head]).collect();
         self.counts.checked(Property::Flatten, 1);

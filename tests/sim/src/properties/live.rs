@@ -40,7 +40,8 @@ impl World {
                 }
             }
             if let Some(c) = v.clients.iter().find(|c| c.alive() && c.pending_count() > 0) {
-                let (n, host) = (c.pending_count(), c.host + 1);
+                let n = c.pending_count();
+                let host = c.host + 1;
                 let status = self.session(c.host, branch).map(volume::Session::status);
                 return Some(format!("{}: {n} requests on n{host} have not completed: {status:?}", v.name));
             }

@@ -57,7 +57,8 @@ impl World {
         let row = &self.metad.state_for(branch).branches()[&branch];
         let outdated = session.settings().revision < row.settings_revision;
         let required = if outdated { nodes(session.required(chunk.0)) } else { 0 };
-        let (n, copies) = (in_sync_nodes(&config), row.class.copies);
+        let n = in_sync_nodes(&config);
+        let copies = row.class.copies;
         self.counts.checked(Property::Min, 1);
         self.counts.checked(Property::MinOneOfTwo, u64::from(n == 1 && copies == 2));
         if n.max(required) < self.promised_minimum(branch) {

@@ -117,7 +117,8 @@ impl World {
     /// views.
     fn pending_branch_work(&mut self, branch: BranchId) -> Option<String> {
         let row = &self.metad.state.branches()[&branch];
-        let (kept, head) = (self.metad.state.retained(branch), row.generation);
+        let kept = self.metad.state.retained(branch);
+        let head = row.generation;
         let copies = usize::from(row.class.copies);
         if row.phase != meta::Phase::Ready {
             return Some(format!("{branch} is not ready"));

@@ -90,7 +90,10 @@ impl World {
             RequestKind::Write { first, count } => v.issue_write(client, op, first, count),
         };
         let c = &v.clients[client];
-        let (host, run_id, export, client) = (c.host, c.run_id, c.export, c.number);
+        let host = c.host;
+        let run_id = c.run_id;
+        let export = c.export;
+        let client = c.number;
         let ticket = c.ticket;
         let key = self.key_named(&self.volumes[volume].name);
         self.properties.record_request(self.now, (volume, key), (client, ticket), &request);
@@ -181,7 +184,10 @@ impl World {
             .position(|c| c.state == ClientState::Leaving && c.pending_count() == 0);
         let Some(i) = leaving else { return };
         let c = &self.volumes[v].clients[i];
-        let (host, run_id, export, displaced) = (c.host, c.run_id, c.export, c.displaced);
+        let host = c.host;
+        let run_id = c.run_id;
+        let export = c.export;
+        let displaced = c.displaced;
         self.end_client(v, i);
         self.schedule_event(Span(1), host, run_id, Event::CloseExport { export });
         if !displaced {
@@ -337,7 +343,9 @@ impl World {
         let found = |c: &crate::workload::guest::Client| c.alive() && c.displaced && c.number == client;
         let Some(i) = self.volumes[volume].clients.iter().position(found) else { return };
         let c = &self.volumes[volume].clients[i];
-        let (host, run_id, export) = (c.host, c.run_id, c.export);
+        let host = c.host;
+        let run_id = c.run_id;
+        let export = c.export;
         self.end_client(volume, i);
         self.input(host, run_id, Input::Event(Event::CloseExport { export }));
     }

@@ -198,7 +198,9 @@ impl Volume {
     pub fn opened_standby(&mut self, at: (HostIndex, u64, ExportId), now: Time) {
         let number = self.served;
         if let Some(c) = self.client(at.0, at.1, at.2) {
-            (c.number, c.state, c.since) = (number, ClientState::Open, now);
+            c.number = number;
+            c.state = ClientState::Open;
+            c.since = now;
         }
     }
 
@@ -250,7 +252,8 @@ impl Volume {
         c.state = ClientState::Open;
         c.since = now;
         if number >= self.served {
-            (self.served, self.served_epoch) = (number, epoch);
+            self.served = number;
+            self.served_epoch = epoch;
         }
         Some(Entry::Attached { volume: self.number, client: number })
     }
@@ -293,7 +296,8 @@ impl Volume {
     /// Generates a read of `blocks` blocks, starting at `block` of the region.
     pub fn issue_read(&mut self, index: usize, op: OpId, block: u64, blocks: u64) -> (GuestRequest, Entry) {
         self.tickets += 1;
-        let (offset, len) = ((self.layout.first + block) * BLOCK as u64, blocks * BLOCK as u64);
+        let offset = (self.layout.first + block) * BLOCK as u64;
+        let len = blocks * BLOCK as u64;
         let drawn = self.read(offset, len);
         self.issue(index, op, Ticket(self.tickets), drawn)
     }
@@ -348,7 +352,8 @@ impl Volume {
             counts.guest(Guest::Discard);
             let (offset, len) = self.range(sub_block, blocks, rng);
             let b = BLOCK as u64;
-            let (first, end) = (offset.div_ceil(b) * b, (offset + len) / b * b);
+            let first = offset.div_ceil(b) * b;
+            let end = (offset + len) / b * b;
             let aligned = self.layout.registers(first, end.saturating_sub(first));
             let kind = OpKind::Zero { span: aligned, fua };
             return Generated { op: GuestOp::Discard { offset, len, fua }, kind, since: None, offset, len };

@@ -51,7 +51,8 @@ impl Layout {
                 self.sub_block * SECTORS + sector / SECTORS - self.sub_block
             }
         };
-        let (first, end) = (at(offset), at(offset + len));
+        let first = at(offset);
+        let end = at(offset + len);
         Span { first, count: end - first }
     }
 
@@ -203,7 +204,8 @@ mod tests {
 
     #[test]
     fn block_mixing_two_writes_is_rejected() {
-        let (a, b) = (LAYOUT.payload(103 * 4096, 4096, 1), LAYOUT.payload(103 * 4096, 4096, 2));
+        let a = LAYOUT.payload(103 * 4096, 4096, 1);
+        let b = LAYOUT.payload(103 * 4096, 4096, 2);
         let pieces = [
             ReadPiece::Data { payload: a, skip: 0, len: 2048 },
             ReadPiece::Data { payload: b, skip: 2048, len: 2048 },

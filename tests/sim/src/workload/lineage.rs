@@ -103,7 +103,9 @@ impl World {
             if !c.alive() || (c.state == ClientState::Opening && rolled_back) {
                 continue;
             }
-            let (host, run_id, export) = (c.host, c.run_id, c.export);
+            let host = c.host;
+            let run_id = c.run_id;
+            let export = c.export;
             self.end_client(v, i);
             let after = Span::micros(self.rng.within(1, 2_000_000));
             self.schedule_event(after, host, run_id, Event::CloseExport { export });
@@ -128,7 +130,8 @@ impl World {
         };
         self.trace.note(self.now, || format!("{name} ({branch}) was created from {parent:?}, {size} bytes"));
         let mut volume = Volume::new(name, number, layout, mix, self.scenario.small_drives);
-        (volume.branch, volume.parent) = (Some(branch), Some(parent));
+        volume.branch = Some(branch);
+        volume.parent = Some(parent);
         let v = self.volumes.len();
         self.volumes.push(volume);
         match before {

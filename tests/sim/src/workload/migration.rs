@@ -62,11 +62,13 @@ impl World {
             to: Some(format!("n{}", host + 1)),
             force: None,
         });
-        let (run_id, export) = (self.hosts[host].run_id, ExportId(self.rng.next() >> 1));
+        let run_id = self.hosts[host].run_id;
+        let export = ExportId(self.rng.next() >> 1);
         let v = &mut self.volumes[volume];
         v.add_client(host, run_id, export, self.now);
         if let Some(c) = v.client(host, run_id, export) {
-            (c.displaced, c.standby) = (true, true);
+            c.displaced = true;
+            c.standby = true;
         }
         self.trace.note(self.now, || format!("{name} opens a standby export on n{}", host + 1));
         self.input(host, run_id, Input::Event(Event::OpenExport { export, volume: name }));
@@ -83,7 +85,8 @@ impl World {
         let Some((source, target)) = source.zip(target) else { return };
         for c in [source, target] {
             let c = &mut v.clients[c];
-            (c.displaced, c.standby) = (!c.displaced, !c.standby);
+            c.displaced = !c.displaced;
+            c.standby = !c.standby;
         }
         self.counts.operator(Operator::Migrated);
         self.trace.note(self.now, || {
@@ -136,7 +139,9 @@ impl World {
         let standby = |c: &Client| c.alive() && c.standby;
         while let Some(i) = self.volumes[volume].clients.iter().position(standby) {
             let c = &self.volumes[volume].clients[i];
-            let (host, run_id, export) = (c.host, c.run_id, c.export);
+            let host = c.host;
+            let run_id = c.run_id;
+            let export = c.export;
             self.end_client(volume, i);
             self.input(host, run_id, Input::Event(Event::CloseExport { export }));
         }

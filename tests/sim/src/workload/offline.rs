@@ -24,7 +24,8 @@ impl World {
 
     pub fn offline_op_step(&mut self, volume: usize) {
         let Some(e) = self.snapshots.offline_ops.get(&volume) else { return };
-        let (timed_out, request) = (self.now >= e.until, e.request.clone());
+        let timed_out = self.now >= e.until;
+        let request = e.request.clone();
         if !self.volumes[volume].is_live()
             || self.has_size(volume, &request)
             || timed_out

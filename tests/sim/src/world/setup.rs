@@ -101,7 +101,8 @@ impl World {
         let state = &self.metad.state;
         let all_up = state.drives().iter().all(|(id, d)| !d.mounts.is_empty() && !state.drive_down(*id));
         if all_up && self.hosts.iter().all(|h| h.last_fault == Time::ZERO) {
-            let (host, downtime) = (self.rng.index(self.hosts.len()), Span::secs(self.rng.within(4, 12)));
+            let host = self.rng.index(self.hosts.len());
+            let downtime = Span::secs(self.rng.within(4, 12));
             self.crash_for(host, downtime);
         }
         self.hosts.iter().any(|h| h.last_fault > Time::ZERO && self.now.since(h.last_fault) >= lead)

@@ -124,8 +124,10 @@ fn a_restore_is_held_and_survives_its_daemon(cluster: &Cluster) -> Result<()> {
     // At this rate, the restore never ends.
     cluster.ctl("repository set r --bwlimit 1KB/s")?;
     let start = |name: &str| cluster.json(&format!("backup restore db --as {name} --size 3MiB --no-wait"));
-    let (kept, cancelled) = (start("copy")?, start("unwanted")?);
-    let (kept, cancelled) = (kept.string("jobs/0")?, cancelled.string("jobs/0")?);
+    let kept = start("copy")?;
+    let cancelled = start("unwanted")?;
+    let kept = kept.string("jobs/0")?;
+    let cancelled = cancelled.string("jobs/0")?;
     let daemon = wait_for_progress(cluster, kept)?;
     wait_for_progress(cluster, cancelled)?;
     ensure!(read_uri(&cluster.uri("n1", "copy")).is_err(), "an incomplete volume was attached");
@@ -139,7 +141,8 @@ fn a_restore_is_held_and_survives_its_daemon(cluster: &Cluster) -> Result<()> {
     ensure!(!cluster.volumes()?.contains(&"unwanted".into()), "the incomplete volume was not erased");
 
     ensure!(read_uri(&cluster.uri("n3", "copy"))? == [guest.image, vec![0; CHUNK]].concat());
-    let (original, copy) = (cluster.show("db")?, cluster.show("copy")?);
+    let original = cluster.show("db")?;
+    let copy = cluster.show("copy")?;
     assert_eq!((&copy["labels"], &copy["encrypted"]), (&original["labels"], &true.into()), "{copy}");
     ensure!(cluster.ctl("volume show --properties copy")?.contains("5000"), "a property was lost");
     guest.client.disconnect();
@@ -147,7 +150,8 @@ fn a_restore_is_held_and_survives_its_daemon(cluster: &Cluster) -> Result<()> {
 }
 
 fn install_hook(cluster: &Cluster, name: &str, script: &str) -> Result<()> {
-    let (dir, mode) = (cluster.dir().join("hooks"), std::fs::Permissions::from_mode(0o755));
+    let dir = cluster.dir().join("hooks");
+    let mode = std::fs::Permissions::from_mode(0o755);
     std::fs::create_dir_all(&dir)?;
     std::fs::set_permissions(&dir, mode.clone())?;
     std::fs::write(dir.join(name), format!("#!/bin/sh\n{script}\n"))?;

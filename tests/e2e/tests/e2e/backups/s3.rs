@@ -27,7 +27,8 @@ impl Garage<'_> {
             .run()
             .context("run `cargo xtask verify --suite backups`")?;
         let listeners = [TcpListener::bind("127.0.0.1:0")?, TcpListener::bind("127.0.0.1:0")?];
-        let (api, rpc) = (listeners[0].local_addr()?, listeners[1].local_addr()?);
+        let api = listeners[0].local_addr()?;
+        let rpc = listeners[1].local_addr()?;
         drop(listeners);
         let config = format!(
             "metadata_dir = 'garage-meta'\ndata_dir = 'garage-data'\ndb_engine = 'sqlite'\nreplication_factor = 1\n\

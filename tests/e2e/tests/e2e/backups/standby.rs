@@ -8,7 +8,8 @@ use e2e::{Host, eventually};
 fn second_site(first: &Cluster, nodes: u32) -> Result<Cluster> {
     let cluster = first.host().cluster(nodes).start()?;
     cluster.ctl("dev up --backup")?;
-    let (url, key) = (first.path("repo"), first.path("key"));
+    let url = first.path("repo");
+    let key = first.path("key");
     cluster.ctl(&format!("repository add r {} --key-file {}", url.display(), key.display()))?;
     Ok(cluster)
 }
@@ -120,7 +121,8 @@ fn a_standby_holds_the_last_shipped_snapshot_and_the_way_back_is_incremental() -
 
     fail_back(&first, &second, &db.image)?;
     second.destroy()?;
-    let (image, rebuilt) = (read(&first, "db")?, second_site(&first, 1)?);
+    let image = read(&first, "db")?;
+    let rebuilt = second_site(&first, 1)?;
     rebuilt.ctl("standby add db")?;
     rebuilt.ctl("standby promote db --yes")?;
     ensure!(read(&rebuilt, "db")? == image, "the rebuilt cluster has other data");

@@ -86,7 +86,9 @@ fn a_volume_goes_hot_warm_cold_and_back_by_rule() -> Result<()> {
     // Makes a rule old enough for the hourly run, and lets it select young volumes.
     let hasten = |name| {
         edit_record(&cluster, name, |rule: &mut backup::tiers::Rule| {
-            (rule.changed_ms, rule.min_age_ms, rule.max_accesses_per_day) = (0, Some(1), None)
+            rule.changed_ms = 0;
+            rule.min_age_ms = Some(1);
+            rule.max_accesses_per_day = None;
         })
     };
     wait_until("the new drive", 60, || {
@@ -172,7 +174,8 @@ fn recovery_keeps_the_current_contents(cluster: &Cluster, [old, current]: [&[u8]
 #[ignore = "takes a minute"]
 fn cold_volumes_survive_killed_daemons_and_outdated_metadata() -> Result<()> {
     let cluster = start(3)?;
-    let ([old, current], [_, other]) = (grown_volume(&cluster, "data")?, grown_volume(&cluster, "back")?);
+    let [old, current] = grown_volume(&cluster, "data")?;
+    let [_, other] = grown_volume(&cluster, "back")?;
     cluster.ctl("volume clone data clone")?;
     cluster.refused("volume move data --tier cold", "E2855")?;
     cluster.wait("clone", "healthy")?;

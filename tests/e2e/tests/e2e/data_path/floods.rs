@@ -14,7 +14,10 @@ const CONNECTIONS: usize = 3000;
 /// The header of a TLS handshake record of 8 KiB, and half of its body.
 const HALF_A_RECORD: [u8; 4096] = {
     let mut bytes = [1; 4096];
-    (bytes[0], bytes[1], bytes[3], bytes[4]) = (22, 3, 32, 0);
+    bytes[0] = 22;
+    bytes[1] = 3;
+    bytes[3] = 32;
+    bytes[4] = 0;
     bytes
 };
 /// The client's flags and `NBD_OPT_STARTTLS`.
@@ -56,7 +59,8 @@ fn thousands_of_idle_and_half_open_connections_cost_little() -> Result<()> {
     setrlimit(Resource::Nofile, files)?;
     let cluster = start(2)?;
     write(&cluster.uri("n1", "v"), &[1; 4096])?;
-    let (pid, metrics) = (cluster.pid("n1")?, cluster.address("n1", "admin")?);
+    let pid = cluster.pid("n1")?;
+    let metrics = cluster.address("n1", "admin")?;
     let before = peak_mib(pid)?;
     let _floods = [
         flood(cluster.address("n1", "data")?, &HALF_A_RECORD)?,
@@ -69,7 +73,8 @@ fn thousands_of_idle_and_half_open_connections_cost_little() -> Result<()> {
     let mut client = Client::connect(&tls_uri(&cluster, "u", "v")?.parse()?, patient)?;
     client.write(0, &[3; 4096])?;
     client.disconnect();
-    let (mut scrape, mut page) = (TcpStream::connect(metrics)?, String::new());
+    let mut scrape = TcpStream::connect(metrics)?;
+    let mut page = String::new();
     scrape.write_all(b"GET /metrics HTTP/1.0\r\n\r\n")?;
     scrape.read_to_string(&mut page)?;
     ensure!(page.contains("blockd_handshakes_failed_total"), "{page}");
@@ -92,7 +97,8 @@ fn thousands_of_idle_and_half_open_connections_cost_little() -> Result<()> {
 #[test]
 fn clients_that_do_not_read_hold_bounded_memory() -> Result<()> {
     let cluster = start(1)?;
-    let (local, pid) = (cluster.uri("n1", "v"), cluster.pid("n1")?);
+    let local = cluster.uri("n1", "v");
+    let pid = cluster.pid("n1")?;
     write(&local, &vec![1; 32 << 20])?;
     let before = peak_mib(pid)?;
     let mut clients = (0..40).map(|_| open(&local)).collect::<Result<Vec<_>>>()?;

@@ -63,7 +63,8 @@ impl Target {
                 Box::new(stream)
             }
         };
-        let (mut link, mut hello) = (Link { transport, deframer: Deframer::new() }, Vec::new());
+        let mut link = Link { transport, deframer: Deframer::new() };
+        let mut hello = Vec::new();
         let me = Identity {
             cluster: self.cluster,
             node: claimed,
@@ -79,11 +80,13 @@ impl Target {
     }
 
     fn read_snapshot(&self, link: &mut Link) -> Result<Vec<u8>> {
-        let (view, range) = (View::At(Generation::FIRST), BlockRange { first: 0, count: 1 });
+        let view = View::At(Generation::FIRST);
+        let range = BlockRange { first: 0, count: 1 };
         // The replica is one of the first two that the cluster has created.
         for incarnation in [1, 2].map(proto::Incarnation) {
             let request = Request::Read { view, range, bypass_cache: false, source_process: None };
-            let (scope, mut bytes) = (Scope { incarnation, ..self.scope }, Vec::new());
+            let scope = Scope { incarnation, ..self.scope };
+            let mut bytes = Vec::new();
             frame::encode_request(&mut bytes, &RequestFrame { token: 1, scope, request });
             if let Message::Reply(ReplyFrame { reply: Reply::ReadDone { payload, .. }, .. }) =
                 link.call(&bytes)?
@@ -125,7 +128,8 @@ fn config(credential: Credential) -> Result<Option<Arc<ClientConfig>>> {
 
 /// Returns a credential that equals `real`, except that another authority has issued it.
 fn imitate(real: &Credential) -> Result<Credential> {
-    let (authority, key) = (Authority::create(real.identity().cluster)?, Key::generate()?);
+    let authority = Authority::create(real.identity().cluster)?;
+    let key = Key::generate()?;
     let expires = SystemTime::now() + Duration::from_secs(3600);
     let certificate = authority.issue(real.identity(), &key.public_key(), &[], expires)?;
     Ok(Credential::new(key, certificate, real.authorities().to_vec())?)
@@ -143,7 +147,9 @@ fn only_a_current_member_can_use_the_data_port_and_only_as_itself() -> Result<()
     let files =
         ["client-key", "client-cert", "ca-cert"].map(|name| cluster.path(&format!("admin/{name}.pem")));
     let user = files.iter().map(std::fs::read_to_string).collect::<Result<String, _>>()?;
-    let (target, n2, n3) = (Target::of(&cluster)?, credential(&cluster, "n2")?, credential(&cluster, "n3")?);
+    let target = Target::of(&cluster)?;
+    let n2 = credential(&cluster, "n2")?;
+    let n3 = credential(&cluster, "n3")?;
 
     let victim = node_id(&cluster, "n2")?;
     let anonymous = ClientConfig::clone(&api::pki::pinned_client(n2.authorities()[0].fingerprint()));

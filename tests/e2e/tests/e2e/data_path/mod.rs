@@ -12,7 +12,8 @@ use e2e::Cluster;
 
 /// Returns the URI of `export` on n1 for the user whose certificates are in the directory `user`.
 fn tls_uri(cluster: &Cluster, user: &str, export: &str) -> Result<String> {
-    let (address, certificates) = (cluster.address("n1", "nbd")?, cluster.path(user));
+    let address = cluster.address("n1", "nbd")?;
+    let certificates = cluster.path(user);
     Ok(format!("nbds://{address}/{export}?tls-certificates={}", certificates.display()))
 }
 

@@ -50,7 +50,8 @@ fn qemu_and_libnbd_work_over_tls_and_need_a_grant() -> Result<()> {
     if !prerequisites::available(&["qemu-img", "nbdcopy", "nbdinfo"])? {
         return Ok(());
     }
-    let (cluster, data) = (start()?, random_bytes(SIZE));
+    let cluster = start()?;
+    let data = random_bytes(SIZE);
     std::fs::write(cluster.path("in"), &data)?;
     let uri = |export| tls_uri(&cluster, "u", export);
     let upload = "convert -n -f raw in --target-image-opts IMAGE";
@@ -81,7 +82,8 @@ fn qemu_and_libnbd_work_over_tls_and_need_a_grant() -> Result<()> {
 
 #[test]
 fn grants_are_enforced_revoked_and_not_inherited() -> Result<()> {
-    let (cluster, data) = (start()?, random_bytes(SIZE));
+    let cluster = start()?;
+    let data = random_bytes(SIZE);
     let uri = |export| tls_uri(&cluster, "u", export);
     cluster.refused("volume grant v missing", "E1007")?;
     cluster.ctl("--dry-run volume grant other u")?;

@@ -87,7 +87,8 @@ fn search<'a>(
     let index = |bytes: &[u8]| usize::from(bytes[0]) << 8 | usize::from(bytes[1]);
     let mut by_start = vec![Vec::new(); 1 << 16];
     patterns.iter().for_each(|entry| by_start[index(entry.0)].push(entry));
-    let (data, mut names) = (std::fs::read(path)?, BTreeSet::new());
+    let data = std::fs::read(path)?;
+    let mut names = BTreeSet::new();
     for start in (0..data.len()).step_by(BLOCK_SIZE) {
         let window = &data[start..data.len().min(start + BLOCK_SIZE + PATTERN_MAX)];
         if window == [0; BLOCK_SIZE + PATTERN_MAX] {

@@ -64,7 +64,8 @@ impl Vault<'_> {
 fn vault_wraps_the_keys_and_its_outage_does_not_stop_running_guests() -> Result<()> {
     let cluster = Host::shared()?.cluster(3).drive_size("256MiB").start()?;
     let mut vault = Vault::start(&cluster)?;
-    let (mut secrets, mut contents) = (Secrets::new(), Contents::new());
+    let mut secrets = Secrets::new();
+    let mut contents = Contents::new();
     cluster.ctl("key generate")?;
     cluster.ctl("volume create moved --size 2MiB --encrypt")?;
     contents.write_marker(&cluster, "moved", 0)?;

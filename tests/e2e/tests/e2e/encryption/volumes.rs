@@ -17,7 +17,8 @@ fn no_file_reveals_the_data_or_keys_of_encrypted_volumes() -> Result<()> {
     let mut volume = Contents::new();
     volume.write_marker(&cluster, "v", 0)?;
     cluster.ctl("snapshot create v@s")?;
-    let (snapshot, mut clone) = (volume.clone(), volume.clone());
+    let snapshot = volume.clone();
+    let mut clone = volume.clone();
     // These writes partly overwrite blocks of the snapshot.
     volume.write_marker(&cluster, "v", 5 * 512)?;
     cluster.ctl("snapshot create v@t")?;
@@ -74,7 +75,8 @@ fn require_encryption(cluster: &Cluster) -> Result<()> {
 
 /// Converts the volume `plain` by flattening an encrypted clone that no guest has open.
 fn convert(cluster: &Cluster) -> Result<()> {
-    let (mut contents, mut client) = (Contents::new(), connect(cluster, "n1", "plain")?);
+    let mut contents = Contents::new();
+    let mut client = connect(cluster, "n1", "plain")?;
     contents.write(&mut client, PLAIN, 0)?;
     client.disconnect();
     cluster.ctl("volume clone plain converted --encrypt")?;
@@ -122,7 +124,8 @@ fn migrate(cluster: &Cluster, contents: &mut Contents) -> Result<()> {
 
 /// Resyncs and verifies `clone`, and rolls `v` back to `v@s`, while no key can be unwrapped.
 fn work_without_keys(cluster: &Cluster, contents: &mut Contents) -> Result<()> {
-    let (mut guest, away) = (connect(cluster, "n2", "clone")?, cluster.path("keys.away"));
+    let mut guest = connect(cluster, "n2", "clone")?;
+    let away = cluster.path("keys.away");
     std::fs::rename(key_file(cluster), &away)?;
     cluster.kill("n3")?;
     contents.write(&mut guest, MARKER, 1 << 20)?;
@@ -165,8 +168,8 @@ fn rotate(cluster: &Cluster) -> Result<()> {
 /// Destroys the key of `v`, which `clone` needs until it is flattened.
 fn erase(cluster: &Cluster) -> Result<()> {
     let key = key_of(cluster, "v")?;
-    let (erase, is_listed) =
-        (format!("key erase {key} --yes"), || cluster.ctl("key list").map(|list| list.contains(&key)));
+    let erase = format!("key erase {key} --yes");
+    let is_listed = || cluster.ctl("key list").map(|list| list.contains(&key));
     cluster.refused(&erase, "E2803")?.mentions(&["needed by clone, v"])?;
     cluster.refused(&format!("--dry-run {erase}"), "E2803")?;
     cluster.ctl("key export new.json")?;

@@ -36,7 +36,8 @@ fn twenty_guests_fill_a_gigabit_link_and_only_a_slow_drive_is_dropped() -> Resul
         again.arg("--net").arg(std::env::current_exe()?).words("--ignored --nocapture --exact").arg(test);
         return again.env(INSIDE, "1").env("BLOCKD_BIN_DIR", host.bin_dir()).run_attached();
     }
-    let (mbit, secs) = (setting("BLOCKD_LINK_MBIT", 1000)?, setting("BLOCKD_LINK_SECS", 60)?);
+    let mbit = setting("BLOCKD_LINK_MBIT", 1000)?;
+    let secs = setting("BLOCKD_LINK_SECS", 60)?;
     Command::new("ip").words("link set lo up").run()?;
     let dir = tempfile::Builder::new().prefix("forgetful-").tempdir()?.keep();
     let mut disk = Disk::mount(&host.bin_dir().join("forgetful"), dir, 0)?.context(NEEDS)?;
@@ -102,7 +103,8 @@ fn check_busy_link(cluster: &Cluster, mbit: u64, secs: u64) -> Result<()> {
     let sent_mbit = written.iter().sum::<f64>() * 8.0 * (REPLICAS - 1) as f64;
     let used_percent = 100.0 * sent_mbit / elapsed / mbit as f64;
     let longest = Duration::from_secs_f64(guests.iter().map(|guest| guest.max_us).fold(0.0, f64::max) / 1e6);
-    let (dropped, closed) = (logged(cluster, DROPPED)?, logged(cluster, LINK_DOWN)?.len() - closed_before);
+    let dropped = logged(cluster, DROPPED)?;
+    let closed = logged(cluster, LINK_DOWN)?.len() - closed_before;
     println!(
         "{GUESTS} guests at {mbit} Mbit/s for {elapsed:.0} s: {} replicas dropped, {closed} links closed, \
          {used_percent:.0} % of the link used, longest request {longest:.1?}",

@@ -134,7 +134,8 @@ fn corrupt_and_repair(host: &Host, count: usize) -> Result<()> {
     busy_blocks.retain(|block| block.run != idle_run && block.offset < GUEST_SPAN);
     drive.corrupt(busy_blocks, beyond_span)?;
 
-    let (count, beyond_span) = (count as u64, beyond_span as u64);
+    let count = count as u64;
+    let beyond_span = beyond_span as u64;
     read_until_detected(&cluster, "busy", "beyond-span.log", beyond_span)?;
     read_until_detected(&cluster, "idle", "idle.log", beyond_span + count)?;
     cluster.ctl("config set scrub=20s")?;
@@ -185,7 +186,8 @@ fn read_until_detected(cluster: &Cluster, volume: &str, log: &str, total: u64) -
 
 /// Returns how many bad blocks of a volume were found and how many repaired, according to the event log.
 fn bad_block_events(cluster: &Cluster, volume: &str) -> Result<(u64, u64)> {
-    let (mut found, mut repaired) = (0, 0);
+    let mut found = 0;
+    let mut repaired = 0;
     for event in cluster.json("events --limit 10000")?.list("events")? {
         // The counts appear only in the event's text.
         let text = event.string("text")?;

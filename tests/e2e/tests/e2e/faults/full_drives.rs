@@ -71,7 +71,8 @@ fn full_cluster_recovers_ten_times_when_space_is_discarded() -> Result<()> {
 
     for round in 1..=10 {
         println!("round {round}");
-        let (fill, overwrite) = (pattern(2 * round), pattern(2 * round + 1));
+        let fill = pattern(2 * round);
+        let overwrite = pattern(2 * round + 1);
         let filled = fio(&format!("--rw=write --size=1g {fill} --do_verify=0"))?.wait()?;
         assert!(filled.errno == ENOSPC && filled.bytes > 0, "expected ENOSPC: {filled:?}");
         wait_for_drive_full(&cluster, true)?;

@@ -61,7 +61,8 @@ pub fn replace_all_metads(cluster: &Cluster, daemons: &str, recovery: &str) -> R
 
 /// Enrolls an empty metad and makes it a voter.
 pub fn join_metad(cluster: &Cluster, id: u32) -> Result<()> {
-    let (token, socket) = (cluster.ctl("node add")?, cluster.dir().join(format!("m{id}/admin.sock")));
+    let token = cluster.ctl("node add")?;
+    let socket = cluster.dir().join(format!("m{id}/admin.sock"));
     let mut join = cluster.host().command("blockctl");
     join.arg("--endpoint").arg(socket).words(&format!("cluster join {token} --node-name m{id}")).run()?;
     cluster.ctl(&format!("cluster promote-metad {id}")).map(drop)
@@ -140,7 +141,9 @@ fn restore_from_backup(cluster: Cluster, commands: u64) -> Result<()> {
 /// volume `busy` and one snapshot is kept. Returns the load log of each round.
 fn age_backup(cluster: &Cluster, commands: u64) -> Result<Vec<String>> {
     let applied = || cluster.json("status")?.uint("metad/applied");
-    let (target, nodes, mut logs) = (applied()? + commands, cluster.nodes(), Vec::new());
+    let target = applied()? + commands;
+    let nodes = cluster.nodes();
+    let mut logs = Vec::new();
     while applied()? < target {
         let round = logs.len() + 1;
         let log = format!("busy{round}.log");

@@ -207,7 +207,8 @@ fn replicas_of_a_lost_node_are_rebuilt_elsewhere() -> Result<()> {
     }
     cluster.write("n2", "detached", "detached.log", 5, "")?;
     // Prefer a node that holds the first chunk of both volumes.
-    let (of_attached, mut candidates) = (cluster.replicas("attached")?, cluster.replicas("detached")?);
+    let of_attached = cluster.replicas("attached")?;
+    let mut candidates = cluster.replicas("detached")?;
     candidates.sort_by_key(|node| !of_attached.contains(node));
     let victim = candidates.into_iter().find(|node| node != "n1").context("no replica outside n1")?;
 

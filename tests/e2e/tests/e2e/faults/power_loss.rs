@@ -49,7 +49,8 @@ fn cut_power_repeatedly(host: &Host, disk: &mut Disk, nodes: u32, rounds: u32) -
         cluster.wait(clone, "ready")?;
     }
 
-    let (mut rng, mut damaged_pages) = (TestRng::seed_from_u64(SEED), 0);
+    let mut rng = TestRng::seed_from_u64(SEED);
+    let mut damaged_pages = 0;
     for round in 1..=rounds {
         let targets = [("n1", "v"), ("n2", "busy-clone")];
         let log = |volume| format!("{volume}{round}.log");

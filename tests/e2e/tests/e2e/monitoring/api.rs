@@ -14,7 +14,8 @@ fn the_http_api_authenticates_acts_streams_and_outlasts_the_quorum() -> Result<(
     let with_new_token = |args: &str| -> Result<Https> {
         Ok(admin.with_token(Some(cluster.json(&format!("token create {args}"))?.string("token")?)))
     };
-    let (ann, reader) = (with_new_token("ann --role admin")?, with_new_token("reader --role read-only")?);
+    let ann = with_new_token("ann --role admin")?;
+    let reader = with_new_token("reader --role read-only")?;
     // The server will first see this token without a quorum.
     let unused = with_new_token("unused --role read-only")?;
     eventually(60, || admin.get("/healthz")?.expect(200))?;
@@ -144,9 +145,11 @@ fn check_revocation_during_a_request(cluster: &Cluster, admin: &Https) -> Result
 }
 
 fn check_sessions(admin: &Https) -> Result<()> {
-    let (browser, cookie) = (admin.with_token(None), log_in(admin)?);
+    let browser = admin.with_token(None);
+    let cookie = log_in(admin)?;
     let send = |method, path, header| browser.send(method, path, &[("cookie", &cookie), header], None);
-    let (own, undrain) = (("origin", &*admin.url), "/api/v1/nodes/n9/undrain");
+    let own = ("origin", &*admin.url);
+    let undrain = "/api/v1/nodes/n9/undrain";
     let foreign = [
         ("origin", "https://127.0.0.1:8006"),
         ("origin", "null"),
@@ -180,7 +183,8 @@ fn check_volume_actions(cluster: &Cluster, api: &Https) -> Result<()> {
         post(api, "/volumes/web/grow", json!({"size_bytes": 32 * MIB}))?.status / 100 == 4,
         "a volume has shrunk"
     );
-    let (volume, shown) = (read(api, "/volumes/web")?, cluster.show("web")?);
+    let volume = read(api, "/volumes/web")?;
+    let shown = cluster.show("web")?;
     ensure!(volume.uint("size_bytes")? == 64 * MIB, "{volume}");
     ensure!(volume.strings("placement", "drive")? == shown.strings("placement", "drive")?, "{volume}");
 
@@ -252,7 +256,8 @@ fn check_encryption(cluster: &Cluster, api: &Https, reader: &Https) -> Result<()
     cluster.ctl("key generate")?;
     let clone = json!({"name": "secret", "snapshot": "monday", "properties": {"encryption": "on"}});
     post(api, "/volumes/web/clone", clone)?.expect(200)?;
-    let (plain, secret) = (read(api, "/volumes/web")?, read(api, "/volumes/secret")?);
+    let plain = read(api, "/volumes/web")?;
+    let secret = read(api, "/volumes/secret")?;
     ensure!(plain["encrypted"] == false && plain["key"].is_null(), "{plain}");
     ensure!(secret["encrypted"] == true && secret["inherits_plaintext"] == true, "{secret}");
     for (name, is_encrypted) in [("web", false), ("secret", true)] {

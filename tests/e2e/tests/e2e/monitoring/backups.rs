@@ -19,7 +19,8 @@ fn clients_start_backups_and_the_cluster_warns_without_any_backup_daemon() -> Re
     let cluster = Host::shared()?.cluster(3).start()?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let socket = cluster.dir().join("m1/admin.sock").display().to_string();
-    let (api, client) = (Https::new(&cluster)?, runtime.block_on(client::Cluster::connect_to(&[&socket]))?);
+    let api = Https::new(&cluster)?;
+    let client = runtime.block_on(client::Cluster::connect_to(&[&socket]))?;
     cluster.ctl("dev up --backup")?;
     let added = cluster.json(&format!("repository add nas {}", cluster.path("nas").display()))?;
 

@@ -37,7 +37,8 @@ const PASSWORD: &str = "//input[@type='password']";
 fn a_browser_manages_volumes_and_follows_failures() -> Result<()> {
     prerequisites::require(&["chromium", "chromedriver"])?;
     let cluster = Host::exclusive()?.cluster(4).set("trash=1h").start()?;
-    let (api, browser) = (Https::new(&cluster)?, Browser::start(&cluster)?);
+    let api = Https::new(&cluster)?;
+    let browser = Browser::start(&cluster)?;
     browser.set_screen(1440, 900, "light")?;
     browser.open(&api.url)?;
     browser.wait_for(PASSWORD)?;
@@ -74,7 +75,8 @@ fn a_browser_backs_up_and_restores_a_volume() -> Result<()> {
     cluster.ctl("dev up --backup")?;
     cluster.ctl(&format!("repository add nas {}", cluster.path("nas").display()))?;
     cluster.create_volume("web", "16MiB")?;
-    let (api, browser) = (Https::new(&cluster)?, Browser::start(&cluster)?);
+    let api = Https::new(&cluster)?;
+    let browser = Browser::start(&cluster)?;
     browser.set_screen(1440, 900, "light")?;
     browser.open(&format!("{}/#token={}", api.url, api.token.as_deref().context("no token")?))?;
     browser.wait_for("//nav")?;
@@ -120,7 +122,8 @@ fn a_browser_snapshots_backs_up_and_rewinds_a_guest() -> Result<()> {
         in_pve_cluster('other');
         alloc(100, 'vm-100-disk-7');"#,
     )?;
-    let (api, browser) = (Https::new(&cluster)?, Browser::start(&cluster)?);
+    let api = Https::new(&cluster)?;
+    let browser = Browser::start(&cluster)?;
     browser.set_screen(1440, 900, "light")?;
     browser.open(&format!("{}/#token={}", api.url, api.token.as_deref().context("no token")?))?;
     browser.wait_for("//nav/a[contains(., 'Guests')]")?;

@@ -80,7 +80,9 @@ fn node_counts_requests_exactly_and_reports_space_and_drive_health() -> Result<(
 /// Runs `blockd smart` for n1, whose drive poses as a partition of the disk `nvme7n1`. The disk has this many media
 /// errors, or is asleep.
 fn read_smart(cluster: &Cluster, media_errors: Option<u64>) -> Result<()> {
-    let (node, sys, smartctl) = (cluster.dir().join("n1"), cluster.path("sys"), cluster.path("smartctl"));
+    let node = cluster.dir().join("n1");
+    let sys = cluster.path("sys");
+    let smartctl = cluster.path("smartctl");
     if !sys.exists() {
         std::fs::create_dir_all(sys.join("nvme7n1/device"))?;
         std::fs::create_dir_all(sys.join("nvme7n1/drive0/partition"))?;

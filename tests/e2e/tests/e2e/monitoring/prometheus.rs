@@ -53,7 +53,8 @@ impl Prometheus {
 
         let script = "exec prometheus --config.file=prometheus.yml --storage.tsdb.path=data \
                       --web.listen-address=127.0.0.1:0 2>prometheus.log";
-        let (started_secs, process) = (now_secs()?, cluster.program("sh").args(["-c", script]).start()?);
+        let started_secs = now_secs()?;
+        let process = cluster.program("sh").args(["-c", script]).start()?;
         let url = eventually(TIMEOUT_SECS, || {
             let log = fs::read_to_string(cluster.path("prometheus.log"))?;
             let line = log.lines().find(|line| line.contains("\"TLS is disabled.\""));
@@ -89,7 +90,8 @@ impl Prometheus {
     /// Runs a query of the dashboard as Grafana would, and returns whether it yields a finite number.
     fn has_data(&self, target: &Value) -> Result<bool> {
         let query = substitute(target.string("expr")?);
-        let (start, end) = (self.started_secs.to_string(), now_secs()?.to_string());
+        let start = self.started_secs.to_string();
+        let end = now_secs()?.to_string();
         let data = match target["instant"] == true {
             true => self.get("query", &[("query", &query)])?,
             false => self
@@ -161,7 +163,8 @@ fn simulate_smart_data(cluster: &Cluster) -> Result<()> {
 
 fn compare_with_fio(cluster: &Cluster, prometheus: &Prometheus) -> Result<()> {
     let fio = cluster.fio("n1", "db", &format!("{LOAD} --rate_iops=200,100 --runtime=30"))?.finish()?;
-    let (end, window) = (now_secs()?, fio.runtime.as_millis());
+    let end = now_secs()?;
+    let window = fio.runtime.as_millis();
     for (metric, expected) in [
         ("blockd_volume_requests_total", fio.iops),
         ("blockd_volume_bytes_total", fio.bytes as f64 / fio.runtime.as_secs_f64()),

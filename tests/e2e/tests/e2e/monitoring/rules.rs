@@ -42,7 +42,8 @@ fn rules_of<'a>(rules: &'a str, kind: &str) -> Vec<(&'a str, &'a str)> {
 
 #[test]
 fn each_rule_has_a_unit_test_and_each_alert_a_runbook_section() -> Result<()> {
-    let (rules, runbook) = (read("deploy/monitoring/rules.yml")?, read(RUNBOOK)?);
+    let rules = read("deploy/monitoring/rules.yml")?;
+    let runbook = read(RUNBOOK)?;
     let tests: String = unit_test_files()?.iter().map(fs::read_to_string).collect::<Result<_, _>>()?;
     let alerts = rules_of(&rules, "alert");
     for (name, rule) in &alerts {

@@ -69,7 +69,8 @@ impl Drop for Background {
 
 /// Starts an HTTP server. Returns its origin, and the messages that are posted to [`SECRET_PATH`].
 fn listen() -> Result<(String, Receiver<Value>)> {
-    let (listener, (sender, messages)) = (TcpListener::bind("127.0.0.1:0")?, mpsc::channel());
+    let listener = TcpListener::bind("127.0.0.1:0")?;
+    let (sender, messages) = mpsc::channel();
     let origin = format!("http://{}", listener.local_addr()?);
     let serve = move |stream: TcpStream| -> Result<()> {
         let mut reader = BufReader::new(&stream);
@@ -135,7 +136,8 @@ fn check_capacity(cluster: &Cluster) -> Result<()> {
     let df = cluster.json("df")?;
     assert_eq!((df.uint("copies")?, df.uint("provisioned_bytes")?), (3, 16 << 20));
     // Four equal nodes hold three copies, up to `full_percent`.
-    let (raw, usable) = (df.uint("raw_bytes")?, df.uint("usable_bytes")?);
+    let raw = df.uint("raw_bytes")?;
+    let usable = df.uint("usable_bytes")?;
     assert!(usable.abs_diff(raw / 3 * 95 / 100) < 1 << 20, "{df}");
     assert!(df.uint("free_after_node_loss_bytes")?.abs_diff(raw / 4 * 95 / 100) < 1 << 20, "{df}");
     assert!(df["days_until_full"].is_null());
@@ -207,7 +209,8 @@ fn the_commands_and_the_webhook_follow_a_cluster_through_failures() -> Result<()
     check_tokens(&cluster)?;
     let watch =
         |name, args| Background::start(&cluster, name, cluster.command(args).words("--watch --format json"));
-    let (status, events) = (watch("status.out", "status")?, watch("events.out", "events")?);
+    let status = watch("status.out", "status")?;
+    let events = watch("events.out", "events")?;
     let mut top = start_top(&cluster)?;
     top.wait_for(&["4 of 4 nodes up", "VOLUME", "busy"])?;
     status.wait_for(&["\"nodes_up\":4"])?;

@@ -35,7 +35,8 @@ fn ensure_no_ids(text: &str) -> Result<()> {
 #[test]
 fn a_node_is_shown_only_under_its_name() -> Result<()> {
     let cluster = Host::shared()?.cluster(1).start()?;
-    let (first, second) = (join(&cluster, "pve1")?, join(&cluster, "pve2")?);
+    let first = join(&cluster, "pve1")?;
+    let second = join(&cluster, "pve2")?;
     eventually(60, || cluster.ctl("--dry-run volume create v --size 1MiB"))?;
     cluster.ctl("volume create v --size 1MiB --near pve1")?;
     let mut guest = cluster.start_load("pve1", "v", "v.log", "--depth 1")?;
@@ -89,7 +90,8 @@ fn dry_runs_fail_like_the_real_commands_and_change_nothing() -> Result<()> {
     ] {
         cluster.ctl(command)?;
     }
-    let (drive, spare) = (cluster.drive_path("n1"), cluster.path("spare"));
+    let drive = cluster.drive_path("n1");
+    let spare = cluster.path("spare");
     std::fs::File::create(&spare)?.set_len(256 << 20)?;
     let add = |path: &std::path::Path| format!("drive add {} --node n1", path.display());
     let refused = [

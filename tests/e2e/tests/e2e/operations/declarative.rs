@@ -216,7 +216,8 @@ async fn use_keys_from_another_host(cluster: &Cluster) -> Result<()> {
     names.sort();
     assert_eq!(names, ["clinic/scans", "records"]);
 
-    let (old, export) = (client.list_keys().await?.keys.remove(0), client.export_keys().await?);
+    let old = client.list_keys().await?.keys.remove(0);
+    let export = client.export_keys().await?;
     assert!(export.contains(&old.id), "{export}");
     cluster.ctl("key generate")?;
     let rotated = client.rotate_keys().await?;

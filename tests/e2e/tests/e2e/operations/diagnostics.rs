@@ -109,7 +109,8 @@ fn second_blockd_with_the_same_node_id_is_rejected() -> Result<()> {
     let dir = cluster.dir().join("duplicate");
     fs::create_dir_all(dir.join("state"))?;
     fs::write(dir.join("state/join-token"), cluster.ctl("node add --node-only")?)?;
-    let (config, log) = (dir.join("blockd.toml"), cluster.path("duplicate.log"));
+    let config = dir.join("blockd.toml");
+    let log = cluster.path("duplicate.log");
     let original = fs::read_to_string(cluster.dir().join("n2/blockd.toml"))?;
     fs::write(&config, original.replace("drives = [\"drive0\"]", "drives = []"))?;
     let mut blockd = cluster.host().command("blockd");

@@ -61,7 +61,8 @@ fn second_node_is_not_ok_to_stop(cluster: &Cluster, down: &str) -> Result<()> {
 /// A removed drive stays removed when its node restarts, and can be added again as a new drive.
 fn replace_drive(cluster: &Cluster, node: &str) -> Result<()> {
     let old = drive_of(cluster, node)?.context("the node has no drive")?;
-    let (id, path) = (old.string("id")?, old.string("path")?);
+    let id = old.string("id")?;
+    let path = old.string("path")?;
     cluster.ctl(&format!("drive drain {id} --wait 120"))?;
     cluster.ctl(&format!("drive remove {id} --yes"))?;
     cluster.kill(node)?;

@@ -71,7 +71,8 @@ fn renamed_drive_is_found_and_its_freed_space_is_discarded() -> Result<()> {
         return Ok(());
     }
     let cluster = cluster_with_data()?;
-    let (old, new) = (cluster.drive_path("n2"), cluster.drive_path("n2").with_file_name("drive1"));
+    let old = cluster.drive_path("n2");
+    let new = cluster.drive_path("n2").with_file_name("drive1");
     cluster.kill("n2")?;
     std::fs::rename(&old, &new)?;
     std::fs::write(&old, vec![7; 1 << 20])?;
@@ -107,7 +108,8 @@ fn renumbered_block_device_is_found_and_its_freed_space_is_discarded() -> Result
         return Ok(());
     }
     let cluster = cluster_with_data()?;
-    let (file, foreign) = (cluster.path("disk"), cluster.path("foreign"));
+    let file = cluster.path("disk");
+    let foreign = cluster.path("foreign");
     resize(&file, 256 * MIB)?;
     resize(&foreign, 256 * MIB)?;
     let Ok(first) = LoopDevice::attach(&cluster, &file) else {
@@ -133,7 +135,8 @@ fn live_and_dead_drives_are_replaced_in_a_three_node_cluster() -> Result<()> {
         return Ok(());
     }
     let cluster = cluster_with_data()?;
-    let (second, third) = (cluster.path("second"), cluster.path("third"));
+    let second = cluster.path("second");
+    let third = cluster.path("third");
     resize(&second, 256 * MIB)?;
     replace(&cluster, "n2", drive_of(&cluster, "n2")?.string("id")?, &second, "")?;
     check_data(&cluster, "n2")?;

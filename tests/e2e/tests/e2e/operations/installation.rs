@@ -40,7 +40,8 @@ struct Hosts {
 impl Hosts {
     /// Each test needs its own `number`, because all hosts use the default ports.
     fn new(number: u8) -> Result<Hosts> {
-        let (machine, dir) = (Host::shared()?, tempfile::Builder::new().prefix("blockd-").tempdir()?);
+        let machine = Host::shared()?;
+        let dir = tempfile::Builder::new().prefix("blockd-").tempdir()?;
         let systemctl = dir.path().join("systemctl");
         // A file that this process has open for writing could be inherited by another test's child and be busy.
         Command::new("sh").args(["-c", r#"printf %s "$1" >"$0""#]).arg(&systemctl).arg(SYSTEMCTL).run()?;

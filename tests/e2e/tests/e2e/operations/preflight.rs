@@ -34,8 +34,10 @@ fn an_empty_device_is_offered_and_measured_and_a_file_system_is_only_read() -> R
     if !is_possible(&["losetup", "mke2fs"])? {
         return Ok(());
     }
-    let (host, dir) = (Host::shared()?, tempfile::tempdir()?);
-    let (empty, used) = (Loop::attach(&dir.path().join("empty"))?, Loop::attach(&dir.path().join("used"))?);
+    let host = Host::shared()?;
+    let dir = tempfile::tempdir()?;
+    let empty = Loop::attach(&dir.path().join("empty"))?;
+    let used = Loop::attach(&dir.path().join("used"))?;
     Command::new("mke2fs").args(["-q", &used.0]).run()?;
     let content = || Command::new("cksum").args([&empty.0, &used.0]).run();
     let before = content()?;

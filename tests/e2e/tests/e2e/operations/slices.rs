@@ -81,7 +81,8 @@ fn sliced_drive_is_one_drive_from_its_addition_to_its_removal() -> Result<()> {
     cluster.kill("n1")?;
     std::fs::rename(cluster.path("sliced"), cluster.path("renamed"))?;
     assert_eq!(salvage(&cluster, "renamed")?, 2);
-    let (reader, mut start) = (std::fs::File::open(cluster.path("renamed"))?, vec![0; 128 << 10]);
+    let reader = std::fs::File::open(cluster.path("renamed"))?;
+    let mut start = vec![0; 128 << 10];
     reader.read_exact_at(&mut start, 0)?;
     file.write_all_at(&vec![0; start.len()], 0)?;
     assert_eq!(salvage(&cluster, "renamed")?, 1, "the second slice is found without the first");

@@ -21,7 +21,8 @@ pub fn start(nodes: u32) -> Result<Cluster> {
 pub fn start_second(first: &Cluster) -> Result<Cluster> {
     let cluster = first.host().cluster(1).drive_size("256MiB").set("trash=1d").start()?;
     cluster.ctl("dev up --backup")?;
-    let (url, key) = (first.path("repo"), first.path("key"));
+    let url = first.path("repo");
+    let key = first.path("key");
     cluster.ctl(&format!("repository add r {} --key-file {}", url.display(), key.display()))?;
     Ok(cluster)
 }

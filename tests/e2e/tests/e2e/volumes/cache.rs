@@ -75,7 +75,9 @@ impl Site {
         let received = |site: &Site| -> Result<Vec<u64>> {
             readers.iter().map(|reader| site.metric(*reader, "peer_received_bytes_total")).collect()
         };
-        let (before, template, range) = (received(self)?, &self.template, &range);
+        let before = received(self)?;
+        let template = &self.template;
+        let range = &range;
         let check = |guest: &mut Client, length: u64| -> Result<()> {
             for offset in range.clone().step_by(length.try_into()?) {
                 let expected = &template[offset.try_into()?..][..length.try_into()?];
@@ -176,7 +178,8 @@ fn nodes_share_a_template_through_redis_and_continue_when_it_is_killed() -> Resu
         site.read(&[1], 0..SIZE)?[0] < SIZE / 2 && site.metric(1, "cache_redis_hit_bytes_total")? > SIZE / 2
     );
     redis.call(&["SAVE"])?;
-    let (dump, block) = (std::fs::read(site.cluster.path("dump.rdb"))?, &site.template[4 << 20..][..16]);
+    let dump = std::fs::read(site.cluster.path("dump.rdb"))?;
+    let block = &site.template[4 << 20..][..16];
     assert!(
         dump.len() as u64 > SIZE / 2 && !dump.windows(16).any(|bytes| bytes == block),
         "Redis has plaintext"

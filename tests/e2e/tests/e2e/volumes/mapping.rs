@@ -273,7 +273,8 @@ fn unmapping_needs_neither_blockd_nor_the_mapper() -> Result<()> {
     let cluster = Host::shared()?.cluster(1).start()?;
     cluster.create_volume("v", "16MiB")?;
     let device = Device::map(&cluster, "n1", "v")?;
-    let (released, mapper) = (device.release_check()?, mapper_pid(&cluster)?);
+    let released = device.release_check()?;
+    let mapper = mapper_pid(&cluster)?;
     cluster.signal("n1", "STOP")?;
     let write = format!("if=/dev/zero of={} bs=1M count=1 oflag=direct conv=nocreat", device.link()?);
     let writer = cluster.program("dd").words(&write).start()?;

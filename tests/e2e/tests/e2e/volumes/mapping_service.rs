@@ -81,7 +81,8 @@ impl<'a> Worker<'a> {
     /// Kills the service and starts it again. Returns the name of the storage node that it finds.
     fn restart(&mut self) -> Result<Option<String>> {
         self.service = None;
-        let (dir, mut command) = (self.cluster.path(self.name), self.cluster.host().command("blockd-map"));
+        let dir = self.cluster.path(self.name);
+        let mut command = self.cluster.host().command("blockd-map");
         command.arg("serve").arg("--socket").arg(dir.join("service.sock")).arg("--state-dir").arg(&dir);
         command.arg("--admin-socket").arg(&self.admin_socket).env("BLOCKD_LINK_DIR", dir.join("dev"));
         self.service = Some(command.start()?);
@@ -89,7 +90,8 @@ impl<'a> Worker<'a> {
     }
 
     fn publish(&self, read_only: bool) -> Result<()> {
-        let (name, host) = (VOLUME.into(), self.name.into());
+        let name = VOLUME.into();
+        let host = self.name.into();
         let request =
             PublishVolumeRequest { name, host, read_only, migratable: false, request_id: request_id() };
         call(self.cluster, request, Rpc::publish_volume).map(drop)
@@ -183,7 +185,8 @@ fn under_load(worker: &Worker, device: &Device, fault: impl FnOnce() -> Result<(
 /// Sends `signal` to the serving node, and starts that again once the device works without it.
 fn fail_over(worker: &Worker, device: &Device, signal: &str) -> Result<()> {
     under_load(worker, device, || {
-        let (node, start) = (worker.serving_node()?, std::time::Instant::now());
+        let node = worker.serving_node()?;
+        let start = std::time::Instant::now();
         worker.cluster.signal(&node, signal)?;
         wait_until("a connection to another node", 90, || Ok(worker.serving_node()? != node))?;
         eprintln!("failed over from {node} in {:.1?} after SIG{signal}", start.elapsed());
@@ -308,7 +311,8 @@ fn remote_device_leaves_a_hung_node_and_outlasts_a_blocked_volume() -> Result<()
     fail_over(&worker, &device, "STOP")?;
     cluster.wait(VOLUME, "healthy")?;
     under_load(&worker, &device, || {
-        let (serving, mut others) = (worker.serving_node()?, cluster.nodes());
+        let serving = worker.serving_node()?;
+        let mut others = cluster.nodes();
         others.retain(|node| *node != serving);
         let attempts = || anyhow::Ok(worker.log()?.matches("state=reconnecting").count());
         let before = attempts()?;

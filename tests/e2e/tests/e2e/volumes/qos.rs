@@ -39,7 +39,8 @@ fn limits_hold_for_all_clients_and_change_online() -> Result<()> {
     let cluster = Host::shared()?.cluster(1).start()?;
     cluster.ctl("volume create v --size 16MiB --set iops=100 --set throughput=5MB/s")?;
     cluster.ctl("snapshot create v@s")?;
-    let (mut guest, mut backup) = (open(&cluster, "v")?, open(&cluster, "v@s")?);
+    let mut guest = open(&cluster, "v")?;
+    let mut backup = open(&cluster, "v@s")?;
     let mut machine = vhost_user::Client::connect(&cluster.attach("n1", "v")?)?;
     wait_for_limits(&cluster)?;
 
@@ -65,7 +66,8 @@ fn limits_hold_for_all_clients_and_change_online() -> Result<()> {
     cluster.start("n1")?;
 
     // The next process learns the limits. These reads take 168 s, and the write of the lost client waits among them.
-    let (mut guest, mut lost) = (eventually(60, || open(&cluster, "v"))?, open(&cluster, "v")?);
+    let mut guest = eventually(60, || open(&cluster, "v"))?;
+    let mut lost = open(&cluster, "v")?;
     wait_for_limits(&cluster)?;
     let start = Instant::now();
     submit_reads(&mut guest, 100, LARGE_READ)?;

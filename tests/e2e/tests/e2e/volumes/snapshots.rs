@@ -123,7 +123,8 @@ fn fill(cluster: &Cluster, model: &mut SpaceModel, offset: u64, pattern: u8) -> 
 fn deleting_a_thousand_snapshots_under_load_frees_the_predicted_space() -> Result<()> {
     const HALF: u64 = VOLUME_SIZE / 2;
     let cluster = start_cluster(&[])?;
-    let (mut model, mut rng) = (SpaceModel::default(), TestRng::seed_from_u64(7));
+    let mut model = SpaceModel::default();
+    let mut rng = TestRng::seed_from_u64(7);
     let used_before = cluster.used_bytes()?;
     let wait_for_predicted_space = |model: &SpaceModel| {
         let expected = model.stored_blocks() * REPLICAS;

@@ -65,7 +65,8 @@ fn extents(json: &Value, path: &str) -> Result<u64> {
 
 /// Overwrites the first `count` extents. The writes are random, so it takes many to reach every block.
 fn overwrite(cluster: &Cluster, volume: &str, count: u64) -> Result<()> {
-    let (span, mut written) = (count * EXTENT_SIZE, 0);
+    let span = count * EXTENT_SIZE;
+    let mut written = 0;
     wait_until("every block to be overwritten", 60, || {
         written += cluster.write("n1", volume, "space.log", 1, &format!("--span {span}"))?.bytes;
         Ok(written >= 20 * span)

@@ -95,7 +95,8 @@ fn imported_increments_reproduce_every_snapshot() -> Result<()> {
     let id =
         |snapshot: &str| cluster.json(&format!("snapshot show {snapshot}")).map(|json| json["id"].clone());
     for name in ["s1", "s2", "s3"] {
-        let (original, copy) = (format!("source@{name}"), format!("copy@{name}"));
+        let original = format!("source@{name}");
+        let copy = format!("copy@{name}");
         assert!(!id(&original)?.is_null());
         assert_eq!(id(&original)?, id(&copy)?);
         let content = snapshot_content(&cluster, &original)?;

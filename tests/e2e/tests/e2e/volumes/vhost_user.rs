@@ -43,7 +43,8 @@ fn driver_reads_writes_and_sees_growth_until_it_is_fenced() -> Result<()> {
     assert_eq!(cluster.attach("n1", "v")?, socket);
     cluster.refused("volume attach v --vhost-user --read-only", "E2411")?;
 
-    let (mut guest, mut expected) = (Client::connect(&socket)?, random_bytes(3 << 20));
+    let mut guest = Client::connect(&socket)?;
+    let mut expected = random_bytes(3 << 20);
     guest.write(512, &expected)?;
     guest.call(|queue| queue.discard(MIB, MIB, 0))?;
     guest.call(|queue| queue.write_zeroes(1024, 512, true, 0))?;
@@ -113,7 +114,8 @@ pub struct Hypervisor {
 
 impl Hypervisor {
     pub fn new() -> Result<Hypervisor> {
-        let (file, mut memory) = (tempfile::tempfile()?, Memory::default());
+        let file = tempfile::tempfile()?;
+        let mut memory = Memory::default();
         file.set_len(MEMORY)?;
         memory.set_regions([Region::map(file.try_clone()?, 0, MEMORY, 0)?])?;
         Ok(Hypervisor {
@@ -161,7 +163,8 @@ impl Hypervisor {
 
     /// Submits a request with the header's type `kind` and 4 KiB of data at `buffer`. Its status is at `0x3000 + head`.
     pub fn submit(&self, head: u16, kind: u32, buffer: u64) -> Result<()> {
-        let (header, status) = (0x2000 + 16 * u64::from(head), 0x3000 + u64::from(head));
+        let header = 0x2000 + 16 * u64::from(head);
+        let status = 0x3000 + u64::from(head);
         self.guest.write_header(header, kind, 0);
         self.guest.write(status, &[0xff]);
         let flags = if kind == 1 { NEXT } else { NEXT | WRITE };
@@ -187,7 +190,8 @@ fn request_in_flight_survives_a_crash_and_hostile_guest_breaks_only_its_device()
     let cluster = Host::shared()?.cluster(3).start()?;
     cluster.create_volume("v", "16MiB")?;
     cluster.create_volume("w", "16MiB")?;
-    let (socket, mut hypervisor) = (cluster.attach("n1", "v --serial disk-7")?, Hypervisor::new()?);
+    let socket = cluster.attach("n1", "v --serial disk-7")?;
+    let mut hypervisor = Hypervisor::new()?;
     let _lost = hypervisor.connect(&socket)?;
 
     // The write cannot complete without its replicas, so the later request overtakes it.

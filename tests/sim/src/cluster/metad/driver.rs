@@ -371,7 +371,8 @@ impl World {
         let s = &mut metad.streams[host];
         s.open = true;
         s.number += 1;
-        let (node, process) = (self.hosts[host].id, ProcessNumber(self.hosts[host].processes));
+        let node = self.hosts[host].id;
+        let process = ProcessNumber(self.hosts[host].processes);
         self.serve(ServiceEvent::WatchOpened { node, process });
     }
 
@@ -403,7 +404,8 @@ impl World {
         }
         let at = (now + after).max(s.last);
         s.last = at;
-        let (run_id, stream) = (s.run_id, s.number);
+        let run_id = s.run_id;
+        let stream = s.number;
         if let WatchUpdate::Retention { .. } = &update
             && self.disturb_retention_list(host, run_id, at, &update)
         {
@@ -556,7 +558,8 @@ impl World {
     /// Forces a volume's migration to `host`. The guest attaches there once the request succeeds.
     pub fn force_migration(&mut self, volume: usize, host: HostIndex) {
         let name = self.volumes[volume].name.clone();
-        let (to, force) = (Some(format!("n{}", host + 1)), Some("its guest starts there".into()));
+        let to = Some(format!("n{}", host + 1));
+        let force = Some("its guest starts there".into());
         // Register the token first, because the response may be immediate.
         self.metad.forced_starts.insert(Token(self.metad.next_token + 1), (volume, host));
         self.admin(leader::AdminRequest::VolumeMigrate { name, to, force });

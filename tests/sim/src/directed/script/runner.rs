@@ -204,7 +204,8 @@ impl World {
             return;
         };
         old.displaced = true;
-        let (client, old_host) = (old.number, old.host);
+        let client = old.number;
+        let old_host = old.host;
         self.schedule(linger, Scheduled::CloseDisplaced { volume: 0, client });
         self.schedule(Span(1), Scheduled::Attach { volume: 0, host: Some(host), force: true });
         self.record_fault(Fault::Takeover, old_host);

@@ -62,7 +62,8 @@ impl World {
             }
             self.counts.checked(Property::Evidence, 1);
             if witnesses < required {
-                let (chunk, cause) = (change.chunk, change.cause);
+                let chunk = change.chunk;
+                let cause = change.cause;
                 let text = format!(
                     "{branch} {chunk}: epoch {epoch} drops {dropped} ({cause:?}) with only {witnesses} witnesses"
                 );

@@ -28,7 +28,8 @@ impl World {
             return;
         }
         self.counts.operator(Operator::Read);
-        let (run_id, export) = (self.hosts[host].run_id, ExportId(self.rng.next() >> 1));
+        let run_id = self.hosts[host].run_id;
+        let export = ExportId(self.rng.next() >> 1);
         let name = format!("{}@{}", self.volumes[row.volume].name, row.name);
         let kind = self.draw_read_kind(row);
         let reader = Reader {
@@ -72,10 +73,12 @@ impl World {
         self.readers.tickets += 1;
         // Keep these tickets distinct from those of the guests.
         let ticket = Ticket(1 << 40 | self.readers.tickets);
-        let (first, count) = (layout.first + reader.next, BLOCKS_PER_READ.min(layout.blocks - reader.next));
+        let first = layout.first + reader.next;
+        let count = BLOCKS_PER_READ.min(layout.blocks - reader.next);
         reader.in_flight.insert(ticket, (first, count));
         reader.next += count;
-        let (offset, len) = (first * BLOCK as u64, count * BLOCK as u64);
+        let offset = first * BLOCK as u64;
+        let len = count * BLOCK as u64;
         let op = match reader.kind {
             ReadKind::Data => {
                 GuestOp::Read { offset, len: u32::try_from(len).expect("the request length fits in u32") }
@@ -106,7 +109,10 @@ impl World {
         let Some(reader) = self.readers.open.get_mut(&at) else { return false };
         let Some((first, count)) = reader.in_flight.remove(&ticket) else { return true };
         // A rolled-back volume keeps its earlier snapshots and takes them into the trash.
-        let (name, key, kind, volume) = (reader.name.clone(), reader.key, reader.kind, reader.volume);
+        let name = reader.name.clone();
+        let key = reader.key;
+        let kind = reader.kind;
+        let volume = reader.volume;
         // Without a session, a reader may be served by a drive that lost flushed writes. This is a known
         // limit: see `docs/internals/consistency.md`.
         let trusted = !self.any_drive_lost_flushed();
