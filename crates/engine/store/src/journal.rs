@@ -120,6 +120,10 @@ impl Journal {
     }
 
     pub fn push(&mut self, batch: Batch) {
+        assert!(self.can_write(), "recovery would take a batch that is still in flight to be complete");
+        assert_eq!(batch.end.seq, self.next_seq() + 1, "recovery would stop at a gap in the batch numbers");
+        assert!(batch.writes_in_flight > 0, "the batch would be acknowledged before it is written");
+
         self.in_flight.push_back(batch);
     }
 

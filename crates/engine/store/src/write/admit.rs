@@ -35,6 +35,9 @@ fn check_write(
     disk.check_epoch(scope)?;
     let replica = disk.check_replica(scope)?;
     disk.check_range(replica, record.range)?;
+
+    // The checks above used the scope, but the journal stores the record. If the two differed, a replay would
+    // apply the write to another replica. A malformed entry would make the next mount fail.
     let valid = (record.branch, record.chunk, record.incarnation)
         == (scope.branch, scope.chunk, scope.incarnation)
         && record.generation >= Generation::FIRST
@@ -44,6 +47,7 @@ fn check_write(
     if !valid {
         return Err(Refusal::Invalid);
     }
+
     let end = record.range.end().div_ceil(BLOCKS_PER_EXTENT);
     Ok(ExtentRange { replica, first: record.range.extent(), end, dropped_generation: None })
 }
@@ -73,6 +77,7 @@ impl Store {
         if matches!(frame.request, Request::Write { .. } | Request::Read { .. }) {
             self.collector.on_guest_io(cx.now);
         }
+
         match frame.request {
             Request::Write { ref record, ref payload, has_credit } => {
                 let range = check_write(cx, &scope, record, payload)?;
@@ -81,6 +86,9 @@ impl Store {
                 if cx.disk().records.branch_of(range.replica).is_immutable(record.generation) {
                     return Err(Refusal::Invalid);
                 }
+
+                // The holder of a lock will replace or free the layer that this write would use. A blocked
+                // request is validated again from the start, because the epoch may change while it waits.
                 if cx.intake.conflicts(&range) {
                     cx.intake.block(BlockedRequest::Write(to.source, frame), range);
                 } else if record.kind == RecordKind::Zero {
@@ -98,6 +106,9 @@ impl Store {
             }
             Request::Flush => {
                 cx.disk().check_epoch(&scope)?;
+
+                // A session may send its flush right behind its writes. Closing the period makes the flush
+                // wait for those, but not for later writes, which could delay it forever.
                 cx.flusher.request_for_session(to, cx.intake.close_period());
             }
             Request::Watermarks => cx.disk().check_epoch(&scope)?,
@@ -120,6 +131,7 @@ impl Store {
             | Request::Map { .. }
             | Request::Changes { .. }
             | Request::FindAbsent { .. } => self.describe(to, scope, frame.into_inner().request),
+            // These are addressed to the node, not to the store.
             Request::Lease { .. } | Request::LeaseReturn { .. } | Request::Ping => {
                 return Err(Refusal::Invalid);
             }
@@ -147,10 +159,14 @@ impl Store {
         if Bug::WriteIntoSealed.fires_if(|| newest() != existing) {
             existing = newest();
         }
+
+        // An overwrite needs no further space once the pages that it replaces are freed. It therefore uses up
+        // no credit, and is admitted even on a full drive.
         let budget = if has_credit { Budget::Credit } else { Budget::without_credit(cx.disk(), replica) };
         let is_overwrite = cx.disk().has_room_in(existing, mask_of(extent, record.range));
         let completion =
             Completion::Ack { extents: u32::from(!is_overwrite && has_credit), admitted_at: cx.now };
+
         if record.range.count == BLOCKS_PER_EXTENT {
             // An overwrite can fall back to loose blocks, so it takes a second extent only from spare space.
             let budget = if is_overwrite { Budget::Spare } else { budget };
@@ -159,9 +175,14 @@ impl Store {
                 return Ok(());
             }
         }
+
+        // This is the last chance to refuse. An admitted write may wait for its pages, but gets them.
         if !is_overwrite && !allocator.admit(cx, replica, budget) {
             return Err(Refusal::NoSpace);
         }
+
+        // A new layer is linked at once, so that further writes to the extent share it. Reads do not see it,
+        // because its blocks stay absent until the entry is applied.
         let layer = existing.unwrap_or_else(|| cx.disk_mut().find_or_reserve(replica, extent, generation));
         let mut op = cx.data_op(source, RawRecord::from_record(record), Some(payload), replica, layer);
         op.completion = completion;
@@ -176,13 +197,17 @@ impl Store {
         let replica = affected.replica;
         let range = record.range;
         let generation = record.generation;
+
         let reserved = allocator.redeem_reservation(replica, generation, range);
         let ZeroPlan { partial: mut to_allocate, whole: mut to_mark, marked } =
             cx.disk().plan_zero(replica, generation, range);
         if !allocator.can_add_markers(cx, replica, generation, &to_mark) {
             to_allocate.append(&mut to_mark);
         }
+
+        // Existing markers need no room, but must take the new version so that a fence reports this discard.
         to_mark.extend(marked);
+
         // A new layer takes no page, but it needs a home if the map is full.
         let unreserved = (to_allocate.len() as u64).saturating_sub(reserved);
         if unreserved > 0
@@ -191,7 +216,10 @@ impl Store {
         {
             return Err(Refusal::NoSpace);
         }
+
+        // Nothing below can be refused, so a lack of space never leaves a part of the discard in the journal.
         cx.set_markers(replica, generation, &to_mark, record.version, false);
+
         // An entry can name only one layer, so each new layer needs an entry of its own.
         for extent in to_allocate {
             let layer = cx.disk_mut().find_or_reserve(replica, extent, generation);
@@ -205,11 +233,16 @@ impl Store {
             let op = cx.data_op(source, raw, None, replica, layer);
             cx.queue_data(op);
         }
+
         // Until the discard is applied, background work must not rely on the content of these layers.
         let chains = cx.disk().records.replica(replica).index.range(affected.first, affected.end);
         let zeroed: Box<[LayerId]> =
             chains.filter_map(|(extent, _)| cx.disk().find(replica, extent, generation)).collect();
-        zeroed.iter().for_each(|layer| cx.intake.add_pending_write(*layer));
+        for layer in &zeroed {
+            cx.intake.add_pending_write(*layer);
+        }
+
+        // The entry with the acknowledgement comes last, so all other parts are applied before it is sent.
         let op = cx.data_op(source, RawRecord::from_record(record), None, replica, LayerId::NONE);
         let completion = Completion::Ack { extents: 0, admitted_at: cx.now };
         cx.queue_data(Op { completion, zeroed: Some(zeroed), ..op });
@@ -229,6 +262,9 @@ impl Store {
         if record.kind != RecordKind::Write || record.range.count != 1 {
             return Err(Refusal::Invalid);
         }
+
+        // The session holds no range lock for a repair, so a guest may have overwritten the block since the
+        // good copy was read. The repair would then bring the old data back.
         let cx = &mut self.cx;
         let layer =
             cx.disk().find(range.replica, range.first, record.generation).ok_or(Refusal::BlockChanged)?;
@@ -240,6 +276,7 @@ impl Store {
         if !accepted && !Bug::RepairOverNewer.fires() {
             return Err(Refusal::BlockChanged);
         }
+
         // A repair restores the previous content, so the layer keeps its version.
         let version = if accepted { failed } else { record.version };
         let raw = RawRecord::from_record(&Record { version, ..record.clone() });
@@ -257,6 +294,7 @@ impl Store {
                     BlockedRequest::Write(source, frame) => self.on_request(source, frame),
                     BlockedRequest::Fetch(fetched) => self.on_fetch(fetched, Collected::default()),
                 }
+
                 self.cx.intake.restore_blocked(behind);
                 self.cx.intake.leave_period(blocked.period);
             }
@@ -271,11 +309,15 @@ impl Store {
         if cx.disk.is_none() || cx.phase == Phase::Mounting {
             return;
         }
+
+        // The session sends its unacknowledged writes again on its next connection. An entry from this one
+        // must not enter the journal after them, where it could hide newer data.
         cx.intake.cancel_large(|large| large.op.source == source);
         for op in cx.intake.remove_queued(|op| op.source == source) {
             cx.cancel(&op);
         }
         cx.cancel_blocked(|blocked| blocked.source() == source);
+
         self.waiting.on_source_closed(source);
         self.describer.on_source_closed(source);
         self.allocator.on_source_closed(cx, source);

@@ -30,27 +30,36 @@ impl Store {
             KIND_FETCH if op.layer.is_some() => self.apply_fetch(op, pages),
             KIND_DROP => {
                 for extent in entry::selected_extents(&op.raw) {
-                    self.cx
-                        .disk()
-                        .find(op.replica, extent, op.generation())
-                        .into_iter()
-                        .for_each(|layer| self.free_extent(layer));
+                    if let Some(layer) = self.cx.disk().find(op.replica, extent, op.generation()) {
+                        self.free_extent(layer);
+                    }
                 }
             }
-            KIND_MERGE => entry::selected_extents(&op.raw).for_each(|extent| self.apply_merge(op, extent)),
+            KIND_MERGE => {
+                for extent in entry::selected_extents(&op.raw) {
+                    self.apply_merge(op, extent);
+                }
+            }
             KIND_SLOT => {
+                // A slot entry names a replica only if it deletes that replica.
                 if op.replica != ReplicaIndex::NONE {
                     self.deleter.on_applied(&mut self.cx, seq);
                 }
                 if let Some(change) = op.markers.take() {
                     self.apply_markers(&change, seq);
                 }
+
+                // The record in memory may have changed again since this entry was queued. A checkpoint must
+                // describe the state after a batch, so it logs this image instead.
                 let image = op.slot.take().expect("a slot entry has content");
                 let slot = SlotIndex(op.raw.physical_extent.get() - 1);
                 self.cx.disk_mut().records.on_slot_applied(slot, image);
             }
+            // The other entries, such as a fetch with nothing to store, only order their response.
             _ => {}
         }
+
+        // The table now counts the pages that admission had promised.
         if op.is_data() {
             let mask = if op.raw.kind == KIND_FETCH { FetchMasks::of(&op.raw).all() } else { u16::MAX };
             let disk = self.cx.disk_mut();
@@ -63,6 +72,9 @@ impl Store {
                 mask,
             });
         }
+
+        // Only now may background work, blocked requests and flush requests proceed, because they rely on the
+        // table having this change.
         if op.layer.is_some() {
             self.cx.intake.remove_pending_write(op.layer);
         }
@@ -79,10 +91,14 @@ impl Store {
         {
             disk.clear_blocks(before.older, mask, Presence::Absent);
         }
+
+        // Writes to different blocks of an extent may arrive out of version order. The layer keeps the
+        // highest version, so that a fence reports it if any of them is above the watermark.
         disk.raise_version(op.layer, version_of(&op.raw));
         for (block, checksum) in entry::payload_checksums(&op.raw) {
             disk.put_data(op.layer, LooseBlock { block, checksum, page: pages.next() });
         }
+
         // Overwriting this generation's own data hides nothing new. After a snapshot most writes soon are of
         // that kind, and checking the older generations for each of them cost a tenth of the write rate.
         if mask & !before.states.data_mask() != 0 {
@@ -95,6 +111,8 @@ impl Store {
         let cx = &mut self.cx;
         if let Some(old) = cx.disk().find(op.replica, op.raw.first.get() / BLOCKS_PER_EXTENT, op.generation())
         {
+            // Earlier writes to the old layer precede this entry in the journal, and the lock has blocked
+            // later ones. No operation can therefore still need that layer.
             if cx.disk().table.get(old).allocation == Allocation::Reserved || cx.intake.has_pending_write(old)
             {
                 assert!(
@@ -105,6 +123,9 @@ impl Store {
             }
             self.free_extent(old);
         }
+
+        // A chain has one layer per generation, so the new one could not be linked before the old one was
+        // freed.
         let disk = self.cx.disk_mut();
         disk.set_version(op.layer, version_of(&op.raw));
         disk.set_states(op.layer, States::ALL_DATA);
@@ -119,6 +140,7 @@ impl Store {
         let version = version_of(&op.raw);
         let extent_version = self.version_after_discard(version);
         let disk = self.cx.disk();
+
         // A layer that a later write has reserved is not affected.
         let affected: Vec<(u32, LayerId)> = (disk.records.replica(op.replica).index)
             .range(first / BLOCKS_PER_EXTENT, end.div_ceil(BLOCKS_PER_EXTENT))
@@ -127,6 +149,9 @@ impl Store {
                 *layer == op.layer || disk.table.get(*layer).allocation != Allocation::Reserved
             })
             .collect();
+
+        // An emptied layer is not freed here. Its zeroes may hide older data, and a fence must be able to
+        // report the discard until it is durable on all replicas.
         for (extent, layer) in affected {
             let disk = self.cx.disk_mut();
             disk.raise_version(layer, extent_version);
@@ -146,11 +171,17 @@ impl Store {
         let masks = FetchMasks::of(&op.raw);
         let version = version_of(&op.raw);
         let disk = self.cx.disk_mut();
+
+        // A complete fetch may lower the version, because it also replaces writes that only this replica had.
+        // A partial one leaves blocks that may be newer than the source's.
         if masks.covers_extent() {
             disk.set_version(op.layer, version)
         } else {
             disk.raise_version(op.layer, version)
         }
+
+        // Admission has already removed the session's newer blocks from the masks. Deciding that here would
+        // be wrong, because a replay knows nothing about the attempt.
         let skipped =
             if Bug::ReplayFetchOverNewer.is_enabled() { written_during_attempt(disk, op) } else { 0 };
         disk.clear_blocks(op.layer, masks.zero & !skipped, Presence::Zero);
@@ -162,11 +193,15 @@ impl Store {
                 disk.space.free(page.into());
             }
         }
+
+        // A block that the source has lost gets a checksum but no page. Reads then fail instead of returning
+        // older data, and a repair can still be verified.
         for block in blocks_in(masks.bad & !skipped) {
             let checksum = op.raw.checksums[block as usize].get();
             self.cx.disk_mut().put_data(op.layer, LooseBlock { block, checksum, page: None });
             self.reporter.add(&mut self.cx, op.layer, block, Checksum(checksum));
         }
+
         self.reclaimer.add_if_empty(self.cx.disk(), op.layer);
         self.recheck(op.layer);
     }
@@ -178,17 +213,20 @@ impl Store {
         let merged = match [entry::source_of(&op.raw), op.generation()]
             .map(|generation| disk.find(op.replica, extent, generation))
         {
+            // The older layer keeps its home, if it has one, and passes to the newer generation.
             [Some(source), Some(target)] if !target.has_home() => {
                 disk.unlink(extent, source);
                 disk.absorb(source, target);
                 source
             }
+            // The newer layer's own blocks take precedence, so it gets only those that it lacks.
             [Some(source), Some(target)] if !source.has_home() => {
                 disk.dissolve(source, target, !disk.present_mask(target));
                 target
             }
             _ => return,
         };
+
         self.reclaimer.add_if_empty(disk, merged);
         self.recheck(merged);
     }
@@ -196,19 +234,27 @@ impl Store {
     fn apply_markers(&mut self, change: &MarkerChange, seq: u64) {
         let MarkerChange { replica, generation, .. } = *change;
         self.cx.disk_mut().records.replica_mut(replica).pending_marker_changes -= 1;
+
+        // Markers with nothing beneath them share one table entry, which keeps a large discard cheap.
         let mut shared = None;
         for extent in extents_in_window(change.window, &change.bits) {
             let existing = self.cx.disk().find_marker(replica, extent, generation);
             let Some(version) = change.version.map(|version| self.version_after_discard(version)) else {
-                existing.into_iter().for_each(|marker| self.free_marker(extent, marker));
+                if let Some(marker) = existing {
+                    self.free_marker(extent, marker);
+                }
                 continue;
             };
+
             let disk = self.cx.disk_mut();
             let old = existing.map(|marker| disk.table.marker_state(marker));
             let version = old.map_or(version, |old| old.version.max(version));
+
+            // Moving zeroes changes no view, so it must not make them count as unflushed again.
             let seq = if change.moved { old.map_or(0, |old| old.seq) } else { seq };
             let marker =
                 disk.set_marker(extent, MarkerState { replica, generation, version, seq }, &mut shared);
+
             // A marker that hides nothing is needed only until the discard is durable on all replicas.
             if disk.records.is_live(replica)
                 && !disk.has_parent(replica)
@@ -242,6 +288,8 @@ impl Store {
     /// Like [`Store::recheck`], for any entry in the chain of `extent`.
     fn recheck_entry(&mut self, extent: u32, layer: LayerId) {
         let older = self.cx.disk().table.get(layer).older;
+
+        // A layer that now has all 16 blocks makes the marker of its own generation unnecessary.
         if older.is_marker() {
             self.reclaimer.add_entry(self.cx.disk(), extent, older);
         }

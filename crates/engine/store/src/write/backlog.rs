@@ -116,6 +116,7 @@ impl Context {
         if self.now < *self.backlog.next_notice.get_or_insert(self.now + NOTICE_INTERVAL) {
             return;
         }
+
         self.backlog.next_notice = Some(self.now + NOTICE_INTERVAL);
         let responses = self.backlog.branches.values().flat_map(|pending| &pending.responses);
         let waiting = Vec::from_iter(responses.filter_map(|response| match response {
@@ -160,11 +161,15 @@ impl Context {
         pending
             .promotion
             .take_if(|promotion| promotion.advance(self.disk_mut(), branch, &mut pending.chunks));
+
         for chunk in std::iter::from_fn(|| pending.chunks.pop_first()).take(limit) {
             let records = &self.disk().records;
             let replica = records.replica_index(branch, chunk).expect("a deleted replica leaves the backlog");
             self.queue_slot(branch, records.replica(replica).slot, Completion::None);
         }
+
+        // The branch's record comes last. If a crash keeps its new epoch or retention list, it has therefore
+        // kept the matching records of all replicas too.
         if !pending.chunks.is_empty() || pending.promotion.is_some() {
             self.backlog.branches.insert(branch, pending);
         } else if pending.has_new_epoch || !pending.responses.is_empty() {

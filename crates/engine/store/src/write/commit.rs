@@ -59,6 +59,8 @@ impl BatchSize {
                 units: size.units + op.units(),
                 blocks: size.blocks + op.blocks(),
             };
+
+            // An operation that does not fit ends the batch. Skipping it would change the journal order.
             if next.units > UNITS_MAX
                 || next.blocks > PAYLOAD_BLOCKS_MAX
                 || next.blocks as u64 > disk.space.free_pages()
@@ -67,6 +69,8 @@ impl BatchSize {
             {
                 break;
             }
+
+            // Counting after the check lets an operation through that exceeds the limit on its own.
             affected += if matches!(op.raw.kind, entry::KIND_DROP | entry::KIND_MERGE) {
                 entry::selected_extents(&op.raw).count() as u64
             } else {
@@ -90,18 +94,27 @@ impl Store {
     /// Seals queued operations into batches, until something is short.
     pub(crate) fn seal_batches(&mut self) {
         self.cx.advance_backlog();
+
+        // A mount does not read the journal of a clean drive, so no batch may follow the last checkpoint.
         while self.cx.disk().journal.can_write() && self.cx.phase != Phase::MarkingClean {
             let has_work = self.cx.intake.has_queued() || self.watermarks.deadline() <= self.cx.now;
-            let stall = has_work.then(|| self.shortage()).flatten();
-            if self.cx.intake.set_stall(stall) != stall && stall == Some(Stall::Checkpoint) {
+            let stall = if has_work { self.shortage() } else { None };
+
+            // The checkpointer and the cleaner hurry while a stall is set. Sealing is retried on each pass,
+            // so only the beginning of a stall is reported.
+            let previous = self.cx.intake.set_stall(stall);
+            if previous != stall && stall == Some(Stall::Checkpoint) {
                 self.cx.notice(Notice::JournalFull);
             }
             if !has_work || stall.is_some() {
                 break;
             }
+
             let watermarks = self.watermarks.take_entries(&mut self.cx);
             let is_map_full = self.cleaner.holds_back_writes(&self.cx, &self.allocator);
             let size = BatchSize::fit(&self.cx, watermarks.len(), is_map_full);
+
+            // The batch is empty if the only work was the watermarks of branches that have been deleted.
             if size.units > 0 {
                 self.write_batch(&watermarks, size);
             }
@@ -114,23 +127,38 @@ impl Store {
         if disk.awaits_checkpoint() {
             return Some(Stall::Checkpoint);
         }
+
+        // Watermarks alone need neither pages nor room in the map.
         let first = self.cx.intake.queued().next()?;
         if first.blocks() as u64 > disk.space.free_pages() {
             return Some(Stall::Pages);
         }
-        (first.raw.flags == entry::FLAG_LAYER && self.cleaner.holds_back_writes(&self.cx, &self.allocator))
-            .then_some(Stall::Map)
+
+        // Large writes, drops and records add nothing to the map, so they pass even if it is full.
+        if first.raw.flags == entry::FLAG_LAYER && self.cleaner.holds_back_writes(&self.cx, &self.allocator) {
+            return Some(Stall::Map);
+        }
+        None
     }
 
+    /// Seals the first `size.ops` queued operations into the next batch, and submits its writes.
     fn write_batch(&mut self, watermarks: &[RawRecord], size: BatchSize) {
         let cx = &mut self.cx;
+
+        assert!(cx.disk().journal.has_room(), "the header could overwrite one that a mount still needs");
+
         let mut ops = cx.intake.take_batch(size.ops, cx.now);
         let fua = replaces_flush(cx, &ops);
+
+        // The data goes to free pages, so a torn batch damages no block that it was meant to replace.
         let Disk { journal, superblock, layout, drive, space, table, .. } =
             cx.disk.as_mut().expect("the drive is mounted");
         let JournalPoint { position, seq, prev } = journal.head();
         let position = layout.batch_start(position);
         let payload = space.take_pages(size.blocks, table.census().loose_blocks());
+
+        // Recovery does not verify the batches up to `flushed`. The field therefore counts only flushes and
+        // FUA, and never a claim that the drive is write-through.
         let header = Header {
             seq,
             mount_count: superblock.mount_count,
@@ -149,6 +177,9 @@ impl Store {
         if fua {
             cx.durability.on_fua_submitted(cx.now, seq);
         }
+
+        // The data and the header are written concurrently. If only the header survives a crash, its block
+        // checksums show recovery that the batch is incomplete.
         let blocks = ops
             .iter_mut()
             .filter_map(|op| op.payload.take())
@@ -159,6 +190,7 @@ impl Store {
             fua,
         );
         cx.submit(Job::Batch(seq), IoOp::Write { offset, pieces: [header].into(), fua });
+
         cx.disk_mut().journal.push(Batch { ops, payload, writes_in_flight: 1 + data_writes, end });
         if Bug::AckBeforeJournal.fires() {
             self.acknowledge_early(seq);
@@ -168,21 +200,29 @@ impl Store {
     /// Applies and acknowledges every written batch that no longer waits for an earlier one.
     pub(crate) fn on_batch_written(&mut self, seq: u64) {
         let batch = self.cx.disk_mut().journal.get_mut(seq);
+        assert!(batch.writes_in_flight > 0, "batch {seq} counted as written before its last write completed");
         batch.writes_in_flight -= 1;
         if batch.writes_in_flight > 0 {
             return;
         }
+
         self.cx.durability.on_batch_written(self.cx.now, seq);
         if Bug::AckWithoutPrefix.fires_if(|| seq > self.cx.disk().journal.applied() + 1) {
             self.acknowledge_early(seq);
         }
+
+        // If this batch has overtaken its predecessor, it waits here, and the predecessor's completion
+        // applies both.
         while let Some((seq, Batch { mut ops, payload, .. })) = self.cx.disk_mut().journal.apply_next() {
             let mut pages = payload.iter().flat_map(|pages| pages.iter());
             for op in &mut ops {
                 self.apply(op, seq, &mut pages);
             }
+            let unused = pages.next();
+            assert!(unused.is_none(), "batch {seq} has a page that no layer owns, and that would leak");
+
             self.complete_ops(&mut ops, seq);
-            // The next batch may not be durable.
+            // The next batch may not be durable, so flush requests must be answered before it is applied.
             self.cx.complete_durable_requests();
         }
     }
@@ -197,6 +237,7 @@ impl Store {
             match std::mem::replace(&mut op.completion, Completion::None) {
                 Completion::None => {}
                 Completion::Ack { extents, admitted_at } => {
+                    // This time excludes the network, so a session can tell a slow drive from a busy link.
                     let service_micros =
                         u32::try_from(self.cx.now.since(admitted_at).0 / 1000).unwrap_or(u32::MAX);
                     let ack = Ack {
@@ -238,6 +279,8 @@ impl Store {
                 }
             }
         }
+
+        // One frame may serve several branches, so each acknowledgement names its own.
         for (source, acks) in acks {
             self.cx.reply(ReplyTo { source, token: 0, branch: BranchId(0) }, Reply::Acks(acks));
         }
@@ -260,12 +303,17 @@ impl Store {
 /// Returns true if a session waits to have one of `ops` flushed, and writing them as the next batch with FUA makes
 /// that flush unnecessary.
 fn replaces_flush(cx: &Context, ops: &[Op]) -> bool {
-    cx.durability.benefits_from_fua()
-        && ops.iter().any(|op| cx.flusher.is_awaited(op.period))
-        // The data of a large write is outside the batch, and needs a flush anyway.
-        && cx.intake.large_count() == 0
-&& (!ops.iter().any(Op::is_large) || Bug::FuaForLargeWrite.fires())
-&& (cx.durability.covers_sealed(&cx.disk().journal) || Bug::FuaWithoutPrefix.fires())
+    if !cx.durability.benefits_from_fua() || !ops.iter().any(|op| cx.flusher.is_awaited(op.period)) {
+        return false;
+    }
+
+    // The data of a large write is outside the batch, and needs a flush anyway.
+    if cx.intake.large_count() > 0 || (ops.iter().any(Op::is_large) && !Bug::FuaForLargeWrite.fires()) {
+        return false;
+    }
+
+    // Recovery stops at the first missing batch, so this one is durable only if all earlier ones are.
+    cx.durability.covers_sealed(&cx.disk().journal) || Bug::FuaWithoutPrefix.fires()
 }
 
 /// Writes the entry units of a batch header.

@@ -5,13 +5,14 @@
 
 use crate::context::{Context, Job};
 use crate::event::{Effect, IoOp, Source};
-use crate::format::entry::{self, ExtentKey, FLAG_LARGE, FLAG_LAYER};
+use crate::format::entry::{self, DROP_EXTENTS, ExtentKey, FLAG_LARGE, FLAG_LAYER};
 use crate::ids::{LayerId, ReplicaIndex, SlotIndex};
 use crate::space::markers::group_by_window;
 use crate::table::Allocation;
 use crate::write::intake::{Blocked, BlockedRequest, ExtentRange, LargeWrite};
 use crate::write::op::{Completion, MarkerChange, Op};
 use proto::bugs::Bug;
+use proto::limits::EXTENT;
 use proto::record::{KIND_WRITE, KIND_ZERO, RawRecord};
 use proto::{BranchId, Generation, Payload, Record, Refusal, Version};
 use std::collections::BTreeMap;
@@ -28,6 +29,8 @@ impl Context {
         layer: LayerId,
     ) -> Op {
         if layer.is_some() {
+            // An entry never names an existing layer by its number, because the cleaner changes those numbers
+            // without a journal entry. Only the new home of a large write is recorded.
             if raw.flags == FLAG_LARGE {
                 raw.physical_extent = (layer.0 + 1).into();
             } else {
@@ -35,6 +38,9 @@ impl Context {
             }
             self.intake.add_pending_write(layer);
         }
+
+        // The pages are taken only when the batch is sealed. They count as used from now on, so that later
+        // admissions cannot promise them again.
         let op = Op { payload, replica, layer, source, ..Op::new(raw, self.intake.enter_period()) };
         self.disk_mut().promised_pages += op.promised_pages();
         op
@@ -43,7 +49,17 @@ impl Context {
     /// Queues a data operation. During a resync, a session's write also protects its blocks from being
     /// overwritten by older fetched data.
     pub fn queue_data(&mut self, op: Op) {
+        assert!(op.is_data(), "the operation would not be cancelled when its connection closes");
+        debug_assert_eq!(
+            op.payload.as_ref().map_or(0, |payload| payload.blocks()),
+            op.blocks(),
+            "the later entries of the batch would get the wrong pages"
+        );
+
+        // A replay skips the entries of a replica whose record has not survived.
         self.queue_records_before_data(op.replica);
+
+        // A fetch of a whole extent is journaled as a write, so the kind alone does not identify the sender.
         let from_session = matches!(op.raw.kind, KIND_WRITE | KIND_ZERO)
             && !matches!(op.completion, Completion::Fetched { .. });
         if from_session
@@ -52,6 +68,7 @@ impl Context {
         {
             attempt.written.insert(op.raw.first.get(), op.raw.count.get());
         }
+
         self.intake.push(op);
     }
 
@@ -81,6 +98,9 @@ impl Context {
         if self.intake.conflicts(&range) {
             return false;
         }
+
+        // The entry frees whichever layers the generation has when it is applied. The lock keeps new writes
+        // out of them until then.
         let raw = entry::drop_extents(
             &self.disk().extent_key(replica, range.first, generation),
             &bitmap_of(extents, range.first),
@@ -100,6 +120,8 @@ impl Context {
         target: Generation,
         extents: &[u32],
     ) {
+        assert!(source < target, "a mount would reject a merge that is not into a newer generation");
+
         let range = ExtentRange::spanning(replica, extents);
         let raw = entry::merge(
             &self.disk().extent_key(replica, range.first, target),
@@ -156,6 +178,9 @@ impl Context {
 
     fn queue_markers(&mut self, slot: SlotIndex, change: MarkerChange) {
         self.queue_records_before_data(change.replica);
+
+        // The records have the change already, but the table gets it only when the entry is applied. The
+        // count tells background work not to rely on the table's markers meanwhile.
         let replica = self.disk_mut().records.replica_mut(change.replica);
         replica.pending_marker_changes += 1;
         let branch = replica.record.branch;
@@ -172,12 +197,19 @@ impl Context {
         payload: Payload,
         completion: Completion,
     ) {
+        assert!(layer.has_home(), "a sparse layer has no extent to write to");
+        assert_eq!(payload.len(), EXTENT, "the data must fill its home, and must not reach the next one");
+
         let replica = self.disk().table.get(layer).replica;
         let raw = RawRecord { flags: FLAG_LARGE, ..RawRecord::from_record(record) };
         let op = self.data_op(source, raw, None, replica, layer);
+
+        // The entry has no place in the journal until the data is written. Without the lock, a later write to
+        // the extent could get there first, and would be freed with the layer that this one replaces.
         let lock = Some(self.intake.lock(ExtentRange::single(replica, record.range.extent())));
         let epoch = self.disk().records.branch_of(replica).record.epoch;
         let key = self.intake.add_large(Op { completion, lock, ..op }, epoch);
+
         let offset = self.disk().layout.data(layer.page(0));
         self.flusher.add_dirty_bytes(payload.len() as u64);
         self.submit(Job::LargeWrite(key), IoOp::Write { offset, pieces: [payload].into(), fua: false });
@@ -186,6 +218,8 @@ impl Context {
     /// Queues the entry of a large write whose data has been written, unless the write was cancelled.
     pub fn on_large_written(&mut self, key: usize) {
         let LargeWrite { op, cancelled, .. } = self.intake.remove_large(key);
+
+        // The epoch needs no second check, because a new epoch would have cancelled the write.
         let ExtentKey { branch, chunk, .. } = entry::key_of(&op.raw);
         let exists = self.disk().records.replica_index(branch, chunk) == Some(op.replica);
         if cancelled && !(exists && Bug::LateLargeEntry.fires()) {
@@ -201,6 +235,8 @@ impl Context {
         if let Completion::Fetched { token, .. } = op.completion {
             self.emit(Effect::FetchApplied { token, result: Err(Refusal::ResyncAborted) });
         }
+
+        // The operation will never reach `Store::apply`, which otherwise releases all of these.
         self.disk_mut().promised_pages -= op.promised_pages();
         self.intake.leave_period(op.period);
         self.intake.unlock(op.lock);
@@ -243,6 +279,7 @@ impl Context {
 fn bitmap_of(extents: &[u32], first: u32) -> [u32; 16] {
     let mut bits = [0; 16];
     for offset in extents.iter().map(|extent| extent - first) {
+        assert!(offset < DROP_EXTENTS, "the extents are too far apart for one entry");
         bits[(offset / 32) as usize] |= 1 << (offset % 32);
     }
     bits

@@ -222,11 +222,14 @@ impl Intake {
 
     /// Records that an operation of `period` has been applied or cancelled.
     pub fn leave_period(&mut self, period: u64) {
-        self.periods[usize::try_from(period - self.first_period).expect("the period is open")] -= 1;
+        let index = usize::try_from(period - self.first_period).expect("the period is open");
+        assert!(self.periods[index] > 0, "leaving a period twice would make flush requests wait forever");
+        self.periods[index] -= 1;
     }
 
     /// Ends the current admission period and returns its number.
     pub fn close_period(&mut self) -> u64 {
+        // Before the first operation, the current period has no counter yet.
         if self.periods.is_empty() {
             self.periods.push_back(0);
         }
@@ -270,6 +273,8 @@ impl Intake {
 
     /// Like [`Intake::conflicts`], but considers only the first `count` blocked requests.
     fn conflicts_before(&self, range: &ExtentRange, count: usize) -> bool {
+        // Blocked requests count like locks. Otherwise a write could overtake a blocked discard that covers
+        // its extent but waits for another one.
         self.locks.iter().any(|(_, locked)| locked.conflicts_with(range))
             || self.blocked.iter().take(count).any(|blocked| blocked.range.conflicts_with(range))
     }
@@ -316,6 +321,7 @@ impl Intake {
     pub fn remove_blocked(&mut self, matches: impl Fn(&Blocked) -> bool) -> Vec<Blocked> {
         let (removed, rest): (Vec<_>, Vec<_>) = self.blocked.drain(..).partition(matches);
         self.blocked = rest.into();
+        // A removed request may have been the only obstacle for a later one.
         self.retry_blocked = !self.blocked.is_empty();
         for blocked in &removed {
             self.leave_period(blocked.period);
@@ -338,12 +344,17 @@ impl Intake {
 
     /// Cancels the matching large writes. Their locks are released now, and their homes when the I/O ends.
     pub fn cancel_large(&mut self, matches: impl Fn(&LargeWrite) -> bool) {
-        let cancelled = self.large_writes.iter_mut().filter(|(_, large)| !large.cancelled && matches(large));
-        let locks = cancelled.map(|(_, large)| {
-            large.cancelled = true;
-            large.op.lock
-        });
-        for lock in locks.collect::<Vec<_>>() {
+        // The writes stay registered. The drive is still writing to their homes, and would overwrite the data
+        // of a new owner.
+        let mut locks = Vec::new();
+        for (_, large) in self.large_writes.iter_mut() {
+            if !large.cancelled && matches(large) {
+                large.cancelled = true;
+                locks.push(large.op.lock);
+            }
+        }
+
+        for lock in locks {
             self.unlock(lock);
         }
     }
@@ -356,6 +367,8 @@ impl Intake {
                 writes.push(reply_address(source, &frame));
             }
         }
+
+        // Locks, periods and reservations are not released, because a failed store admits nothing again.
         self.queued_records = 0;
         let ops = self.queue.drain(..).chain(self.large_writes.drain().map(|large| large.op));
         writes.extend(ops.filter(Op::is_data).map(|op| (op.reply_to(0), version_of(&op.raw))));
