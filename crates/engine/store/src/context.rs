@@ -226,10 +226,12 @@ impl Context {
         if !self.flusher.has_requests() || !self.durability.covers_applied(&self.disk().journal) {
             return;
         }
+
         let drive = self.drive();
         let open_period = self.intake.oldest_open_period();
         let mut notified = None;
         while let Some(to) = self.flusher.take_request(open_period) {
+            // Consecutive requests of one session share a pair.
             if notified.replace((to.source, to.branch)) != Some((to.source, to.branch)) {
                 let flush = self.flusher.next_number();
                 let session = ReplyTo { token: 0, ..to };
@@ -245,16 +247,21 @@ impl Context {
         if self.phase == Phase::Failed || self.flusher.is_flushing() {
             return;
         }
+
         let open_period = self.intake.oldest_open_period();
         let applied = self.disk().journal.applied();
         if !self.flusher.is_due(self.now, open_period, applied) {
             return;
         }
+
         // This flush does not cover I/O that is still in flight, so the timer restarts for that I/O.
         let uncovered = self.in_flight.values().any(|(job, _)| {
             matches!(job, Job::Batch(_) | Job::LargeWrite(_) | Job::Clean(_) | Job::Checkpoint(_))
         });
         let flush = self.flusher.start(self.now, self.stamp, applied, open_period, uncovered);
+
+        // Every session benefits, whichever asked: the flush covers the writes whose acknowledgements precede
+        // this message on its connection.
         self.broadcast(Reply::FlushBegun { drive: self.drive(), flush });
         // Flush even if the drive reported no volatile cache, because one may have been enabled since.
         self.submit(Job::Flush, IoOp::Flush);

@@ -149,6 +149,9 @@ impl Journal {
 
     /// Records that all batches up to `upto` are durable.
     pub fn flush_to(&mut self, upto: u64) {
+        assert!(upto >= self.flushed, "flushed batches would count as unflushed again");
+        assert!(upto <= self.applied(), "recovery would trust a batch that was still being written");
+
         self.flushed = upto;
         while self.unflushed.pop_front_if(|change| change.seq <= upto).is_some() {}
     }

@@ -417,6 +417,9 @@ impl Store {
         for to in flush.requests {
             cx.reply(to, Reply::Flushed);
         }
+
+        // Batches that were applied while the flush was in flight are not covered, and neither are their
+        // watermarks and responses.
         let disk = cx.disk_mut();
         disk.journal.flush_to(flush.upto);
         self.watermarks.on_flushed(disk);
@@ -424,6 +427,8 @@ impl Store {
         while let Some(response) = cx.flusher.pop_deferred(flushed) {
             admin::respond(cx, response);
         }
+
+        // A layer gets another number with its home, so the reclaimer has lost track of these.
         for layer in self.cleaner.empty_homes.drain(..) {
             self.reclaimer.add_if_empty(cx.disk(), layer);
         }
@@ -446,6 +451,8 @@ impl Store {
         if (self.cx.intake.has_queued() || self.cx.is_backlog_due()) && self.can_seal() {
             self.seal_batches();
         }
+
+        // The next mount will not read the journal, so the last checkpoint must include every entry.
         if self.cx.intake.is_empty() && self.cx.backlog.is_empty() && !self.cx.has_io_in_flight() {
             self.cx.phase = Phase::MarkingClean;
             self.checkpointer.amend().clean = true;

@@ -63,6 +63,7 @@ impl Durability {
 
     /// Returns the newest batch up to which flushes and FUA have made the journal durable.
     pub fn synced(&self, journal: &Journal) -> u64 {
+        // `last_fua` is set at submission, so that batch counts only once it has been applied.
         journal.flushed().max(journal.applied().min(self.last_fua))
     }
 
@@ -77,6 +78,7 @@ impl Durability {
     }
 
     pub fn on_fua_submitted(&mut self, now: Time, seq: u64) {
+        assert!(seq > self.last_fua, "batches that were reported as durable would no longer count as such");
         self.last_fua = seq;
         self.fua_submitted_at = now;
     }

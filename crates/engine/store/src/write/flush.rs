@@ -61,6 +61,7 @@ impl Flusher {
 
     /// Queues a session's flush request, which must cover the operations of admission period `period`.
     pub fn request_for_session(&mut self, to: ReplyTo, period: u64) {
+        assert!(!self.is_awaited(period), "requests are served from the front, so their periods must rise");
         self.requests.push_back((period, to));
     }
 
@@ -126,10 +127,17 @@ impl Flusher {
     /// Records the submission of a flush and returns its number. `uncovered` is true if writes in flight will
     /// need another flush.
     pub fn start(&mut self, now: Time, mark: u64, upto: u64, open_period: u64, uncovered: bool) -> u64 {
+        assert!(self.in_flight.is_none(), "a second flush would drop the waiters of the first");
+        assert!(mark >= self.durable_mark, "flushed writes would count as unflushed again");
+
         let number = self.next_number();
         self.requested = false;
-        self.dirty_since = uncovered.then_some(now);
         self.dirty_bytes = 0;
+        // This flush does not cover writes in flight, so their timer starts now.
+        self.dirty_since = uncovered.then_some(now);
+
+        // The waiters are fixed at submission. A request that becomes ready later needs the next flush,
+        // because its writes may have completed after this one began.
         let requests = std::iter::from_fn(|| self.take_request(open_period)).collect();
         self.in_flight = Some(Flush { number, mark, upto, submitted_at: now, requests });
         number
@@ -143,6 +151,10 @@ impl Flusher {
 
     /// Holds back a response until batch `seq` is flushed.
     pub fn defer(&mut self, seq: u64, response: Deferred) {
+        assert!(
+            self.deferred.back().is_none_or(|(last, _)| *last <= seq),
+            "the response would wait behind that of a later batch"
+        );
         self.deferred.push_back((seq, response));
     }
 

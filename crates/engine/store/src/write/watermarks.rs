@@ -36,6 +36,9 @@ impl WatermarkWriter {
         if scope.epoch != branch.record.epoch || raised == branch.record.watermarks {
             return;
         }
+
+        // Almost every request raises a watermark, so the entry waits for the next batch. Losing it in a
+        // crash only makes the next fence report more.
         branch.record.watermarks = raised;
         if !std::mem::replace(&mut branch.watermarks_dirty, true) {
             self.dirty.push_back(scope.branch);
@@ -55,14 +58,18 @@ impl WatermarkWriter {
         while entries.len() < MAX_ENTRIES_PER_BATCH
             && let Some(id) = self.dirty.pop_front()
         {
+            // The branch may have been deleted since its watermarks rose.
             if let Some(branch) = records.branch_mut(id) {
                 branch.watermarks_dirty = false;
                 let slot = branch.slot;
                 entries.push(entry::watermarks(id, slot.0, branch.record.watermarks));
                 self.unflushed.push_back((journal.next_seq(), id, branch.record.watermarks.durable));
+
+                // The next checkpoint frees this entry, so it must log the branch's record instead.
                 records.mark_dirty(slot);
             }
         }
+
         self.dirty_since = (!self.dirty.is_empty()).then_some(cx.now);
         entries
     }
@@ -72,6 +79,8 @@ impl WatermarkWriter {
             self.unflushed.pop_front_if(|(seq, ..)| *seq <= disk.journal.flushed())
         {
             if let Some(branch) = disk.records.branch_mut(id) {
+                // The reclaimer forgets discards up to this version. That is safe only now that a crash
+                // cannot bring back a lower watermark, above which a fence would have to report them.
                 branch.stored_durable = branch.stored_durable.max(durable);
             }
         }
